@@ -77,7 +77,8 @@ fn add_command(command: &Command, path: &str, lines: &mut BTreeSet<String>) {
     }
 }
 
-/// Returns a line for each name of an argument, for each value under each name, and for its environment variable.
+/// Returns the lines that describe an argument: one for each of its names, one for each pair of a name and an
+/// allowed value, and one for its environment variable.
 fn argument_lines(arg: &Arg) -> Vec<String> {
     let takes_value = matches!(arg.get_action(), ArgAction::Set | ArgAction::Append);
     let suffix = if takes_value { " VALUE" } else { "" };

@@ -139,8 +139,8 @@ impl Checks {
             }
             let (applied, _) = group.applied;
             let last = self.applied.insert(key, applied);
-            // Hashing all rows is expensive, so check only some indices. Replicas still hash the same index
-            // often enough to be compared.
+            // Hashing all rows is expensive, so do it only at some applied indices. Different replicas still
+            // often hash their rows at the same index, which allows a comparison.
             if last != Some(applied) && (applied % 4 == 0 || self.check_count % 16 == 0) {
                 let state = state_of(&running.core, group.id);
                 let known = *self.states.entry((group.id, applied)).or_insert(state);
@@ -276,8 +276,8 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
             });
         holders += u32::from(is_held);
     }
-    // Require only a majority of `voters - 1`. This entry may be the one that added the newest voter, in
-    // which case a majority of the previous voters committed it.
+    // Require a majority of only `voters - 1` replicas. This entry may have added the newest voter, and then
+    // it needed only a majority of the previous voters to be committed.
     (holders <= (voters - 1) / 2).then(|| {
         format!("entry {commit} of group {group} is committed, but only {holders} of {voters} voters have it")
     })

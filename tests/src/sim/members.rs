@@ -22,8 +22,8 @@ impl World {
         } else if rng.gen_bool(0.5) {
             (rng.gen_range(1..=3), DesiredState::Drained)
         } else if rng.gen_bool(0.5) || self.rot.is_some() {
-            // Do not remove a replica if this simulation injects bit rot, because losing the corrupted
-            // replica as well could leave too few replicas.
+            // Never remove a replica if this simulation injects bit rot. The bit rot may destroy a second
+            // replica, which could leave too few.
             (4, DesiredState::Member)
         } else {
             // Only replica 2 is ever removed, so that enough replicas remain.

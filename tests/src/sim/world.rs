@@ -223,7 +223,8 @@ impl World {
                     let Some(running) = &self.replicas[index].running else { continue };
                     let segments = running.writer.journal.segments();
                     let is_struck = self.has_bit_rot(index);
-                    // Only a replica with bit rot has to repair corrupt data from a peer while it reads.
+                    // A replica with bit rot replaces the corrupt data that it reads with a copy from a peer.
+                    // The other replicas read their segments directly.
                     let part = |key: &[u8], at| {
                         if is_struck { self.read(index, key, at) } else { segments.read(at) }
                     };
@@ -377,7 +378,8 @@ impl World {
             self.violation(error.to_string());
         }
         if rng.gen_bool(0.02) {
-            // An idle writer appends a sync marker after its last batch.
+            // Occasionally run the writer even if nothing is queued. An idle writer then appends a sync
+            // marker after its last batch.
             let _ = self.replicas[index].write();
         }
         self.process_outputs(index, rng);
@@ -395,8 +397,8 @@ impl World {
         self.partitions.clear();
         for index in 0..self.replicas.len() {
             self.replicas[index].disk.set_free(u64::MAX);
-            // Repair the disk. A disk failure is normally cleared when it crashes the replica, but a replica
-            // with nothing to write never notices the failure.
+            // Repair the disk. The simulation normally repairs a failed disk when the failure crashes the
+            // replica, but a replica with nothing to write never notices the failure.
             self.replicas[index].disk.recover();
             if self.replicas[index].running.is_none() {
                 self.at(rng.gen_range(1..50), Event::Restart(index));

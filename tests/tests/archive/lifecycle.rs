@@ -166,8 +166,8 @@ async fn hung_request_is_retried() {
     let Some((mut objects, proxy)) = ObjectStore::s3_with_proxy(0).await else {
         return skip("SeaweedFS is not installed");
     };
-    // With a request timeout of 3 s, the hung upload outlasts the period in which the client retries failed
-    // requests.
+    // The client retries failed requests only for a limited period. With a request timeout of 3 s, that
+    // period is already over when the hung upload times out.
     objects.environment.push(("HEDDLE_ARCHIVE_TIMEOUT".into(), count(1, 3).to_string()));
     let p = with_recording(&objects, "loom").await;
     // Set up the archive with the default timeout, because SeaweedFS delays every write but the first for

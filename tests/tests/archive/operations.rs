@@ -34,7 +34,7 @@ fn archive_moves_to_a_complete_copy_only() {
     fs::remove_dir_all(site.path("archive")).unwrap();
     site.heddle("replay warp").expect(0);
 
-    // An empty location is accepted once the replicas have all the data again.
+    // The archive may be moved to an empty location once the replicas have all the data again.
     site.heddle("archive pull warp").expect(0);
     site.heddle("archive set file:DIR/empty").expect(0);
     let other = Embedded::default();
@@ -71,8 +71,8 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     assert_eq!(site.state(), "fenced");
     assert_prints(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
     assert_prints(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
-    // Both clusters now have different values for the label "suite". The sweep has removed the older archive
-    // entry that would show which cluster changed it.
+    // The two clusters now have different values for the label "suite". The restore cannot tell which cluster
+    // changed the label, because the sweep has removed the older archive entry.
     assert_prints(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
     site.heddle("archive push warp").expect(0);
     site.heddle("archive restore file:DIR/archive").expect(0);

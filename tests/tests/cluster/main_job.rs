@@ -135,8 +135,8 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
     let leased = async || job().await?.tasks.into_iter().find(|task| task.state == "leased");
     let span = until("a span to be leased", leased).await;
     p.cluster.kill(&span.node).await.unwrap();
-    // Check whether the node was killed in the middle of its span. It was if the task is unchanged, and
-    // otherwise it had already finished.
+    // If the task is unchanged, the node was killed in the middle of its span. Otherwise the node had already
+    // finished the span.
     let in_the_middle = job().await.unwrap().tasks[span.index as usize] == span;
     p.cluster.kill("coordinator").await.unwrap();
     p.cluster.start_component("coordinator").unwrap();

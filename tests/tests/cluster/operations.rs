@@ -222,8 +222,8 @@ async fn one_trace_covers_a_command_and_every_component() {
     })
     .await;
     assert!(known.iter().all(|name| name.starts_with("heddle.")), "{known:?}");
-    // Prometheus can scrape the metrics from the gRPC port. Only the replica that handled the appends has all
-    // of them.
+    // Prometheus can scrape the metrics from the gRPC port. Combine the pages of all replicas, because some
+    // metrics appear only on the replica that handled the appends.
     let mut texts = String::new();
     for replica in cluster.file().replicas {
         let (status, text) = page(&format!("{replica}/metrics"), None).await;

@@ -123,7 +123,8 @@ async fn batch_results_are_correct_when_components_are_killed() {
             .await
             .expect(0);
     }
-    // Five distinct causes, each an instruction of the loop and the register that the fault changes.
+    // Define five distinct faults. Each names an instruction of the guest's loop, and the register to change
+    // there.
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let causes = [(0, "x5"), (1, "x5"), (0, "x10"), (1, "x10"), (0, "x11")];
     let mut recordings = recorded(&processes).await;

@@ -142,8 +142,8 @@ fn linux_recording_of_0_4_0_replays() {
     check_exported(&file, "linux", 6);
 }
 
-/// Replays on the QEMU that made the recording, after adding a firmware file that the QEMU installation did
-/// not have when it recorded.
+/// Replays a recording on the QEMU that made it. The test first adds a firmware file that this QEMU did not
+/// have at the time of recording.
 #[test]
 fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     let Some(archive) = large("0.4.0/qemu-x86_64-7.2.22.tar.zst") else { return };
@@ -164,8 +164,8 @@ fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
 }
 
-/// The replay runs only if the QEMU version that made the recording is installed. Otherwise the test of the
-/// large cluster sample covers it, with the QEMU from that sample's archive.
+/// Replays the recording only if the QEMU version that made it is installed. On other hosts, the test of the
+/// large cluster sample covers this case, using the QEMU from that sample's archive.
 #[test]
 fn qemu_recording_of_0_5_0_replays_on_the_installed_qemu() {
     let heddle = Embedded::default();

@@ -10,7 +10,7 @@ use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, three_
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// An earlier release, and what it can read of this version's data.
+/// An earlier release, and which of the current version's data it can read.
 struct Release {
     version: &'static str,
     /// The highest feature level of the store that it supports.

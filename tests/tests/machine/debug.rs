@@ -202,8 +202,8 @@ async fn gdb_sees_each_hart_as_a_thread() {
     let output = session.gdb(&steps).await;
     let mut found = values(&output);
     assert_eq!(found.len(), 9, "{output}");
-    // Every hart stops at the breakpoint in its time slice, although gdb steps over the breakpoint with only
-    // one thread.
+    // Each of the three harts must stop at the breakpoint, although gdb resumes only one thread (hart) when
+    // it steps over a breakpoint.
     found[..3].sort_unstable();
     assert_eq!(found[..3], ["0x0", "0x1", "0x2"], "{output}");
     // After a step, gdb shows the stepped hart, although another hart's time slice has started.

@@ -128,7 +128,8 @@ impl Plan {
             .filter_map(|(word, changes)| {
                 let after = changes.partition_point(|change| *change < snapshot);
                 let (first, second) = (*changes.get(after.checked_sub(1)?)?, *changes.get(after)?);
-                // gdb starts one instruction before the first write, so the word must not change there.
+                // gdb starts one instruction before the first write, so that earlier instruction must not
+                // also change the word.
                 let is_alone = after < 2 || changes[after - 2] + 1 < first;
                 let is_sequential = walk.is_sequential(first) && walk.is_sequential(second);
                 let is_in_page = walk.pc(second) as usize % PAGE <= PAGE - CODE_BYTES;

@@ -104,8 +104,8 @@ impl Files {
         let rr = format!("shift={shift},sleep=off,rr=record,rrfile={}", log.display());
         run(qemu.args(["-icount", &rr]), b"").expect(0);
         let events = events(&log);
-        // QEMU generates a new random seed at reset, and the guest sees only that one. So put the second seed
-        // from the log into the dumped device tree.
+        // The log has two random seeds, because QEMU generates a new one at reset. The dumped device tree has
+        // the first, but the guest sees only the second, so replace the first with the second.
         let random_bytes = |event: &Located| match &event.body {
             Body::Qemu(QemuEvent::Random { data, .. }) => Some(data.clone()),
             _ => None,
@@ -164,7 +164,7 @@ impl Twin {
         self.guest.advance(to + self.guest.machine().faults() - self.skipped).is_none()
     }
 
-    /// Runs to the WFI in which QEMU sleeps at icount `at`.
+    /// Runs until the guest waits in a WFI, and checks that this matches QEMU, which sleeps at icount `at`.
     fn sleep_at(&mut self, at: u64) {
         while !self.guest.machine().is_idle() && self.icount() < at && self.advance(at) {}
         let here = self.icount();

@@ -111,8 +111,8 @@ fn linux_boots_takes_commands_writes_its_disk_and_replays() {
     assert!(events("block") >= 20, "the disk requests must be recorded");
 }
 
-/// Input that follows `TYPED`, while the disk is mounted, and makes all harts write to it at once. The
-/// expected output differs from the typed text, because the console echoes the input.
+/// Console input that makes all harts write to the disk at once. It is typed after `TYPED`, while the disk is
+/// mounted. The console echoes the input, so the commands print text that does not occur in the input.
 const TYPED_TO_FOUR: &str = "\
 nproc && cat /sys/devices/system/cpu/online
 for n in 1 2 3 4; do (i=0; while [ $i -lt 2000 ]; do i=$((i+1)); done; seq ${n}000 > /mnt/weft-$n; echo woven-$((n*11))) & done; wait

@@ -115,7 +115,8 @@ fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
     }
     let found = replays(&heddle, &qemu);
     let described = heddle.heddle(&["describe", "recording", "guest", "-o", "json"]).expect(0).json();
-    // Choose a position in the kernel. Most of a pseries boot runs in the firmware, which is big-endian.
+    // Choose a position at which the kernel is running. For ppc64 it must be later, because most of a pseries
+    // boot runs in the firmware, which is big-endian.
     let at = described["committed_icount"].as_u64().unwrap() / 100 * if arch == "ppc64" { 95 } else { 70 };
     check_reverse_steps(&heddle, &qemu, at);
     Some(found)

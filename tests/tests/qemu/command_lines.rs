@@ -225,7 +225,8 @@ fn echo_on_arm() -> Vec<u8> {
     code
 }
 
-/// A saved state includes the board's default network card, although the command line does not mention it.
+/// A saved state includes the board's default network card, although the command line does not mention the
+/// card. Heddle must therefore keep the card, or QEMU could not load the state.
 #[test]
 fn boards_keep_their_default_network_cards() {
     let guests = Guests::new();
@@ -443,7 +444,8 @@ async fn keys_from_a_monitor_are_recorded() {
     assert_eq!(guests.run("replay guest --console --timeout 60").expect(0).out, ".kk");
 }
 
-/// On ARM, QEMU's main loop does not read the host clock, but saving a snapshot does.
+/// Tests that a recording still replays if the recorder cannot read its snapshots. On ARM, QEMU reads the
+/// host clock while it saves a snapshot, although its main loop does not read that clock.
 #[tokio::test]
 async fn failed_snapshot_does_not_corrupt_the_log() {
     let guests = Guests::new();
@@ -470,8 +472,9 @@ _start: movb $0x36, %al; outb %al, $0x43; movb $4, %al; outb %al, $0x40; outb %a
 movw $0x3f8, %dx; movb $'.', %al; outb %al, %dx
 1: incl %ebx; jmp 1b\n";
 
-/// Most snapshots pause the guest when a timer is due, because only then does QEMU's vCPU thread release the
-/// replay lock. That timer must not fire until the guest resumes.
+/// To pause the guest for a snapshot, QEMU needs the replay lock. The vCPU thread releases that lock only
+/// when a timer is due, so most pauses begin with a timer about to fire. That timer must not fire until the
+/// guest resumes.
 #[tokio::test]
 async fn no_timer_fires_while_a_snapshot_is_saved() {
     let guests = Guests::new();
@@ -486,8 +489,8 @@ async fn no_timer_fires_while_a_snapshot_is_saved() {
     })
     .await;
     recorder.stop().await;
-    // A running guest logs `ClockWarpAccount` before it fires timers, so a timer without that event fired
-    // during a pause.
+    // While the guest runs, QEMU logs `ClockWarpAccount` before it fires timers. If a timer has no such event
+    // at its icount, it fired during a pause.
     let (mut running_at, mut fired) = (None, 0);
     for event in guests.run("events guest --role vcpu").expect(0).out.lines() {
         let icount = event.split_whitespace().nth(1);

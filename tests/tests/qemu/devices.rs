@@ -18,8 +18,8 @@ enum Replays {
 
 use Replays::{InSpans, No, Whole};
 
-/// The maximum number of recordings to make of a device that replays better than expected, to rule out a
-/// lucky run.
+/// The maximum number of times to record with one device. If a recording replays better than expected, the
+/// test records again to rule out luck.
 const TRIES: usize = 5;
 
 /// Each device's name, its arguments, the expected result, and whether it is tested without `--full`.

@@ -64,7 +64,8 @@ impl Dependencies {
         all
     }
 
-    /// Returns the diagram for the architecture page: one line for each crate with its dependencies, lowest first.
+    /// Returns the diagram for the architecture page. Each line names a crate and its dependencies. The
+    /// crates that depend on the fewest other crates come first.
     fn diagram(&self) -> String {
         let ours = |name: &str| -> Vec<&str> {
             let named = self.direct[name].iter().filter(|below| self.members.contains(*below));

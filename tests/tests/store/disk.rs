@@ -162,7 +162,7 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     while recording.append(&store).await.is_ok() {}
     let epoch = store.meta_acquire("test").await.unwrap();
     // Fill the disk's reserved space with another file, so that the replica cannot create a new journal
-    // segment and the rows fill up the current one.
+    // segment. Then write rows until the current segment is full.
     device.fill(device.free_bytes() - (24 << 20));
     for bytes in [60 << 10, 1] {
         let row = v1::MetaRow { key: "ballast".into(), value: vec![7; bytes].into() };
@@ -172,8 +172,9 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     device.release();
     device.fill(device.free_bytes() - (1 << 20));
     let (mut replica, _coordinator) = start().await;
-    // On a full store, the coordinator cannot record that it is the leader. The recorder may therefore be
-    // sending its heartbeats to another coordinator, so this coordinator must not truncate the recording.
+    // On a full store, the coordinator cannot record that it is the leader. Another coordinator may therefore
+    // be receiving the recorder's heartbeats, so this one must not truncate the recording when it receives
+    // none.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(store.get(recording.id).await.unwrap().state, RecordingState::Recording);
     recording.check(&store).await;
@@ -297,8 +298,8 @@ async fn failed_catalog_is_rebuilt() {
     let mut replica = start();
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     let mut recording = Recording::open(&store).await;
-    // The replica must remove the whole old catalog, because opening it would not detect every fault. This
-    // marker file disappears if the replica does so.
+    // The replica must delete the whole catalog directory, because opening the catalog again would not detect
+    // every fault. This marker file disappears if the replica deletes the directory.
     let old = home.join("catalog/old");
     // Injects a fault, and triggers it by writing one small row.
     let fail = async |kind: &str| {
@@ -307,14 +308,16 @@ async fn failed_catalog_is_rebuilt() {
         let _may_have_ended =
             store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
     };
-    // Imitate a quota: the disk reports free space, but writing the catalog would fail every time.
+    // Imitate an exceeded disk quota: the disk reports free space, but writes to the catalog fail as if it
+    // were full.
     fail("full").await;
     until("the replica to restart itself", async || has_reexecuted(&replica)).await;
     recording.append(&store).await.unwrap();
     assert!(replica.stop().await.success());
     assert!(replica.stderr().contains("keeping it in memory until the next start"));
     replica = start();
-    // If the catalog fails this soon after startup, the replica assumes that the disk is faulty and exits.
+    // If the catalog has an I/O error shortly after the replica has started, the replica assumes that the
+    // disk is faulty and exits.
     for kind in ["write", "range", "sync"] {
         recording.append(&store).await.unwrap();
         fail(kind).await;

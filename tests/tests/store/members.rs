@@ -101,7 +101,7 @@ async fn unreachable_replica_does_not_become_a_voter() {
     for shard in shards(&p).await {
         assert_eq!(shard["voters"].as_array().unwrap().len(), 3, "{shard}");
     }
-    // Two replicas are still a majority, because the unreachable one was not added as a voter.
+    // The unreachable replica 4 was not added as a voter, so replicas 1 and 2 still form a majority.
     p.cluster.kill("replica-3").await.unwrap();
     fill(&p.client.store, 3).await;
     let output = add(&p, format!("3={}", nowhere())).await;

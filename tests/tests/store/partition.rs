@@ -303,7 +303,8 @@ async fn with_unresponsive_leader(cluster: &Cluster) {
     let impatient = store.with_patience(Duration::from_secs(1));
     let known = new_id_on(3);
     until("a recording", async || impatient.open(known, b"known", MANIFEST, false).await.ok()).await;
-    // Make the other two replicas cache the leader of shard 0, which they ask to assign new recordings.
+    // Make the other two replicas cache the address of shard 0's leader. They ask that leader to assign each
+    // new recording to a shard.
     for shard in [1, 2] {
         others.open(new_id_on(shard), b"before", MANIFEST, false).await.unwrap();
     }

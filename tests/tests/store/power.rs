@@ -65,7 +65,8 @@ async fn power_failure_loses_no_acknowledged_data() {
         tokio::time::sleep(Duration::from_micros(random.gen_range(20_000..200_000))).await;
         signal_replicas(&cluster, Signal::STOP);
         let copy = device.copy(dir.path(), "copy");
-        // Every acknowledgement received so far was sent before its replica was paused.
+        // The replicas sent every acknowledgement in the ledger before they were paused, so the copy must
+        // contain all of that data.
         let mut expected = ledger.lock().unwrap().clone();
         expected.retain(|_, written| written.round == round || random.gen_bool(0.1));
         check_copy(&copy, &before, &expected, &mut random).await;
@@ -112,8 +113,8 @@ fn check_terms(before: &[v1::ReplicaRow], after: &[v1::ReplicaRow]) {
         let (id, old, new) = (after.id, before.term, after.term);
         assert!(old <= new, "replica {id} was in term {old}, and is in term {new}");
     }
-    // A majority has already voted in the old leader's term. If the replicas remember their votes, the new
-    // leader must have a later term.
+    // A majority has already voted in the old leader's term, and a replica votes only once per term. If the
+    // replicas remember their votes, the new leader must therefore have a later term.
     let ((_, old), (_, new)) = (newest_leader(before).unwrap(), newest_leader(after).unwrap());
     assert!(old < new, "term {old} had a leader, and one was elected in term {new}");
 }

@@ -51,8 +51,8 @@ async fn stopping_replica_transfers_its_leadership() {
     for _ in 0..3 {
         let leading = until("leaders of all shards", async || leaders(&client).await).await;
         stores.stop(leading[0] as usize).await;
-        // The shards must have leaders immediately, without the election that a follower would start after
-        // half a second.
+        // Every shard must have a new leader at once. The shards must not have to wait for an election, which
+        // a follower would start only after half a second.
         let led = leaders(&client)
             .await
             .expect("every shard must have a leader as soon as the replica has stopped");
@@ -120,8 +120,8 @@ async fn older_copy_of_a_directory_is_refused_and_can_be_replaced() {
     store(&client, "third", 10).await;
 }
 
-/// Tests two ways of restoring an old copy: overwriting the whole directory, and rolling back only the
-/// journal. The second leaves the file with the run id unchanged.
+/// Tests two ways of restoring an old copy: overwriting the whole directory, and overwriting only the
+/// journal. The second way does not change the file that holds the run id.
 #[tokio::test(flavor = "multi_thread")]
 async fn older_copy_is_refused_when_restored_in_place() {
     for subdir in [".", "journal"] {
@@ -257,7 +257,8 @@ async fn clients_do_not_wait_for_a_frozen_replica() {
         slowest = slowest.max(started.elapsed());
     }
     signal("-CONT");
-    // The limit allows for one election, and for each of about ten requests to try the frozen replica first.
+    // The time limit allows for one election. It also allows each of about ten requests to try the frozen
+    // replica first.
     assert!(slowest < Duration::from_secs(12), "{slowest:?}");
 }
 
@@ -350,8 +351,8 @@ async fn leaders_of_a_thousand_shards_are_stable() {
     assert_eq!(until("terms", terms).await, before, "a replica started an election");
 }
 
-/// A delayed first attempt of a write must have no effect. Each one here reaches the store after its retry,
-/// and after a later change that it would undo.
+/// A delayed first attempt of a write must have no effect. In this test, each first attempt reaches the store
+/// after the client's retry, and after a later change that the attempt would undo.
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_attempt_is_not_applied_after_its_retry() {
     let stores = Stores::new(1);

@@ -96,8 +96,8 @@ impl Model {
         );
         self.in_cluster.remove(&index);
         self.in_backup.remove(&index);
-        // A cluster that lost a legal hold in a rollback lets a user delete the recording, but the archive
-        // keeps its copy.
+        // If a rollback made the cluster forget a legal hold, a user can delete the recording from the
+        // cluster. The archive still has the hold, and keeps its copy.
         if !is_held_in_archive {
             self.in_archive.remove(&index);
             self.deleted.insert(index);

@@ -27,7 +27,7 @@ pub struct Model {
     pub held_in_archive: Set,
     /// The recordings that a user deleted. The model expects nothing of them.
     pub deleted: Set,
-    /// The recordings whose only copy an accident removed. They are reported as damaged.
+    /// The recordings that lost their only copy in an accident. Heddle reports them as damaged.
     pub damaged: Set,
     /// The recordings in the saved copy of the cluster's data directory, if a copy was made.
     pub in_copy: Option<Set>,

@@ -162,7 +162,7 @@ impl World {
 async fn start_cluster(dir: PathBuf, objects: &ObjectStore) -> (LocalCluster, Cluster) {
     let environment =
         ["replica-1", "node-1"].map(|name| (name.to_string(), objects.environment.clone())).into();
-    // With a program that is not QEMU, the node does not spend time on probing the installed ones.
+    // Name a dummy program as the node's QEMU, so that the node spends no time probing the installed QEMUs.
     let qemu = vec!["/bin/false".into()];
     let config = LocalConfig { replicas: 1, nodes: 1, shards: 1, environment, qemu, ..three_replicas(&dir) };
     (LocalCluster::start(config).await.unwrap(), Cluster::in_dir(&dir).unwrap())

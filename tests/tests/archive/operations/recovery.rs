@@ -77,8 +77,8 @@ fn undeleted_entries_do_not_hide_a_later_hold() {
         fs::write(path, bytes).unwrap();
     }
     assert_eq!(site.restored_labels()["legal-hold"], "case-7");
-    // Roll the cluster back to a time when the recording was deleted. The backup must keep the recording,
-    // because a user restored it after that time.
+    // Roll the cluster back to a time at which the recording had been deleted and not yet restored. The
+    // backup must keep the recording, because a user restored it later.
     site.roll_back();
     assert_prints(site.heddle("backup DIR/backup"), 0, "kept 1 recording");
 }

@@ -48,7 +48,8 @@ fn names<'a>(runs: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
     runs.into_iter().map(|run| run["recording"].as_str().unwrap().to_string()).collect()
 }
 
-/// Checks that all failed runs and as many passing runs were reported as kept, and that only these are in the store.
+/// Checks that the command reported keeping every failed run, and as many passing runs as had failed by then
+/// (at least two). Also checks that the store has only these runs.
 async fn assert_kept(p: &Processes, failed: BTreeSet<String>, reported: BTreeSet<String>) {
     let (mut expected, mut failures, mut passes) = (BTreeSet::new(), 0, 0);
     for name in (1..=RUNS).map(|number| format!("run-{number}")) {

@@ -7,8 +7,9 @@ use heddle_proto::wire::{BatchState, JobKind, JobState};
 use heddle_tests::{Processes, until};
 use serde_json::{Value, json};
 
-/// The recordings from shortest to longest: name, loop count in units of 4096, and the injected fault's instruction
-/// count and register. The first two faults follow the same instruction of the loop, so they are one finding.
+/// The recordings, from shortest to longest. Each has a name, a loop count in units of 4096, and the icount
+/// and register of its injected fault. The first two faults occur after the same instruction of the loop, so
+/// they form one finding.
 const RECORDINGS: [(&str, u32, u64, &str); 3] = [
     ("short", 0x600, 3_000_000, "x10"),
     ("medium", 0x700, 5_000_000, "x10"),

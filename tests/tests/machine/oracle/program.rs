@@ -97,7 +97,7 @@ pub struct State {
 /// A program and its initial state.
 pub struct Program {
     items: Vec<Item>,
-    /// Registers and memory at its start.
+    /// The registers and memory at the start of the program.
     pub state: State,
 }
 
@@ -477,7 +477,7 @@ impl Generator {
         let op = |f5: u32, rs2: u32, rs1: u32, f3: u32, rd: u32| {
             register(f5 << 2 | format, rs2, rs1, f3, rd, 0x53)
         };
-        // The last three registers of each format hold temporary values.
+        // Of the registers for each floating-point format, the last three hold temporary values.
         let spare = if is_double { 13 } else { 29 };
         let mut code = match self.below(13) {
             0..=3 => vec![op(which, rs2, rs1, mode, rd)],

@@ -107,15 +107,15 @@ fn htif_request_is_detected_for_every_kind_of_store() {
         embedded.heddle(&["record", "builtin", "--name", name, "--kernel", elf.to_str().unwrap()]).expect(3);
         assert_eq!(embedded.heddle(&["replay", name, "-o", "json"]).expect(0).json()["verdict"], "match");
     }
-    // A pending request is also handled at the instruction limit, and a pending byte is printed before a trap
-    // loop is reported.
+    // If the run ends at the instruction limit, a pending `tohost` request is still handled. If it ends in a
+    // trap loop, a pending byte is printed before the loop is reported.
     let code = format!("la t0, tohost\nli t1, 7\nsw t1, 0(t0)\nj .\n{HTIF}");
     heddle(&assembler.elf("cut", BASE, &code), &["--max-instructions", "100"], b"").expect(3);
     let code =
         format!("la t0, tohost\nli t1, 0x01010000\nsw t1, 4(t0)\nli t1, 'z'\nsw t1, 0(t0)\nunimp\n{HTIF}");
     assert_eq!(heddle(&assembler.elf("last-words", BASE, &code), &LIMIT, b"").expect(1).out, "z");
-    // Print a byte by storing the upper half first, and check the device and command in the response, as
-    // firmware does.
+    // The guest prints a byte as firmware does: it writes the upper half of `tohost` first, and then checks
+    // the device and command fields of the response.
     let put = "la t0, tohost\nla t3, fromhost\nli t1, 0x01010000\nsw t1, 4(t0)\nli t2, 'w'\nsw t2, 0(t0)
         1: ld t4, 0(t3)\nbeqz t4, 1b\nsrli t4, t4, 48\nli t5, 0x101\nbne t4, t5, 2f";
     let code = format!("{put}\nli t1, 1\nsd t1, 0(t0)\nj .\n2: li t1, 3\nsd t1, 0(t0)\nj .\n{HTIF}");
@@ -163,8 +163,8 @@ fn trap_loop_is_reported_with_its_cause() {
         let output = heddle(&assembler.elf(name, BASE, &code), &LIMIT, b"").expect(1).err;
         assert!(output.contains("stuck in a trap loop") && output.contains(text), "{name}: {output}");
     }
-    // A guest with a working handler may trap any number of times, even if a less privileged mode jumps to
-    // the handler's address.
+    // A guest with a working trap handler must not be reported as stuck in a trap loop, however often it
+    // traps. This holds even if a less privileged mode jumps to the handler's address.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nunimp\n{}\n.balign 4\n1: csrr t0, mepc\naddi t0, t0, 2\ncsrw mepc, t0\nmret",
         finisher(0x5555)
@@ -192,7 +192,8 @@ fn uart_behaves_as_on_qemu() {
         finisher(0x1_3333)
     );
     assert_eq!(heddle(&assembler.elf("wide", BASE, &code), &LIMIT, b"").expect(0).out, "waa");
-    // As on QEMU, the UART interrupts only once for each event if the handler does not read its registers.
+    // As on QEMU, the UART raises only one interrupt for each event, even if the handler does not read the
+    // UART's registers.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nli t0, 0x0c000000\nli t1, 1\nsw t1, 40(t0)\nli t0, 0x0c002000\nli t1, 1024
         sw t1, 0(t0)\nli s1, 0x0c200004\nli t0, 2048\ncsrw mie, t0\ncsrsi mstatus, 8\nli s2, 0x10000000
@@ -202,8 +203,9 @@ fn uart_behaves_as_on_qemu() {
         finisher(0x1_3333)
     );
     assert_eq!(heddle(&assembler.elf("once", BASE, &code), &LIMIT, b"").expect(0).out, "i");
-    // Typed input keeps interrupting until the guest reads it, which this guest does on the second interrupt.
-    // The input must arrive although the guest toggles and flushes the FIFO first.
+    // The UART keeps raising interrupts until the guest reads the typed input. This guest reads it on the
+    // second interrupt. The input must arrive although the guest first switches the FIFO off and on and
+    // flushes it.
     let code = format!(
         "la t0, 1f\ncsrw mtvec, t0\nli t0, 0x0c000000\nli t1, 1\nsw t1, 40(t0)\nli t0, 0x0c002000\nli t1, 1024
         sw t1, 0(t0)\nli s1, 0x0c200004\nli s2, 0x10000000\nli t2, 4000000\n2: addi t2, t2, -1\nbnez t2, 2b

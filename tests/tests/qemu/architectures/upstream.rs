@@ -191,7 +191,7 @@ fn upstream_command_lines_step_backwards() {
     check(BACKWARDS.map(|case| {
         let classify = |heddle: &Embedded, qemu: &Path| {
             run(heddle.command_with_qemu(qemu).args(["replay", "guest", "--timeout", "400"]), b"").expect(0);
-            // Like QEMU's tests, step only within the first instructions.
+            // Step backwards only near the start of the recording, as QEMU's tests do.
             check_reverse_steps(heddle, qemu, 300);
             Whole
         };

@@ -84,8 +84,8 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     assert_eq!(keep().await, both);
     assert_eq!(store.list().await.unwrap().len(), 3);
 
-    // An upload labels only a stored QEMU with identical contents. The first iteration stores a new copy, and
-    // the second labels that same copy.
+    // An upload adds its labels to an already stored QEMU only if their contents are identical. The first
+    // iteration therefore stores a new copy, and the second adds its label to that copy.
     for key in ["first", "second"] {
         pack(&binary).unwrap().store(&store, [(key.into(), "yes".into())].into()).await.unwrap();
         let rows = store.list().await.unwrap();
