@@ -4,8 +4,8 @@ use crate::wire::RecordingState;
 use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 
-/// The name that archive tasks require in place of an emulator version. A node that can access archives
-/// advertises this name among its emulator versions.
+/// A pseudo emulator version that routes archive tasks to suitable nodes. Each archive task requires this
+/// version, and each node that can access archives lists it among its emulator versions.
 pub const ARCHIVER: &str = "archive";
 
 /// The operation that an archive task performs on a recording.
@@ -56,7 +56,8 @@ pub struct Deletion {
     pub recording: RecordingId,
     /// The time of the deletion, in milliseconds since 1970.
     pub at_unix_ms: u64,
-    /// The generation of the recording's last entry that the store knew of, or zero if it was not archived.
+    /// The generation (version number) of the recording's last archive entry, according to the store. It is
+    /// zero if the recording was not archived.
     pub generation: u64,
     /// The `archived_unix_ms` of the recording's last archive entry, or zero if it was not archived.
     pub archived_unix_ms: u64,
@@ -73,7 +74,8 @@ pub struct HoldRelease {
     pub at_unix_ms: u64,
 }
 
-/// A record that an audit selected a recording for replay, regardless of the replay's result.
+/// A record that an audit of the archive selected a recording for replay. It is written whether or not the
+/// replay succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditAttempt {
     /// The recording.
@@ -82,7 +84,8 @@ pub struct AuditAttempt {
     pub at_unix_ms: u64,
 }
 
-/// The size of one copy of a recording, used to detect that the copy is incomplete.
+/// How much of a recording one copy contains. Comparing the extents of two copies shows whether one is
+/// incomplete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The number of events in the log.

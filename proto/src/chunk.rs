@@ -305,9 +305,11 @@ impl Chunk {
         Ok(events)
     }
 
-    /// Checks that this chunk directly follows `before`. If `before` is `None`, this must be the first chunk,
-    /// and its `previous` must be `anchor`. The anchor is zero, except in a rewritten log, where it is the id
-    /// of the old log's last chunk.
+    /// Checks that this chunk directly follows the chunk with the header `before`.
+    ///
+    /// If `before` is `None`, this must be the first chunk of the log, and its `previous` field must equal
+    /// `anchor`. `anchor` is normally zero. If the log was rewritten, `anchor` is the id of the old log's
+    /// last chunk.
     pub fn check_follows(&self, before: Option<&ChunkHeader>, anchor: Hash) -> Result<(), ChunkError> {
         let (event, id, icount) = before.map_or((0, anchor, 0), |b| (b.end_event(), b.id(), b.last_icount));
         if self.header.first_event != event {
@@ -317,7 +319,7 @@ impl Chunk {
             return Err(ChunkError::Chain("its header has the wrong id for the previous chunk"));
         }
         if self.header.first_icount < icount {
-            return Err(ChunkError::Chain("its first icount is less than the previous chunk's last"));
+            return Err(ChunkError::Chain("its first icount is below the last icount of that chunk"));
         }
         Ok(())
     }

@@ -13,9 +13,10 @@ use lz4_flex::block::{self, CompressTable};
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
 
-// A compacted archive object stores its blocks in another encoding. Reading it rebuilds the original pack by
-// calling `compress_small` again, and the result must have the pack's hash. The output of lz4_flex depends on the
-// host's byte order, so a big-endian host could not read the archives that other hosts wrote, nor they its own.
+// The archive format depends on the byte order. To read a compacted archive object, Heddle rebuilds the
+// original pack by calling `compress_small` on its blocks, and then checks the pack's hash. `compress_small`
+// uses lz4_flex, whose output depends on the host's byte order. Big-endian and little-endian hosts therefore
+// could not read each other's archives.
 #[cfg(target_endian = "big")]
 compile_error!("Heddle supports only little-endian hosts: its archive format depends on the byte order");
 
@@ -23,15 +24,18 @@ compile_error!("Heddle supports only little-endian hosts: its archive format dep
 const LZ4: u8 = 4;
 /// The first byte of a page that is compressed with the word codec.
 const WORDS: u8 = 5;
-/// A page that the word codec cannot shrink below this size uses LZ4 instead. Such a page is text or code
-/// rather than kernel data. The limit is high because the word codec takes only a third of LZ4's time. The
-/// snapshots of a boot are only 1.3% larger than with a limit of half a page.
+/// If the word codec cannot shrink a page below this size, the page is compressed with LZ4 instead. Such a
+/// page usually holds text or code, not kernel data.
+///
+/// The limit is high so that most pages use the word codec, which takes a third of the time of LZ4. This
+/// costs little space: the snapshots of a booting guest are only 1.3% larger than with a limit of half a
+/// page.
 const WORD_CODEC_BYTES_MAX: usize = PAGE * 7 / 8;
 /// The maximum input size of [`compress_small`].
 pub const SMALL_BYTES_MAX: usize = 32 << 10;
 
-/// The zstd level for large blocks, which come from files. It is fast because a recording waits for the
-/// upload.
+/// The zstd level for large blocks, which come from files. The level is a fast one, because recording waits
+/// until the files are compressed and uploaded.
 const BLOCK_LEVEL: i32 = -1;
 
 thread_local! {
@@ -141,7 +145,8 @@ mod tests {
         let mut all = vec![];
         for (number, length) in (1..400).zip([PAGE, 7, PAGE, 300, PAGE, SMALL_BYTES_MAX].into_iter().cycle())
         {
-            // Generate words of varying length from a vocabulary of varying size, some followed by zeros.
+            // Build the input from pseudo-random words. The number of distinct words and the number of zeros
+            // after each word vary from one input to the next.
             let word = |at: usize| {
                 let choice = usize::from(crate::Hash::of(format!("{number} {at}").as_bytes()).0[0]) % number;
                 let letters = crate::Hash::of(&[choice as u8]).0.into_iter().take(1 + choice % 32);

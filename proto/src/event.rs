@@ -147,8 +147,8 @@ pub enum Body {
     },
     /// Cheap running checksums, logged at fixed instruction counts to detect a divergence early.
     Check {
-        /// The running checksum of the pc and registers, sampled at every event so far, including check
-        /// events.
+        /// The running checksum of the pc and registers. Their values are added to the checksum at every
+        /// event, including check events.
         value: u64,
         /// The checksum of all console output so far.
         output: u64,
@@ -157,8 +157,9 @@ pub enum Body {
     Digest {
         /// The root hash of the Merkle tree over the machine state.
         root: Hash,
-        /// The hash of the previous history digest, the events since that digest, and `root`. Once two
-        /// executions differ, all their later history digests differ.
+        /// A hash that covers the whole execution so far. It is computed from the previous `history` value,
+        /// the events since then, and `root`. Once two executions differ, all their later `history` values
+        /// differ.
         history: Hash,
     },
     /// The log is complete.

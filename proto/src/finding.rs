@@ -64,8 +64,9 @@ pub struct Finding {
     pub recordings: Vec<String>,
     /// The instruction count of the divergence in the shortest recording.
     pub icount: u64,
-    /// The emulator version that replayed the shortest recording, or `None` if the same version made the
-    /// recording. Stored findings omit this field and have `next` instead.
+    /// The emulator version that replayed the shortest affected recording, or `None` if that version also
+    /// made the recording. When the coordinator stores a finding, it omits this field and stores `next`
+    /// instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub against: Option<String>,
     /// The command that investigates the finding. [`Finding::to_view`] sets it, so every stored finding has it.
@@ -95,19 +96,20 @@ impl Finding {
         }
     }
 
-    /// Returns the finding in the form that the coordinator stores and JSON output shows, with `next` in
-    /// place of `against`. Clients of release 0.5.0 can read only this form.
+    /// Returns a copy of the finding with `next` set and `against` cleared. The coordinator stores findings
+    /// in this form, and JSON output shows it. Clients of release 0.5.0 can read only this form.
     pub fn to_view(&self) -> Finding {
         Finding { against: None, next: Some(self.next_step()), ..self.clone() }
     }
 }
 
-/// The options of a batch of replays. They travel as JSON in `BatchPlan.guest`, which release 0.5.0 ignores for replays.
+/// The options of a batch of replays. They are sent as JSON in the field `BatchPlan.guest`. Release 0.5.0
+/// ignores that field in a batch of replays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplayOptions {
     /// The maximum number of divergences for which the coordinator searches for the first differing
-    /// instruction. It starts with the shortest recordings.
+    /// instruction. The coordinator searches the shortest recordings first.
     pub hunts: usize,
 }
 

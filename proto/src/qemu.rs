@@ -87,8 +87,8 @@ pub enum QemuEvent {
     },
 }
 
-/// The prefix of the names of user-supplied emulators. A node advertises the bare prefix if it runs such
-/// emulators.
+/// The prefix of the names of user-supplied emulators. A node that is willing to run such emulators lists
+/// this prefix, without a name, among its emulator versions.
 pub const BROUGHT: &str = "brought:";
 /// The prefix of the name of a QEMU version.
 pub const BUILD_PREFIX: &str = "qemu-";

@@ -69,7 +69,8 @@ impl LastReplay {
 pub struct HuntResult {
     /// The first instruction after which the two machines differed.
     pub finding: Option<Finding>,
-    /// The overridden inputs that differed between the two machines without affecting the guest.
+    /// The inputs that the user replaced in one of the two executions, if the replacement had no effect on
+    /// the guest.
     pub inputs: Option<Vec<String>>,
     /// The index of the first span that diverged.
     pub bad_span: Option<usize>,

@@ -17,16 +17,16 @@ pub const FAILURES: [&str; 7] = [
     "Internal error: ",
 ];
 
-/// The label key that marks a template: a recording without events that only stores a guest for a batch to
-/// run.
+/// The key of the label that marks a recording as a template. A template has no events. It only stores the
+/// configuration and files of a guest, so that a batch can run that guest.
 pub const TEMPLATE: &str = "template";
 
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keep {
-    /// Keeps as many passing runs as failed runs, but at least two, because `heddle diff` compares a failed run with
-    /// two passing runs.
+    /// Keeps one passing run for each failed run. At least two passing runs are kept, because `heddle diff`
+    /// needs two to compare with a failed run.
     #[default]
     Fail,
     /// Keeps every run.
@@ -65,8 +65,8 @@ impl Keep {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Typed {
-    /// Sends the input of the original recording, each piece when the guest reaches the icount at which it
-    /// was recorded.
+    /// Sends the console input of the original recording again. Each piece of input is sent when the guest
+    /// reaches the instruction count at which that piece was recorded.
     #[default]
     AsRecorded,
     /// Sends these bytes as soon as the guest starts.
@@ -139,7 +139,8 @@ impl GuestPlan {
 
     /// Returns whether a node keeps the recording of run `number`, counted from 0.
     ///
-    /// A node does not see the other runs, so it applies [`Keep::keeps_passing_run`] as if all earlier runs had passed.
+    /// A node does not know the results of the other runs. It therefore assumes that all earlier runs passed
+    /// when it calls [`Keep::keeps_passing_run`].
     pub fn keeps(&self, number: u32, has_failed: bool) -> bool {
         has_failed || self.keep.keeps_passing_run(0, number)
     }

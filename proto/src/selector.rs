@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// The fields of recordings, jobs, batches, nodes, replicas, shards and archives that count something. For these
-/// keys `1M` is 1,000,000. For sizes and for all other labels it is 1,048,576.
+/// The selector keys whose values are counts. They are fields of recordings, jobs, batches, nodes, replicas,
+/// shards and archives. With these keys, `1M` means 1,000,000. With any other key, it means 1,048,576.
 const COUNT_KEYS: &[&str] = &[
     "applied",
     "behind",
@@ -185,7 +185,8 @@ impl Selector {
         self.0.iter().any(|term| term.key == key)
     }
 
-    /// Returns whether [`Selector::labels`] covers every term, so that the caller needs no further filtering.
+    /// Returns whether [`Selector::labels`] returns every term of this selector. If so, the store can apply
+    /// the whole selector, and the caller does not have to filter the results.
     pub fn is_of_labels(&self, fields: &[&str]) -> bool {
         self.labels(fields).len() == self.0.len()
     }

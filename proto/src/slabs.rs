@@ -19,8 +19,9 @@ pub struct Slabs {
 impl Slabs {
     /// Calls `make` with each item and an empty buffer, and returns the bytes that each call wrote.
     ///
-    /// A slab is filled completely before it is split into `Bytes`. Splitting updates an atomic reference
-    /// count, which stalls the CPU until its pending writes have reached the cache.
+    /// For speed, this fills a whole slab first and only then splits it into `Bytes` values. Each split
+    /// updates an atomic reference count, and an atomic update stalls the CPU until its pending writes have
+    /// reached the cache.
     pub fn made<T>(
         &mut self,
         all: impl IntoIterator<Item = T>,
@@ -72,8 +73,8 @@ impl Slabs {
         self.slabs.back().is_some_and(|slab| slab.capacity() - slab.len() >= bytes)
     }
 
-    /// Splits the bytes written since the last call into strings of the given lengths, and appends them to
-    /// `all`.
+    /// Splits the bytes written since the last call into byte strings of the given lengths, and appends those
+    /// to `all`.
     fn split(&mut self, lengths: &mut Vec<usize>, all: &mut Vec<Bytes>) {
         if let Some(slab) = self.slabs.back_mut() {
             let mut made = slab.split().freeze();
@@ -121,7 +122,8 @@ mod tests {
             addresses.extend(copies.iter().map(|copy| copy.as_ptr() as usize));
         }
         assert!(addresses.len() < 3 * 600, "{} distinct addresses", addresses.len());
-        // A copy may exceed the slab size, and live copies must not be overwritten.
+        // Check that a copy can be larger than a slab, and that later copies do not overwrite copies that are
+        // still in use.
         let long = slabs.copy(&vec![7; 3 * SLAB_BYTES]);
         let held: Vec<Bytes> =
             (0..KEPT_MAX / 2).flat_map(|_| slabs.copies(pages.iter().map(|p| &p[..]))).collect();

@@ -210,8 +210,9 @@ pub struct Finding {
     pub masked: Option<Masked>,
     /// The number of instructions that this task replayed, summed over both executions.
     pub replayed_instructions: u64,
-    /// The inputs that were deliberately replaced in the candidate execution, and the parts of the machine
-    /// state that they have spread to. These differences are expected and do not count as a divergence.
+    /// The expected differences between the two executions, which do not count as a divergence. They are the
+    /// inputs that the user replaced in the candidate execution, and the parts of the machine state that
+    /// those inputs have reached.
     #[serde(default)]
     pub inputs: Vec<String>,
 }
@@ -249,8 +250,8 @@ pub enum TaskResult {
     Archived(Archived),
 }
 
-/// The inputs, other than the emulator version, that a hunt changes in the candidate execution before
-/// comparing it with the baseline.
+/// The inputs that a hunt replaces in the candidate execution. A hunt compares that execution with an
+/// unchanged baseline execution to find their first difference. The emulator version is specified separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overrides {
     /// Replacements for files on the command line, by file index.

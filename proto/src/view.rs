@@ -54,7 +54,7 @@ pub trait View: Serialize {
         selector.selects(|key| self.value_of(key, now_unix_ms))
     }
 
-    /// Returns the serialized field with a key that a user supplied, or `null` if there is no such field.
+    /// Returns the value of the field that is serialized as `key`, or `null` if there is no such field.
     fn field(&self, key: &str) -> Value {
         serde_json::to_value(self)
             .ok()

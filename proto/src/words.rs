@@ -23,8 +23,8 @@ const WORD: usize = 8;
 /// The number of two-bit tags in a byte.
 const TAGS_PER_BYTE: usize = 4;
 const TAGS: usize = PAGE / WORD / TAGS_PER_BYTE;
-/// The size of the work buffer. It has one spare word, because every word is written in full before it is
-/// shortened.
+/// The size of the output buffer of [`compress`]. It includes one spare word, because the compressor always
+/// writes eight bytes, even for a word whose encoding is shorter.
 pub const BUFFER_BYTES: usize = TAGS + PAGE + WORD;
 /// The number of low bits that are ignored when choosing a word's dictionary slot.
 const LOW: u32 = 16;
@@ -53,7 +53,7 @@ pub fn compress<'a>(page: &[u8; PAGE], buffer: &'a mut [u8; BUFFER_BYTES]) -> &'
     let mut at = TAGS;
     let mut dictionary = Dictionary([0; 256]);
     for (byte, words) in page.as_chunks::<WORD>().0.as_chunks::<TAGS_PER_BYTE>().0.iter().enumerate() {
-        // Take a shortcut for runs of zeros, which fill most of many pages.
+        // Skip groups of zero words quickly. Many pages consist mostly of zeros.
         if *words == [[0; WORD]; TAGS_PER_BYTE] {
             dictionary.put(0);
             continue;
@@ -122,7 +122,8 @@ mod tests {
             (&|i| 0xffff_ffd6_0ff4_0000 + i * 24, 8 + 511 * 3),
             (&|i| if i % 2 == 0 { 0 } else { noise(i) }, 256 * 8),
             (&noise, 512 * 8),
-            // Small values differ only in their low bits from the zeros between them.
+            // Alternating zeros and ones. Each 1 takes three bytes, because it differs only in its low bits
+            // from the zero in the dictionary.
             (&|i| i % 2, 256 * 3),
         ] {
             assert_eq!(compressed(words).1, TAGS + expected);

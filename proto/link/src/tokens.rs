@@ -62,7 +62,7 @@ struct IssuerEntry {
     grants: Vec<Value>,
 }
 
-/// An element of an entry's `grants`.
+/// A grant (a rule that gives roles to tokens), as it is written in the file [`ISSUERS`].
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GrantEntry {
@@ -98,10 +98,12 @@ struct Grant {
 }
 
 impl Tokens {
-    /// Reads the token files of a directory. Both are optional.
+    /// Reads the files [`TOKENS`] and [`ISSUERS`] from a directory. Both are optional.
     ///
-    /// An invalid file, line or grant admits no caller, so a removed token never survives an error. The exception is
-    /// a key set, which is usually downloaded: if it is unreadable, the issuer keeps its `previous` keys.
+    /// An invalid file, line or grant admits no caller. Its earlier contents are not used instead, because
+    /// they could include a token that has since been removed. The exception is an issuer's file of public
+    /// keys, which is usually downloaded. If that file is unreadable, the issuer keeps the keys that it has
+    /// in `previous`.
     pub(crate) fn read(dir: &Path, previous: &Tokens) -> (Tokens, Problems) {
         let (mut tokens, mut problems) = (Tokens::default(), Problems::default());
         let mut text = |name| read_optional(dir, name).map_err(|error| problems.files.push(error)).ok()?;
@@ -133,8 +135,8 @@ impl Tokens {
         }
         let unknown = || "the token is not known to this cluster".to_string();
         let header = decode_header(token).map_err(|_| unknown())?;
-        // Report an expired token as expired even if no key verifies it. The issuer has often rotated its key
-        // since, and the holder needs a new token either way.
+        // Report an expired token as expired even if no key verifies its signature. The issuer has often
+        // replaced its key since it signed the token, and the caller needs a new token in any case.
         let mut reason = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
@@ -162,8 +164,8 @@ impl Tokens {
     }
 }
 
-/// Returns whether a token's `exp` claim has passed. The signature is not verified, so the result may only explain
-/// a refusal.
+/// Returns whether the expiry time in a token's `exp` claim has passed. This does not verify the signature,
+/// so use the result only to choose an error message, never to accept a token.
 fn claims_past_expiry(token: &str) -> bool {
     let mut rules = Validation::default();
     rules.insecure_disable_signature_validation();
@@ -203,8 +205,8 @@ impl Issuer {
                         .to_string()
                 }
                 Err(what) => {
-                    // If the invalid grant's claims cannot be read, make it match and refuse every token,
-                    // because it may have been meant for any of them.
+                    // Keep the invalid grant without roles, so that it refuses the tokens that it matches. If
+                    // its claims are unreadable, it could be meant for any token, so it matches all of them.
                     let claims = entry["claims"].as_object().cloned().unwrap_or_default();
                     grants.push(Grant { claims, roles: BTreeSet::new(), only: LabelScope::new() });
                     format!("{what}; tokens that it may be meant for are refused")
@@ -228,7 +230,8 @@ impl Issuer {
 }
 
 impl Grant {
-    /// Returns `None` for a well-formed grant that lacks only the `any_subject` confirmation.
+    /// Parses a grant. Returns `None` if the grant is well formed, but matches every user of the issuer and
+    /// does not confirm this with `any_subject`.
     fn parse(entry: &Value) -> Result<Option<Grant>, String> {
         let entry = GrantEntry::deserialize(entry).map_err(|error| error.to_string())?;
         if entry.roles.is_empty() {
@@ -240,8 +243,8 @@ impl Grant {
     }
 }
 
-/// Returns whether the claims exclude any of an issuer's users. With a public issuer such as GitHub Actions,
-/// everybody gets the same `iss` and can choose any `aud`.
+/// Returns whether the claims limit a grant to some of the issuer's users. `iss` and `aud` do not count: with
+/// a public issuer such as GitHub Actions, every user gets the same `iss` and can choose any `aud`.
 fn restricts_subject(claims: &Map<String, Value>) -> bool {
     claims.keys().any(|claim| claim != "iss" && claim != "aud")
 }
@@ -319,7 +322,8 @@ mod tests {
         Tokens::read(dir, &Tokens::default())
     }
 
-    /// Writes an issuer with these grants, and returns a token of the repository `acme/kernel`.
+    /// Writes the configuration files for a JWT issuer with these grants. Returns a token that the issuer has
+    /// signed for the repository `acme/kernel`.
     fn write_issuer(dir: &Path, grants: &Value) -> String {
         let key = rcgen::KeyPair::generate().unwrap();
         let part = |from| URL_SAFE_NO_PAD.encode(&key.public_key_raw()[from..from + 32]);

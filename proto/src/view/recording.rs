@@ -63,10 +63,10 @@ impl RecordingView {
     /// The selector key for the outcome of the most recent replay.
     pub const RESULT: &str = "result";
 
-    /// The selector keys that refer to a field if the object has no label with that key.
+    /// The selector keys that refer to a field if the object has no label with that key. The list includes
+    /// the keys of jobs and replicas as well as those of recordings.
     ///
-    /// The store can filter only by labels, so terms with these keys must not be sent to the store. The list also has
-    /// the keys of jobs and replicas.
+    /// Do not send selector terms with these keys to the store, because the store can filter only by labels.
     pub const FIELDS: [&str; 16] = [
         Self::RESULT,
         "name",
