@@ -61,7 +61,8 @@ impl<'a> Backup<'a> {
             Err(error) => drop(damage.insert(name.recording, error)),
         })
         .await?;
-        // Sort by the time of writing, so that verification reads each object about once.
+        // Sort the entries by the time at which they were written, so that verification rarely has to read an
+        // object twice.
         read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
         let (copies, packs) = (HashMap::new(), HashMap::new());
         let mut backup = Backup { catalog, archive, lock, generations, copies, packs, damage };
@@ -73,7 +74,8 @@ impl<'a> Backup<'a> {
         let bucket = &self.archive.bucket;
         let mut lengths = HashMap::new();
         lengths.extend(bucket.list(DATA).await?.iter().map(|object| (object.name.object(), object.bytes)));
-        // Skip the length check for compacted objects, because entries give offsets in the uncompacted form.
+        // Give compacted objects an unlimited length, so that they pass the length check. The offsets in
+        // entries refer to the uncompacted form, so they cannot be compared with the compacted length.
         lengths.extend(bucket.list(DENSE).await?.iter().map(|object| (object.name.object(), u64::MAX)));
         let check_length = |object: &str, from: u32, bytes: u32| {
             let length = lengths.get(&object_number(object));
@@ -128,13 +130,13 @@ impl<'a> Backup<'a> {
                 "the cluster has only part of it, but the backup has the complete recording; run `heddle restore {}`",
                 self.archive.settings.url
             );
-            // Rewrite an entry that another cluster wrote before this cluster took over the backup. A cluster
-            // deletes only its own entries, so it could otherwise never delete this recording from the
-            // backup.
+            // If another cluster wrote the entry before this cluster took over the backup, write the entry
+            // again. A cluster deletes only the entries that it wrote, so this cluster could otherwise never
+            // delete the recording from the backup.
             is_current &= *is_ours;
-            // If the recording was deleted and then restored, write an entry that is newer than the deletion
-            // record, or a sweep would delete the copy. Do the same if its legal hold was removed and set
-            // again.
+            // If the recording was deleted and then restored, write an entry that is newer than the record of
+            // the deletion. Otherwise a sweep would delete the backup's copy. Likewise, write a new entry if
+            // the recording's legal hold was removed and then set again.
             if is_current && let Some(deletion) = self.catalog.deletion(id).await? {
                 is_current = deletion.at_unix_ms < entry.archived_unix_ms;
             }

@@ -18,8 +18,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How many times an object is read before a wrong result is blamed on the stored object rather than on the
-/// transfer.
+/// The number of attempts to read an object that arrives corrupt. If all attempts fail, the stored object is
+/// considered corrupt, not the transfer.
 pub(crate) const READS: u32 = 4;
 
 /// The objects below one URL. Clones share connections.
@@ -214,8 +214,9 @@ impl Bucket {
         Ok(format!("{error:#}"))
     }
 
-    /// Like [`Bucket::damage`], for callers that would continue without the object. A persistent server error
-    /// does not count as damage, because the object may be readable again in a minute.
+    /// Like [`Bucket::damage`], but a persistent server error is returned as an error and does not count as
+    /// damage. Use this if the caller skips damaged objects, because after a server error the object may soon
+    /// be readable again.
     pub(crate) async fn certain_damage(&self, error: anyhow::Error) -> Result<String> {
         match failure_of(&error) {
             Some(Failure::Other) => Err(error),

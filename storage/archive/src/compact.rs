@@ -1,12 +1,13 @@
 //! Compaction, which rewrites plain objects of packs in the smaller [compacted](crate::compacted) format.
 //!
-//! A recording's packs are compressed against its own earlier packs and against the packs of its *reference*.
-//! The reference is the earlier recording that first stored most of the data that this recording shares,
-//! typically the first run of the same kernel or disk. Other runs are never used as bases, so that reading a
-//! recording touches few others, and deleting a recording frees its space.
+//! A recording's packs are compressed against its own earlier packs and against the packs of one other
+//! recording, its *reference*. The reference is the earlier recording that first stored most of this
+//! recording's shared data. It is typically the first run of the same kernel or disk. No other recording is
+//! used as a base. Reading a recording therefore needs data from few other recordings, and deleting a
+//! recording frees the space that it used.
 //!
-//! A plain object is deleted only after a new reader, which sees only compacted objects, has read all its
-//! packs back.
+//! A plain object is deleted only after all its packs have been read back from the compacted form, by a
+//! reader that has no cached data and ignores plain objects.
 
 use crate::bases::{all_bases, layouts};
 use crate::compacted::{Contents, DEPTH_MAX, SplitPack, Writer};
@@ -27,9 +28,9 @@ use std::sync::Arc;
 
 /// The default zstd level for compaction.
 pub const DEFAULT_LEVEL: i32 = 9;
-/// A pack serves as a compression base for other packs of its own recording only if its chain of bases is
-/// shorter than this. The rest of the allowed chain length is left for later recordings that are compressed
-/// against this one.
+/// Limits chains of compression bases within one recording. A pack is used as a base for other packs of its
+/// recording only if its own chain of bases is shorter than this. The limit is below [`DEPTH_MAX`], so that
+/// later recordings can still be compressed against this recording.
 const OWN_DEPTH_MAX: u8 = 2;
 
 /// The progress or result of a compaction.
@@ -39,9 +40,9 @@ pub struct CompactionProgress {
     pub total_bytes: u64,
     /// The number of objects compacted so far.
     pub objects: u64,
-    /// The size of the compacted objects before compaction, in bytes.
+    /// The size in bytes that the objects processed so far had before compaction.
     pub bytes_before: u64,
-    /// The size of the compacted objects after compaction, in bytes.
+    /// The size in bytes that these objects have after compaction.
     pub bytes_after: u64,
     /// Objects that were skipped because they are corrupt.
     pub damaged: Vec<String>,
@@ -200,9 +201,11 @@ async fn replace(
     if !plain.parts.iter().all(has_part) {
         return Ok(None);
     }
-    // If other objects are compressed against this one, compress it without bases. That rules out dependency
-    // cycles, and keeps their chains of bases from growing. `own` stays empty if the rewrite fails, because
-    // it must list only packs that exist.
+    // If other objects are compressed against this object, compress this object without bases. That rules out
+    // dependency cycles, and does not lengthen the other objects' chains of bases.
+    //
+    // `own` is the index of this recording's packs. If the rewrite fails, `own` is left empty, because it
+    // must not list packs that were never written.
     let indexes = (!plain.is_base).then(|| (reference.clone(), std::mem::take(own)));
     let rewriting = tokio::task::spawn_blocking(move || rewrite(object, &bytes, indexes, level));
     let Some((bytes, index)) =
@@ -252,9 +255,9 @@ async fn delete_replaced(lock: &Lock<'_>, name: Name) -> Result<()> {
     }
 }
 
-/// Returns the compacted form of an object, and its recording's similarity index with the object's packs
-/// added. Returns `None` if the object is corrupt. Without `indexes`, no pack is compressed against other
-/// packs.
+/// Compacts an object, or returns `None` if the object is corrupt. Returns the compacted bytes and the
+/// recording's similarity index, to which the object's packs have been added. If `indexes` is `None`, no pack
+/// is compressed against other packs.
 fn rewrite(
     object: u64,
     bytes: &Bytes,

@@ -29,7 +29,8 @@ const HEAD_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of a pack's contents and of a zstd prefix. It is twice the largest pack that the store
 /// accepts.
 pub(crate) const CONTENTS_BYTES_MAX: usize = 16 << 20;
-/// The base-2 logarithm of the zstd window size. The window covers both the prefix and the contents.
+/// The base-2 logarithm of the zstd window size. The window is large enough for a pack's contents together
+/// with its dictionary (the zstd prefix).
 const WINDOW_LOG: u32 = 25;
 /// The maximum length of a chain of packs in which each is compressed against the next. Reading a pack
 /// requires reading its whole chain.
@@ -187,7 +188,8 @@ pub struct BlockRange {
     pub blocks: u16,
 }
 
-/// The blocks of a pack, decompressed if compressing them again reproduces the same bytes.
+/// The blocks of a pack. A block is held decompressed if compressing it again reproduces its original bytes.
+/// Any other block is held as it is in the pack.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Contents {
     all: Vec<u8>,

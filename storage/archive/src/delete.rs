@@ -58,8 +58,9 @@ pub(crate) async fn data(
     let mut rest = unneeded;
     while !rest.is_empty() {
         let batch = &rest[..rest.len().min(OBJECTS_PER_LEASE)];
-        // Create the deletion lease before the checks, so that a process that claims these objects after the
-        // checks waits for this deletion (see the module `fence`).
+        // Create the deletion lease before checking that the objects may be deleted. If another process
+        // starts to use the objects after that check, it sees the lease and waits until the deletion has
+        // ended (see the module `fence`).
         let (lease, deadline) = (rand::random(), Instant::now() + LEASE_DURATION);
         bucket.create(&Name::Lease(lease), lock.archive.settings.owner.clone().into()).await?;
         let in_use = match check(lock, store, batch).await {
@@ -68,8 +69,8 @@ pub(crate) async fn data(
         };
         let deleted_before = outcome.deleted.len();
         for (index, (name, evidence)) in batch.iter().enumerate() {
-            // On a slow service, leave the remaining objects to the next lease, so that no request hits the
-            // deadline.
+            // If half of the lease's time has passed, delete the remaining objects under a new lease. On a
+            // slow object store, a request could otherwise still be running when the lease expires.
             if index > 0 && Instant::now() + LEASE_DURATION / 2 > deadline {
                 break;
             }

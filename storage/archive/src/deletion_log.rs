@@ -1,9 +1,10 @@
 //! The deletion log, which lists the objects that a sweep has decided to delete but may not have deleted yet.
 //!
-//! A sweep writes a record before it deletes anything, and removes the record when nothing in it is left. The record
-//! is the evidence for a later sweep if this one crashes, if the bucket refuses deletions, or if an object must stay
-//! for a while because another recording is compacted against it. It also keeps a restore from bringing back a
-//! recording whose data is already partly deleted.
+//! A sweep writes a record before it deletes anything, and removes the record once all the listed objects are
+//! gone. If objects remain, the record tells a later sweep that it may delete them. Objects can remain
+//! because the sweep crashed, because the bucket refused to delete them, or because another recording is
+//! still compressed against them. The record also keeps a restore from bringing back a recording whose data
+//! is already partly deleted.
 
 use crate::bucket::Bucket;
 use crate::format::{object_name, object_number};
@@ -15,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One record of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The name and `archived_unix_ms` of the last entry of each deleted recording. The time distinguishes it from a
-    /// later entry of the same name, which a recording gets if it is imported and archived again.
+    /// The name and `archived_unix_ms` of the last entry of each deleted recording. The name alone is not
+    /// enough: if the recording is imported and archived again, its new entry can have the same name.
     pub entries: BTreeMap<String, u64>,
     /// The names of objects that deleted or replaced entries referred to.
     pub objects: BTreeSet<String>,

@@ -1,11 +1,13 @@
-//! Keeps deletions from racing with other work, using only objects that are created if absent.
+//! Prevents races between deletions and other work on an archive. The only atomic operation that this needs
+//! from the object store is to create an object if it does not exist yet.
 //!
 //! ```text
 //! a deleter   creates a deletion lease > checks that it may still delete > deletes > ends the lease
 //! any other   makes its claim          > waits for the existing leases   > checks which objects exist
 //! ```
-//! Either the deleter sees the claim, or the claimant sees the deletions. A claim is a new owner's epoch, a
-//! newly taken [`Lock`], or a row of the store that refers to a new object.
+//! Either the deleting process sees the claim and does not delete, or the claiming process sees that the
+//! objects are gone. A process makes a claim by starting a new epoch as the archive's owner, by taking a
+//! [`Lock`], or by making a row of the store refer to a new object.
 //!
 //! A lease ends when its object is deleted. If the bucket refuses that, an end marker is created instead, so
 //! that no other process has to wait. Locks are stored in the folder `turns/`, and leases in `rounds/`.
@@ -23,8 +25,8 @@ use tokio::time::Instant;
 
 /// The duration of a deletion lease. Its holder starts no deletion after this time.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(20);
-/// The time after which other processes end a deletion lease that is still open. They assume that its holder
-/// has died, and that all of its requests have reached the object store.
+/// The time after which other processes end a deletion lease that is still open. They assume that the lease's
+/// holder has died, and that none of the holder's requests is still on its way to the object store.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(40);
 const ENDED: &str = "ended";
 const POLL: Duration = Duration::from_millis(100);
@@ -72,8 +74,9 @@ async fn remove_old_markers(bucket: &Bucket, lock: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether a marker exists and has the contents that Heddle writes: a number, an owner's name or "ended". A
-/// user's file can have the name of a marker by accident, for example `turns/20240101`.
+/// Returns whether a lock or lease object exists and has contents that Heddle writes: a number, an owner's
+/// name or "ended". The name alone is not enough, because a user's file could happen to have a name such as
+/// `turns/20240101`.
 async fn is_our_marker(bucket: &Bucket, name: &Name) -> Result<bool> {
     let text = match bucket.get_range(name, 0, 32).await {
         Err(error) if failure_of(&error) == Some(Failure::Missing) => return Ok(false),
@@ -90,8 +93,9 @@ pub(crate) async fn highest(bucket: &Bucket, folder: &str) -> Result<u64> {
     })
 }
 
-/// Claims the next epoch or lock number. `bytes` must differ from those of any competitor. When this returns,
-/// the holders of lower numbers have stopped deleting.
+/// Creates the object for the next epoch or lock number, and returns that number. `bytes` is the object's
+/// contents, and must differ from what any competing process writes. When this function returns, the
+/// processes that hold lower numbers have stopped deleting.
 pub(crate) async fn claim(bucket: &Bucket, folder: &str, name: fn(u64) -> Name, bytes: Bytes) -> Result<u64> {
     loop {
         let number = highest(bucket, folder).await? + 1;

@@ -56,9 +56,9 @@ impl History {
 
     /// Returns the recording's latest archive entry if that entry has a legal hold.
     ///
-    /// The entry with the highest generation and the entry with the latest time both count as the latest.
-    /// They can differ, because a recording that was deleted and archived again may restart at generation 1,
-    /// and an operator may recover its old entries.
+    /// This checks two entries: the one with the highest generation and the one that was written last. They
+    /// can be different entries. A recording that was deleted and archived again may restart at generation 1,
+    /// and an operator may then recover its old entries, which have higher generations.
     pub fn held(&self) -> Option<&Entry> {
         let latest = self.intact().max_by_key(|(_, entry)| entry.archived_unix_ms);
         latest.into_iter().chain(self.current()).map(|(_, entry)| entry).find(|entry| entry.hold().is_some())

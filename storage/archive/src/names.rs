@@ -48,7 +48,8 @@ pub enum Name {
     Lock(u64),
     /// A deletion lease, which announces that a process is deleting objects.
     Lease(u64),
-    /// A marker that ends a deletion lease whose object the bucket refused to delete.
+    /// A marker which says that a deletion lease has ended. It is created if the bucket refuses to delete the
+    /// `Lease` object.
     EndedLease(u64),
     /// A temporary object that tests the bucket's permissions.
     Probe(u64),

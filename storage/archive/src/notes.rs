@@ -44,8 +44,8 @@ pub async fn next_number(archive: &Archive) -> Result<u64> {
     Ok(unix_ms().max(current(&archive.bucket).await?.map_or(0, |(number, _)| number + 1)))
 }
 
-/// Writes a new object to `notes/` and deletes the older ones, except the last one from each cluster that
-/// owned the archive before.
+/// Writes a new object to `notes/` and deletes the older objects there. The last object of each previous
+/// owner of the archive is kept.
 pub async fn write(archive: &Archive, number: u64, notes: &[Note]) -> Result<()> {
     archive.ensure_ours().await?;
     let name = Name::Notes { number, owner: archive.settings.owner.clone() };

@@ -38,7 +38,8 @@ pub struct Objects {
     packs: Cache<Bytes>,
     /// The form of each object to try first.
     forms: Mutex<LruCache<u64, Form>>,
-    /// Whether plain objects are ignored, to check that a compacted object can be read without them.
+    /// Whether the reader ignores plain objects. Compaction uses this to check that the compacted form is
+    /// readable on its own.
     is_compacted_only: bool,
 }
 
@@ -111,20 +112,20 @@ impl Objects {
                     }
                     return Ok(bytes);
                 }
-                // Do not try the object's other form (plain or compacted), because that would only repeat the
-                // same timeouts.
+                // The request failed for a reason such as a timeout. Do not try the object's other form
+                // (plain or compacted), because that request would fail in the same way.
                 Err(error) if failure_of(&error) == Some(Failure::Other) => return Err(error),
                 Err(error) => errors.push(error),
             }
         }
         // A cached head may belong to a compacted object that has been replaced since.
         self.clear(object);
-        // It is normal for either the plain or the compacted form to be absent, so prefer to report any other
-        // error, such as a missing base.
+        // Both forms have failed. An object normally exists in only one form, so "not found" says little.
+        // Report the other error if there is one, such as a missing compression base.
         let is_absent =
             |error: &anyhow::Error| failure_of(error) == Some(Failure::Missing) && error.chain().count() <= 2;
         let error = errors.into_iter().min_by_key(is_absent);
-        Err(error.expect("both forms have failed"))
+        Err(error.expect("each failed read has added an error"))
     }
 
     async fn read_compacted(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
@@ -207,8 +208,8 @@ impl Objects {
         check(self.read(object, from.into(), bytes.into()).await?)
     }
 
-    /// Repeats a read whose data is invalid (the inner error), because the data may have been corrupted in
-    /// transit.
+    /// Calls `read` again if it returns invalid data, because the data may have been corrupted in transit.
+    /// `read` reports invalid data as `Ok(Err(_))`.
     async fn retry_if_corrupt<T, R>(&self, object: u64, read: impl Fn() -> R) -> Result<T>
     where
         R: Future<Output = Result<Result<T>>>,
@@ -234,8 +235,9 @@ impl Objects {
         self.heads.get((object, 0), self.retry_if_corrupt(object, open)).await
     }
 
-    /// Returns the blocks of the pack at offset `from`. The pack's depth must be less than `above`, which
-    /// rules out cycles.
+    /// Returns the blocks of the pack at offset `from` in `object`. Fails unless the pack's depth (the length
+    /// of its chain of compression bases) is less than `above`. This prevents endless recursion if the bases
+    /// form a cycle.
     pub(crate) fn contents(
         &self,
         object: u64,

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 pub enum Ownership {
     /// The newest owner object names this cluster.
     Ours,
-    /// This cluster's owner object is missing, but this cluster was the last one to write.
+    /// The object that names this cluster as the owner is missing, but this cluster was the last to write to
+    /// the archive.
     OursUnmarked,
     /// Another cluster is the owner.
     Fenced,
@@ -67,8 +68,9 @@ impl Archive {
         let newest = newest(&self.bucket).await?;
         if let Some(Owner { epoch, owner, notes, .. }) = &newest {
             if *owner == self.settings.owner {
-                // If another cluster has written to `notes/` since this epoch started, it has taken the
-                // archive over, and its owner object was lost.
+                // The newest owner object names this cluster. But if another cluster has written to `notes/`
+                // since this epoch started, that cluster has taken over the archive, and the owner object
+                // that it wrote was lost.
                 let started = notes.unwrap_or(if *epoch == 1 { 0 } else { u64::MAX });
                 let current = notes::current(&self.bucket).await?;
                 let is_taken = current.is_some_and(|(number, writer)| writer != *owner && number > started);
@@ -89,7 +91,7 @@ impl Archive {
     pub async fn ensure_ours(&self) -> Result<()> {
         if self.check_ours().await? == Ownership::OursUnmarked {
             tracing::warn!(
-                "the owner object of {} was lost and is written again; check that no lifecycle rule expires objects there",
+                "the owner object of {} was lost, so it is being recreated; check that no lifecycle rule expires objects there",
                 self.settings.url
             );
             let epoch = self.settings.epoch.max(highest(&self.bucket, OWNERS).await? + 1);
@@ -121,8 +123,8 @@ impl Archive {
     /// Returns whether this cluster was the last to write to the archive, or `None` if the archive has no
     /// entries and no notes.
     ///
-    /// A cluster that takes over writes new notes and then a newer entry for each recording, so this checks
-    /// both for another writer.
+    /// A cluster that takes over an archive first writes new notes, and then a newer entry for each
+    /// recording. This function therefore checks who wrote the notes as well as who wrote the entries.
     async fn was_last_writer(&self) -> Result<Option<bool>> {
         let ours = &self.settings.owner;
         let notes_are_ours = notes::current(&self.bucket).await?.map(|(_, owner)| owner == *ours);

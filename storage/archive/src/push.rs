@@ -52,8 +52,8 @@ pub async fn push(
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
     let (mut moved_bytes, mut mended) = (0, 0);
     if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
-        // The archive entry that the store refers to is lost or was swept, and the archived log may be gone
-        // too. `verify` repairs the copy and writes a new entry.
+        // The archive entry that the store refers to was lost, or a sweep deleted it. The archived log may be
+        // gone too. `verify` repairs the archived copy and writes a new entry.
         mended = verify(catalog, archive, &[], id).await?.mended;
         (row, needs_check, has_wrong_hold) = (store.get(id).await?, false, false);
     }
@@ -77,8 +77,8 @@ pub async fn push(
         needs_check = needs_check || !shared_packs_are_intact(archive, &entry, &before).await;
         row = store.get(id).await?;
     };
-    // Wait for running deletions before checking that the objects exist, because a sweep may have chosen one
-    // of them before the store referred to it.
+    // A sweep may have chosen to delete one of the objects before the store referred to it. Wait for running
+    // deletions to finish, and only then check that the objects exist.
     wait_for_leases(&archive.bucket).await?;
     let mut names = existing_objects(archive, id, done.generation).await?;
     if needs_check || names.is_none() {
@@ -88,8 +88,8 @@ pub async fn push(
     if !keeps_here {
         let mut names = names
             .context("the recording's objects disappeared from the archive while it was being archived")?;
-        // Have the replicas read only the entry and one data object. The newly written entry proves that they
-        // see this archive, and the data object proves that they have permission to read data.
+        // Test the replicas' access with only two objects. Reading the newly written entry proves that a
+        // replica is using this archive. Reading one data object proves that it has permission to read data.
         names.truncate(2);
         probe::replicas_can_read(store, &names)
             .await
@@ -118,8 +118,8 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
     Ok(Some(names))
 }
 
-/// Reads the packs that were archived earlier with other recordings and are still on the replicas' disks. Returns whether
-/// they are intact.
+/// Returns whether the archived copies of this recording's shared packs are intact. This reads only the packs
+/// that were archived earlier with other recordings and that are still on the replicas' disks.
 async fn shared_packs_are_intact(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
     let here = before.iter().filter(|pack| !pack.shelved);
     let was_archived: HashMap<&[u8], bool> = here.map(|pack| (&pack.pack[..], pack.object > 0)).collect();

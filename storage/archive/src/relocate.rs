@@ -40,7 +40,8 @@ pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<
     for row in rows {
         let id = RecordingId::from_slice(&row.recording)?;
         let (packs, _) = catalog.store.packs(id).await?;
-        // A recording that was never archived can still share evicted packs with one that was.
+        // Check even a recording that was never archived. It can share packs with an archived recording, and
+        // those packs may have been evicted from the replicas' disks.
         let mut needed =
             packs.iter().filter(|pack| pack.shelved || row.archived.is_some() && pack.object > 0);
         let has_packs = needed.all(|pack| objects.has(pack.object, pack.from, pack.bytes));

@@ -24,7 +24,8 @@ pub(crate) enum Failure {
     Other,
 }
 
-/// A failed request. It has no `source`, because each error of the client already repeats its causes.
+/// A failed request. Its `Error::source` is `None`, because the messages of the object store client already
+/// include their causes.
 #[derive(Debug)]
 pub(crate) struct RequestError {
     pub failure: Failure,

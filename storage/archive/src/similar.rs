@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-/// A rolling hash below this value is kept as a feature (a fingerprint of the data). This samples one
-/// position in 128.
+/// A rolling hash is kept as a feature (a fingerprint of the data) only if it is below this value. On
+/// average, one position in 128 produces a feature.
 const FEATURE_BELOW: u64 = u64::MAX / 128;
-/// A pack is chosen as a compression base only if it shares at least 1/N of the new pack's features. A less
-/// similar pack is not worth reading.
+/// A pack is chosen as a compression base only if it shares at least 1/N of the new pack's features, where N
+/// is this value. A less similar pack would save too little space to justify reading it.
 const BASE_SHARE_DIVISOR: usize = 200;
 /// The maximum total size of the pack contents in one index.
 const INDEXED_BYTES_MAX: usize = 512 << 20;
@@ -65,8 +65,8 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
                 *shared.entry(((index, *base as usize), *block)).or_insert(0) += 1;
             }
         }
-        // Choose one similar block per 4 KiB page plus one more, because data that has moved can straddle an
-        // extra page.
+        // Choose one similar block for each 4 KiB page of this block. Choose one more, because data that has
+        // moved can overlap one more page than before.
         for ((base, block), count) in top_counts(shared, block.len() / 4096 + 1) {
             *scores.entry(base).or_insert(0) += count;
             similar.push((base, block));

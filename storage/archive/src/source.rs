@@ -94,8 +94,9 @@ impl Source<'_> {
 /// Reads the archived log of `entry`, checks that it equals the log of `row`, and uploads it if `to` is
 /// given.
 ///
-/// The chunk headers are relinked to match the hash chain of `row`. Two copies of one log can differ in these
-/// headers, because a restore restarts the chain at zero.
+/// Each chunk header holds the id of the previous chunk. These ids can differ between two copies of one log,
+/// because a restore sets the id in the first header to zero. This function therefore rewrites the ids to
+/// match the log of `row`.
 async fn copy_log_of(
     objects: &Objects,
     entry: &Entry,

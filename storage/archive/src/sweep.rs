@@ -35,8 +35,8 @@ pub struct Options {
     pub is_dry_run: bool,
 }
 
-/// The kind of location that is swept. It matters because the store's rows can refer to objects in the
-/// archive, but never in a backup.
+/// Whether the sweep runs on the archive or on a backup. The store's rows can refer to objects in the
+/// archive, but never to objects in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     Archive,
@@ -64,7 +64,7 @@ pub struct SweepReport {
     pub damage: Vec<String>,
 }
 
-/// A recording that only the archive or backup has.
+/// A recording that is in the archive or backup, but not in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unreferenced {
     /// The recording's id.
@@ -95,8 +95,9 @@ impl Sweep<'_> {
     /// Runs the sweep. Without a lock, this is a dry run.
     pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<SweepReport> {
         let (bucket, mut swept) = (&self.archive.bucket, SweepReport::default());
-        // List the objects first, then the entries, then the store's rows. A recording that is archived
-        // concurrently can then only make more objects look needed, never fewer.
+        // List the objects first, then the entries, then the store's rows. In this order, a recording that is
+        // archived during the sweep can make the sweep keep more objects, but cannot make it delete a needed
+        // object.
         let mut temporary = vec![];
         let mut scan = async |folder| {
             let listing = bucket.scan(folder).await?;
@@ -197,8 +198,9 @@ impl Sweep<'_> {
             }
         }
 
-        // Keep the compression bases of every object that is kept, even an unreferenced object, because an
-        // operator may still recover the deleted entry that refers to it.
+        // An object that is kept must stay readable, so also keep the objects that it is compressed against.
+        // This applies even to an unreferenced object, because an operator may still recover a deleted entry
+        // that refers to it.
         let staying = swept.unreferenced_objects.iter().chain(new).filter_map(|object| object.name.object());
         let bases: HashSet<u64> =
             all_bases(&layouts(bucket, &compacted, &staying.collect()).await?).collect();
@@ -264,7 +266,8 @@ fn new_record(entries: &Entries, log: &DeletionLog) -> Record {
     record
 }
 
-/// Returns the records of the log whose entries and objects are all gone or in use again.
+/// Returns the records of the deletion log that are no longer needed. A record is no longer needed once each
+/// entry and object that it lists has been deleted or is in use again.
 fn finished_records<'a>(
     log: &DeletionLog,
     entries: &Entries,

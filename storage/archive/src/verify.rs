@@ -73,8 +73,8 @@ async fn check_and_repair(
     let (generation, bytes) = (archived.generation, archived.bytes);
     let mut done = Archived { generation, bytes, ..Archived::default() };
     if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
-        // If the location is empty, fail instead of repairing, because an unmounted disk looks as if every
-        // object were lost.
+        // If the archive is completely empty, fail instead of repairing it. Its disk may only be unmounted,
+        // which looks the same as losing every object.
         if archive.ownership().await? == Ownership::Empty {
             archive.check_ours().await?;
         }

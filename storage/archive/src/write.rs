@@ -19,8 +19,8 @@ use std::collections::HashSet;
 
 /// The minimum number of bytes of packs that are uploaded before their locations are reported to the store.
 const STEP_BYTES: u64 = 3 * OBJECT_BYTES as u64;
-/// The maximum number of upload steps per recording. Each step lists all packs, so a large recording uses
-/// larger steps.
+/// The maximum number of steps in which a recording's packs are uploaded. Each step asks the store for a list
+/// of all the packs. To limit that cost, a large recording uploads more data per step.
 const STEPS_MAX: u64 = 100;
 
 /// The damaged data of an archived recording, which must be uploaded again.
@@ -41,9 +41,9 @@ pub(crate) async fn write(
 ) -> Result<(Archived, Entry)> {
     let (store, id) = (source.store, source.id);
     archive.ensure_ours().await?;
-    // Read the existing entries before the store's row, so that an entry for an older row never supersedes
-    // one for a newer row. If another writer adds an entry in between, both writers choose the same
-    // generation, and this write fails.
+    // Read the existing entries before reading the recording's row from the store. Otherwise an entry built
+    // from an outdated row could get a higher generation than an entry built from a newer row. If another
+    // writer adds an entry after this read, both writers choose the same generation, and this write fails.
     let history = History::read(&archive.bucket, id).await?;
     let read_unix_ms = unix_ms();
     let row = store.get(id).await?;
@@ -57,8 +57,9 @@ pub(crate) async fn write(
         tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
     let known = match &row.archived {
         Some(archived) => archived.generation,
-        // If the recording was deleted and imported again, continue from its last generation. Its old entries
-        // then cannot outrank the new ones if an operator recovers them.
+        // If the recording was deleted and then imported again, continue counting from the generation that it
+        // had when it was deleted. If an operator later recovers its old entries, the new entries still have
+        // higher generations.
         None => catalog.deletion(id).await?.map_or(0, |deletion| deletion.generation),
     };
     let generation = known.max(history.newest_name().map_or(0, |name| name.generation)) + 1;
@@ -111,8 +112,8 @@ async fn write_packs(
             return Ok((packs.iter().map(to_pack_part).collect::<Result<_>>()?, sent));
         }
         let mut written = source.copy_packs(&archive.bucket, step).await?;
-        // Read the pack locations back from the store, which keeps the first location reported for each pack.
-        // Another recording that shares some of these packs may have been archived concurrently.
+        // Another recording that shares some of these packs may have been archived in the meantime. The store
+        // keeps the first location reported for each pack, so read the locations from the store again.
         let (packs, _) = store.packs(id).await?;
         let lacking: HashSet<_> = packs.iter().filter(lacks).map(|pack| &pack.pack[..]).collect();
         written.retain(|pack| lacking.contains(&pack.pack[..]));

@@ -1,8 +1,10 @@
 //! Objects as files in a directory. All functions block.
 //!
-//! This does not use the local backend of `object_store`, for two reasons. Its listings follow symbolic links into
-//! other people's directories. And its files belong to the user who wrote them, so one `sudo heddle archive compact`
-//! would lock the services out. Here, new files and folders inherit the owner, group and mode of the root directory.
+//! This module does not use the local backend of `object_store`, for two reasons. First, that backend follows
+//! symbolic links when it lists files, so it could list other people's directories. Second, its files belong
+//! to the user who wrote them, so after one `sudo heddle archive compact`, Heddle's services could no longer
+//! access them. In this module, new files and folders inherit the owner, group and mode of the root
+//! directory.
 
 use super::Found;
 use bytes::Bytes;

@@ -50,8 +50,8 @@ impl Service {
         })
     }
 
-    /// Returns the key of an object. `Path::from` percent-encodes characters such as `é` and `#`, and
-    /// existing archives have keys of that form.
+    /// Returns the key of an object. `Path::from` percent-encodes characters such as `é` and `#`. This
+    /// encoding must not change, because the keys in existing archives use it.
     fn path(&self, name: &str) -> Path {
         Path::from(format!("{}/{name}", self.prefix))
     }

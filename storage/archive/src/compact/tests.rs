@@ -104,8 +104,9 @@ async fn detects_a_corrupt_compacted_object() {
     }
 }
 
-/// If an operator recovers the deleted plain form of an object, compacting it again must not compress it
-/// against objects that depend on it. This holds even if its compacted form is missing or corrupt.
+/// An operator recovers the deleted plain form of an object that other objects are compressed against. When
+/// the object is compacted again, those other objects must not become its bases, even if its earlier
+/// compacted form is missing or corrupt.
 #[tokio::test]
 async fn compacts_an_undeleted_base_without_losing_data() {
     for compacted_form in ["intact", "corrupt", "missing"] {

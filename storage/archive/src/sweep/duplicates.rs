@@ -90,7 +90,8 @@ impl Sweep<'_> {
     /// Returns whether an object starts like one that Heddle writes.
     pub(super) async fn has_our_format(&self, name: &Name) -> Result<bool> {
         let magic = self.archive.bucket.get_range(name, 0, 4).await?;
-        // An interrupted upload leaves an empty file, or the start of data or of an entry.
+        // The temporary file of an interrupted upload is empty, or it holds the first part of a data object
+        // or of an entry.
         let is_upload = matches!(name, Name::Temporary(..)) && matches!(&magic[..], b"" | b"{\"ve");
         Ok(is_upload || matches!(&magic[..], b"HDLP" | b"HDLC" | b"HDLD"))
     }

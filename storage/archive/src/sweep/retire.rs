@@ -64,8 +64,8 @@ impl Summary {
     fn is_covered_by(&self, deletion: &Deletion, hold_released_unix_ms: u64) -> bool {
         let is_held = self.is_held && hold_released_unix_ms < self.archived_unix_ms;
         let was_known = deletion.archived_unix_ms == self.archived_unix_ms;
-        // An entry that was written after the deletion belongs to a recording that has since been imported or
-        // restored, so the deletion does not apply.
+        // If the entry was written after the deletion, the recording has since been imported or restored. The
+        // deletion then does not apply to the entry.
         let is_later = !was_known && self.archived_unix_ms > deletion.at_unix_ms;
         !is_held && !is_later && !deletion.extent.is_part_of(self.extent)
     }
@@ -106,7 +106,8 @@ impl Sweep<'_> {
         log: &DeletionLog,
         swept: &mut SweepReport,
     ) -> Result<Entries> {
-        // A backup drops the entries of deleted recordings at once, so that a restore does not bring them back.
+        // In a backup, entries have no grace period. The entry of a deleted recording is removed at once, so
+        // that a restore does not bring the recording back.
         let is_eligible =
             |entry: &&ListedObject| self.target == Target::Backup || entry.age >= self.options.grace_period;
         let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
@@ -169,16 +170,16 @@ impl Sweep<'_> {
     ) -> Result<Option<Evidence>> {
         let Some(newest) = generations.last() else { return Ok(None) };
         let intact = generations.iter().filter_map(|entry| entry.summary.as_ref().ok());
-        // The deletion must apply both to the entry with the highest generation and to the entry with the
-        // latest time, because these can differ (see `History::held`).
+        // Check the deletion against two entries: the one with the highest generation and the one that was
+        // written last. They can be different entries (see `History::held`).
         let latest = intact.clone().max_by_key(|summary| summary.archived_unix_ms);
         let last: Vec<&Summary> = latest.into_iter().chain(intact.clone().next_back()).collect();
         let is_latest = latest.is_none_or(|latest| latest.archived_unix_ms == newest.archived_unix_ms());
         if is_latest && log.has_entry(&newest.name, newest.archived_unix_ms()) {
             return Ok(Some(Evidence::RecordedDeletion));
         }
-        // Keep an entry that another cluster wrote. This cluster has then deleted only its own copy of the
-        // recording, for example after testing a restore.
+        // Keep an entry that another cluster wrote. In that case this cluster has deleted only its own copy
+        // of the recording, for example a copy that it restored as a test.
         if newest.name.owner != self.archive.settings.owner {
             return Ok(None);
         }
@@ -241,8 +242,9 @@ impl Sweep<'_> {
         if older.is_empty() || !current.objects.iter().all(|object| present.contains(object)) {
             return Ok(0);
         }
-        // Before deleting the older entries, verify the objects that are new in the current entry. Objects
-        // that all the entries share need no check, because they are kept either way.
+        // Before deleting the older entries, verify the objects that are new in the current entry. Skip
+        // objects that all the older entries also refer to, because deleting those entries does not affect
+        // them.
         let is_shared = |object: &u64| {
             older
                 .iter()
@@ -284,7 +286,9 @@ mod tests {
     fn a_deletion_covers_only_what_the_user_deleted() {
         let whole = Extent { events: 100, snapshots: 2, is_truncated: false };
         let part = Extent { events: 40, snapshots: 0, is_truncated: true };
-        // The entry was written at time 20. Columns: held, deleted at, entry known to the store, hold released at.
+        // The entry was written at time 20. `at_unix_ms` is the time of the deletion, `archived_unix_ms` is
+        // the time of the last entry that the store knew of, and `released` is the time at which the legal
+        // hold was removed.
         for (case, is_held, at_unix_ms, archived_unix_ms, released, extent, expected) in [
             ("an ordinary deletion", false, 30, 20, 0, whole, true),
             ("a backup's entry", false, 30, 0, 0, whole, true),
