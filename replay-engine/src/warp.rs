@@ -5,8 +5,9 @@
 //! iothread  warp timer fires    checkpoint ClockVirtualRt;   only wake the vCPU
 //! vcpu      account_warp_timer  checkpoint ClockWarpAccount; bias += VirtualRt time since the start
 //! ```
-//! Only `account_warp_timer` increases the bias. It adds the real time that has passed, so if the host wakes
-//! the vCPU late, the guest sees a late timer.
+//! The bias is the idle time that has been added to the virtual clock. Only `account_warp_timer` increases
+//! it, by the real time that has passed. If the host wakes the vCPU late, the guest's timer therefore fires
+//! late.
 
 use crate::stored::stored;
 use serde::Serialize;

@@ -146,7 +146,7 @@ pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
     if networks != filtered || networks.windows(2).any(|pair| pair[0] == pair[1]) {
         refuse(
             "-netdev".into(),
-            "a network does not have exactly one filter-replay object to isolate it from the host",
+            "each network must have exactly one filter-replay object, which isolates it from the host",
         );
     }
     refused
@@ -164,7 +164,7 @@ pub fn check_icount(icount: &str) -> Result<(), Refused> {
         None => Ok(()),
         Some((key, value)) => refuse(
             format!("-icount {key}={value}"),
-            "unsupported setting; the supported ones are shift=auto or 0 to 10, sleep=on and align=off",
+            "unsupported setting; expected shift=auto, shift=N with N from 0 to 10, sleep=on or align=off",
         ),
     }
 }

@@ -176,7 +176,7 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
         }
     }
     if count > 1 {
-        // Restore the time slice last, because it is validated against the icount and the harts.
+        // Restore the time slice last, because validating it requires the restored icount and harts.
         machine
             .restore_time_slice(turn.ok_or("the snapshot lacks the time slice (entry \"turn\")")?)
             .map_err(|error| error.to_string())?;

@@ -194,7 +194,8 @@ fn snapshot_preserves_pending_alarm() {
     let mut restored = 0;
     for seed in SEEDS {
         let recorded = record(seed);
-        // A snapshot captures the state before the timers at its icount run, so the alarm is still pending.
+        // Take a snapshot at each icount at which the alarm fires. A snapshot is taken before the timers at
+        // that icount run, so in each snapshot the alarm has not fired yet.
         let icounts = recorded.alarms().into_iter().map(|at| recorded.events[at].icount);
         let mut whole = recorded.replay(&recorded.events, Position::default());
         whole.capture_at(icounts.collect());

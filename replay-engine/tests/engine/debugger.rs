@@ -149,8 +149,8 @@ fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>)
     let armed = leaves["timers"]["lists"]["Virtual"].as_array().unwrap().first().map(|timer| {
         let deadline = timer[0].as_i64().unwrap();
         assert_eq!(timer[1], json!({ "Clint": 0 }));
-        // The deadline is a whole number of ticks after the timer was set, so it is within one tick of
-        // `mtimecmp`.
+        // The deadline is the time at which the timer was set plus a whole number of ticks. It can therefore
+        // be later than `mtimecmp`, but by less than one tick.
         let tick = number(&leaves["clint"]["harts"][0]["mtimecmp"]) as i64 * 100;
         assert!(
             (tick..tick + 100).contains(&deadline),
@@ -173,7 +173,8 @@ fn state_leaves_reflect_device_state() {
             let (leaves, deadline) = check_leaves(&mut session);
             armed += usize::from(deadline.is_some());
             match async_event {
-                // The request may not be in flight yet, because it can start and complete at the same icount.
+                // Just before a completion event, the request may not have started yet, because a request can
+                // start and complete at the same icount.
                 AsyncEvent::Block { id } => {
                     let requests = leaves["virtio-block-0"]["in_flight"].as_array().unwrap().iter();
                     in_flight += requests.filter(|request| request["id"] == *id).count();

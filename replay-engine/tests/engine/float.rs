@@ -303,7 +303,7 @@ fn flags_at_the_edges() {
         ),
         (Operation::Divide, [half, 0, 0], Rounding::Up, (DOUBLE.infinity(), flag::DZ)),
         (Operation::Divide, [DOUBLE.infinity(), 0, 0], Rounding::Up, (DOUBLE.infinity(), 0)),
-        // A sum that cancels is -0 only when rounding down.
+        // If the terms of a sum cancel exactly, the result is -0 when rounding down, and +0 otherwise.
         (Operation::Subtract, [half, half, 0], Rounding::Down, (DOUBLE.sign(true), 0)),
         (Operation::Subtract, [half, half, 0], Rounding::NearestAway, (0, 0)),
     ];

@@ -108,7 +108,7 @@ fn wfi_yields_and_machine_idles_when_all_harts_wait() {
     let before = digest(&mut m);
     assert_eq!(run_to(&mut m, 100), Exit::Idle);
     assert_eq!(digest(&mut m), before, "running an idle machine changed its state");
-    // Wake hart 1. It has only a jump and the next WFI to execute.
+    // Wake hart 1. It then executes a jump and reaches the next WFI.
     m.hart_at_mut(1).unwrap().mie = irq::SSI;
     m.hart_at_mut(1).unwrap().mip_soft = irq::SSI;
     assert!(!m.is_idle());
@@ -295,9 +295,9 @@ fn device_interrupts_only_the_enabled_context() {
         0x0074_2023, // 20  sw t2, 0(s0)
         0x1020_0073, // 24  sret
     ];
-    // `setup` sets the UART's priority, enables it for PLIC context 3, and enables its receive interrupt.
-    // `handler` holds the addresses of that context's claim register, a result word and the UART's data
-    // register.
+    // `setup` holds the addresses and values that set the UART's interrupt priority, enable that interrupt
+    // for PLIC context 3, and enable the UART's receive interrupt. `handler` holds three addresses: the claim
+    // register of context 3, a word for the result, and the UART's data register.
     let setup: [(usize, u64); 6] =
         [(1, 0xc00_0028), (2, 1), (3, 0xc00_2180), (4, 1 << 10), (5, 0x1000_0001), (6, 1)];
     let handler: [(usize, u64); 3] = [(8, 0xc20_3004), (9, RAM_BASE + 0x1000), (18, 0x1000_0000)];
@@ -322,8 +322,9 @@ fn device_interrupts_only_the_enabled_context() {
     assert_eq!(m.hart_at(1).unwrap().x[28], u64::from(b'x'));
 }
 
-/// Hart 0 alternately stores one of two routines, and hart 1 calls the routine each time. Hart 0 first writes
-/// the page before it holds any executed code, so hart 0 must notice that its later stores overwrite code.
+/// Hart 0 stores two routines alternately at one address, and hart 1 calls that address after each store. At
+/// the time of the first store, no code in that page has been executed yet. The machine must still notice
+/// that hart 0's later stores overwrite code.
 #[test]
 fn executes_code_rewritten_by_another_hart() {
     let code = [
@@ -344,7 +345,8 @@ fn executes_code_rewritten_by_another_hart() {
     let routine = |value: u64| 0x000f_8067 << 32 | value << 20 | 0x513;
     let registers = [(1, RAM_BASE + 0x1000), (2, routine(1)), (3, routine(1) ^ routine(2))];
     let mut m = machine(&code, 2, &registers, 0);
-    // The first time slices of the two harts take 5 and 9 instructions, and later ones take 4 and 8.
+    // Hart 0's first time slice takes 5 instructions, and hart 1's takes 9. Their later time slices take 4
+    // and 8.
     run_to(&mut m, 14 + 7 * 12);
     let hart = m.hart_at(1).unwrap();
     assert_eq!((hart.x[11], hart.mcause), (0x0102_0102_0102_0102, 0));

@@ -340,7 +340,8 @@ fn log_truncated_anywhere_gives_clear_verdict() {
         let divergence =
             verdict.divergence().unwrap_or_else(|| panic!("truncated at {cut}, but the replay matched"));
         assert_eq!(divergence.kind, DivergenceKind::LogEndedEarly, "truncated at {cut}: {divergence}");
-        // If the log is marked as truncated, the same prefix matches up to its last event.
+        // If the same shortened log is marked as truncated, the replay matches and stops at the log's last
+        // event.
         let replayer = replayer(events.clone(), Position::default(), LogEnd::Truncated);
         let mut emulator = replay_by(replayer, recorded.sleep);
         schedule::replay(&mut emulator, cut as u64);

@@ -105,8 +105,8 @@ fn snapshot_stores_only_changes_since_load() {
     let first = snapshot(&mut tree, &mut guest, &mut blocks);
     let page = |page: u64| guest.ram().slice(page * PAGE as u64, PAGE).unwrap();
     assert!(page(ZEROED).iter().all(|byte| *byte == 0));
-    // The modified page is stored as a patch: its index in the group, a bitmap of the changed words, and the
-    // one changed word.
+    // The modified page is stored as a patch. The patch holds the page's index within its group of 32 pages,
+    // a bitmap of the changed words, and the one changed word.
     let changed = [&[CHANGED as u8 % 32, 1][..], &[0; 63], &page(CHANGED)[..8]].concat();
     let count =
         |bytes: &[u8]| first.blocks.iter().filter(|(_, block)| block.plain().unwrap() == bytes).count();
@@ -130,7 +130,7 @@ fn snapshot_stores_only_changes_since_load() {
         let replayed = other_tree.snapshot(&mut other, &control_state(), Checks::default(), 0);
         assert_eq!((recorded.digest, recorded.root), (replayed.digest, replayed.root));
         assert_eq!(recorded.blocks, replayed.blocks);
-        // The blocks are the page, the two nodes above it and the root.
+        // The blocks are the changed page, the two tree nodes above that page, and the root.
         assert_eq!(recorded.blocks.len(), 4);
     }
     // Restore the power-on snapshot, which refers to no pages.

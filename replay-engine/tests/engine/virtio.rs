@@ -381,8 +381,8 @@ fn reports_ids_negotiates_features_and_requests_reset() {
         assert_eq!(peek(&mut m, device + 0x10), features);
     }
     assert_eq!((peek(&mut m, NET + 0x100), peek(&mut m, NET + 0x104)), (0x1200_5452, 0x5634));
-    // A device rejects features that it did not offer. It also requires VERSION_1 if that feature changes its
-    // data format.
+    // A device rejects a driver that selects a feature that the device did not offer. If VERSION_1 affects
+    // the device's data format, the device also rejects a driver that does not select VERSION_1.
     let cases =
         [(RNG, 0, 1, 11), (RNG, 1 << 5, 1, 3), (RNG, 0, 0, 11), (NET, 1 << 5, 1, 11), (NET, 1 << 5, 0, 3)];
     for (device, low, high, status) in cases {

@@ -31,8 +31,9 @@ fn run_after(
     }
 }
 
-/// Compares an operation with and without NX already set, in all rounding modes. Returns whether the fast
-/// path was observed, which shows as an inexact result that does not raise NX again.
+/// Runs an operation in all rounding modes, with and without the inexact flag (NX) already set, and compares
+/// the results. Returns whether the fast path was seen to run. It can be recognized because it returns an
+/// inexact result without raising NX again.
 fn check(layout: Layout, operation: Operation, operands: [u64; 3], from: &str) -> bool {
     let mut used_host = false;
     for mode in Rounding::ALL {
@@ -78,8 +79,8 @@ fn seeded_operands_with_nx_raised() {
                 }
             }
         }
-        // Of the 24,000 operations, only a small share counts as using the fast path, because exact results
-        // are not counted and many operands need the software implementation.
+        // The limit is only a small share of the 24,000 operations. Many operands need the software
+        // implementation, and `check` cannot detect the fast path if the result is exact.
         assert!(host_count > 1000, "{from}: the fast path was used only {host_count} times");
     }
 }
@@ -110,7 +111,8 @@ fn fast_path_requires_nearest_even_and_nx() {
 fn flags_at_the_edges_with_nx_raised() {
     use Operation::{Add, Divide, Multiply, MultiplyAdd, Root, Subtract};
     let (most, least, infinity) = (f64::MAX, f64::MIN_POSITIVE, f64::INFINITY);
-    // Half of this value is a tie that rounds up to the smallest normal number, and is tiny.
+    // Half of this value lies exactly between the largest subnormal number and the smallest normal number. It
+    // rounds up to the normal number, but still raises the underflow flag.
     let twice = least * (2.0 - f64::EPSILON);
     let (tiny, huge) = (flag::UF | flag::NX, flag::OF | flag::NX);
     let cases = [

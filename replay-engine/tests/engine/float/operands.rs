@@ -36,7 +36,7 @@ impl Layout {
             quiet - 1,
             ones - 1,
             ones,
-            // The smallest normal numbers, and their doubles.
+            // The smallest normal numbers, and numbers that are twice as large.
             self.make(least, 0),
             self.make(least, 1),
             self.make(least, ones),
@@ -129,9 +129,9 @@ impl Layout {
             // Products close to the smallest normal number and to the largest finite number.
             4 => [a, beside(self.host_bits(smallest / x)), b],
             5 => [a, beside(self.host_bits(self.to_host(self.infinity() - 1) / x)), b],
-            // A value at or next to a square.
+            // An operand that is equal or very close to the square of `a`, to test square roots.
             6 => [beside(self.host_bits(x * x)), b, a],
-            // A quotient close to `a`, which is often an edge case.
+            // A division whose result is close to `a`, because `a` is often an edge case.
             7 => [beside(self.host_bits(x * y)), b, a],
             _ => [a, b, self.operand(rng)],
         }

@@ -144,15 +144,15 @@ fn replay_reproduces_recorded_snapshots_and_spans_end_at_them() {
         schedule::replay(&mut whole, seed + 1);
         assert!(whole.verdict().unwrap().is_match(), "seed {seed}");
         let made = whole.take_snapshots();
-        // Compare the snapshots' root hashes too, because they also cover the running checksums and the log
-        // position.
+        // Compare the snapshots' root hashes as well as their digests, because a root hash also covers the
+        // running checksums and the log position.
         let named = |snapshot: &Snapshot| (snapshot.position, snapshot.digest, snapshot.root);
         let is_original = |snapshot: &&Snapshot| snapshot.position.icount % digest_every == 0;
         let again: Vec<_> = made.iter().filter(is_original).map(named).collect();
         let originals = originals.iter().filter(|snapshot| snapshot.position.icount < recorded.end);
         assert_eq!(again, originals.map(named).collect::<Vec<_>>(), "seed {seed}");
-        // A replay from one snapshot to the next must end with the next snapshot's digest, although the log
-        // has no digest event at most of these positions.
+        // A replay from one snapshot to the next must end with the digest that the next snapshot stores. This
+        // must hold even though the log has no digest event at the position of most snapshots.
         for snapshot in &made {
             recorded.blocks.extend(snapshot.blocks.iter().cloned());
         }

@@ -219,8 +219,8 @@ fn border(m: &Machine) -> [u8; 16] {
     [first.unwrap(), second.unwrap()].concat().try_into().unwrap()
 }
 
-/// Returns code that loads and stores on both sides of the boundary, which puts both pages in the TLB for
-/// reads and writes.
+/// Returns code that loads from and stores to each of the two pages. Afterwards the TLB has read and write
+/// entries for both pages.
 fn warm() -> Vec<u32> {
     let store = |offset: u32| (offset >> 5) << 25 | 6 << 20 | 3 << 15 | 3 << 12 | (offset & 31) << 7 | 0x23;
     vec![i(-8, 3, 3, 6, 0x03), store(0xff8), i(0, 3, 3, 6, 0x03), store(0)]

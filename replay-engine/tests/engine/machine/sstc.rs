@@ -42,7 +42,7 @@ fn run_to(m: &mut Machine, icount: u64) {
 
 #[test]
 fn interrupt_becomes_pending_at_the_programmed_tick() {
-    // The write to stimecmp completes at 1 ns, so 50 ticks of 100 ns later is 5001 ns.
+    // The write to stimecmp completes at 1 ns. The timer is due 50 ticks of 100 ns later, at 5001 ns.
     let mut m = waiting(50, 0);
     for (icount, is_pending) in [(1, false), (5000, false), (5001, true)] {
         run_to(&mut m, icount);

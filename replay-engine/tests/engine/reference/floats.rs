@@ -85,8 +85,8 @@ impl Interpreter {
             0b010 => Ok(Rounding::Down),
             0b011 => Ok(Rounding::Up),
             0b100 => Ok(Rounding::NearestAway),
-            // An invalid `frm` is detected during execution, not decoding, so the exception is a
-            // `Stop::Fault`, which takes no virtual time.
+            // An invalid rounding mode in `frm` is detected when the instruction is executed, not when it is
+            // decoded. The exception is therefore a `Stop::Fault`, which does not advance the virtual clock.
             _ => Err(match illegal {
                 Stop::Exception(cause, value) if w >> 12 & 0b111 == 0b111 => Stop::Fault(cause, value),
                 known => known,

@@ -115,7 +115,7 @@ const WORD_SHIFTS: [(u32, u32, u32); 8] = [
 const AMOS: [u32; 9] = [0, 1, 4, 8, 12, 16, 20, 24, 28];
 const LOAD_RESERVED: u32 = 2;
 const STORE_CONDITIONAL: u32 = 3;
-/// The opcodes for instructions whose other bits are all random.
+/// The opcodes from which [`Generator::wild`] chooses. It sets all other bits of the instruction at random.
 const WILD: [u32; 16] = [
     LOAD, LOAD_FP, MISC_MEM, OP_IMM, OP_IMM_32, STORE, STORE_FP, AMO, OP, OP_32, MADD, NMADD, OP_FP, OP_FP,
     OP_FP, RESERVED,
@@ -359,7 +359,8 @@ fn is_straight_line(w: u32) -> bool {
         STORE | LOAD_FP | STORE_FP => POINTERS.contains(&rs1),
         LOAD | AMO => POINTERS.contains(&rs1) && !is_reserved(rd),
         MADD | MSUB | NMSUB | NMADD => true,
-        // The rd field may name an integer or a floating-point register, so assume an integer register.
+        // The rd field may name an integer or a floating-point register. To be safe, treat it as an integer
+        // register, which could be reserved.
         _ => !is_reserved(rd),
     }
 }

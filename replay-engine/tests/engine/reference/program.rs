@@ -65,7 +65,8 @@ fn structured(mut generator: Generator) -> Interpreter {
     let odd = &mut interpreter.x[POINTERS[3] as usize];
     match generator.below(8) {
         0 => *odd = BASE + at as u64 / 8 * 8 + 8 * u64::from(generator.below(64)),
-        // Point to unused space after the code, in the code's second page.
+        // Make the pointer refer to unused space after the code, but still in the second page that holds
+        // code.
         1 | 2 => *odd = BASE + 7 * 1024,
         3 => *odd += u64::from(1 + generator.below(7)),
         4 => *odd = BASE + RAM_BYTES as u64 - 8 * u64::from(generator.below(64)),
