@@ -236,7 +236,14 @@ async fn report_results(
     // cancelled.
     let is_cancelled = (batch.state == BatchState::Cancelled
         || (batch.state == BatchState::Running && has_cancelled_job))
-        && batch.plan.is_some_and(|plan| plan.failures == 0);
+        && batch.plan.as_ref().is_some_and(|plan| plan.failures == 0);
+    if is_cancelled {
+        output::eprint_line(format_args!(
+            "heddle: {id} was cancelled after {} of {}",
+            results.len(),
+            counted(batch.jobs, "job")
+        ));
+    }
     Ok(match code {
         OK if has_timed_out => TIMEOUT,
         OK if is_cancelled => UNEXPECTED,

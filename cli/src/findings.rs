@@ -48,7 +48,7 @@ pub fn text(finding: &Finding) -> String {
     };
     let shortest = plain(finding.recordings.first().map_or("", String::as_str));
     format!(
-        " {recordings} diverged{remark}: {cause}\n   the shortest is {shortest}, at {}; next: {}",
+        " {recordings} diverged{remark}: {cause}\n   the shortest recording is {shortest}, which diverges at or before instruction {}; next: {}",
         grouped(finding.icount),
         plain(&finding.next_step())
     )

@@ -72,6 +72,8 @@ pub struct BadSelector {
 enum Reason {
     #[error("expected KEY=VALUE, KEY!=VALUE, KEY in (A,B), KEY notin (A,B), KEY, !KEY, KEY>N or KEY<N")]
     Syntax,
+    #[error("the operators >= and <= are not supported; use > or <")]
+    OrEqual,
     #[error(transparent)]
     Bound(UnitError),
 }
@@ -131,6 +133,9 @@ fn parse_term(text: &str) -> Result<Term, BadSelector> {
             Some(key) => with_key(key, Test::NotIn(values(&rest[1..]))),
             None => with_key(key, Test::In(values(rest.strip_prefix("==").unwrap_or(&rest[1..])))),
         },
+        Some((_, rest)) if rest[1..].starts_with('=') => {
+            Err(BadSelector { reason: Reason::OrEqual, ..invalid() })
+        }
         Some((key, rest)) => {
             let bound = parse_bound(key.trim(), rest[1..].trim())
                 .map_err(|error| BadSelector { reason: Reason::Bound(error), ..invalid() })?;

@@ -22,7 +22,7 @@ const EXIT_CODES: &str = "  \
   0    Success
   1    Unexpected error
   2    Invalid command line
-  3    A replay diverged, or a guest of `rerun` or `record --repeat` failed
+  3    A replay diverged, `diff` found a difference, or a guest of `rerun` or `record --repeat` failed
   4    Nothing matches the name or selector
   5    Stored data is corrupt
   6    A different emulator or Heddle version is required

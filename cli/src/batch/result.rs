@@ -239,7 +239,7 @@ impl FinishedJob {
             Ok(JobOutput::Replayed(report)) => {
                 let divergence = report.divergence.as_ref()?;
                 let at = grouped(divergence.position.icount);
-                Some(format!("{name}: {}, at {at}{next}", divergence.kind))
+                Some(format!("{name}: diverged ({}) at instruction {at}{next}", divergence.kind))
             }
             Ok(JobOutput::HuntResult(card)) => match &card.hunted.finding {
                 Some(finding) => {
@@ -253,7 +253,8 @@ impl FinishedJob {
             }
             Ok(JobOutput::Archived(archived)) => {
                 let (moved, all) = (grouped(archived.moved_bytes), grouped(archived.bytes));
-                let mut text = format!("{name}: transferred {moved} of {all} bytes");
+                let mut text =
+                    format!("{name}: done; {all} bytes in the archive, {moved} bytes read or written");
                 if archived.mended > 0 {
                     text += &format!("; repaired {}", counted(archived.mended, "corrupt extent"));
                 }

@@ -69,13 +69,12 @@ fn print(report: &ReplayReport, name: &str, format: Format) -> Result<()> {
         Format::Name => output::line(report.verdict.into()),
         Format::Table | Format::Wide => {
             let mut text = format!(
-                "{name}: {}  {} instructions, {}, {} checked, {} {}, {:.2} s",
+                "{name}: {}  {} instructions, {} ({} checked for their thread, {} on the wrong thread), {:.2} s",
                 report.verdict,
                 grouped(report.instructions),
                 counted(grouped(report.events), "event"),
-                counted(grouped(report.role_checked), "role"),
+                grouped(report.role_checked),
                 grouped(report.role_mismatches),
-                if report.role_mismatches == 1 { "mismatch" } else { "mismatches" },
                 report.seconds,
             );
             if report.divergence.is_none() && report.spans.last().is_some_and(|span| span.digest.is_none()) {

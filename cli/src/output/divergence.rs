@@ -78,7 +78,7 @@ pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String
         return out.trim_end().to_string();
     };
     out.push_str(&format!(
-        "   kind      {}\n   pc        {:#x}{}  {}\n   differs   {}\n",
+        "   kind      {}\n   pc        {:#x}{}  {}\n   differs   {}  [recorded / candidate]\n",
         finding.kind,
         finding.pc,
         on_hart(finding.hart),

@@ -76,7 +76,7 @@ pub enum StoreError {
     #[error("{0}")]
     Denied(String),
     /// The request timed out because no majority of the replicas responded.
-    #[error("no majority of the store answers ({0})")]
+    #[error("no majority of the store answers ({0}); check that the cluster is running")]
     Unavailable(String),
 }
 

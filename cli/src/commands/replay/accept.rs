@@ -21,5 +21,16 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
         let action = if command.undo { "withdrew the acceptance of" } else { "accepted" };
         eprintln!("{action} {} of {name}", output::counted(count, "finding"));
     }
+    if command.undo
+        && let Ok(Some(findings)) = findings::fetch(&cluster.coordinator, name).await
+    {
+        let accepted = findings.list.iter().filter(|finding| finding.is_known).count();
+        if accepted > 0 {
+            output::eprint_line(format_args!(
+                "heddle: another accepted batch still covers {} of {name}; undo the acceptance of that batch too",
+                output::counted(accepted, "finding")
+            ));
+        }
+    }
     Ok(OK)
 }

@@ -18,7 +18,10 @@ pub async fn run(cluster: &Cluster, command: Cancel) -> Result<u8> {
         cancelled += coordinator.cancel(request).await.map_err(coordinator_error)?.into_inner().cancelled;
     }
     if cancelled == 0 {
-        return Err(coded(NOTHING, format!("no running job or batch is named {:?}", command.name)));
+        return Err(coded(
+            NOTHING,
+            format!("no running job or batch is named {:?}; it may have ended already", command.name),
+        ));
     }
     eprintln!("cancelled {}", counted(cancelled, "job"));
     Ok(OK)
