@@ -92,8 +92,8 @@ pub fn map_holds() {
     }
 }
 
-/// Sleeps while the replay is in a log range that contains only events of the vCPU thread. If `is_strict` is
-/// true, sleeps only in a range that leads up to a shutdown event.
+/// Puts the calling main thread to sleep while the vCPU thread replays a range of the log that contains only
+/// vCPU events. If `is_strict` is true, only ranges that lead up to a shutdown event count.
 fn hold(is_strict: bool) {
     let count = HOLD_COUNT.load(Ordering::Acquire);
     let mut next = HOLD_NEXT.load(Ordering::Relaxed);

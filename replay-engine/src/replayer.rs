@@ -61,7 +61,8 @@ pub struct Replayer {
     offers: [Option<Vec<CheckpointKind>>; 2],
     outcome: Option<ReplayEnd>,
     last_good: Position,
-    /// The number of events for which the replaying thread was compared with the recorded thread role.
+    /// The number of events for which the replay checked that they ran on the same thread as in the
+    /// recording.
     pub role_checked: u64,
     /// The number of events that ran on a different thread than in the recording.
     pub role_mismatches: u64,

@@ -423,7 +423,7 @@ impl StateTree {
             return Err("the restored state does not match the snapshot's digest".into());
         }
         Ok(Restored {
-            control: control,
+            control,
             checks: snapshot.checks,
             position: snapshot.position,
             digest: snapshot.digest,

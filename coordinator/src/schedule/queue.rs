@@ -179,8 +179,8 @@ impl FairQueue {
         }
     }
 
-    /// Returns whether any subqueue that `is_eligible` accepts has a unit whose required builds `can_run`
-    /// accepts.
+    /// Returns whether some waiting work passes both tests: `is_eligible` must accept the key of its
+    /// subqueue, and `can_run` must accept the emulator builds that it needs.
     pub(crate) fn has(
         &self,
         is_eligible: impl Fn(&QueueKey) -> bool,

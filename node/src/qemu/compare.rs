@@ -210,8 +210,9 @@ fn advance_both(x: &mut Stepper, y: &mut Stepper, to: u64) -> Result<(Reached, R
     std::thread::scope(|scope| {
         let other = scope.spawn(|| y.advance(to));
         let first = x.advance(to)?;
-        let second =
-            other.join().map_err(|_| anyhow::anyhow!("the candidate's replay thread panicked"))??;
+        let second = other.join().map_err(|_| {
+            anyhow::anyhow!("the thread that replays the second of the two compared executions panicked")
+        })??;
         Ok((first, second))
     })
 }

@@ -376,6 +376,6 @@ pub async fn record(
         is_truncated: done.is_truncated,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,
-        stderr: stderr,
+        stderr,
     })
 }

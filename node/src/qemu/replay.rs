@@ -37,7 +37,8 @@ const END_DELAY: Duration = Duration::from_secs(2);
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 const CONSOLE_BYTES_MAX: u64 = 64 << 20;
 
-/// Tracks a replay's progress through the tap, and checks which thread handles each event.
+/// Tracks how far a replay has got, and checks which thread handles each event. Both facts come from the tap,
+/// the library that Heddle preloads into QEMU.
 struct Tracer<'a> {
     span: &'a QemuSpan,
     feed: &'a Feed,

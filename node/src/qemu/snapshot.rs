@@ -92,12 +92,7 @@ impl Captured {
         let icount = self.root.position.icount;
         let place = SnapshotPlace { icount, event, root: hash, digest: self.root.digest };
         let blocks = self.blocks.into_iter().map(|(hash, bytes)| (hash, bytes.into()));
-        live::NewSnapshot {
-            blocks: blocks.collect(),
-            row: (&place).into(),
-            origin: None,
-            list_blocks: list_blocks,
-        }
+        live::NewSnapshot { blocks: blocks.collect(), row: (&place).into(), origin: None, list_blocks }
     }
 }
 

@@ -69,7 +69,8 @@ struct Shared {
     state: Mutex<State>,
     changed: Condvar,
     exit: Arc<AtomicBool>,
-    /// Set while the iothread is waiting for the emulator, so that the vCPU thread releases the emulator.
+    /// Set while the iothread is waiting for the emulator's lock. The vCPU thread unlocks it when it sees
+    /// this flag.
     iothread_waiting: AtomicBool,
     /// Wakes the iothread when it has work to do.
     doorbell: Arc<Doorbell>,

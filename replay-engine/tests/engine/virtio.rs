@@ -285,7 +285,7 @@ fn snapshot_preserves_device_state() {
         Replayer::new(Box::new(Vec::<Event>::new().into_iter()), Position::default(), LogEnd::Complete);
     let mut bare = Emulator::replay(bare, replayer, positions(), Sleep::On, Build::default());
     let error = bare.restore(snapshots[0].root, &mut blocks).unwrap_err();
-    assert!(error.contains("leaf"), "{error}");
+    assert!(error.contains("unknown device, virtio-net"), "{error}");
 }
 
 #[test]

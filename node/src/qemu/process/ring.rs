@@ -146,7 +146,7 @@ impl Ring {
     /// Returns the tap's current stage.
     pub fn stage(&self) -> Result<Stage> {
         let mut bytes = [0; 4];
-        self.file.read_exact_at(&mut bytes, STAGE).context("cannot read the ring")?;
+        self.file.read_exact_at(&mut bytes, STAGE).context("cannot read the ring buffer shared with QEMU")?;
         Ok(match u32::from_ne_bytes(bytes) {
             0 => Stage::NotLoaded,
             1 => Stage::Loaded,
@@ -159,7 +159,9 @@ impl Ring {
     /// wrapper script.
     pub fn program(&self) -> Result<PathBuf> {
         let mut bytes = [0; 1024];
-        self.file.read_exact_at(&mut bytes, PROGRAM).context("cannot read the ring")?;
+        self.file
+            .read_exact_at(&mut bytes, PROGRAM)
+            .context("cannot read the ring buffer shared with QEMU")?;
         let len = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
         Ok(PathBuf::from(String::from_utf8_lossy(&bytes[..len]).into_owned()))
     }
@@ -190,7 +192,7 @@ impl Ring {
             let len = (bytes.len() - done).min((BYTES - at) as usize);
             self.file
                 .read_exact_at(&mut bytes[done..done + len], PAGE + at)
-                .context("cannot read the ring")?;
+                .context("cannot read the ring buffer shared with QEMU")?;
             done += len;
         }
         Ok(bytes)
@@ -209,7 +211,9 @@ impl Ring {
         while done < bytes.len() {
             let at = (written + done as u64) % BYTES;
             let len = (bytes.len() - done).min((BYTES - at) as usize);
-            self.file.write_all_at(&bytes[done..done + len], PAGE + at).context("cannot write the ring")?;
+            self.file
+                .write_all_at(&bytes[done..done + len], PAGE + at)
+                .context("cannot write the ring buffer shared with QEMU")?;
             done += len;
         }
         self.set(WRITTEN, written + done as u64)?;
@@ -239,7 +243,9 @@ impl Ring {
     /// which does not work if QEMU runs in another PID namespace. The process that creates the namespace must
     /// then kill QEMU when the node exits.
     pub fn clear_node_pid(&self) -> Result<()> {
-        self.file.write_all_at(&0u64.to_le_bytes(), NODE_PID).context("cannot write the ring")
+        self.file
+            .write_all_at(&0u64.to_le_bytes(), NODE_PID)
+            .context("cannot write the ring buffer shared with QEMU")
     }
 
     /// Notes in the header that QEMU runs without the tap library, so each event's thread must be inferred
@@ -257,7 +263,7 @@ impl Ring {
     /// Records that a QEMU without the tap has closed its log.
     pub fn close(&self) -> Result<()> {
         let stage = (Stage::Closed as u32).to_ne_bytes();
-        self.file.write_all_at(&stage, STAGE).context("cannot write the ring")
+        self.file.write_all_at(&stage, STAGE).context("cannot write the ring buffer shared with QEMU")
     }
 
     /// Frees the ring's space before log offset `offset`, whose bytes must already be stored elsewhere.
@@ -314,7 +320,9 @@ impl Ring {
             let slot = at % MARKS;
             let len = (written - at).min(MARKS - slot);
             let mut bytes = vec![0; len as usize * 8];
-            self.file.read_exact_at(&mut bytes, base + slot * 8).context("cannot read the ring")?;
+            self.file
+                .read_exact_at(&mut bytes, base + slot * 8)
+                .context("cannot read the ring buffer shared with QEMU")?;
             marks.extend(bytes.chunks_exact(8).map(|mark| {
                 let mark = u64::from_ne_bytes(mark.try_into().expect("8 bytes"));
                 (mark >> 8, Thread::from_code(mark as u8))
