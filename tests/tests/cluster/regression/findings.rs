@@ -113,7 +113,6 @@ async fn findings_exist_although_no_client_waited() {
     assert!(ended(&processes, "first").await.state == BatchState::Done);
     let findings = stored(&processes, "first").await;
     assert_all_hunted(&findings);
-    assert!(findings.iter().all(|finding| finding.next.is_none()), "{findings:?}");
 
     // The stored findings must include the suggested command, `next`, because clients of release 0.5.0,
     // archives and backups read them directly.
