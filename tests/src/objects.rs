@@ -67,6 +67,9 @@ impl ObjectStore {
     }
 
     /// Starts SeaweedFS as an S3 service. Returns `None` if it is not installed.
+    ///
+    /// SeaweedFS listens on fixed ports, so every test that calls this must be in the test group `seaweedfs` of
+    /// `.config/nextest.toml`.
     pub async fn s3() -> Option<ObjectStore> {
         let program = installed("seaweedfs/bin/weed")?;
         let dir = TempDir::new().unwrap();
@@ -91,7 +94,6 @@ impl ObjectStore {
         let endpoint = format!("http://127.0.0.1:{S3_PORT}");
         let bucket = format!("{endpoint}/{BUCKET}");
         let create = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", "test:testtest", "-X", "PUT", &bucket];
-        until("SeaweedFS to make a bucket", async || (request(&create) == "200").then_some(())).await;
         let environment = variables(&[
             ("AWS_ACCESS_KEY_ID", "test"),
             ("AWS_SECRET_ACCESS_KEY", "testtest"),
@@ -99,7 +101,10 @@ impl ObjectStore {
             ("AWS_ENDPOINT", &endpoint),
             ("AWS_ALLOW_HTTP", "true"),
         ]);
-        Some(ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, process })
+        // Create the value first, so that a timeout stops the process.
+        let store = ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, process };
+        until("SeaweedFS to make a bucket", async || (request(&create) == "200").then_some(())).await;
+        Some(store)
     }
 
     /// Like [`ObjectStore::s3`], but clients connect through a fault-injecting proxy.
