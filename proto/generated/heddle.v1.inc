@@ -10,7 +10,8 @@ pub struct OpenRequest {
     /// The manifest as JSON, at most 64 KiB. Empty if `fence` is set.
     #[prost(bytes = "bytes", tag = "3")]
     pub manifest: ::prost::bytes::Bytes,
-    /// Whether to take the recording over from its writer. A new token gets a higher epoch.
+    /// Whether to take the recording over from its current writer. If `token` is new, the caller gets a higher
+    /// epoch than that writer.
     #[prost(bool, tag = "4")]
     pub fence: bool,
 }
@@ -72,7 +73,8 @@ pub struct AdoptRequest {
     pub recording: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The id of the old log's last chunk. The first rewritten chunk names it as its predecessor.
+    /// The id of the old log's last chunk. The header of the first rewritten chunk has this id as its previous
+    /// chunk.
     #[prost(bytes = "bytes", tag = "3")]
     pub old: ::prost::bytes::Bytes,
     /// The id of the last rewritten chunk.
@@ -122,7 +124,8 @@ pub struct LabelReply {}
 pub struct DeleteRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub recording: ::prost::bytes::Bytes,
-    /// The token of the recording's writer. With it, the writer needs no other permission to delete.
+    /// The token with which the recording was opened for writing. A caller that supplies it needs no other
+    /// permission to delete the recording.
     #[prost(bytes = "bytes", tag = "2")]
     pub token: ::prost::bytes::Bytes,
 }
@@ -170,7 +173,8 @@ pub struct ListRequest {
     /// List only recordings with a greater id. Empty for the first page.
     #[prost(bytes = "bytes", tag = "1")]
     pub after: ::prost::bytes::Bytes,
-    /// List only recordings with this name or id prefix, and recordings whose name is unreadable.
+    /// List only recordings that have this name, or whose id starts with this text. Recordings whose name cannot
+    /// be read are listed too.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     /// List only recordings in this state: "recording", "sealed" or "cut" (truncated).
@@ -224,7 +228,8 @@ pub struct ReadReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub chunk: ::prost::bytes::Bytes,
 }
-/// Field 1 is reserved for older clients, which cannot decode all blocks and get an error that explains this.
+/// Older clients send their hashes in field 1. They cannot decode all blocks, so the store answers them with
+/// an error that explains this.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BlockHashes {
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -285,10 +290,12 @@ pub struct FindRequest {
     /// At most 32768 block hashes, concatenated.
     #[prost(bytes = "bytes", tag = "2")]
     pub hashes: ::prost::bytes::Bytes,
-    /// The hashes of packs that were just stored for `owner`. The replica waits briefly until it has them.
+    /// The hashes of packs that the client has just stored for `owner`. If the replica has not yet applied those
+    /// writes, it waits briefly for them before it searches.
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
-    /// One in this many hashes is looked up as a hint: 64 for memory pages, and 4 for blocks of files.
+    /// To find packs of other recordings, the store looks up only a sample of the hashes: about one in this
+    /// many. Clients use 64 for memory pages, and 4 for blocks of files.
     #[prost(uint32, tag = "4")]
     pub hint_every: u32,
 }
@@ -370,7 +377,8 @@ pub struct LogPlace {
 pub struct ArchivedRow {
     #[prost(uint64, tag = "1")]
     pub generation: u64,
-    /// A hash of everything that can change after the recording has ended, as it was when archived.
+    /// A hash of the parts of the recording that can change after it has ended, such as its labels and
+    /// snapshots. It was computed when the recording was archived.
     #[prost(bytes = "bytes", tag = "2")]
     pub revision: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "3")]
@@ -378,7 +386,8 @@ pub struct ArchivedRow {
     /// The recording's size in the archive, including data that it shares with other recordings.
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
-    /// Whether the recording's data was evicted from the replicas, except data that other recordings need there.
+    /// Whether the recording's data was evicted from the replicas' disks. Data that other recordings still need
+    /// on those disks is not evicted.
     #[prost(bool, tag = "5")]
     pub shelved: bool,
 }
@@ -420,11 +429,11 @@ pub struct ArchiveObjectsRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArchiveObjectsReply {
-    /// The requested objects that the store refers to.
+    /// The numbers of those objects in the request that the store still refers to.
     #[prost(uint64, repeated, tag = "1")]
     pub named: ::prost::alloc::vec::Vec<u64>,
 }
-/// With neither field set, the replica checks which cluster owns the archive.
+/// If neither field is set, the replica only checks which cluster owns the archive.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeArchiveRequest {
     /// The names of up to 16 objects to read.
@@ -994,9 +1003,9 @@ pub mod log_store_client {
                 .insert(GrpcMethod::new("heddle.v1.LogStore", "GetBlocks"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Finds existing packs that contain these blocks: the recording's own packs, and other recordings' packs
-        /// that are worth sharing. The replica may lag, so confirm the packs with PinBlocks. Returns UNIMPLEMENTED
-        /// while any replica runs a release that cannot read packs.
+        /// Finds existing packs that contain these blocks. It returns the recording's own packs, and packs of other
+        /// recordings if they are worth sharing. The replica's data may be out of date, so the caller must confirm
+        /// the packs with PinBlocks. Returns UNIMPLEMENTED while any replica runs a release that cannot read packs.
         pub async fn find_blocks(
             &mut self,
             request: impl tonic::IntoRequest<super::FindRequest>,
@@ -1319,8 +1328,8 @@ pub mod log_store_client {
             req.extensions_mut().insert(GrpcMethod::new("heddle.v1.LogStore", "Scrub"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns the shard of a recording, which is assigned when the recording is opened. Only replicas call
-        /// this.
+        /// Returns the shard that holds a recording. The store assigns the shard when the recording is opened. Only
+        /// replicas call this.
         pub async fn place(
             &mut self,
             request: impl tonic::IntoRequest<super::PlaceRequest>,
@@ -1484,9 +1493,9 @@ pub mod log_store_server {
             &self,
             request: tonic::Request<super::BlockHashes>,
         ) -> std::result::Result<tonic::Response<Self::GetBlocksStream>, tonic::Status>;
-        /// Finds existing packs that contain these blocks: the recording's own packs, and other recordings' packs
-        /// that are worth sharing. The replica may lag, so confirm the packs with PinBlocks. Returns UNIMPLEMENTED
-        /// while any replica runs a release that cannot read packs.
+        /// Finds existing packs that contain these blocks. It returns the recording's own packs, and packs of other
+        /// recordings if they are worth sharing. The replica's data may be out of date, so the caller must confirm
+        /// the packs with PinBlocks. Returns UNIMPLEMENTED while any replica runs a release that cannot read packs.
         async fn find_blocks(
             &self,
             request: tonic::Request<super::FindRequest>,
@@ -1584,8 +1593,8 @@ pub mod log_store_server {
             &self,
             request: tonic::Request<super::ScrubRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScrubStream>, tonic::Status>;
-        /// Returns the shard of a recording, which is assigned when the recording is opened. Only replicas call
-        /// this.
+        /// Returns the shard that holds a recording. The store assigns the shard when the recording is opened. Only
+        /// replicas call this.
         async fn place(
             &self,
             request: tonic::Request<super::PlaceRequest>,
@@ -3059,7 +3068,8 @@ pub struct RaftBatch {
     /// An id that is generated with the sender's data directory. It changes if the directory is wiped.
     #[prost(uint64, tag = "5")]
     pub incarnation: u64,
-    /// The id of the run that the sender announced with Greet, or 0 if its release has no run ids.
+    /// The id of the sender's current run (see Life), as announced with Greet. It is 0 if the sender's release
+    /// has no run ids.
     #[prost(uint64, tag = "6")]
     pub life: u64,
 }
@@ -3131,7 +3141,7 @@ pub struct GreetRequest {
     #[prost(uint32, tag = "8")]
     pub level: u32,
 }
-/// One run of a replica's data directory, from one start of the replica to the next.
+/// One run of a replica on its data directory. A new run begins each time the replica starts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Life {
     /// The run's sequence number, starting at 1.
@@ -3143,7 +3153,8 @@ pub struct Life {
     /// The ids of earlier runs, oldest first.
     #[prost(uint64, repeated, tag = "3")]
     pub before: ::prost::alloc::vec::Vec<u64>,
-    /// If the directory is a copy, the state of the replica when it was copied: "stopped" or "running".
+    /// Set if the data directory is a copy. It tells whether the replica was "stopped" or "running" when the
+    /// copy was made.
     #[prost(string, tag = "4")]
     pub copied: ::prost::alloc::string::String,
 }
@@ -3258,8 +3269,9 @@ pub mod raft_transport_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Identifies the sender and the current run of its data directory, before it sends any Raft message. Fails
-        /// if the directory has lost data that it acknowledged, or does not belong to a member of the cluster.
+        /// A replica calls this before it sends any Raft message. The request identifies the replica and its current
+        /// run (see Life). The call fails if the replica's data directory has lost data that the replica had
+        /// acknowledged, or if the directory does not belong to a member of the cluster.
         pub async fn greet(
             &mut self,
             request: impl tonic::IntoRequest<super::GreetRequest>,
@@ -3340,8 +3352,9 @@ pub mod raft_transport_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RaftTransportServer.
     #[async_trait]
     pub trait RaftTransport: std::marker::Send + std::marker::Sync + 'static {
-        /// Identifies the sender and the current run of its data directory, before it sends any Raft message. Fails
-        /// if the directory has lost data that it acknowledged, or does not belong to a member of the cluster.
+        /// A replica calls this before it sends any Raft message. The request identifies the replica and its current
+        /// run (see Life). The call fails if the replica's data directory has lost data that the replica had
+        /// acknowledged, or if the directory does not belong to a member of the cluster.
         async fn greet(
             &self,
             request: tonic::Request<super::GreetRequest>,
@@ -3678,8 +3691,9 @@ pub struct BatchPlan {
     /// For replays: the number of spans per recording. 0 lets the coordinator choose.
     #[prost(uint32, tag = "9")]
     pub spans: u32,
-    /// Options as JSON, by kind. record: the guest to run. archive: the step to perform.
-    /// replay: {"hunts": N}, the maximum number of divergences to hunt (20 if the field is empty).
+    /// Options as JSON, which depend on the kind of job. For "record", they describe the guest to run. For
+    /// "archive", they name the step to perform. For "replay", they are {"hunts": N}, where N is the maximum
+    /// number of divergences for which to find the first differing instruction (20 if the field is empty).
     #[prost(bytes = "bytes", tag = "10")]
     pub guest: ::prost::bytes::Bytes,
 }
@@ -3934,7 +3948,8 @@ pub struct TaskRow {
     /// The phase of the job that this task belongs to.
     #[prost(string, tag = "9")]
     pub what: ::prost::alloc::string::String,
-    /// Set if the span matches when replayed from power-on but diverged from its snapshot. Describes that divergence.
+    /// Describes the divergence if the span diverged when it was replayed from its snapshot, but matched when it
+    /// was replayed from power-on. Empty otherwise.
     #[prost(string, tag = "10")]
     pub snapshot_fault: ::prost::alloc::string::String,
 }
@@ -3960,7 +3975,8 @@ pub struct HeartbeatRequest {
     #[prost(message, repeated, tag = "8")]
     pub given_back: ::prost::alloc::vec::Vec<GivenBack>,
 }
-/// The progress of a replay whose node is shutting down. The next node resumes from this snapshot.
+/// The progress of a replay whose node is shutting down. Another node continues the replay from the snapshot
+/// that this message names.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GivenBack {
     /// JOB/INDEX/ATTEMPT
@@ -4560,7 +4576,8 @@ pub mod coordinator_client {
                 .insert(GrpcMethod::new("heddle.v1.Coordinator", "Nodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// The heartbeat of a recorder. If the heartbeats stop, the coordinator truncates the recording to its committed events.
+        /// Reports that the process that writes a recording is still alive. If these calls stop, the coordinator
+        /// truncates the recording to its committed events.
         pub async fn recording(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordingRequest>,
@@ -4754,7 +4771,8 @@ pub mod coordinator_server {
             &self,
             request: tonic::Request<super::NodesRequest>,
         ) -> std::result::Result<tonic::Response<super::NodesReply>, tonic::Status>;
-        /// The heartbeat of a recorder. If the heartbeats stop, the coordinator truncates the recording to its committed events.
+        /// Reports that the process that writes a recording is still alive. If these calls stop, the coordinator
+        /// truncates the recording to its committed events.
         async fn recording(
             &self,
             request: tonic::Request<super::RecordingRequest>,
