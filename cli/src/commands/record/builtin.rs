@@ -20,7 +20,6 @@ use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// The number of instructions between two state check events in the log.
@@ -78,17 +77,8 @@ pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> R
         record(&cluster.store, coordinator, request, console, watermarks.clone(), &mut |_| {}).await;
     terminal.close();
     let recorded = recorded?;
-    let summary = Summary {
-        recording: recorded.name.clone(),
-        id: recorded.id,
-        instructions: recorded.end.icount,
-        events: recorded.end.event,
-        committed_events: watermarks.committed.load(Ordering::Relaxed),
-        digest: recorded.digest,
-        exit_code: recorded.exit_code,
-        seconds: started.elapsed().as_secs_f64(),
-        extra: BuiltinKeys { begins_at: recorded.from.icount },
-    };
+    let extra = BuiltinKeys { begins_at: recorded.from.icount };
+    let summary = Summary::new(&recorded, &watermarks, started, extra);
     match format {
         Format::Json | Format::Yaml => output::value(format, &summary)?,
         Format::Name => output::line(recorded.name)?,

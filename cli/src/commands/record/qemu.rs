@@ -13,7 +13,6 @@ use heddle_node::console::Watermarks;
 use heddle_node::qemu::record::{QemuRequest, record, store_guest};
 use heddle_qemu::command::PlanMode;
 use serde::Serialize;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// The JSON keys that a QEMU recording adds to the summary of `heddle record`.
@@ -92,23 +91,14 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     if !is_kept {
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
     }
-    let summary = Summary {
-        recording: recorded.name.clone(),
-        id: recorded.id,
-        instructions: recorded.end.icount,
-        events: recorded.end.event,
-        committed_events: watermarks.committed.load(Ordering::Relaxed),
-        digest: recorded.digest,
-        exit_code: recorded.exit_code,
-        seconds: started.elapsed().as_secs_f64(),
-        extra: QemuKeys {
-            begins_at: recorded.from.icount,
-            snapshots: recorded.snapshots,
-            cut: recorded.is_truncated,
-            qemu_cpu_seconds: recorded.qemu_cpu_seconds,
-            kept: is_kept,
-        },
+    let extra = QemuKeys {
+        begins_at: recorded.from.icount,
+        snapshots: recorded.snapshots,
+        cut: recorded.is_truncated,
+        qemu_cpu_seconds: recorded.qemu_cpu_seconds,
+        kept: is_kept,
     };
+    let summary = Summary::new(&recorded, &watermarks, started, extra);
     if !recorded.stderr.is_empty() {
         eprintln!("{}", recorded.stderr);
     }

@@ -6,9 +6,13 @@ use crate::cluster::Cluster;
 use crate::output;
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
+use heddle_node::console::Watermarks;
+use heddle_node::delivery::Recorded;
 use heddle_proto::{Hash, Position, RecordingId};
 use serde::Serialize;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 /// A finished recording, as printed by `-o json`. Each way of recording adds its own keys to these.
 #[derive(Serialize)]
@@ -25,6 +29,23 @@ pub(super) struct Summary<Extra> {
     pub seconds: f64,
     #[serde(flatten)]
     pub extra: Extra,
+}
+
+impl<Extra> Summary<Extra> {
+    /// Summarizes a recording that began at `started`. `extra` holds the keys that only one emulator prints.
+    pub fn new(recorded: &Recorded, watermarks: &Watermarks, started: Instant, extra: Extra) -> Self {
+        Summary {
+            recording: recorded.name.clone(),
+            id: recorded.id,
+            instructions: recorded.end.icount,
+            events: recorded.end.event,
+            committed_events: watermarks.committed.load(Ordering::Relaxed),
+            digest: recorded.digest,
+            exit_code: recorded.exit_code,
+            seconds: started.elapsed().as_secs_f64(),
+            extra,
+        }
+    }
 }
 
 /// Formats the number of recorded instructions, and the total if the recording does not start at power-on.
