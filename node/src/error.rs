@@ -1,4 +1,4 @@
-//! Errors of queries about a recording that a caller needs to tell apart.
+//! Errors that a caller needs to tell apart.
 
 /// The reason why a query has no answer. Each variant holds the message for the user.
 #[derive(Debug, thiserror::Error)]
@@ -16,3 +16,9 @@ pub enum QueryError {
     #[error("{0}")]
     Diverged(String),
 }
+
+/// The reason why a replay ended without a verdict, although neither the recording nor the emulator is known to be
+/// at fault. For example, the host gave the emulator no CPU time. Another attempt may succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Inconclusive(pub String);

@@ -31,5 +31,6 @@ pub mod query;
 pub mod recovery;
 pub mod slots;
 pub mod transfer;
+pub mod verify;
 pub mod worker;
 pub mod xdg;
