@@ -27,6 +27,17 @@ pub struct Console {
     pub stop: mpsc::UnboundedReceiver<u16>,
 }
 
+/// The reason why the recorder ended a guest that had not powered off.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Cutoff {
+    /// The guest reached its instruction limit.
+    InstructionLimit,
+    /// The guest traps for ever. The text describes the first trap.
+    TrapLoop(String),
+    /// Every hart is in WFI, and nothing can wake one.
+    Deadlock,
+}
+
 /// Aborts a Tokio task when dropped, so that the task does not outlive its recording.
 pub(crate) struct AbortOnDrop(pub(crate) tokio::task::AbortHandle);
 

@@ -46,7 +46,7 @@ pub enum Step {
 }
 
 /// The event log, which is either being written or being read.
-#[expect(clippy::large_enum_variant, reason = "each emulator has one log, which is not moved")]
+#[allow(clippy::large_enum_variant, reason = "each emulator has one log, which is not moved")]
 pub enum Log {
     /// Writes events as they happen.
     Recorder(Recorder),

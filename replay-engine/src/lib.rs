@@ -7,6 +7,7 @@
 
 pub mod builds;
 pub mod checks;
+pub mod controls;
 pub mod debugger;
 pub mod emulator;
 pub mod guest;
@@ -30,6 +31,7 @@ pub mod timer;
 pub mod warp;
 
 pub use builds::{Build, Fault};
+pub use controls::{Cutoff, InputScript, RecordControls};
 pub use emulator::{Emulator, Step, World};
 pub use page_tree::BlockSource;
 pub use queue::AsyncQueue;

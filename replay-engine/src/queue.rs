@@ -45,6 +45,8 @@ struct Shared {
     events: VecDeque<AsyncEvent>,
     /// Console input that has not been delivered to the guest yet.
     console: VecDeque<u8>,
+    /// Whether the source of console input has ended.
+    is_console_closed: bool,
     /// Received network frames, oldest first.
     frames: VecDeque<Vec<u8>>,
     shutdown: Option<u16>,
@@ -64,6 +66,17 @@ impl AsyncQueue {
             AsyncEvent::Char { data } => shared.console.extend(data),
             other => shared.events.push_back(other),
         }
+    }
+
+    /// Notes that the host will queue no more console input.
+    pub fn close_console(&self) {
+        self.lock().is_console_closed = true;
+    }
+
+    /// Returns whether console input is queued or may still be queued.
+    pub(crate) fn expects_console_input(&self) -> bool {
+        let shared = self.lock();
+        !shared.is_console_closed || !shared.console.is_empty()
     }
 
     /// Queues a frame received from the network. Drops the frame if it is too long or the queue is full.

@@ -1,5 +1,6 @@
 //! The steps of the vCPU thread and the iothread during a recording.
 
+use crate::controls::{CUTOFF_CODE, Cutoff, RecordControls, Supervisor};
 use crate::emulator::{Emulator, Log, Step, World};
 use crate::timer::TimerClock;
 use heddle_proto::ClockKind;
@@ -9,6 +10,20 @@ use heddle_proto::ClockKind;
 const SLICE_NS: u64 = 10_000_000;
 
 impl Emulator {
+    /// Applies `controls` to a recording, and makes the recorder end a guest that can never continue. Must be
+    /// called before the first step.
+    pub fn set_controls(&mut self, controls: RecordControls) {
+        if let Log::Recorder(recorder) = &mut self.log {
+            recorder.supervisor = Some(Supervisor::new(controls, &mut self.machine));
+        }
+    }
+
+    /// Returns the reason why the recorder ends the guest, if it does.
+    pub fn cutoff(&self) -> Option<Cutoff> {
+        let Log::Recorder(recorder) = &self.log else { return None };
+        recorder.cutoff
+    }
+
     /// Runs one iteration of the vCPU thread's loop. The guest executes up to `instructions` instructions,
     /// plus any that it needs to finish the current basic block.
     pub fn record_vcpu(&mut self, world: &mut dyn World, instructions: u64) -> Step {
@@ -16,6 +31,10 @@ impl Emulator {
             return Step::Ended;
         }
         if !self.control.is_started {
+            return Step::Wait;
+        }
+        self.run_script();
+        if self.must_cut_off() {
             return Step::Wait;
         }
         let slice = (SLICE_NS >> self.machine.clock.shift).max(1);
@@ -26,15 +45,20 @@ impl Emulator {
         if runs_again || has_pending_work {
             self.account_warp_timer(world);
         }
-        if self.virtual_timer_is_due() && !self.must_account() {
+        let has_run_timers = self.virtual_timer_is_due() && !self.must_account();
+        if has_run_timers {
             self.run_virtual_timers(world);
         }
+        // The checkpoints above can print, and input that this makes due must arrive before the guest runs.
+        if self.run_script() {
+            return Step::Continue;
+        }
         if self.machine.is_idle() {
-            return if has_pending_work { Step::Continue } else { Step::Wait };
+            return if has_pending_work || has_run_timers { Step::Continue } else { Step::Wait };
         }
         let soft_limit =
             (self.slice_start + slice).min(self.machine.icount.saturating_add(instructions.max(1)));
-        self.run_guest_with_soft_limit(soft_limit, u64::MAX, world);
+        self.run_guest_with_soft_limit(soft_limit, self.run_limit(), world);
         if self.has_ended { Step::Ended } else { Step::Continue }
     }
 
@@ -47,7 +71,7 @@ impl Emulator {
             self.start(world);
             return Step::Continue;
         }
-        if let Some(code) = self.queue_shutdown() {
+        if let Some(code) = self.shutdown_code() {
             self.power_off(code, world);
             return Step::Ended;
         }
@@ -79,8 +103,34 @@ impl Emulator {
         !self.machine.bottom_halves.is_empty() || !recorder.queue.is_empty(self.machine.input_capacity())
     }
 
-    fn queue_shutdown(&self) -> Option<u16> {
-        let Log::Recorder(recorder) = &self.log else { return None };
-        recorder.queue.shutdown_requested()
+    /// Returns the exit code with which the iothread must power the machine off now, if it must.
+    fn shutdown_code(&mut self) -> Option<u16> {
+        let Log::Recorder(recorder) = &mut self.log else { return None };
+        let requested = recorder.queue.shutdown_requested();
+        // The host's request takes precedence, because it may be a reaction to the guest's last output.
+        recorder.cutoff = recorder.cutoff.filter(|_| requested.is_none());
+        requested.or(recorder.cutoff.map(|_| CUTOFF_CODE))
+    }
+
+    /// Queues the scripted input that is due, and returns whether there was any.
+    fn run_script(&mut self) -> bool {
+        let Log::Recorder(recorder) = &mut self.log else { return false };
+        let Some(supervisor) = &mut recorder.supervisor else { return false };
+        supervisor.run_script(&mut self.machine, &recorder.queue)
+    }
+
+    /// Decides whether the guest must end here. If so, the iothread powers it off in its next step.
+    fn must_cut_off(&mut self) -> bool {
+        let Log::Recorder(recorder) = &mut self.log else { return false };
+        if let (None, Some(supervisor)) = (recorder.cutoff, &mut recorder.supervisor) {
+            recorder.cutoff = supervisor.cutoff(&self.machine, &recorder.queue, self.positions.check_every);
+        }
+        recorder.cutoff.is_some()
+    }
+
+    /// Returns the icount at which the controls need the guest to stop next.
+    fn run_limit(&self) -> u64 {
+        let Log::Recorder(recorder) = &self.log else { return u64::MAX };
+        recorder.supervisor.as_ref().map_or(u64::MAX, |supervisor| supervisor.run_limit(self.machine.icount))
     }
 }

@@ -1,22 +1,26 @@
 //! The recorder, which appends events to the log as they happen. Its methods mirror the replayer's.
 
+use crate::controls::{Cutoff, Supervisor};
 use crate::queue::AsyncQueue;
 use crate::role;
 use heddle_proto::{Body, Event};
 
 /// The recording side of the log.
-#[derive(Debug)]
 pub struct Recorder {
     events: Vec<Event>,
     count: u64,
     /// The async events that are waiting to be delivered to the guest.
     pub queue: AsyncQueue,
+    /// Applies the recording's controls, if it has any.
+    pub(crate) supervisor: Option<Supervisor>,
+    /// The reason to end the guest. Once it is set, the guest executes no more instructions.
+    pub(crate) cutoff: Option<Cutoff>,
 }
 
 impl Recorder {
     /// Creates a recorder at the beginning of a log.
     pub fn new(queue: AsyncQueue) -> Recorder {
-        Recorder { events: vec![], count: 0, queue }
+        Recorder { events: vec![], count: 0, queue, supervisor: None, cutoff: None }
     }
 
     /// Appends an event that is tagged with the current thread role (vCPU or iothread), and returns a copy of

@@ -2,7 +2,7 @@
 
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
 use crate::builtin::network::{Netdev, Network};
-use crate::console::{AbortOnDrop, Console, Watermarks};
+use crate::console::{AbortOnDrop, Console, Cutoff, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{Recorded, store_empty};
@@ -16,7 +16,7 @@ use heddle_proto::manifest::{
 };
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::{AsyncEvent, EmulatorSpec, Event, Hash, Position, RecordingId};
-use heddle_replay_engine::io::{self, RecordSink};
+use heddle_replay_engine::io::{self, RecordControls, RecordSink};
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
 use heddle_replay_engine::{AsyncQueue, Emulator, Snapshot};
@@ -79,6 +79,8 @@ pub struct RecordRequest {
     pub is_preallocated: bool,
     /// The amount of recent execution to retain. `None` retains the whole run.
     pub keep_last: Option<KeepLength>,
+    /// The chaos seed, the instruction limit and the scripted input.
+    pub controls: RecordControls,
     /// The directory for the outbox file.
     pub outbox_dir: PathBuf,
     /// The maximum size of the outbox.
@@ -178,7 +180,12 @@ pub async fn record(
     // guest's files are being uploaded.
     let emulator = tokio::task::spawn_blocking({
         let (positions, sleep, queue) = (request.positions.clone(), request.sleep, queue.clone());
-        move || Emulator::record(machine, positions, sleep, queue)
+        let controls = std::mem::take(&mut request.controls);
+        move || {
+            let mut emulator = Emulator::record(machine, positions, sleep, queue);
+            emulator.set_controls(controls);
+            emulator
+        }
     });
     store_images(store, id, &request, &mut spec).await?;
     let manifest = build_manifest(&request, id, spec);
@@ -192,14 +199,20 @@ pub async fn record(
     let emulator = emulator.await?;
     started(id);
 
+    let kick: Arc<Mutex<Option<io::Kick>>> = Arc::default();
+    let stop = StopRequests {
+        receiver: Arc::new(Mutex::new(console.stop)),
+        queue: queue.clone(),
+        kick: kick.clone(),
+    };
     let sink = Sink {
+        stop: stop.clone(),
         out: series.writer(),
         output: console.output,
         network: network.as_ref().map(|network| Box::new(network.sender()) as Output),
         watermarks: watermarks.clone(),
     };
-    let kick: Arc<Mutex<Option<io::Kick>>> = Arc::default();
-    let typing = tokio::spawn(forward_input(console.input, console.stop, queue.clone(), kick.clone()));
+    let typing = tokio::spawn(forward_input(console.input, stop, queue.clone(), kick.clone()));
     let _typing = AbortOnDrop(typing.abort_handle());
     let _receiving = network.as_ref().map(|network| {
         let kick = kick.clone();
@@ -231,6 +244,11 @@ pub async fn record(
         }
     };
     let (end, digest, exit_code) = (recording.position, recording.digest, recording.exit_code);
+    let cutoff = recording.cutoff.map(|cutoff| match cutoff {
+        io::Cutoff::InstructionLimit => Cutoff::InstructionLimit,
+        io::Cutoff::TrapLoop(trap_loop) => Cutoff::TrapLoop(trap_loop.to_string()),
+        io::Cutoff::Deadlock => Cutoff::Deadlock,
+    });
     // Dropping the sink releases its handle to the snapshot queue.
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
@@ -246,6 +264,7 @@ pub async fn record(
         end,
         digest: Some(digest),
         exit_code,
+        cutoff,
         is_truncated: false,
         snapshots: 0,
         qemu_cpu_seconds: 0.0,
@@ -362,6 +381,7 @@ type Output = Box<dyn FnMut(&[u8]) + Send>;
 
 /// Receives the events, snapshots and guest output that the emulator's threads produce.
 struct Sink {
+    stop: StopRequests,
     out: SeriesWriter,
     output: Output,
     network: Option<Output>,
@@ -383,6 +403,9 @@ impl RecordSink for Sink {
 
     fn console(&mut self, bytes: &[u8]) {
         (self.output)(bytes);
+        // The output may have caused a stop request, as with `--until`. Forward it at once, so that it
+        // precedes a cutoff if the guest hangs right after printing.
+        self.stop.forward_pending();
     }
 
     fn frame(&mut self, frame: &[u8]) {
@@ -401,6 +424,35 @@ impl RecordSink for Sink {
     }
 }
 
+/// Passes the caller's stop requests on to the recorder. Each request is received and queued under one lock,
+/// so that no request is in transit after `forward_pending` has returned.
+#[derive(Clone)]
+struct StopRequests {
+    receiver: Arc<Mutex<mpsc::UnboundedReceiver<u16>>>,
+    queue: AsyncQueue,
+    kick: Arc<Mutex<Option<io::Kick>>>,
+}
+
+impl StopRequests {
+    /// Waits for a request and forwards it. Returns `None` if no more requests can arrive.
+    async fn forward_next(&self) -> Option<()> {
+        std::future::poll_fn(|context| {
+            let mut receiver = self.receiver.lock();
+            receiver.poll_recv(context).map(|code| code.map(|code| self.queue.request_shutdown(code)))
+        })
+        .await
+    }
+
+    /// Forwards a request that has already been sent.
+    fn forward_pending(&self) {
+        let mut receiver = self.receiver.lock();
+        if let Ok(code) = receiver.try_recv() {
+            self.queue.request_shutdown(code);
+            wake(&self.kick);
+        }
+    }
+}
+
 fn wake(kick: &Mutex<Option<io::Kick>>) {
     if let Some(kick) = &*kick.lock() {
         kick.kick();
@@ -409,15 +461,23 @@ fn wake(kick: &Mutex<Option<io::Kick>>) {
 
 async fn forward_input(
     mut input: mpsc::Receiver<Vec<u8>>,
-    mut stop: mpsc::UnboundedReceiver<u16>,
+    stop: StopRequests,
     queue: AsyncQueue,
     kick: Arc<Mutex<Option<io::Kick>>>,
 ) {
+    let mut is_open = true;
     loop {
+        let is_full = queue.pending_console_bytes() >= INPUT_BYTES_MAX;
         tokio::select! {
-            Some(data) = input.recv(), if queue.pending_console_bytes() < INPUT_BYTES_MAX => queue.push(AsyncEvent::Char { data }),
-            () = tokio::time::sleep(INPUT_POLL_INTERVAL), if queue.pending_console_bytes() >= INPUT_BYTES_MAX => {}
-            Some(code) = stop.recv() => queue.request_shutdown(code),
+            data = input.recv(), if is_open && !is_full => match data {
+                Some(data) => queue.push(AsyncEvent::Char { data }),
+                None => {
+                    is_open = false;
+                    queue.close_console();
+                }
+            },
+            () = tokio::time::sleep(INPUT_POLL_INTERVAL), if is_full => {}
+            Some(()) = stop.forward_next() => {}
             else => return,
         }
         wake(&kick);
@@ -456,6 +516,7 @@ mod tests {
             },
             is_preallocated: false,
             keep_last: None,
+            controls: RecordControls::default(),
             outbox_dir: PathBuf::new(),
             outbox_bytes: 0,
         }

@@ -4,6 +4,7 @@ mod clocks;
 mod options;
 mod threads;
 
+pub use crate::controls::{Cutoff, InputScript, RecordControls};
 pub use clocks::HostClocks;
 pub use options::{Replay, ReplayOptions};
 pub use threads::{Kick, RecordSink, Recording, record, replay, replay_into};

@@ -5,6 +5,7 @@
 
 use super::clocks::HostClocks;
 use super::options::{Replay, ReplayOptions};
+use crate::controls::Cutoff;
 use crate::emulator::{Emulator, Step};
 use crate::queue::AsyncQueue;
 use crate::role;
@@ -225,6 +226,8 @@ pub struct Recording {
     pub digest: Hash,
     /// The guest's exit code.
     pub exit_code: u16,
+    /// The reason why the recorder ended the guest, if it did.
+    pub cutoff: Option<Cutoff>,
     /// The sink that received the recording's output.
     pub sink: Box<dyn RecordSink>,
     /// The stopped machine. Dropping it frees the guest's RAM, which takes a few milliseconds, so the caller
@@ -253,9 +256,10 @@ pub fn record(
     let mut state = shared.lock();
     let (position, digest) = (state.emulator.position(), state.emulator.digest());
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
+    let cutoff = state.emulator.cutoff();
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
     drop(state);
-    Ok(Recording { position, digest, exit_code, sink, machine: StoppedMachine { _machine: shared } })
+    Ok(Recording { position, digest, exit_code, cutoff, sink, machine: StoppedMachine { _machine: shared } })
 }
 
 /// Joins both threads, even if the first one panicked.
@@ -311,7 +315,7 @@ fn record_vcpu(shared: &Shared) {
         // Wake the iothread when the guest has just gone idle, but not after an iteration that made no
         // progress. Otherwise the two threads would keep waking each other while the guest is idle.
         let is_asleep = state.emulator.is_idle() && state.emulator.position() != start_position;
-        let must_wake_iothread = is_asleep || step == Step::Ended;
+        let must_wake_iothread = is_asleep || step == Step::Ended || state.emulator.cutoff().is_some();
         if must_wake_iothread || has_new_alarm || !state.submitted.is_empty() {
             shared.doorbell.ring();
         }

@@ -16,6 +16,7 @@ mod interpreter;
 mod memory_view;
 mod trap_loop;
 mod version;
+mod wake;
 
 use board::{disk, rom};
 pub use board::{fdt, loader, ram, symbols};
@@ -35,6 +36,7 @@ pub use trap_loop::TrapLoop;
 pub use version::MachineVersion;
 pub use virtio_net::FRAME_BYTES_MAX;
 pub(crate) use virtio_slots::VirtioDevice;
+pub(crate) use wake::WakeSources;
 
 use crate::stored::stored;
 use crate::timer::Timers;
@@ -192,6 +194,9 @@ pub struct Machine {
     pub(crate) console: Vec<u8>,
     /// The icount of each console byte, if the host has enabled tracking. Not stored in snapshots.
     console_icounts: Option<Vec<u64>>,
+    /// The console bytes that an input script has not seen yet, each with its icount, if the recording has a
+    /// script. Not stored in snapshots.
+    printed: Option<Vec<(u64, u8)>>,
     /// Network frames that the guest has sent and the host has not taken yet. Not stored in snapshots.
     pub(crate) frames: Vec<Vec<u8>>,
     /// If tracing is enabled, a running checksum to which the machine adds the registers before every
@@ -204,7 +209,8 @@ pub struct Machine {
     htif: Option<Htif>,
     /// Semihosting support, which is enabled only for guests without firmware. Not stored in snapshots.
     semihosting: Option<Semihosting>,
-    /// The first trap of the latest chain of traps, used to diagnose trap loops. Not stored in snapshots.
+    /// The first trap of the current hart's latest chain of traps, used to diagnose trap loops. Not stored in
+    /// snapshots.
     first_trap: Option<trap_loop::FirstTrap>,
     /// Whether the guest shut down by requesting a reset. Not stored in snapshots.
     wants_reset: bool,
@@ -258,6 +264,7 @@ impl Machine {
             submitted: vec![],
             console: vec![],
             console_icounts: None,
+            printed: None,
             frames: vec![],
             trace: None,
             debug_hook: None,
@@ -481,6 +488,22 @@ impl Machine {
         if let Some(icounts) = &mut self.console_icounts {
             icounts.extend(bytes.iter().map(|_| self.icount + 1));
         }
+        if let Some(printed) = &mut self.printed {
+            printed.extend(bytes.iter().map(|byte| (self.icount + 1, *byte)));
+            self.request_work_exit();
+        }
+    }
+
+    /// Makes every run end after an instruction that prints, so that the host can react to the output before
+    /// the next instruction. The guest cannot observe this.
+    pub(crate) fn stop_after_printing(&mut self) {
+        self.printed = Some(vec![]);
+    }
+
+    /// Returns the icount and value of each byte printed since the last call. Returns nothing unless
+    /// [`Machine::stop_after_printing`] was called.
+    pub(crate) fn take_printed(&mut self) -> Vec<(u64, u8)> {
+        self.printed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the console output written since the last call.

@@ -3,10 +3,13 @@
 //! If a guest has no trap handler, its first trap jumps to an address whose instruction also traps, and this
 //! repeats forever.
 
-use super::Machine;
 use super::hart::{Hart, Trap, status};
 use super::mode::Mode;
+use super::{Machine, WakeSources};
 use std::fmt;
+
+/// The encodings of a jump to itself: `jal x0, 0` and `c.j 0`.
+const SELF_JUMPS: [u32; 2] = [0x6f, 0xa001];
 
 /// The trap that started the current chain of traps. Each later trap in the chain was raised by the first
 /// instruction of a trap handler.
@@ -14,8 +17,21 @@ use std::fmt;
 pub(super) struct FirstTrap {
     pc: u64,
     trap: Trap,
-    /// The icount at which the latest trap handler in this chain of traps starts.
+    /// The icount at which the latest trap handler in this chain of traps starts. While another hart runs,
+    /// this is relative to the icount at which this hart stopped.
     handler_icount: u64,
+}
+
+impl FirstTrap {
+    /// Notes that the hart stops running at `icount`.
+    pub(super) fn paused(self, icount: u64) -> FirstTrap {
+        FirstTrap { handler_icount: self.handler_icount.wrapping_sub(icount), ..self }
+    }
+
+    /// Notes that the hart runs again from `icount`.
+    pub(super) fn resumed(self, icount: u64) -> FirstTrap {
+        FirstTrap { handler_icount: self.handler_icount.wrapping_add(icount), ..self }
+    }
 }
 
 /// The unhandled trap that sent a guest into a trap loop.
@@ -33,9 +49,31 @@ impl Machine {
     /// Returns the original trap if the machine has a single hart and that hart is in a trap loop. The hart
     /// cannot recover, because interrupts are disabled and it repeats the same faulting instruction.
     pub fn trap_loop(&self) -> Option<TrapLoop> {
-        let FirstTrap { pc, trap, .. } = self.first_trap?;
-        let vector = self.hart.mtvec & !3;
-        (self.hart_count() == 1 && self.hart.is_trapped_at_vector()).then_some(TrapLoop { pc, trap, vector })
+        self.trap_loop_of(0).filter(|_| self.hart_count() == 1)
+    }
+
+    /// Returns the original trap of the first hart that is in a trap loop, if no hart can make progress.
+    /// Every other hart must also be in a trap loop, jump to itself with interrupts disabled, or wait for an
+    /// interrupt that `sources` cannot raise.
+    pub(crate) fn hopeless_trap_loop(&self, sources: WakeSources) -> Option<TrapLoop> {
+        let trap_loop = (0..self.hart_count()).find_map(|number| self.trap_loop_of(number))?;
+        let is_stuck = |(number, hart): (usize, &Hart)| {
+            hart.is_trapped_at_vector() || hart.is_waiting() || self.jumps_to_itself(number, hart)
+        };
+        (self.all_harts().enumerate().all(is_stuck) && !self.can_wake(sources)).then_some(trap_loop)
+    }
+
+    fn trap_loop_of(&self, number: usize) -> Option<TrapLoop> {
+        let hart = self.hart_at(number).filter(|hart| hart.is_trapped_at_vector())?;
+        let FirstTrap { pc, trap, .. } = self.first_trap_of(number)?;
+        Some(TrapLoop { pc, trap, vector: hart.mtvec & !3 })
+    }
+
+    /// Returns whether a hart executes a jump to itself that no interrupt can leave.
+    fn jumps_to_itself(&self, number: usize, hart: &Hart) -> bool {
+        let is_masked = hart.mie == 0 || (hart.mode == Mode::Machine && hart.mstatus & status::MIE == 0);
+        let bits = self.hart_view(number).and_then(|view| view.instruction_bits(hart.pc));
+        is_masked && bits.is_some_and(|bits| SELF_JUMPS.contains(&bits))
     }
 
     /// Remembers a trap taken at the current pc. Its handler starts at icount `handler_icount`. If the first
@@ -80,6 +118,6 @@ impl fmt::Display for TrapLoop {
             _ => "interrupt",
         };
         write!(f, "{name} at pc {pc:#x} (mcause {cause:#x}, mtval {tval:#x}), ")?;
-        write!(f, "and the trap handler at {vector:#x} (mtvec) also traps")
+        write!(f, "and the trap handler at {vector:#x} (mtvec) also traps, so the hart traps for ever")
     }
 }

@@ -20,6 +20,7 @@ use crate::machine::fast_tlb::FastTlb;
 use crate::machine::hart::Hart;
 use crate::machine::page_table::NO_PAGE;
 use crate::machine::pmp::Regions;
+use crate::machine::trap_loop::FirstTrap;
 use crate::stored::stored;
 use heddle_proto::manifest;
 use serde::Serialize;
@@ -39,6 +40,7 @@ struct ParkedHart {
     hart: Hart,
     fast_tlb: FastTlb,
     regions: Regions,
+    first_trap: Option<FirstTrap>,
 }
 
 /// The harts that are not running, and the current time slice.
@@ -90,7 +92,8 @@ impl Machine {
     pub fn add_hart(&mut self, hart: Hart) {
         assert!(self.hart_count() < HARTS_MAX, "cannot add a hart: the limit is {HARTS_MAX} harts");
         let regions = Regions::new(&hart.pmp);
-        self.scheduler.parked.push(Some(Box::new(ParkedHart { hart, fast_tlb: FastTlb::new(), regions })));
+        let parked = ParkedHart { hart, fast_tlb: FastTlb::new(), regions, first_trap: None };
+        self.scheduler.parked.push(Some(Box::new(parked)));
         self.scheduler.slice_end = self.icount + QUANTUM;
         self.clint.add_hart();
         self.plic.add_hart();
@@ -123,6 +126,11 @@ impl Machine {
             Some(parked) => Some((&parked.hart, &parked.regions)),
             None => Some((&self.hart, &self.regions)),
         }
+    }
+
+    /// Returns the first trap of the latest chain of traps on the hart with the given number.
+    pub(in crate::machine) fn first_trap_of(&self, number: usize) -> Option<FirstTrap> {
+        self.scheduler.parked.get(number)?.as_ref().map_or(self.first_trap, |parked| parked.first_trap)
     }
 
     /// Returns the hart with the given number for modification, for example to restore its state.
@@ -179,6 +187,9 @@ impl Machine {
         std::mem::swap(&mut self.hart, &mut next.hart);
         std::mem::swap(&mut self.fast_tlb, &mut next.fast_tlb);
         std::mem::swap(&mut self.regions, &mut next.regions);
+        let resumed = next.first_trap.map(|trap| trap.resumed(self.icount));
+        next.first_trap =
+            std::mem::replace(&mut self.first_trap, resumed).map(|trap| trap.paused(self.icount));
         let previous = std::mem::replace(&mut self.scheduler.current, number);
         self.scheduler.parked[previous] = Some(next);
         // Forget the current code page, because its virtual address belongs to the previous hart's address

@@ -104,6 +104,17 @@ impl Plic {
         machine | supervisor
     }
 
+    /// Returns the MEIP and SEIP bits that the PLIC would drive for a hart if `source` became pending.
+    pub fn routed_lines(&self, hart: usize, source: u32) -> u64 {
+        let (word, bit) = (source as usize / 32, 1 << (source % 32));
+        let is_routed = |context: &Context| {
+            context.enable[word] & !self.claimed[word] & bit != 0
+                && self.priority[source as usize] > context.threshold
+        };
+        let contexts = self.contexts.iter().skip(CONTEXTS_PER_HART * hart).zip([irq::MEI, irq::SEI]);
+        contexts.filter(|(context, _)| is_routed(context)).map(|(_, line)| line).sum()
+    }
+
     /// Returns the claimable source with the highest priority for a context. The lowest source number wins a
     /// tie.
     fn highest_priority(&self, context: usize) -> Option<u32> {

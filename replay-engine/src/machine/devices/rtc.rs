@@ -107,6 +107,11 @@ impl Rtc {
         self.irq_pending = true;
     }
 
+    /// Returns whether the alarm raises the interrupt line when it fires.
+    pub fn is_irq_enabled(&self) -> bool {
+        self.irq_enabled
+    }
+
     /// Returns whether the interrupt line is asserted.
     pub fn line(&self) -> bool {
         self.irq_enabled && self.irq_pending

@@ -103,6 +103,11 @@ impl Uart {
         self.ier & IER_DATA != 0 && !self.fifo.is_empty() || self.has_overrun_interrupt()
     }
 
+    /// Returns whether the driver has enabled the receive interrupt.
+    pub fn interrupts_on_input(&self) -> bool {
+        self.ier & IER_DATA != 0
+    }
+
     fn has_overrun_interrupt(&self) -> bool {
         self.ier & IER_STATUS != 0 && self.overrun
     }
