@@ -134,6 +134,7 @@ pub(super) async fn builtin(
         positions,
         is_preallocated: false,
         keep_last: None,
+        controls: Default::default(),
         outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
     })

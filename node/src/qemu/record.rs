@@ -373,6 +373,7 @@ pub async fn record(
         end: Position { event: done.end.event - from.event, ..done.end },
         digest: done.digest,
         exit_code: done.exit_code,
+        cutoff: None,
         is_truncated: done.is_truncated,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,

@@ -226,13 +226,13 @@ async fn replica_warns_that_the_shard_count_is_fixed() {
     }
 }
 
-/// Returns an ELF file that waits for a timer interrupt which is thousands of years away.
+/// Returns an ELF file that waits for a timer interrupt which is almost a year away.
 fn waiting_guest() -> Vec<u8> {
     const BASE: u64 = 0x8000_0000;
     let code: [u32; 8] = [
         0x0200_42b7, // lui t0, 0x2004: mtimecmp
         0xfff0_0313, // li t1, -1
-        0x0013_5313, // srli t1, t1, 1
+        0x0103_5313, // srli t1, t1, 16
         0x0062_b023, // sd t1, 0(t0)
         0x0800_0393, // li t2, 0x80
         0x3043_9073, // csrw mie, t2

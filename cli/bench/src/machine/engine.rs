@@ -344,6 +344,7 @@ impl Recorder {
             positions: positions(snapshot_every),
             is_preallocated: self.preallocates,
             keep_last: None,
+            controls: Default::default(),
             outbox_dir: self.client.outbox_dir.clone(),
             outbox_bytes: OUTBOX_BYTES,
         }

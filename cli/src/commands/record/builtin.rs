@@ -151,6 +151,7 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
         positions: positions(command.snapshot_every),
         is_preallocated: false,
         keep_last: command.common.keep_last,
+        controls: Default::default(),
         outbox_dir,
         outbox_bytes: command.common.outbox_bytes,
     })
