@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod builds;
+mod chaos;
 pub mod checks;
 pub mod controls;
 pub mod debugger;

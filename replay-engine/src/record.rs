@@ -1,7 +1,9 @@
 //! The steps of the vCPU thread and the iothread during a recording.
 
+use crate::chaos::Director;
 use crate::controls::{CUTOFF_CODE, Cutoff, RecordControls, Supervisor};
 use crate::emulator::{Emulator, Log, Step, World};
+use crate::recorder::Recorder;
 use crate::timer::TimerClock;
 use heddle_proto::ClockKind;
 
@@ -12,8 +14,16 @@ const SLICE_NS: u64 = 10_000_000;
 impl Emulator {
     /// Applies `controls` to a recording, and makes the recorder end a guest that can never continue. Must be
     /// called before the first step.
+    ///
+    /// # Panics
+    /// Panics if `controls` has a chaos seed and the machine's version has no chaos scheduling.
     pub fn set_controls(&mut self, controls: RecordControls) {
         if let Log::Recorder(recorder) = &mut self.log {
+            assert!(
+                controls.chaos_seed.is_none() || self.machine.version().has_chaos(),
+                "chaos scheduling needs machine 3 or later"
+            );
+            recorder.director = controls.chaos_seed.map(|seed| Director::new(seed, &mut self.machine));
             recorder.supervisor = Some(Supervisor::new(controls, &mut self.machine));
         }
     }
@@ -33,7 +43,8 @@ impl Emulator {
         if !self.control.is_started {
             return Step::Wait;
         }
-        self.run_script();
+        self.direct_chaos();
+        self.queue_due_input();
         if self.must_cut_off() {
             return Step::Wait;
         }
@@ -49,8 +60,9 @@ impl Emulator {
         if has_run_timers {
             self.run_virtual_timers(world);
         }
-        // The checkpoints above can print, and input that this makes due must arrive before the guest runs.
-        if self.run_script() {
+        // The checkpoints above can print or submit block requests. Input that this makes due must arrive
+        // before the guest runs.
+        if self.queue_due_input() {
             return Step::Continue;
         }
         if self.machine.is_idle() {
@@ -59,7 +71,11 @@ impl Emulator {
         let soft_limit =
             (self.slice_start + slice).min(self.machine.icount.saturating_add(instructions.max(1)));
         self.run_guest_with_soft_limit(soft_limit, self.run_limit(), world);
-        if self.has_ended { Step::Ended } else { Step::Continue }
+        if self.has_ended {
+            return Step::Ended;
+        }
+        self.direct_chaos();
+        Step::Continue
     }
 
     /// Runs one iteration of the iothread's loop.
@@ -112,11 +128,24 @@ impl Emulator {
         requested.or(recorder.cutoff.map(|_| CUTOFF_CODE))
     }
 
-    /// Queues the scripted input that is due, and returns whether there was any.
-    fn run_script(&mut self) -> bool {
-        let Log::Recorder(recorder) = &mut self.log else { return false };
-        let Some(supervisor) = &mut recorder.supervisor else { return false };
-        supervisor.run_script(&mut self.machine, &recorder.queue)
+    /// Records and applies the chaos actions for the current icount, unless that has already been done.
+    fn direct_chaos(&mut self) {
+        let Log::Recorder(recorder) = &mut self.log else { return };
+        let Some(director) = &mut recorder.director else { return };
+        for action in director.decide(&mut self.machine) {
+            let event = recorder.event(self.machine.icount, action.to_event());
+            self.checks.event(&event, &self.machine.hart);
+            self.machine.apply_chaos(action);
+        }
+    }
+
+    /// Queues the scripted input and the delayed completions that are due, and returns whether there were any.
+    fn queue_due_input(&mut self) -> bool {
+        let Log::Recorder(Recorder { queue, supervisor, director, .. }) = &mut self.log else { return false };
+        let machine = &mut self.machine;
+        let has_completed =
+            director.as_mut().is_some_and(|director| director.complete_requests(machine, queue));
+        supervisor.as_mut().is_some_and(|supervisor| supervisor.run_script(machine, queue)) || has_completed
     }
 
     /// Decides whether the guest must end here. If so, the iothread powers it off in its next step.
@@ -131,6 +160,9 @@ impl Emulator {
     /// Returns the icount at which the controls need the guest to stop next.
     fn run_limit(&self) -> u64 {
         let Log::Recorder(recorder) = &self.log else { return u64::MAX };
-        recorder.supervisor.as_ref().map_or(u64::MAX, |supervisor| supervisor.run_limit(self.machine.icount))
+        let supervised =
+            recorder.supervisor.as_ref().map(|supervisor| supervisor.run_limit(self.machine.icount));
+        let directed = recorder.director.as_ref().map(|director| director.run_limit(&self.machine));
+        supervised.into_iter().chain(directed).min().unwrap_or(u64::MAX)
     }
 }

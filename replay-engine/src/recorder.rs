@@ -1,5 +1,6 @@
 //! The recorder, which appends events to the log as they happen. Its methods mirror the replayer's.
 
+use crate::chaos::Director;
 use crate::controls::{Cutoff, Supervisor};
 use crate::queue::AsyncQueue;
 use crate::role;
@@ -13,6 +14,8 @@ pub struct Recorder {
     pub queue: AsyncQueue,
     /// Applies the recording's controls, if it has any.
     pub(crate) supervisor: Option<Supervisor>,
+    /// Chooses the chaos actions, if chaos scheduling is on.
+    pub(crate) director: Option<Director>,
     /// The reason to end the guest. Once it is set, the guest executes no more instructions.
     pub(crate) cutoff: Option<Cutoff>,
 }
@@ -20,7 +23,7 @@ pub struct Recorder {
 impl Recorder {
     /// Creates a recorder at the beginning of a log.
     pub fn new(queue: AsyncQueue) -> Recorder {
-        Recorder { events: vec![], count: 0, queue, supervisor: None, cutoff: None }
+        Recorder { events: vec![], count: 0, queue, supervisor: None, director: None, cutoff: None }
     }
 
     /// Appends an event that is tagged with the current thread role (vCPU or iothread), and returns a copy of

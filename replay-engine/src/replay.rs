@@ -41,6 +41,13 @@ impl Emulator {
         if icount < next.icount {
             return self.run_towards(next.icount.min(icount + instructions.max(1)));
         }
+        if let Log::Replayer(replayer) = &mut self.log
+            && let Some((event, action)) = replayer.next_chaos_action(icount)
+        {
+            self.checks.event(&event, &self.machine.hart);
+            self.machine.apply_chaos(action);
+            return Step::Continue;
+        }
         match next.body {
             // The log says that the instruction at this icount reads the host clock or powers the machine
             // off, so execute that one instruction.

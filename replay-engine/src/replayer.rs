@@ -4,6 +4,7 @@
 //! and with the vCPU at its recorded icount. Any mismatch between the emulator and the log is reported as a
 //! divergence.
 
+use crate::machine::chaos::ChaosAction;
 use crate::role;
 use heddle_proto::verdict::Side;
 use heddle_proto::{
@@ -321,6 +322,14 @@ impl Replayer {
         let found = Side { what: format!("random {bytes} bytes"), role: Some(role), icount };
         self.diverge_from_next(kind, found, pc);
         None
+    }
+
+    /// Consumes and returns the next event if it is a chaos action of the calling thread at `icount`.
+    pub(crate) fn next_chaos_action(&mut self, icount: u64) -> Option<(Event, ChaosAction)> {
+        let next = self.peek().filter(|next| next.icount == icount && next.role == role::current())?;
+        let action = ChaosAction::from_event(&next.body)?;
+        self.count_role();
+        Some((self.take(), action))
     }
 
     /// Consumes and returns the next event if it is an async event of the current checkpoint.

@@ -4,12 +4,17 @@
 use crate::emulator::{Emulator, Step, World};
 use crate::queue::AsyncQueue;
 use crate::role;
+use crate::stored::stored_whole;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind, Event, Role};
+use serde::{Deserialize, Serialize};
 
-/// A small deterministic random number generator (SplitMix64), which avoids a dependency.
-#[derive(Clone, Debug)]
+/// A small deterministic random number generator (SplitMix64), which avoids a dependency. Recordings with
+/// chaos scheduling depend on its exact output.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SeededRng(u64);
+
+stored_whole!(SeededRng);
 
 impl SeededRng {
     /// Creates a generator whose output depends only on `seed`.

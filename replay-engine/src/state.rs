@@ -239,8 +239,9 @@ impl StateTree {
         event: u64,
     ) -> Snapshot {
         self.update(machine);
-        let leaves = leaves::encoded(machine, control);
+        let mut leaves = leaves::encoded(machine, control);
         let digest = self.root(&leaves);
+        leaves.extend(leaves::chaos(machine));
         let position = Position { icount: machine.icount, event };
         let patches = self.update_stored(&machine.ram);
         let (pages, nodes) = self.stored.take_changed();

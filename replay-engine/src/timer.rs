@@ -64,6 +64,11 @@ impl Timers {
         self.lists[clock as usize].first().map(|(deadline, _)| *deadline)
     }
 
+    /// Returns the deadline and the id of the earliest timer on `clock`.
+    pub fn earliest(&self, clock: TimerClock) -> Option<(i64, TimerId)> {
+        self.lists[clock as usize].first().copied()
+    }
+
     /// Removes and returns the earliest timer on `clock` if its deadline is at or before `now`.
     pub fn take_expired(&mut self, clock: TimerClock, now: i64) -> Option<TimerId> {
         let list = &mut self.lists[clock as usize];

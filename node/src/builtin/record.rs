@@ -115,6 +115,9 @@ pub enum BadRequest {
         /// The file's size.
         bytes: u64,
     },
+    /// Chaos scheduling was requested for a machine version that lacks it.
+    #[error("machine {0} has no chaos scheduling; use --machine 3, or --no-chaos")]
+    Chaos(u32),
     /// The host cannot allocate the guest's RAM.
     #[error("{0}; reduce --memory")]
     Memory(LoadError),
@@ -316,6 +319,9 @@ fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Res
     let files = [&spec.bios, &spec.kernel, &spec.initrd, &spec.dtb].into_iter().flatten();
     if let Some(image) = files.chain(&spec.drives).find(|image| image.bytes > IMAGE_BYTES_MAX) {
         return Err(BadRequest::Large { name: image.name.clone(), bytes: image.bytes });
+    }
+    if request.controls.chaos_seed.is_some() && !request.machine.has_chaos() {
+        return Err(BadRequest::Chaos(request.machine.number()));
     }
     // Decode the manifest to apply the same validation as any later reader.
     Manifest::decode(&build_manifest(request, id, spec.clone()).encode())?;
@@ -540,6 +546,14 @@ mod tests {
                 "--memory is 3145728; expected a multiple of 2 MiB",
             ),
             (RecordRequest { shift: 11, ..request() }, "--shift is 11; expected at most 10"),
+            (
+                RecordRequest {
+                    machine: MachineVersion::new(2).unwrap(),
+                    controls: RecordControls { chaos_seed: Some(1), ..RecordControls::default() },
+                    ..request()
+                },
+                "machine 2 has no chaos scheduling",
+            ),
             (RecordRequest { harts: 9, ..request() }, "--harts is 9; expected from 1 to 8"),
             (
                 RecordRequest { drives: vec![file(512); 8], has_rng: true, ..request() },

@@ -14,13 +14,14 @@ mod devices;
 mod hex_format;
 mod interpreter;
 mod memory_view;
+mod race_hints;
 mod trap_loop;
 mod version;
 mod wake;
 
 use board::{disk, rom};
 pub use board::{fdt, loader, ram, symbols};
-pub(crate) use cpu::scheduler;
+pub(crate) use cpu::{chaos, scheduler};
 use cpu::{fast_tlb, mode, page_table};
 pub use cpu::{float, hart, pmp};
 use devices::{
@@ -225,6 +226,10 @@ pub struct Machine {
     data_paging: Option<hart::Mode>,
     /// The machine version being emulated.
     version: MachineVersion,
+    /// The state of chaos scheduling, if it is on. Stored in snapshots, but not covered by digests.
+    chaos: Option<Box<chaos::Chaos>>,
+    /// The code that has run, if a recorder with chaos scheduling tracks it. Not stored in snapshots.
+    seen_code: Option<Box<race_hints::SeenCode>>,
 }
 
 impl Machine {
@@ -283,6 +288,8 @@ impl Machine {
             regions,
             data_paging: None,
             version,
+            chaos: None,
+            seen_code: None,
         };
         machine.update_lines();
         machine.update_paging();

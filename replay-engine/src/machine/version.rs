@@ -9,6 +9,7 @@
 //! |---|---|---|
 //! | 1 | 0.4.0 | |
 //! | 2 | 0.5.0 | Sv48 and Sv57; semihosting for guests without firmware; UART overrun errors and input timing; for `virtio-blk`, multiple segments per request, any descriptor layout, and a unique id per disk |
+//! | 3 | 0.6.0 | chaos scheduling |
 //!
 //! Code that differs between versions checks [`MachineVersion::is_at_least`]. Fields of the guest state
 //! declare the version that added them with the [`stored`](crate::stored) macro.
@@ -19,7 +20,7 @@ pub struct MachineVersion(u32);
 
 /// The emulator name of each machine version, oldest first. Each name ends with the Heddle release that
 /// introduced the version.
-const BUILDS: [&str; 2] = ["builtin-0.4.0", "builtin-0.5.0"];
+const BUILDS: [&str; 3] = ["builtin-0.4.0", "builtin-0.5.0", "builtin-0.6.0"];
 
 impl MachineVersion {
     /// The version used for new recordings.
@@ -43,6 +44,11 @@ impl MachineVersion {
     /// Returns the name of this version in manifests and on the command line, such as `builtin-0.5.0`.
     pub fn build(self) -> &'static str {
         BUILDS[self.0 as usize - 1]
+    }
+
+    /// Returns whether recordings of this version may use chaos scheduling.
+    pub fn has_chaos(self) -> bool {
+        self.is_at_least(3)
     }
 
     /// Returns whether this version is `number` or newer.

@@ -103,6 +103,11 @@ pub(super) fn encoded(machine: &Machine, control: &ControlState) -> Vec<(String,
     all_leaves(&Encoded(machine.version()), machine, control)
 }
 
+/// Returns the state of chaos scheduling, if it is on. Snapshots store this leaf, but digests omit it.
+pub(super) fn chaos(machine: &Machine) -> Option<(String, Vec<u8>)> {
+    machine.chaos().map(|chaos| ("chaos".into(), encode(chaos, machine.version())))
+}
+
 /// Returns the name and JSON value of every leaf of the state tree, such as a hart or a device.
 pub fn leaf_values(machine: &Machine, control: &ControlState) -> Vec<(String, Value)> {
     all_leaves(&Json, machine, control)
@@ -148,7 +153,7 @@ fn all_leaves<F: LeafFormat>(
 /// Decodes `leaves` into `machine`, and returns the emulator state that does not belong to the machine.
 pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<ControlState, String> {
     let (mut control, mut turn, version) = (None, None, machine.version());
-    let count = machine.hart_count();
+    let (mut chaos, count) = (None, machine.hart_count());
     let harts: Vec<String> = (0..count).map(|number| hart_leaf_name(count, number)).collect();
     for (name, bytes) in leaves {
         if let Some(number) = harts.iter().position(|hart| hart == name) {
@@ -157,6 +162,7 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
         }
         match name.as_str() {
             "turn" if count > 1 => turn = Some(decode::<TimeSlice>(name, version, bytes)?),
+            "chaos" => chaos = Some(decode(name, version, bytes)?),
             "clint" => machine.clint = decode(name, version, bytes)?,
             "plic" => machine.plic = decode(name, version, bytes)?,
             "uart" => machine.uart = decode(name, version, bytes)?,
@@ -180,6 +186,9 @@ pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Re
         machine
             .restore_time_slice(turn.ok_or("the snapshot lacks the time slice (entry \"turn\")")?)
             .map_err(|error| error.to_string())?;
+    }
+    if let Some(chaos) = chaos {
+        machine.restore_chaos(chaos).map_err(|error| error.to_string())?;
     }
     control.ok_or_else(|| "the snapshot lacks the emulator's own state (entry \"rest\")".into())
 }

@@ -1,5 +1,6 @@
 //! The harts: registers, CSRs, floating point, memory protection, address translation and scheduling.
 
+pub(crate) mod chaos;
 pub(in crate::machine) mod csr;
 pub(in crate::machine) mod fast_tlb;
 pub mod float;

@@ -14,6 +14,8 @@
 //! - No switch happens while all harts are in WFI, because the scheduler is not guaranteed to be called in
 //!   that state.
 //! - A machine with one hart has no time slices.
+//!
+//! With chaos scheduling, `chaos.rs` chooses the harts and their time slices instead.
 
 use crate::machine::Machine;
 use crate::machine::fast_tlb::FastTlb;
@@ -84,6 +86,11 @@ impl Scheduler {
     #[inline(always)]
     pub(in crate::machine) fn slice_end(&self) -> u64 {
         self.slice_end
+    }
+
+    /// Sets the icount at which the run loop must reschedule.
+    pub(super) fn set_slice_end(&mut self, icount: u64) {
+        self.slice_end = icount;
     }
 }
 
@@ -159,19 +166,25 @@ impl Machine {
         if self.icount < self.scheduler.slice_end && !is_waiting {
             return;
         }
+        if self.chaos.is_some() {
+            return self.reschedule_with_chaos();
+        }
         match self.next_hart() {
-            Some(next) => {
-                // Drop the outgoing hart's LR/SC reservation, because the machine would not notice if another
-                // hart stored to the reserved address.
-                self.hart.reservation = None;
-                self.hart.pause_instret(self.icount);
-                self.make_current(next);
-                self.hart.resume_instret(self.icount);
-            }
+            Some(next) => self.switch_to(next),
             None if is_waiting => return,
             None => {}
         }
         self.scheduler.slice_end = self.icount.saturating_add(QUANTUM);
+    }
+
+    /// Stops the running hart, and lets hart `number` continue.
+    pub(super) fn switch_to(&mut self, number: usize) {
+        // Drop the outgoing hart's LR/SC reservation, because the machine would not notice if another hart
+        // stored to the reserved address.
+        self.hart.reservation = None;
+        self.hart.pause_instret(self.icount);
+        self.make_current(number);
+        self.hart.resume_instret(self.icount);
     }
 
     /// Returns the next runnable hart in round-robin order, excluding the current hart.
@@ -206,6 +219,7 @@ impl Machine {
     pub(in crate::machine) fn yield_time_slice(&mut self) {
         if self.hart_count() > 1 {
             self.scheduler.slice_end = self.icount + 1;
+            self.yield_with_chaos();
             self.check_requested = true;
         }
     }
@@ -222,7 +236,9 @@ impl Machine {
     /// Returns the current time slice, or `None` if the machine has only one hart.
     pub(crate) fn time_slice(&self) -> Option<TimeSlice> {
         let Scheduler { current, slice_end, .. } = self.scheduler;
-        (self.hart_count() > 1).then_some(TimeSlice { hart: current, end: slice_end })
+        // With chaos scheduling, the end of the slice depends on the seed, which digests must not cover.
+        let end = if self.chaos.is_some() { self.icount } else { slice_end };
+        (self.hart_count() > 1).then_some(TimeSlice { hart: current, end })
     }
 
     /// Validates and restores a time slice from a snapshot. The icount and the harts must be restored first.

@@ -222,6 +222,7 @@ impl Machine {
         let harts = self.all_harts().enumerate();
         let lines: Vec<u64> = harts.map(|(number, hart)| self.device_lines(number, hart)).collect();
         for (number, lines) in lines.into_iter().enumerate() {
+            let lines = self.delay_lines(number, lines);
             if let Some(hart) = self.hart_at_mut(number) {
                 hart.lines = lines;
             }
@@ -241,7 +242,9 @@ impl Machine {
         for (source, line) in (map::VIRTIO_IRQ..).zip(self.virtio_lines()) {
             self.plic.set_level(source, line);
         }
-        let is_up_to_date = |(number, hart): (usize, &Hart)| hart.lines == self.device_lines(number, hart);
+        let is_up_to_date = |(number, hart): (usize, &Hart)| {
+            hart.lines | self.delayed_lines(number) == self.device_lines(number, hart)
+        };
         if self.all_harts().enumerate().all(is_up_to_date) {
             return;
         }

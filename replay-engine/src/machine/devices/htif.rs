@@ -19,6 +19,7 @@
 //!
 //! HTIF has no guest state of its own: `tohost` is in RAM, and the delay is an ordinary timer.
 
+use crate::machine::chaos;
 use crate::machine::ram::PAGE;
 use crate::machine::scheduler::QUANTUM;
 use crate::machine::{Machine, RAM_BASE};
@@ -97,7 +98,12 @@ impl Machine {
     /// Later stores do not extend the deadline.
     fn schedule_htif_poll(&mut self) {
         if !self.timers.is_armed(TimerClock::Virtual, TimerId::Htif) {
-            let timeout_ns = (QUANTUM * self.hart_count() as u64) << self.clock.shift;
+            let harts = self.hart_count() as u64;
+            let instructions = match self.chaos {
+                Some(_) if harts > 1 => u64::from(chaos::STARVATION_MAX) + ((2 * harts) << chaos::SCALE_MAX),
+                _ => QUANTUM * harts,
+            };
+            let timeout_ns = instructions << self.clock.shift;
             let due = self.instruction_time().saturating_add(timeout_ns as i64);
             self.timers.arm(TimerClock::Virtual, TimerId::Htif, due);
             self.request_work_exit();

@@ -97,6 +97,7 @@ impl Machine {
             }
             Pause => self.yield_time_slice(),
             Wfi if self.is_permitted(status::TW) => {
+                self.raise_delayed_lines(self.current_hart());
                 self.hart.is_idle = !self.hart.has_wakeup();
                 self.check_requested = true;
             }

@@ -179,7 +179,7 @@ impl Machine {
     ///
     /// Returns `None` if the block is now cached. Returns the single instruction at `pc` if it cannot be
     /// cached, because it is in ROM, crosses a page boundary, or is in a page that contains a PMP region
-    /// boundary.
+    /// boundary. Also returns the single instruction if the run must end after it, because the block is new.
     #[inline(never)]
     fn enter(&mut self, cache: &mut CodeCache, pc: u64) -> Result<Option<Op>, Trap> {
         let ppn = self.fetch_ppn(pc)?;
@@ -210,6 +210,9 @@ impl Machine {
             let end = cache.block(pc).last().map_or(at, |op| usize::from(op.next));
             if self.ram.mark_code(ram_page, at, end) {
                 self.fast_tlb.flush_stores_to(ram_page as usize);
+            }
+            if self.note_block(ram_page, end, cache.block(pc).len()) {
+                return Ok(Some(crate::machine::decode::decode(self.fetch_bits(pc)?).at_offset(at)));
             }
         }
         Ok(None)

@@ -4,6 +4,7 @@ use super::Blocks;
 use super::guest::{READS_CLOCK, counting_guest};
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{Event, Hash, Position};
+use heddle_replay_engine::RecordControls;
 use heddle_replay_engine::debugger::{Hit, Origin, Session, Stop};
 use heddle_replay_engine::lockstep::{Pair, first_difference};
 use heddle_replay_engine::machine::Machine;
@@ -15,6 +16,13 @@ use std::collections::{HashMap, HashSet};
 
 const HARTS: usize = 4;
 const ROUNDS: u64 = 4;
+/// Recordings with this seed or a higher one use chaos scheduling.
+const CHAOS: u64 = 1000;
+
+/// Returns `count` seeds for the regular schedule, and half as many for chaos scheduling.
+fn seeds(count: u64) -> impl Iterator<Item = u64> {
+    (0..count).chain(CHAOS..CHAOS + count / 2)
+}
 
 fn guest() -> Machine {
     counting_guest(HARTS, ROUNDS, 2500)
@@ -42,6 +50,9 @@ fn record_with(seed: u64, positions: Positions) -> (Recorded, Vec<Snapshot>) {
     let queue = AsyncQueue::default();
     let sleep = if seed % 4 == 3 { Sleep::Off } else { Sleep::On };
     let mut emulator = Emulator::record(guest(), positions, sleep, queue.clone());
+    if seed >= CHAOS {
+        emulator.set_controls(RecordControls { chaos_seed: Some(seed), ..RecordControls::default() });
+    }
     let input = vec![b"he".to_vec(), b"ddle\n".to_vec()];
     let events = schedule::record(&mut emulator, &queue, seed, input, 4_000_000);
     assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
@@ -87,7 +98,7 @@ impl Origin for Recorded {
 #[test]
 fn replays_under_any_interleaving() {
     let mut digests = HashSet::new();
-    for seed in 0..24 {
+    for seed in seeds(24) {
         let recorded = record(seed);
         digests.insert(recorded.digest);
         for replay_seed in [seed ^ 0x5555, seed.wrapping_mul(7919) + 1] {
@@ -105,7 +116,7 @@ fn replays_under_any_interleaving() {
 
 #[test]
 fn replay_resumes_from_snapshot_at_any_icount() {
-    for seed in 0..6 {
+    for seed in seeds(6) {
         let mut recorded = record(seed);
         let mut rng = SeededRng::new(seed);
         let mut icounts: Vec<u64> = (0..12).map(|_| 1 + rng.below(recorded.end - 1)).collect();
@@ -134,7 +145,7 @@ fn replay_resumes_from_snapshot_at_any_icount() {
 
 #[test]
 fn replay_reproduces_recorded_snapshots_and_spans_end_at_them() {
-    for seed in 0..4 {
+    for seed in seeds(4) {
         let Positions { check_every, digest_every, .. } = positions();
         let every = Positions { snapshot_every: digest_every, ..positions() };
         let (mut recorded, originals) = record_with(seed, every);
@@ -188,7 +199,11 @@ fn stops(session: &mut Session, end: u64, is_backward: bool) -> Vec<(u64, usize)
 
 #[test]
 fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
-    let recorded = record(5);
+    check_breakpoints(record(5));
+    check_breakpoints(record(CHAOS));
+}
+
+fn check_breakpoints(recorded: Recorded) {
     let end = recorded.end;
     let mut session = Session::with_spacing(Box::new(recorded), 1 << 14).unwrap();
     session.points.breakpoints.insert(READS_CLOCK);
@@ -224,7 +239,11 @@ fn a_breakpoint_is_hit_on_every_hart_forwards_and_backwards() {
 
 #[test]
 fn hunt_finds_instruction_and_hart_of_injected_fault() {
-    let recorded = record(9);
+    check_hunt(&record(9));
+    check_hunt(&record(CHAOS + 1));
+}
+
+fn check_hunt(recorded: &Recorded) {
     let mut rng = SeededRng::new(7);
     let mut harts = HashSet::new();
     for _ in 0..12 {

@@ -1,0 +1,257 @@
+//! Chooses when chaos scheduling disturbs a guest that is being recorded.
+//!
+//! Random time slices find a race that has many chances to occur. They rarely hit a window of a few
+//! instructions that the guest passes only once, after millions of others. But such a window is nearly always
+//! in code that runs for the first time. The [`Director`] therefore *watches* a hart that enters new code: it
+//! runs that hart one instruction at a time, and before each access to shared memory it may starve the hart or
+//! deliver an interrupt. It also watches the running hart at random intervals.
+//!
+//! Each decision is a [`ChaosAction`] in the log. A replay never runs this module, so its heuristics can
+//! change without a new machine version.
+
+use crate::machine::Machine;
+use crate::machine::chaos::{ChaosAction, SCALE_MAX, STARVATION_MAX};
+use crate::queue::AsyncQueue;
+use crate::schedule::SeededRng;
+use heddle_proto::{AsyncEvent, Hash};
+
+/// The possible odds against a disturbance at one access. A race that is the guest's Nth access is most likely
+/// to be hit with odds of about N, so each recording picks its own.
+const ODDS: [u64; 8] = [2, 3, 4, 6, 8, 12, 24, 64];
+/// The possible numbers of instructions for which a hart is watched beyond the end of a new block, so that the
+/// known functions that the block calls are covered too.
+const WATCH_MARGINS: [u64; 3] = [8, 32, 128];
+/// The number of instructions for which a hart is watched at a random point.
+const PROBE_INSTRUCTIONS: u64 = 256;
+/// The longest starvation at the start of a recording. The limit then grows with the icount.
+const EARLY_STARVATION_MAX: u64 = 1 << 20;
+/// The longest starvation in virtual time (34 ms), which is well below the timeouts of operating systems.
+const STARVATION_NS_MAX: u64 = 1 << 25;
+/// The longest stall, as the number of instructions that would take the same virtual time.
+const STALL_MAX: u64 = 1 << 16;
+/// The shortest time slices are up to 2^2 instructions long, which is enough for an LR/SC sequence.
+const SLICE_SCALE_MIN: u8 = 2;
+
+/// A token bucket that refills as the guest executes instructions. It bounds one cost of chaos scheduling.
+struct Allowance {
+    capacity: u64,
+    instructions_per_token: u64,
+    /// The icount at which the bucket is full again.
+    full_at: u64,
+}
+
+impl Allowance {
+    fn new(capacity: u64, instructions_per_token: u64) -> Allowance {
+        Allowance { capacity, instructions_per_token, full_at: 0 }
+    }
+
+    /// Takes `tokens` tokens if that many are available at `icount`.
+    fn take(&mut self, tokens: u64, icount: u64) -> bool {
+        let full_at = self.full_at.max(icount) + tokens * self.instructions_per_token;
+        let is_available = full_at - icount <= self.capacity * self.instructions_per_token;
+        if is_available {
+            self.full_at = full_at;
+        }
+        is_available
+    }
+}
+
+/// The tendencies of one recording. Different races need different ones.
+struct Temperament {
+    starvation_odds: u64,
+    interrupt_odds: u64,
+    watch_margin: u64,
+    /// Whether a starvation always runs its course, instead of being replaced by the next one.
+    is_patient: bool,
+    /// The scales of time slices and delays in half of the phases. The other phases have random scales.
+    slice_scale: u8,
+    delay_scale: u8,
+}
+
+/// The observation of one hart.
+#[derive(Clone, Default)]
+struct Watch {
+    /// The number of instructions for which the hart is still watched.
+    remaining: u64,
+    /// The accesses that were already considered. A loop counts only once.
+    considered: Vec<u64>,
+}
+
+/// Derives the chaos actions of a recording from a seed and from the guest's behaviour.
+pub(crate) struct Director {
+    rng: SeededRng,
+    temperament: Temperament,
+    /// The icount of the latest decision, or `None` before the first.
+    decided_at: Option<u64>,
+    /// The icount at which the scales of time slices and delays change.
+    phase_end: u64,
+    watches: Vec<Watch>,
+    /// The icount at which each outstanding block request completes, and its id.
+    completions: Vec<(u64, u64)>,
+    disturbances: Allowance,
+    single_steps: Allowance,
+    switches: Allowance,
+    starvation: Allowance,
+    stalls: Allowance,
+}
+
+impl Director {
+    pub(crate) fn new(seed: u64, machine: &mut Machine) -> Director {
+        // Hash the seed, so that no arithmetic relation between two seeds carries over to their schedules.
+        let hash = Hash::of(&seed.to_le_bytes());
+        let mut rng = SeededRng::new(hash.0[..8].iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+        let temperament = Temperament {
+            starvation_odds: pick(&mut rng, &ODDS),
+            interrupt_odds: pick(&mut rng, &ODDS),
+            watch_margin: pick(&mut rng, &WATCH_MARGINS),
+            is_patient: rng.below(2) == 0,
+            slice_scale: scale(&mut rng, SLICE_SCALE_MIN),
+            delay_scale: scale(&mut rng, 0),
+        };
+        machine.stop_at_new_code();
+        Director {
+            rng,
+            temperament,
+            decided_at: None,
+            phase_end: 0,
+            watches: vec![Watch::default(); machine.hart_count()],
+            completions: vec![],
+            disturbances: Allowance::new(1 << 10, 1 << 15),
+            single_steps: Allowance::new(1 << 17, 1 << 9),
+            switches: Allowance::new(1 << 16, 1 << 10),
+            starvation: Allowance::new(1 << 23, 4),
+            stalls: Allowance::new(1 << 18, 4),
+        }
+    }
+
+    /// Returns the icount that the guest's next run must not pass.
+    pub(crate) fn run_limit(&self, machine: &Machine) -> u64 {
+        let next = machine.icount() + 1;
+        let mut harts = machine.all_harts().zip(&self.watches);
+        let watch_limit = if self.watches[machine.current_hart()].remaining > 0 {
+            next
+        } else if harts.any(|(hart, watch)| watch.remaining > 0 && !hart.is_waiting()) {
+            // The next time slice may belong to a watched hart.
+            machine.next_reschedule().saturating_add(1)
+        } else {
+            u64::MAX
+        };
+        let completions = self.completions.iter().map(|(icount, _)| *icount);
+        completions.fold(watch_limit.min(self.phase_end), u64::min).max(next)
+    }
+
+    /// Delays the block requests that the guest has submitted, and queues the completions that are due. An
+    /// idle guest executes no instructions, so it gets the earliest completion at once. Returns whether a
+    /// completion was queued.
+    pub(crate) fn complete_requests(&mut self, machine: &mut Machine, queue: &AsyncQueue) -> bool {
+        let icount = machine.icount();
+        for id in machine.take_submitted() {
+            let scale = scale(&mut self.rng, 0);
+            self.completions.push((icount + self.rng.below(1 << scale), id));
+            self.completions.sort_unstable();
+        }
+        let Some(&(earliest, _)) = self.completions.first() else { return false };
+        let until = if machine.is_idle() { earliest } else { icount };
+        let count = self.completions.partition_point(|(due, _)| *due <= until);
+        self.completions.drain(..count).for_each(|(_, id)| queue.push(AsyncEvent::Block { id }));
+        count > 0
+    }
+
+    /// Returns the actions to take before the next instruction. Must be called after every run.
+    pub(crate) fn decide(&mut self, machine: &mut Machine) -> Vec<ChaosAction> {
+        let (icount, current) = (machine.icount(), machine.current_hart());
+        let mut actions = vec![];
+        match self.decided_at.replace(icount) {
+            None => actions.push(ChaosAction::Start { seed: self.rng.next_u64() }),
+            Some(before) if before == icount => return actions,
+            Some(_) => {}
+        }
+        if let Some(instructions) = machine.take_new_code() {
+            self.watch(current, instructions as u64 + self.temperament.watch_margin);
+        }
+        let mut is_opportunity = false;
+        if icount >= self.phase_end {
+            actions.push(self.start_phase(machine));
+            match self.rng.below(4) {
+                0 => is_opportunity = true,
+                _ => self.watch(current, PROBE_INSTRUCTIONS),
+            }
+        }
+        let watch = &mut self.watches[current];
+        if watch.remaining > 0 {
+            watch.remaining = if self.single_steps.take(1, icount) { watch.remaining - 1 } else { 0 };
+            let pc = machine.hart().pc;
+            if !watch.considered.contains(&pc) && machine.is_about_to_communicate() {
+                watch.considered.push(pc);
+                is_opportunity = true;
+            }
+        }
+        if is_opportunity && !machine.hart().is_idle {
+            actions.extend(self.interrupt(machine));
+            actions.extend(self.starve(machine));
+        }
+        actions
+    }
+
+    fn watch(&mut self, hart: usize, instructions: u64) {
+        let watch = &mut self.watches[hart];
+        watch.remaining = watch.remaining.max(instructions);
+        watch.considered.clear();
+    }
+
+    /// Chooses the length and the scales of the next phase. Phases get longer as the recording does, so a
+    /// short guest sees several of them and a long one has a small log.
+    fn start_phase(&mut self, machine: &Machine) -> ChaosAction {
+        let icount = machine.icount();
+        let length = 1 + self.rng.below((icount / 8).clamp(1 << 11, 1 << 20));
+        self.phase_end = icount + length;
+        let (mut slice_scale, delay_scale) = match self.rng.below(2) {
+            0 => (self.temperament.slice_scale, self.temperament.delay_scale),
+            _ => (scale(&mut self.rng, SLICE_SCALE_MIN), scale(&mut self.rng, 0)),
+        };
+        while slice_scale < SCALE_MAX && !self.switches.take((2 * length) >> slice_scale, icount) {
+            slice_scale += 1;
+        }
+        ChaosAction::Pace { slice_scale, delay_scale }
+    }
+
+    /// Decides whether an interrupt that is about to arrive does so now.
+    fn interrupt(&mut self, machine: &Machine) -> Option<ChaosAction> {
+        let stall_ns = u32::try_from(machine.stall_until_interrupt()?).ok()?;
+        let (icount, instructions) = (machine.icount(), u64::from(stall_ns) >> machine.clock.shift);
+        let is_chosen = instructions <= STALL_MAX
+            && self.rng.below(self.temperament.interrupt_odds) == 0
+            && self.stalls.take(instructions, icount)
+            && self.disturbances.take(1, icount);
+        is_chosen.then_some(ChaosAction::Interrupt { stall_ns })
+    }
+
+    /// Decides whether the running hart is starved now, and for how long.
+    fn starve(&mut self, machine: &Machine) -> Option<ChaosAction> {
+        let icount = machine.icount();
+        let is_chosen = machine.all_harts().filter(|hart| !hart.is_waiting()).count() > 1
+            && !(self.temperament.is_patient && machine.has_starved_hart())
+            && self.rng.below(self.temperament.starvation_odds) == 0
+            && self.disturbances.take(1, icount);
+        if !is_chosen {
+            return None;
+        }
+        let longest = icount.clamp(EARLY_STARVATION_MAX, STARVATION_MAX.into());
+        let longest = longest.min(STARVATION_NS_MAX >> machine.clock.shift);
+        let limit = longest >> pick(&mut self.rng, &[0, 0, 2, 4, 6, 8, 11, 14]);
+        let mut instructions = 1 + self.rng.below(limit);
+        while instructions > 1 && !self.starvation.take(instructions, icount) {
+            instructions /= 2;
+        }
+        Some(ChaosAction::Starve { instructions: instructions as u32 })
+    }
+}
+
+fn pick(rng: &mut SeededRng, values: &[u64]) -> u64 {
+    values[rng.below(values.len() as u64) as usize]
+}
+
+/// Returns a random base-2 logarithm from `min` to [`SCALE_MAX`].
+fn scale(rng: &mut SeededRng, min: u8) -> u8 {
+    min + rng.below(u64::from(SCALE_MAX - min) + 1) as u8
+}
