@@ -3,6 +3,7 @@
 mod clocks;
 mod options;
 mod threads;
+mod watchdog;
 
 pub use crate::controls::{Cutoff, InputScript, RecordControls};
 pub use clocks::HostClocks;

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 /// Options for running a replay.
 pub struct ReplayOptions {
-    /// The replay counts as stalled if neither icount nor the log position advances for this long.
+    /// The replay counts as stalled if its threads use this much CPU time while neither the icount nor the
+    /// log position advances.
     pub stall_timeout: Duration,
     /// The caller sets this flag to cancel the replay, for example after losing the task's lease.
     pub cancel: Arc<AtomicBool>,
-    /// A progress counter that the replay updates as it executes instructions.
+    /// The icount that the replay has reached.
     pub progress: Arc<AtomicU64>,
     /// The caller sets this flag to end the replay early, with a snapshot from which another node can
     /// continue.

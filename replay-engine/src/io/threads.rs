@@ -5,6 +5,7 @@
 
 use super::clocks::HostClocks;
 use super::options::{Replay, ReplayOptions};
+use super::watchdog::{Vitals, Watchdog, stuck_verdict};
 use crate::controls::Cutoff;
 use crate::emulator::{Emulator, Step};
 use crate::queue::AsyncQueue;
@@ -12,7 +13,7 @@ use crate::role;
 use crate::state::Snapshot;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind, Event, Hash, Position, Role, Verdict};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -30,6 +31,9 @@ const PAUSE_POLL: Duration = Duration::from_millis(5);
 const ROLES: usize = 2;
 /// The interval at which the watchdog checks a replay for progress and cancellation.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of checks after which the watchdog stops waiting for the threads of a cancelled replay. A thread
+/// that is blocked on its log cannot notice the cancellation.
+const CANCELLED_CHECKS_MAX: u32 = 20;
 /// The longest time that the iothread sleeps. The limit keeps it from sleeping past a deadline if the host's
 /// clock is set forward.
 const WAIT_MAX: Duration = Duration::from_millis(500);
@@ -76,7 +80,7 @@ struct Shared {
     /// Wakes the iothread when it has work to do.
     doorbell: Arc<Doorbell>,
     queue: AsyncQueue,
-    progress: AtomicU64,
+    vitals: Vitals,
     /// The number of threads that have finished.
     ended: AtomicUsize,
     /// The flag from [`ReplayOptions`] that ends the replay early with a snapshot.
@@ -111,6 +115,8 @@ struct State {
     /// The ids of the block requests that the guest has submitted and the iothread has yet to complete.
     submitted: Vec<u64>,
     is_paused: bool,
+    /// The thread of a replay that last had to wait, unless the replay has made progress since.
+    blocked: Option<Role>,
     console: Vec<u8>,
     snapshots: Vec<Snapshot>,
     /// The icount at which output was last delivered to the sink.
@@ -138,6 +144,7 @@ impl Shared {
                 sink,
                 submitted: vec![],
                 is_paused: false,
+                blocked: None,
                 console: vec![],
                 snapshots: vec![],
                 delivered_at: 0,
@@ -147,7 +154,7 @@ impl Shared {
             iothread_waiting: AtomicBool::new(false),
             doorbell: Arc::default(),
             queue,
-            progress: AtomicU64::new(0),
+            vitals: Vitals::default(),
             ended: AtomicUsize::new(0),
             handoff,
         })
@@ -391,6 +398,7 @@ fn pause_while_full<'a>(shared: &Shared, mut state: MutexGuard<'a, State>) -> Mu
     }
     let is_over = |state: &State| state.emulator.has_ended() || shared.queue.shutdown_requested().is_some();
     while is_full(&state) && !is_over(&state) {
+        shared.vitals.note_pause();
         state = shared.wait_timeout(state, PAUSE_POLL);
     }
     state.clocks.add_pause(paused_at.elapsed());
@@ -425,12 +433,14 @@ fn replay_to(
     if options.collect_console_icounts {
         emulator.machine_mut().track_console_icounts();
     }
+    let from = emulator.position();
     let shared = Shared::new(emulator, AsyncQueue::default(), sink, options.handoff.clone());
+    shared.vitals.set_position(from);
     let threads = [
         spawn(Role::Iothread, shared.clone(), replay_iothread)?,
         spawn(Role::Vcpu, shared.clone(), replay_vcpu)?,
     ];
-    if let Some(verdict) = run_watchdog(&shared, options)? {
+    if let Some(verdict) = run_watchdog(&shared, options, from)? {
         return Ok(Replay {
             verdict,
             console: vec![],
@@ -459,10 +469,10 @@ fn replay_to(
     })
 }
 
-/// Monitors a replay for stalls and cancellation until both threads have exited. Returns a stall verdict only
-/// if a thread is stuck inside a step and cannot be joined.
-fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdict>, String> {
-    let mut last_progress = (0, Instant::now());
+/// Monitors a replay that started at `from` until both threads have exited. Returns a stall verdict if a thread
+/// is stuck inside a step. Such a thread cannot be stopped or joined.
+fn run_watchdog(shared: &Shared, options: &ReplayOptions, from: Position) -> Result<Option<Verdict>, String> {
+    let (mut watchdog, mut cancelled_checks) = (Watchdog::default(), 0);
     loop {
         // Count the finished threads instead of calling `JoinHandle::is_finished`. A thread wakes the
         // watchdog just before it exits, so that method could still return false, and the watchdog would
@@ -471,67 +481,53 @@ fn run_watchdog(shared: &Shared, options: &ReplayOptions) -> Result<Option<Verdi
             return Ok(None);
         }
         thread::park_timeout(WATCHDOG_INTERVAL);
-        let progress = shared.progress.load(Ordering::Relaxed);
-        if progress != last_progress.0 {
-            options.progress.store(progress, Ordering::Relaxed);
-            last_progress = (progress, Instant::now());
-        }
-        let is_cancelled = options.cancel.load(Ordering::Relaxed);
-        if !is_cancelled && last_progress.1.elapsed() < options.stall_timeout {
-            continue;
-        }
-        if is_cancelled {
+        options.progress.store(shared.vitals.position().icount, Ordering::Relaxed);
+        if options.cancel.load(Ordering::Relaxed) {
             shared.exit.store(true, Ordering::Relaxed);
-        }
-        // The lock is free unless a thread is stuck inside a step. A stuck thread cannot be stopped, so the
-        // watchdog returns without waiting for it.
-        match shared.state.try_lock() {
-            Ok(state) if state.is_paused && !is_cancelled => last_progress.1 = Instant::now(),
-            Ok(mut state) => {
-                if is_cancelled {
-                    state.emulator.abort("cancelled");
-                } else {
-                    state.emulator.stall("no progress");
-                }
+            if let Ok(mut state) = shared.state.try_lock() {
+                state.emulator.abort("cancelled");
                 shared.changed.notify_all();
             }
-            Err(_) if is_cancelled && last_progress.1.elapsed() < options.stall_timeout => {}
-            Err(_) => return stuck_verdict(shared.progress.load(Ordering::Relaxed)).map(Some),
+            cancelled_checks += 1;
+            if cancelled_checks > CANCELLED_CHECKS_MAX {
+                return Err("cancelled".into());
+            }
+        } else if watchdog.wasted_cpu_time(&shared.vitals) > options.stall_timeout {
+            // End the threads if the step ever returns.
+            shared.exit.store(true, Ordering::Relaxed);
+            return Ok(Some(stuck_verdict(from, shared.vitals.position())));
         }
     }
 }
 
-/// Builds the stall verdict for a step that never returned. The thread cannot be stopped, and the emulator's
-/// state cannot be read.
-fn stuck_verdict(icount: u64) -> Result<Verdict, String> {
-    use heddle_proto::verdict::{Proof, Side};
-    use heddle_proto::{Divergence, DivergenceKind, Outcome};
-    let side = |what: &str| Side { what: what.into(), role: None, icount };
-    let position = Position { icount, event: 0 };
-    Ok(Verdict {
-        outcome: Outcome::Diverged(Box::new(Divergence {
-            kind: DivergenceKind::Stall,
-            position,
-            expected: side("progress"),
-            found: side("a step that never came back"),
-            last_good: Position::default(),
-            pc: 0,
-            hart: None,
-        })),
-        from: Position::default(),
-        to: position,
-        instructions: icount,
-        events: 0,
-        role_checked: 0,
-        role_mismatches: 0,
-        checkpoints: Default::default(),
-        digest: None,
-        coverage: crate::state::COVERAGE.into(),
-        proof: Proof::Whole,
-    })
+/// Publishes the result of a replay step on the thread `role`, and waits if that thread has nothing to do.
+///
+/// Only a step that makes progress can give the other thread something to do. If both threads have had to
+/// wait since the last such step, they would wait for each other for ever, so the replay ends with a stall.
+fn finish_replay_step<'a>(
+    shared: &Shared,
+    mut state: MutexGuard<'a, State>,
+    role: Role,
+    step: Step,
+) -> MutexGuard<'a, State> {
+    shared.vitals.set_position(state.emulator.position());
+    if step == Step::Continue {
+        state.blocked = None;
+        return state;
+    }
+    shared.changed.notify_all();
+    if step == Step::Ended {
+        return state;
+    }
+    if state.blocked.replace(role) == Some(role.other()) {
+        state.emulator.stall("no progress");
+        return state;
+    }
+    shared.wait(state)
 }
 
 fn replay_vcpu(shared: &Shared) {
+    shared.vitals.add_current_thread();
     let mut state = shared.lock();
     let mut is_handing_off = false;
     loop {
@@ -548,38 +544,24 @@ fn replay_vcpu(shared: &Shared) {
         // stops at such events.
         let step = state.emulator.replay_vcpu(REPLAY_RUN);
         state.deliver();
-        let position = state.emulator.position();
-        shared.progress.store(position.icount + position.event, Ordering::Relaxed);
-        match step {
-            Step::Continue => {}
-            Step::Wait => {
-                shared.changed.notify_all();
-                state = shared.wait(state);
-            }
-            Step::Ended => {
-                shared.changed.notify_all();
-                return;
-            }
+        state = finish_replay_step(shared, state, Role::Vcpu, step);
+        if step == Step::Ended {
+            return;
         }
     }
 }
 
 fn replay_iothread(shared: &Shared) {
+    shared.vitals.add_current_thread();
     let mut state = shared.lock();
     loop {
-        match state.emulator.replay_iothread() {
-            Step::Continue => {
-                state.deliver();
-                shared.changed.notify_all();
-            }
-            Step::Wait => {
-                shared.changed.notify_all();
-                state = shared.wait(state);
-            }
-            Step::Ended => {
-                shared.changed.notify_all();
-                return;
-            }
+        let step = state.emulator.replay_iothread();
+        if step == Step::Continue {
+            state.deliver();
+        }
+        state = finish_replay_step(shared, state, Role::Iothread, step);
+        if step == Step::Ended {
+            return;
         }
     }
 }

@@ -61,40 +61,74 @@ fn records_and_replays_whole_guest_on_two_threads() {
     assert_eq!(replay.console, console);
 }
 
-/// An event source that returns some events and then blocks forever, like a log on a hung disk.
-struct HangingSource {
-    events: Option<Vec<Event>>,
-    forever: std::sync::mpsc::Receiver<()>,
+/// The number of events that an [`InterruptedSource`] returns before its interruption.
+const FIRST_EVENTS: usize = 20;
+
+/// An event source that returns some events, calls `interruption`, and then returns the rest.
+struct InterruptedSource {
+    batches: std::vec::IntoIter<Vec<Event>>,
+    interruption: Box<dyn FnMut() + Send>,
 }
 
-impl EventSource for HangingSource {
+impl EventSource for InterruptedSource {
     fn next_events(&mut self) -> Result<Option<Vec<Event>>, String> {
-        match self.events.take() {
-            Some(events) => Ok(Some(events)),
-            None => {
-                let _ = self.forever.recv();
-                Ok(None)
-            }
+        if self.batches.len() == 1 {
+            (self.interruption)();
         }
+        Ok(self.batches.next())
     }
 }
 
-#[test]
-fn hanging_event_source_is_reported_as_stall() {
+/// Returns a replay whose log is interrupted, and the icount of the last event before the interruption.
+fn interrupted_replay(interruption: impl FnMut() + Send + 'static) -> (Emulator, u64) {
     let queue = AsyncQueue::default();
     let mut recorded = Emulator::record(guest::short(1, 1).unwrap(), positions(), Sleep::On, queue.clone());
     let mut events = schedule::record(&mut recorded, &queue, 1, vec![], 1_000_000);
-    events.truncate(20);
-    let (keep, forever) = std::sync::mpsc::channel();
-    let source = HangingSource { events: Some(events), forever };
+    let rest = events.split_off(FIRST_EVENTS);
+    let icount = events[FIRST_EVENTS - 1].icount;
+    let source =
+        InterruptedSource { batches: vec![events, rest].into_iter(), interruption: Box::new(interruption) };
     let replayer = Replayer::new(Box::new(source), Position::default(), LogEnd::Complete);
-    let emulator =
-        Emulator::replay(guest::short(1, 1).unwrap(), replayer, positions(), Sleep::On, Build::default());
-    let options =
-        ReplayOptions { stall_timeout: std::time::Duration::from_millis(200), ..ReplayOptions::default() };
+    (
+        Emulator::replay(guest::short(1, 1).unwrap(), replayer, positions(), Sleep::On, Build::default()),
+        icount,
+    )
+}
+
+fn impatient() -> ReplayOptions {
+    ReplayOptions { stall_timeout: Duration::from_millis(200), ..ReplayOptions::default() }
+}
+
+#[test]
+fn step_that_uses_cpu_time_without_progress_is_a_stall() {
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let (emulator, icount) =
+        interrupted_replay(move || while released.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {});
+    let options = impatient();
     let verdict = io::replay(emulator, &options).unwrap().verdict;
-    assert_eq!(verdict.divergence().unwrap().kind, DivergenceKind::Stall);
-    drop(keep);
+    drop(release);
+    let divergence = verdict.divergence().unwrap();
+    assert_eq!((divergence.kind, divergence.position.icount), (DivergenceKind::Stall, icount));
+    assert!((1..=FIRST_EVENTS as u64).contains(&divergence.position.event), "{divergence}");
+    assert_eq!((verdict.instructions, options.progress.load(Ordering::Relaxed)), (icount, icount));
+}
+
+#[test]
+fn replay_that_gets_no_cpu_time_is_not_a_stall() {
+    let (emulator, _) = interrupted_replay(|| std::thread::sleep(5 * impatient().stall_timeout));
+    assert!(io::replay(emulator, &impatient()).unwrap().verdict.is_match());
+}
+
+#[test]
+fn replay_that_is_blocked_on_its_log_can_be_cancelled() {
+    let (options, (release, released)) = (impatient(), std::sync::mpsc::channel::<()>());
+    let cancel = options.cancel.clone();
+    let (emulator, _) = interrupted_replay(move || {
+        cancel.store(true, Ordering::Relaxed);
+        let _ = released.recv();
+    });
+    assert_eq!(io::replay(emulator, &options).err().as_deref(), Some("cancelled"));
+    drop(release);
 }
 
 /// A sink that reports being full for a while after each snapshot.
