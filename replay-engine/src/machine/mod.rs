@@ -33,6 +33,7 @@ pub use interpreter::{decode, disasm};
 
 pub use disk::{Disk, SECTOR};
 pub use memory_view::MemoryView;
+pub(crate) use race_hints::Communication;
 pub use trap_loop::TrapLoop;
 pub use version::MachineVersion;
 pub use virtio_net::FRAME_BYTES_MAX;
