@@ -173,7 +173,12 @@ async fn mix_components(release: &Release) {
         })
         .await;
         for (recorder, name) in [(&old, "old"), (&new, "new")] {
-            heddle(recorder, &["record", "builtin", "--name", name]).expect(0);
+            let mut record = vec!["record", "builtin", "--name", name];
+            // An old node has no newer machine than the one that it was released with.
+            if *recorder == new && release.reads_new_recordings {
+                record.extend(["--machine", "2"]);
+            }
+            heddle(recorder, &record).expect(0);
             for replayer in [&old, &new] {
                 // If the old release cannot read new recordings, recorders are upgraded last.
                 if !release.reads_new_recordings && *recorder == new && (*replayer == old || *node == old) {

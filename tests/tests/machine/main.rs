@@ -10,4 +10,5 @@ mod modified_logs;
 mod oracle;
 mod positions;
 mod qemu_virt;
+mod races;
 mod run;
