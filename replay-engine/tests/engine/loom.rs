@@ -79,19 +79,19 @@ impl EventSource for InterruptedSource {
     }
 }
 
-/// Returns a replay whose log is interrupted, and the icount of the last event before the interruption.
-fn interrupted_replay(interruption: impl FnMut() + Send + 'static) -> (Emulator, u64) {
+/// Returns a replay whose log is interrupted, and the icounts of the events before the interruption.
+fn interrupted_replay(interruption: impl FnMut() + Send + 'static) -> (Emulator, Vec<u64>) {
     let queue = AsyncQueue::default();
     let mut recorded = Emulator::record(guest::short(1, 1).unwrap(), positions(), Sleep::On, queue.clone());
     let mut events = schedule::record(&mut recorded, &queue, 1, vec![], 1_000_000);
     let rest = events.split_off(FIRST_EVENTS);
-    let icount = events[FIRST_EVENTS - 1].icount;
+    let icounts = events.iter().map(|event| event.icount).collect();
     let source =
         InterruptedSource { batches: vec![events, rest].into_iter(), interruption: Box::new(interruption) };
     let replayer = Replayer::new(Box::new(source), Position::default(), LogEnd::Complete);
     (
         Emulator::replay(guest::short(1, 1).unwrap(), replayer, positions(), Sleep::On, Build::default()),
-        icount,
+        icounts,
     )
 }
 
@@ -102,14 +102,17 @@ fn impatient() -> ReplayOptions {
 #[test]
 fn step_that_uses_cpu_time_without_progress_is_a_stall() {
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let (emulator, icount) =
+    let (emulator, icounts) =
         interrupted_replay(move || while released.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {});
     let options = impatient();
     let verdict = io::replay(emulator, &options).unwrap().verdict;
     drop(release);
     let divergence = verdict.divergence().unwrap();
-    assert_eq!((divergence.kind, divergence.position.icount), (DivergenceKind::Stall, icount));
-    assert!((1..=FIRST_EVENTS as u64).contains(&divergence.position.event), "{divergence}");
+    assert_eq!(divergence.kind, DivergenceKind::Stall);
+    // The position is where the stuck step began, so its icount is between those of two events.
+    let Position { icount, event } = divergence.position;
+    assert!((1..FIRST_EVENTS as u64).contains(&event), "{divergence}");
+    assert!((icounts[event as usize - 1]..=icounts[event as usize]).contains(&icount), "{divergence}");
     assert_eq!((verdict.instructions, options.progress.load(Ordering::Relaxed)), (icount, icount));
 }
 
