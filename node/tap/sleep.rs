@@ -9,7 +9,7 @@
 //! the recording did.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, getenv, lseek64,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv, lseek64,
     mmap64, open64, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
@@ -25,10 +25,9 @@ const FUTEX_WAKE_PRIVATE: c_int = 129;
 /// The maximum time for which the main loop is kept asleep while the log does not advance. The main loop then
 /// runs, so that it can answer monitor commands.
 static HOLD: Timespec = Timespec { seconds: 0, nanoseconds: 20_000_000 };
-/// The longer time for which the main loop is kept asleep in a log range that leads up to a shutdown event.
-/// If the main loop ran there, it would handle the shutdown too early.
-static STRICT_HOLD: Timespec = Timespec { seconds: 2, nanoseconds: 0 };
-/// Set in the end offset of a range that leads up to a shutdown event.
+/// Set in the end offset of a range that leads up to a shutdown event. If the main loop ran there, it would
+/// handle the shutdown too early. [`HOLD`] does not limit the sleep in such a range, because the host may be
+/// keeping the vCPU thread from running. Only the node can tell, so it decides when the main loop wakes up.
 const STRICT: u64 = 1 << 63;
 
 /// The bounds of the main loop's poll timeout. It starts at the minimum whenever the log has advanced, and
@@ -118,16 +117,21 @@ fn hold(is_strict: bool) {
         SLEEPER.store(1, Ordering::SeqCst);
         WAKE_AT.store(range(next).1, Ordering::SeqCst);
         if AT.load(Ordering::SeqCst) <= range(next).1 {
-            let time = if range(next).2 { &raw const STRICT_HOLD } else { &raw const HOLD };
             // SAFETY: the futex word and the timeout are statics.
-            unsafe { syscall(SYS_FUTEX, SLEEPER.as_ptr(), FUTEX_WAIT_PRIVATE, 1, time) };
+            unsafe { syscall(SYS_FUTEX, SLEEPER.as_ptr(), FUTEX_WAIT_PRIVATE, 1, &raw const HOLD) };
         }
         WAKE_AT.store(u64::MAX, Ordering::SeqCst);
-        if AT.load(Ordering::SeqCst) == at {
+        if AT.load(Ordering::SeqCst) == at && (!range(next).2 || is_woken_by_node()) {
             TIMED_OUT_AT.store(at, Ordering::Relaxed);
             return;
         }
     }
+}
+
+/// Returns whether the node wants the main loop to run at the log offset that the tap last reported.
+fn is_woken_by_node() -> bool {
+    let (Some(offset), Some(wakes_at)) = (field(64), field(200)) else { return true };
+    wakes_at.load(Ordering::Relaxed) == offset.load(Ordering::Relaxed) + 1
 }
 
 /// Returns the timeout for the main loop's next poll.

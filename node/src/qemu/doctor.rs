@@ -3,6 +3,7 @@
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
+use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::scratch::{Contents, Scratch};
@@ -26,6 +27,7 @@ use std::time::{Duration, Instant};
 
 /// A store address at which nothing listens. The self-test keeps all of its blocks in memory.
 const NO_STORE: &str = "http://127.0.0.1:1";
+/// The time allowed for recording the guest, in QEMU's own time.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(4);
 /// The stall timeout of the self-test, which is shorter than that of a real replay.
@@ -38,6 +40,9 @@ pub struct Check {
     pub name: &'static str,
     /// The duration of the check, or the reason why it failed.
     pub result: Result<Duration, String>,
+    /// Whether the check failed only because of the host, for example under load. It then says nothing about the
+    /// build.
+    pub is_inconclusive: bool,
 }
 
 /// Returns the file that stores a build's results. All of this user's nodes on this host read it.
@@ -47,8 +52,11 @@ fn results_path(build: &str) -> PathBuf {
 }
 
 /// Saves the results of a self-test. Each feature that failed stays disabled for this build until it passes a
-/// later test.
+/// later test. An inconclusive self-test leaves the earlier results in place.
 pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
+    if checks.iter().any(|check| check.is_inconclusive) {
+        return Ok(());
+    }
     let path = results_path(build);
     let failed: Vec<String> = checks
         .iter()
@@ -111,9 +119,11 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
     let mut checks = vec![];
     let mut run = |name: &'static str, step: &mut dyn FnMut() -> Result<()>| -> bool {
         let start_time = Instant::now();
-        let result = step().map(|()| start_time.elapsed()).map_err(|error| format!("{error:#}"));
+        let result = step();
+        let is_inconclusive = result.as_ref().is_err_and(|error| error.is::<Inconclusive>());
+        let result = result.map(|()| start_time.elapsed()).map_err(|error| format!("{error:#}"));
         let is_ok = result.is_ok();
-        checks.push(Check { name, result });
+        checks.push(Check { name, result, is_inconclusive });
         is_ok
     };
     let mut recorded = None;
@@ -184,7 +194,7 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
     );
     let mut events: Vec<Event> = vec![];
     let mut saved: Vec<&str> = vec![];
-    let start_time = Instant::now();
+    let mut stopwatch = process.stopwatch();
     while saved.len() < places.len() {
         process.tail()?;
         events.extend(reader.take(&mut process.ring)?);
@@ -195,14 +205,21 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
                 saved.push(name);
             }
             if saved.len() < places.len() {
+                if qmp.status()? == "shutdown" {
+                    bail!(Inconclusive(
+                        "the self-test guest ended before Heddle could pause it; try again when the host is less busy"
+                            .into()
+                    ));
+                }
                 qmp.command("cont", serde_json::json!({}))?;
             }
         }
-        if process.try_wait()?.is_some() {
+        if let Some(status) = process.try_wait()? {
+            process.ensure_not_killed(status)?;
             bail!("the self-test guest ended before its state could be saved: {}", process.read_stderr());
         }
         ensure!(
-            start_time.elapsed() < TIMEOUT,
+            stopwatch.elapsed()? < TIMEOUT,
             "the self-test guest did not reach its snapshot points within {TIMEOUT:?}"
         );
         std::thread::sleep(POLL);

@@ -7,10 +7,13 @@ pub mod qmp;
 pub mod ring;
 pub mod sandbox;
 pub mod scratch;
+pub mod stopwatch;
 
+use crate::error::Inconclusive;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
+use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use anyhow::{Context, Result, bail};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
@@ -22,7 +25,7 @@ use serde_json::json;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -30,10 +33,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The time allowed for QEMU to load the tap library and open its record/replay log.
+/// The time allowed for QEMU to load the tap library and open its record/replay log. This and the next
+/// timeout are measured in QEMU's own time (see [`Stopwatch`]).
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time allowed for QEMU's monitor to start listening.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time allowed for QEMU to exit after its monitor has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
@@ -121,6 +123,9 @@ pub struct Process {
     tail: Option<Tail>,
     qmp_path: PathBuf,
     stderr: PathBuf,
+    /// Whether QEMU is replaying and Heddle has not killed it, so that only the host can have sent a signal.
+    is_replaying: bool,
+    cancel: Arc<AtomicBool>,
     _core: Option<File>,
     /// This field must be dropped last, because QEMU is killed when the thread that started it exits.
     _starter: Option<Starter>,
@@ -203,7 +208,17 @@ impl Process {
         }
         let is_tailed = !launch.is_tapped && launch.mode == Mode::Record;
         let tail = is_tailed.then(|| Tail { path: launch.log.clone(), file: None, at: HEADER_BYTES });
-        let mut process = Process { child, ring, tail, qmp_path, stderr, _core: None, _starter: starter };
+        let mut process = Process {
+            child,
+            ring,
+            tail,
+            qmp_path,
+            stderr,
+            is_replaying: launch.mode != Mode::Record,
+            cancel: Arc::default(),
+            _core: None,
+            _starter: starter,
+        };
         process.limit(launch.memory_bytes, launch.mode);
         if launch.is_pinned {
             process._core = process.pin();
@@ -299,7 +314,7 @@ impl Process {
     }
 
     fn wait_for_startup(&mut self, program: &Path, is_tapped: bool) -> Result<()> {
-        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        let mut stopwatch = self.stopwatch();
         loop {
             if self.ring.stage()? >= Stage::Open || (!is_tapped && self.qmp_path.exists()) {
                 return Ok(());
@@ -311,7 +326,7 @@ impl Process {
                 }
                 bail!("{} exited during startup ({status}): {}", program.display(), self.read_stderr());
             }
-            if Instant::now() > deadline {
+            if stopwatch.elapsed()? > STARTUP_TIMEOUT {
                 let stage = self.ring.stage()?;
                 bail!(
                     "{} did not open its log through Heddle's tap library (stage: {stage:?}); thread roles \
@@ -323,9 +338,38 @@ impl Process {
         }
     }
 
-    /// Returns QEMU's exit status, or `None` if it is still running.
+    /// Starts to measure QEMU's own time.
+    pub fn stopwatch(&self) -> Stopwatch {
+        Stopwatch::start(self.pid(), self.cancel.clone())
+    }
+
+    /// Makes later waits for QEMU fail once `cancel` is set. A wait for a stopped QEMU can otherwise take minutes.
+    pub fn set_cancel_flag(&mut self, cancel: Arc<AtomicBool>) {
+        self.cancel = cancel;
+    }
+
+    /// Returns QEMU's exit status, or `None` if it is still running. Fails with [`Inconclusive`] if QEMU was
+    /// replaying and the host killed it.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().context("cannot check whether QEMU has exited")
+        let status = self.child.try_wait().context("cannot check whether QEMU has exited")?;
+        if let Some(status) = status.filter(|_| self.is_replaying) {
+            self.ensure_not_killed(status)?;
+        }
+        Ok(status)
+    }
+
+    /// Fails if `status` shows that QEMU was ended by a signal that it did not cause itself.
+    pub fn ensure_not_killed(&self, status: ExitStatus) -> Result<(), Inconclusive> {
+        // A wrapper script exits with 128 plus the number of the signal that killed its child.
+        let signal = status.signal().or(status.code().map(|code| code - 128));
+        let is_killed = matches!(signal, Some(libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGHUP));
+        // Once QEMU has started, it catches all of these signals but SIGKILL, and exits with code 0.
+        if is_killed || self.read_stderr().contains("terminating on signal") {
+            return Err(Inconclusive(format!(
+                "QEMU was killed by another process, or by the kernel for lack of memory ({status}); try again"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns QEMU's standard error output, limited to the first 64 KiB.
@@ -344,11 +388,7 @@ impl Process {
 
     /// Returns the user and system CPU time that QEMU has used, in seconds, or `None` if it has exited.
     pub fn cpu_seconds(&self) -> Option<f64> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).ok()?;
-        // The fields follow the last `)`, because the command name before it can contain any character.
-        let mut fields = stat.rsplit(')').next()?.split_whitespace().skip(11);
-        let mut ticks = || fields.next()?.parse::<f64>().ok();
-        Some((ticks()? + ticks()?) / rustix::param::clock_ticks_per_second() as f64)
+        Some(read_stat(Path::new(&format!("/proc/{}", self.child.id())))?.cpu.as_secs_f64())
     }
 
     /// Takes QEMU's standard input, if it is a pipe.
@@ -427,21 +467,27 @@ impl Process {
 
     /// Connects to QEMU's monitor on a new thread, which gives up when `is_alive` becomes false.
     pub fn connect_in_background(&self, is_alive: Arc<AtomicBool>) -> JoinHandle<Result<Qmp>> {
-        let path = self.qmp_path.clone();
-        std::thread::spawn(move || Qmp::connect(&path, CONNECT_TIMEOUT, || is_alive.load(Ordering::Relaxed)))
+        let (path, stopwatch) = (self.qmp_path.clone(), self.stopwatch());
+        std::thread::spawn(move || Qmp::connect(&path, stopwatch, || is_alive.load(Ordering::Relaxed)))
+    }
+
+    /// Returns a function with which another thread can connect to QEMU's monitor.
+    pub fn connector(&self) -> impl FnOnce() -> Result<Qmp> + Send + use<> {
+        let (path, stopwatch) = (self.qmp_path.clone(), self.stopwatch());
+        move || Qmp::connect(&path, stopwatch.clone(), || stopwatch.has_process())
     }
 
     /// Connects to QEMU's monitor.
     pub fn qmp(&mut self) -> Result<Qmp> {
         let path = self.qmp_path.clone();
-        let connected = Qmp::connect(&path, CONNECT_TIMEOUT, || matches!(self.child.try_wait(), Ok(None)));
+        let connected = Qmp::connect(&path, self.stopwatch(), || matches!(self.child.try_wait(), Ok(None)));
         connected.with_context(|| self.read_stderr())
     }
 
-    /// Waits for QEMU to exit. If it is still running after `limit`, kills it and returns `None`.
+    /// Waits for QEMU to exit. If it is still running after `limit` of its own time, kills it and returns `None`.
     pub fn wait(&mut self, limit: Duration) -> Result<Option<ExitStatus>> {
-        let deadline = Instant::now() + limit;
-        while Instant::now() < deadline {
+        let mut stopwatch = self.stopwatch();
+        while stopwatch.elapsed()? < limit {
             if let Some(status) = self.try_wait()? {
                 return Ok(Some(status));
             }
@@ -459,6 +505,7 @@ impl Process {
 
     /// Kills QEMU's whole process group and reaps QEMU.
     pub fn kill(&mut self) {
+        self.is_replaying = false;
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
     }

@@ -1,5 +1,8 @@
 //! A minimal synchronous client for the QEMU Machine Protocol (QMP).
+//!
+//! Responses are awaited in QEMU's own time (see [`Stopwatch`]), so an overloaded host causes no timeout.
 
+use crate::qemu::process::stopwatch::Stopwatch;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -7,6 +10,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+/// The time allowed for QEMU's monitor to start listening.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The default response timeout. A QEMU that exceeds it is stuck, for example because a stalled replay holds
 /// its locks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,21 +44,22 @@ pub struct Qmp {
     is_stop_requested: Option<StopRequested>,
     /// The id of the last command sent.
     last_id: u64,
-    /// The time at which [`Qmp::poll_status`] sent a query that is still unanswered.
-    polled_at: Option<Instant>,
+    /// Whether a query from [`Qmp::poll_status`] is still unanswered.
+    is_polling: bool,
+    /// Measures the wait for the current response.
+    stopwatch: Stopwatch,
     /// The name and data of each QMP event received so far.
     pub events: Vec<(String, Value)>,
 }
 
 impl Qmp {
-    /// Connects to the socket at `path`. Retries until `limit` has passed or `is_alive` returns false.
-    pub fn connect(path: &Path, limit: Duration, mut is_alive: impl FnMut() -> bool) -> Result<Qmp> {
-        let deadline = Instant::now() + limit;
+    /// Connects to the socket at `path`. Retries until QEMU has had enough time or `is_alive` returns false.
+    pub fn connect(path: &Path, mut stopwatch: Stopwatch, mut is_alive: impl FnMut() -> bool) -> Result<Qmp> {
         let stream = loop {
             match UnixStream::connect(path) {
                 Ok(stream) => break stream,
                 Err(_) if !is_alive() => bail!("QEMU exited before its monitor accepted a connection"),
-                Err(error) if Instant::now() > deadline => {
+                Err(error) if stopwatch.elapsed()? > CONNECT_TIMEOUT => {
                     return Err(error).context("cannot connect to QEMU's monitor");
                 }
                 Err(_) => std::thread::sleep(CONNECT_POLL),
@@ -71,7 +77,8 @@ impl Qmp {
             timeout: RESPONSE_TIMEOUT,
             is_stop_requested: None,
             last_id: 0,
-            polled_at: None,
+            is_polling: false,
+            stopwatch,
             events: vec![],
         };
         qmp.line()?;
@@ -110,7 +117,7 @@ impl Qmp {
     }
 
     fn line(&mut self) -> Result<Value> {
-        let start_time = Instant::now();
+        self.stopwatch.restart();
         let mut stop_requested_at = None;
         loop {
             if let Some(line) = self.try_line()? {
@@ -121,7 +128,7 @@ impl Qmp {
             {
                 stop_requested_at.get_or_insert_with(Instant::now);
             }
-            let is_timed_out = start_time.elapsed() > self.timeout;
+            let is_timed_out = self.stopwatch.elapsed()? > self.timeout;
             if is_timed_out || stop_requested_at.is_some_and(|since| since.elapsed() > STOP_TIMEOUT) {
                 bail!("QEMU's monitor does not answer");
             }
@@ -130,7 +137,7 @@ impl Qmp {
 
     fn send(&mut self, name: &str, arguments: Value) -> Result<()> {
         self.last_id += 1;
-        self.polled_at = None;
+        self.is_polling = false;
         let mut line = json!({ "execute": name, "arguments": arguments, "id": self.last_id }).to_string();
         line.push('\n');
         self.stream.write_all(line.as_bytes()).with_context(|| format!("cannot send QMP command {name}"))
@@ -214,24 +221,22 @@ impl Qmp {
     pub fn poll_status(&mut self) -> Result<Option<String>> {
         if !self.has_pending_poll() {
             self.send("query-status", json!({}))?;
-            self.polled_at = Some(Instant::now());
+            self.is_polling = true;
+            self.stopwatch.restart();
         }
         while let Some(line) = self.try_line()? {
             if line["id"] == self.last_id {
-                self.polled_at = None;
+                self.is_polling = false;
                 return Ok(line["return"]["status"].as_str().map(String::from));
             }
         }
-        ensure!(
-            self.polled_at.is_none_or(|at| at.elapsed() < self.timeout),
-            "QEMU's monitor does not answer"
-        );
+        ensure!(self.stopwatch.elapsed()? < self.timeout, "QEMU's monitor does not answer");
         Ok(None)
     }
 
     /// Returns whether a query from [`Qmp::poll_status`] is still pending.
     pub fn has_pending_poll(&self) -> bool {
-        self.polled_at.is_some()
+        self.is_polling
     }
 
     /// Saves the VM state as snapshot `name`. Returns false if QEMU refuses because async events are queued.
@@ -249,12 +254,13 @@ impl Qmp {
 
     /// Saves the VM state as snapshot `name`, retrying for up to `limit` while async events are queued.
     pub fn save(&mut self, name: &str, limit: Duration) -> Result<()> {
-        let deadline = Instant::now() + limit;
+        let mut stopwatch = self.stopwatch.clone();
+        stopwatch.restart();
         loop {
             if self.try_save(name)? {
                 return Ok(());
             }
-            if Instant::now() > deadline {
+            if stopwatch.elapsed()? > limit {
                 bail!("QEMU cannot save its state: async events are still queued after {limit:?}");
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -265,13 +271,19 @@ impl Qmp {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::process::Pid;
+    use std::os::unix::process::CommandExt;
+    use std::process::{Command, Stdio};
 
     #[test]
     fn poll_status_sends_one_query_and_accepts_a_late_response() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("qmp");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        let connecting = std::thread::spawn(move || Qmp::connect(&path, RESPONSE_TIMEOUT, || true).unwrap());
+        // This process sleeps in place of QEMU, until its input is closed.
+        let mut sleeper = Command::new("cat").stdin(Stdio::piped()).process_group(0).spawn().unwrap();
+        let stopwatch = Stopwatch::start(Pid::from_child(&sleeper), Default::default());
+        let connecting = std::thread::spawn(move || Qmp::connect(&path, stopwatch, || true).unwrap());
         let (mut qemu, _) = listener.accept().unwrap();
         qemu.write_all(b"{}\n{\"id\":1}\n").unwrap();
         let mut qmp = connecting.join().unwrap();
@@ -282,6 +294,8 @@ mod tests {
         assert_eq!(qmp.poll_status().unwrap().as_deref(), Some("shutdown"));
         assert!(qmp.wait_for("STOP", Duration::ZERO).unwrap());
         qmp.timeout = READ_TIMEOUT / 2;
-        assert!(qmp.poll_status().is_err());
+        let error = (0..200).find_map(|_| qmp.poll_status().err()).unwrap();
+        assert_eq!(error.to_string(), "QEMU's monitor does not answer");
+        sleeper.wait().unwrap();
     }
 }

@@ -49,6 +49,8 @@ const FREEZES_CLOCK: u64 = 176;
 /// The header offset of the time at which the clock is frozen.
 const FROZEN_AT: u64 = 184;
 const HOLDS_TIMERS: u64 = 192;
+/// The header offset of the log offset, plus one, at which the tap must let QEMU's main loop run.
+const WAKES_AT: u64 = 200;
 const PROGRAM: u64 = 256;
 
 /// The tap's mode of operation.
@@ -237,6 +239,11 @@ impl Ring {
     /// Returns whether the tap library prevents timers from firing while the guest is paused.
     pub fn holds_timers(&self) -> Result<bool> {
         Ok(self.read_u64(HOLDS_TIMERS)? != 0)
+    }
+
+    /// Tells the tap to let QEMU's main loop run for as long as the replay stays at log offset `offset`.
+    pub fn wake_main_loop(&self, offset: u64) -> Result<()> {
+        self.set(WAKES_AT, offset.wrapping_add(1))
     }
 
     /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,

@@ -1,0 +1,216 @@
+//! Tracks which events a replaying QEMU has handled, and checks which thread handled each. Both facts come from
+//! the tap, the library that Heddle preloads into QEMU.
+
+use crate::qemu::process::ring::Ring;
+use crate::qemu::span::QemuSpan;
+use anyhow::Result;
+use heddle_proto::qemu::RoleSource;
+use heddle_proto::verdict::Side;
+use heddle_proto::{Body, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role};
+use heddle_qemu::feed::{EventRange, Feed};
+use heddle_qemu::roles::{ThreadOffsets, is_pinned};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The progress of a replay through its feed, the log that QEMU reads. The feed may be added in parts.
+pub(crate) struct Tracer<'a> {
+    /// The parts that QEMU has not finished. The newest part stays even if QEMU has finished it.
+    parts: VecDeque<Part<'a>>,
+    /// The number of events of the first part that QEMU has handled.
+    slot: usize,
+    /// The log offset at which the feed starts.
+    first_offset: Option<u64>,
+    /// The log offset up to which the feed has been added.
+    fed_offset: u64,
+    /// The log offset at which QEMU has replayed the whole feed. It is `None` until the last part is added.
+    end_offset: Option<u64>,
+    marks: ThreadOffsets,
+    /// The end of the span.
+    pub(super) to: Position,
+    /// Whether the tap observed each event's thread during recording. Threads that were only inferred from the
+    /// log are not reliable enough to check.
+    pub(super) has_observed_roles: bool,
+    /// The number of events in the parts that have been added.
+    fed: u64,
+    /// The number of events that QEMU has handled.
+    pub(super) handled: u64,
+    /// The icount of the last event that QEMU has handled.
+    pub(super) icount: u64,
+    /// The position after the last event that the guest produced as it was recorded.
+    pub(super) last_good: Position,
+    pub(super) role_checked: u64,
+    pub(super) role_mismatches: u64,
+    pub(super) checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
+}
+
+/// Consecutive events, and their places in the feed.
+struct Part<'a> {
+    first_event: u64,
+    events: Cow<'a, [Event]>,
+    /// The events' offsets in feed order. The list is not empty.
+    ranges: Vec<EventRange>,
+}
+
+impl Part<'_> {
+    fn event(&self, range: &EventRange) -> &Event {
+        &self.events[(range.event - self.first_event) as usize]
+    }
+}
+
+impl<'a> Tracer<'a> {
+    /// Creates a tracer with an empty feed, at the start of `span`.
+    pub(crate) fn new(span: &QemuSpan) -> Tracer<'a> {
+        Tracer {
+            parts: VecDeque::new(),
+            slot: 0,
+            first_offset: None,
+            fed_offset: 0,
+            end_offset: None,
+            marks: ThreadOffsets::default(),
+            to: span.to,
+            has_observed_roles: span.spec().is_ok_and(|spec| spec.roles == RoleSource::Tap),
+            fed: 0,
+            handled: 0,
+            icount: span.from.icount,
+            last_good: span.from,
+            role_checked: 0,
+            role_mismatches: 0,
+            checkpoints: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a part of the feed, which encodes `events`. The first of them has the index `first_event`.
+    pub(crate) fn add(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed) {
+        self.first_offset.get_or_insert(feed.offset);
+        self.fed_offset = feed.offset + feed.bytes.len() as u64;
+        self.fed += feed.event_ranges.len() as u64;
+        if !feed.event_ranges.is_empty() {
+            self.parts.push_back(Part { first_event, events, ranges: feed.event_ranges });
+            self.drop_finished_part();
+        }
+    }
+
+    /// Like [`Tracer::add`], for the part that ends the feed.
+    pub(crate) fn add_last(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed) {
+        self.end_offset = Some(feed.end_offset());
+        self.add(first_event, events, feed);
+    }
+
+    /// Returns the number of added events that QEMU has not handled yet.
+    pub(crate) fn backlog(&self) -> u64 {
+        self.fed - self.handled
+    }
+
+    /// Returns whether a QEMU at log offset `offset` is waiting for the next part of the feed.
+    pub(crate) fn is_waiting(&self, offset: u64) -> bool {
+        self.end_offset.is_none() && offset >= self.fed_offset
+    }
+
+    /// Returns whether a QEMU at log offset `offset` has replayed the whole feed.
+    pub(super) fn is_finished(&self, offset: u64) -> bool {
+        self.end_offset.is_some_and(|end| offset > end)
+    }
+
+    /// Returns the index of the event that QEMU must handle next, and that event. At the end of the feed,
+    /// returns the last event.
+    pub(crate) fn next_event(&self) -> Option<(u64, &Event)> {
+        let part = self.parts.front()?;
+        let range = part.ranges.get(self.slot).or(part.ranges.last())?;
+        Some((range.event, part.event(range)))
+    }
+
+    /// Checks that each event up to log offset `offset` was handled by the same thread as in the recording, and
+    /// returns a divergence for the first that was not.
+    ///
+    /// The thread that reads the byte after an event counts as the one that handled it. No byte follows the
+    /// last event of a span, so that event cannot be checked.
+    pub(super) fn advance_to_offset(
+        &mut self,
+        ring: &mut Ring,
+        offset: u64,
+    ) -> Result<Option<Box<Divergence>>> {
+        for (from, thread) in ring.take_marks()? {
+            if self.first_offset.is_some_and(|first| from >= first) {
+                self.marks.push(from, thread);
+            }
+        }
+        let mut mismatch = None;
+        while let Some(part) = self.parts.front()
+            && let Some(range) = part.ranges.get(self.slot).filter(|range| range.end < offset)
+        {
+            let event = part.event(range);
+            let is_last = self.end_offset.is_some() && self.handled + 1 == self.fed;
+            let is_checked = !is_last && self.has_observed_roles && is_pinned(&event.body);
+            if let Some(role) = self.marks.at(range.end).and_then(|thread| thread.role())
+                && is_checked
+            {
+                if let Body::Checkpoint(kind) = &event.body {
+                    let roles = self.checkpoints.entry(format!("{kind:?}")).or_default();
+                    *roles.entry(role.to_string()).or_default() += 1;
+                }
+                self.role_checked += 1;
+                if role != event.role {
+                    self.role_mismatches += 1;
+                    let found = Side { what: event.body.to_string(), role: Some(role), icount: event.icount };
+                    mismatch.get_or_insert_with(|| self.divergence(DivergenceKind::WrongRole, found, 0));
+                }
+            }
+            self.pass_event();
+        }
+        Ok(mismatch)
+    }
+
+    /// Counts the events before `icount` as handled. This serves a QEMU without the tap.
+    pub(super) fn advance_to_icount(&mut self, icount: u64) {
+        while self.backlog() > 0 && self.next_event().is_some_and(|(_, event)| event.icount < icount) {
+            self.pass_event();
+        }
+    }
+
+    /// Returns a divergence in which `found` happened instead of the next event.
+    pub(super) fn divergence(&self, kind: DivergenceKind, found: Side, pc: u64) -> Box<Divergence> {
+        let (position, expected) = match self.next_event() {
+            Some((index, event)) => (
+                Position { icount: event.icount, event: index },
+                Side { what: event.body.to_string(), role: Some(event.role), icount: event.icount },
+            ),
+            None => (self.to, Side { what: "the end of the log".into(), role: None, icount: self.to.icount }),
+        };
+        // At the end of the feed, `position` is that of the last event, which may itself have been good.
+        let last_good = Position { event: self.last_good.event.min(position.event), ..self.last_good };
+        Box::new(Divergence { kind, position, expected, found, last_good, pc, hart: None })
+    }
+
+    fn pass_event(&mut self) {
+        let Some((index, event)) = self.next_event() else { return };
+        let icount = event.icount;
+        if is_produced_by_guest(event, self.has_observed_roles) {
+            self.last_good = Position { icount, event: index + 1 };
+        }
+        self.icount = icount;
+        self.handled += 1;
+        self.slot += 1;
+        self.drop_finished_part();
+    }
+
+    fn drop_finished_part(&mut self) {
+        if self.parts.len() > 1 && self.slot == self.parts[0].ranges.len() {
+            self.parts.pop_front();
+            self.slot = 0;
+        }
+    }
+}
+
+/// Returns whether QEMU gets past `event` only if the guest causes it at its recorded icount. Checkpoints,
+/// interrupts and input prove nothing, because QEMU applies them to whatever code the guest is running.
+fn is_produced_by_guest(event: &Event, has_observed_roles: bool) -> bool {
+    match event.body {
+        Body::Qemu(QemuEvent::Exception) => true,
+        Body::Qemu(QemuEvent::CharWrite { .. }) => event.role == Role::Vcpu,
+        // The main loop logs these too, so only the observed thread shows that the guest asked.
+        Body::Clock { clock: ClockKind::Host, .. } | Body::Qemu(QemuEvent::Random { .. }) => {
+            has_observed_roles && event.role == Role::Vcpu
+        }
+        _ => false,
+    }
+}
