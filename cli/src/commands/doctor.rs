@@ -64,6 +64,9 @@ async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
     save_results(&build.name, &checks)?;
     let views = checks.iter().map(|check| match &check.result {
         Ok(time) => view(check.name.to_string(), State::Ok, format!("{:.2} s", time.as_secs_f64())),
+        Err(reason) if check.is_inconclusive => {
+            view(check.name.to_string(), State::Untested, reason.to_string())
+        }
         Err(reason) => view(check.name.to_string(), State::Off, reason.to_string()),
     });
     Ok(views.collect())
