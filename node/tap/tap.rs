@@ -23,6 +23,7 @@
 //!    184  the time at which the clock is frozen, in nanoseconds     tap
 //!    192  non-zero if a paused guest's timers are suspended         tap
 //!    200  one more than a log offset at which the main loop runs    node
+//!    208  non-zero to zero the slack of heap allocations            node
 //!    256  path of the QEMU executable (1024 bytes)                  tap
 //!   4096  byte ring: the log, indexed by offset modulo the capacity (only when recording)
 //!         mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes

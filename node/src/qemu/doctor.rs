@@ -6,6 +6,7 @@ use crate::control::Control;
 use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::event_reader::EventReader;
+use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::replay::replay;
@@ -175,7 +176,7 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
         firmware: vec![],
         disks: vec![],
         state: None,
-        icount: plan.icount,
+        icount: with_zeroed_slack(&plan.icount),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };

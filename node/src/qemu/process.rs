@@ -2,6 +2,7 @@
 //! child.
 
 pub mod event_reader;
+pub(crate) mod heap;
 pub mod namespace;
 pub mod qmp;
 pub mod ring;
@@ -141,6 +142,9 @@ impl Process {
         let ring = Ring::create(&launch.ring, launch.mode, launch.dialect)?;
         if launch.sandbox.as_ref().is_some_and(|policy| policy.has_own_files) {
             ring.clear_node_pid()?;
+        }
+        if heap::has_zeroed_slack(launch.icount) {
+            ring.zero_slack()?;
         }
         let qmp_path = launch.scratch.join("qmp");
         let stderr = launch.scratch.join("stderr");

@@ -51,6 +51,8 @@ const FROZEN_AT: u64 = 184;
 const HOLDS_TIMERS: u64 = 192;
 /// The header offset of the log offset, plus one, at which the tap must let QEMU's main loop run.
 const WAKES_AT: u64 = 200;
+/// The header offset of a flag that asks the tap to zero the slack of heap allocations.
+const ZEROES_SLACK: u64 = 208;
 const PROGRAM: u64 = 256;
 
 /// The tap's mode of operation.
@@ -244,6 +246,11 @@ impl Ring {
     /// Tells the tap to let QEMU's main loop run for as long as the replay stays at log offset `offset`.
     pub fn wake_main_loop(&self, offset: u64) -> Result<()> {
         self.set(WAKES_AT, offset.wrapping_add(1))
+    }
+
+    /// Tells the tap to zero the slack of QEMU's heap allocations.
+    pub fn zero_slack(&self) -> Result<()> {
+        self.set(ZEROES_SLACK, 1)
     }
 
     /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,
