@@ -14,6 +14,7 @@ use crate::input_file;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware;
+use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{Launch, Process};
@@ -172,7 +173,7 @@ pub(super) async fn prepare(
         firmware: vec![],
         disks,
         state,
-        icount: plan.icount.clone(),
+        icount: with_zeroed_slack(&plan.icount),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };
