@@ -7,11 +7,11 @@ use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The time to wait for a `STOP` event before checking the icount.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// The replay counts as stuck if its icount does not change for this long.
+/// The replay counts as stuck if its icount does not change for this long, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outcome of advancing a replay.
@@ -63,7 +63,7 @@ impl Stepper {
         self.qmp.events.clear();
         self.qmp.command("replay-break", json!({ "icount": icount }))?;
         self.qmp.command("cont", json!({}))?;
-        let (mut last, mut last_progress) = (self.icount, Instant::now());
+        let (mut last, mut last_progress) = (self.icount, self.started.process.stopwatch());
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
@@ -79,8 +79,9 @@ impl Stepper {
             }
             let at = self.qmp.icount()?;
             if at != last {
-                (last, last_progress) = (at, Instant::now());
-            } else if last_progress.elapsed() > STALL_TIMEOUT {
+                last = at;
+                last_progress.restart();
+            } else if last_progress.elapsed()? > STALL_TIMEOUT {
                 self.icount = at;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
