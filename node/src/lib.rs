@@ -5,7 +5,7 @@
 //! | layer | job |
 //! |---|---|
 //! | [`worker`] | leases tasks from the coordinator and reports their results |
-//! | [`query`], [`guest`], [`archive`], [`transfer`], [`recovery`] | operations on whole recordings |
+//! | [`query`], [`guest`], [`archive`], [`transfer`], [`recovery`], [`verify`] | operations on whole recordings |
 //! | [`backend`], [`container`] | one interface to both emulators; the export file format |
 //! | [`builtin`], [`qemu`] | the two emulators, which do not import each other |
 //! | [`delivery`] | sends a recorder's events and snapshots to the store |

@@ -14,7 +14,7 @@ const LAYERS: [(&str, &[&[&str]]); 3] = [
             &["delivery"],
             &["builtin", "qemu"],
             &["backend", "container"],
-            &["query", "guest", "archive", "transfer", "recovery"],
+            &["query", "guest", "archive", "transfer", "recovery", "verify"],
             &["worker"],
         ],
     ),
