@@ -51,8 +51,9 @@ impl SlotTicket {
     /// Waits for a free slot. Dropping the returned permit frees the slot.
     pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         let slot = self.slots.free.clone().acquire_owned().await.ok();
-        self.acquired.get_or_init(Instant::now);
-        if self.slots.average_us.load(Ordering::Relaxed) < SHORT_TASK.as_micros() as u64 {
+        // A replay that follows a running guest takes a slot many times.
+        let is_first = self.acquired.set(Instant::now()).is_ok();
+        if is_first && self.slots.average_us.load(Ordering::Relaxed) < SHORT_TASK.as_micros() as u64 {
             self.slots.lease_ahead.notify_one();
         }
         slot

@@ -3,13 +3,13 @@
 //! Many ranges of the log contain only events of the vCPU thread. While the replay is in such a range, the
 //! tap keeps the main loop asleep in `ppoll`, where the main loop owns no lock. Otherwise the vCPU thread and
 //! the main loop would pass the replay lock back and forth at every event. The node lists the ranges as pairs
-//! of offsets in the file named by `HEDDLE_TAP_HOLDS`.
+//! of offsets in the file named by `HEDDLE_TAP_HOLDS`. For a growing log, that file is a ring buffer.
 //!
 //! Outside those ranges, the tap shortens the timeout of `ppoll`, because a replay need not wait as long as
 //! the recording did.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv, lseek64,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv, is_following, lseek64,
     mmap64, open64, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
@@ -94,16 +94,18 @@ pub fn map_holds() {
 /// Puts the calling main thread to sleep while the vCPU thread replays a range of the log that contains only
 /// vCPU events. If `is_strict` is true, only ranges that lead up to a shutdown event count.
 fn hold(is_strict: bool) {
-    let count = HOLD_COUNT.load(Ordering::Acquire);
+    let capacity = HOLD_COUNT.load(Ordering::Acquire);
     let mut next = HOLD_NEXT.load(Ordering::Relaxed);
     loop {
         let at = AT.load(Ordering::SeqCst);
         if at >= MAP_BYTES.load(Ordering::Relaxed) || at == TIMED_OUT_AT.load(Ordering::Relaxed) {
             return;
         }
-        // SAFETY: `next` is below the number of mapped pairs.
+        let count = field(224).filter(|_| is_following()).map_or(capacity, |count| count.load(Ordering::Acquire));
+        next = next.max(count.saturating_sub(capacity));
+        // SAFETY: the index is below the number of mapped pairs.
         let range = |next: u64| unsafe {
-            let pair = HOLDS.load(Ordering::Relaxed).add(next as usize * 2);
+            let pair = HOLDS.load(Ordering::Relaxed).add((next % capacity) as usize * 2);
             (*pair, *pair.add(1) & !STRICT, *pair.add(1) & STRICT != 0)
         };
         while next < count && range(next).1 < at {

@@ -8,7 +8,7 @@
 //! offset  field                                                     written by
 //!      0  "HDLT"                                                    node
 //!      4  version                                                   node
-//!      8  mode (record or replay)                                   node
+//!      8  mode (record, replay or follow)                           node
 //!     12  stage                                                     tap
 //!     16  QEMU's pid                                                tap
 //!     24  capacity of the byte ring                                 node
@@ -24,8 +24,10 @@
 //!    192  non-zero if a paused guest's timers are suspended         tap
 //!    200  one more than a log offset at which the main loop runs    node
 //!    208  non-zero to zero the slack of heap allocations            node
+//!    216  log offset that the node has fed up to (follow)           node
+//!    224  number of holds that the node has listed (follow)         node
 //!    256  path of the QEMU executable (1024 bytes)                  tap
-//!   4096  byte ring: the log, indexed by offset modulo the capacity (only when recording)
+//!   4096  byte ring: the log, indexed by offset modulo the capacity (record and follow)
 //!         mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
 //! ```
 //!
@@ -33,7 +35,8 @@
 //!
 //! While recording, QEMU writes no log file. The bytes go into the byte ring, and QEMU blocks when the ring
 //! is full. During a replay, QEMU reads the log file unchanged, and the tap only reports the offset and the
-//! reading thread. The tap relies on QEMU's replay lock to serialize all access to the log.
+//! reading thread. While it follows a growing log, QEMU reads from the byte ring, and blocks until the node has
+//! fed the next byte. The tap relies on QEMU's replay lock to serialize all access to the log.
 //!
 //! The tap uses only functions that glibc 2.17 has, which rules out the standard library (see
 //! `node/build.rs`). Nothing here may allocate or fail on the hot path.
@@ -99,6 +102,9 @@ const OTHER: u8 = 2;
 const MONITOR: u8 = 3;
 const CLOCK_MONOTONIC: c_int = 1;
 const MODE_RECORD: u32 = 1;
+const MODE_FOLLOW: u32 = 3;
+/// How long a thread sleeps before it checks again whether the node has fed more of a growing log.
+const FEED_POLL_MICROSECONDS: u32 = 5000;
 /// QEMU has loaded the tap.
 const STAGE_LOADED: u32 = 1;
 /// QEMU has opened the log through the tap.
@@ -109,7 +115,7 @@ const STAGE_CLOSED: u32 = 3;
 static RING: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 /// QEMU's `FILE` for the log. It is a real stream, so no other stream can have the same address.
 static LOG: AtomicPtr<File> = AtomicPtr::new(null_mut());
-/// The memory-mapped log during a replay.
+/// The memory-mapped log during a replay. For a growing log, this is the byte ring, and the length is unlimited.
 static MAP: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 static MAP_BYTES: AtomicU64 = AtomicU64::new(0);
 /// The current offset of the log stream.
@@ -242,6 +248,10 @@ fn is_recording() -> bool {
     word(8).is_some_and(|mode| mode.load(Ordering::Relaxed) == MODE_RECORD)
 }
 
+fn is_following() -> bool {
+    word(8).is_some_and(|mode| mode.load(Ordering::Relaxed) == MODE_FOLLOW)
+}
+
 /// Maps the shared file when the library is loaded, and writes the path of the executable into it. If QEMU is
 /// started through a wrapper script, the real QEMU loads the tap last and overwrites the wrapper's path.
 extern "C" fn load() {
@@ -310,6 +320,11 @@ fn is_log_path(path: *const c_char) -> bool {
 
 /// Maps the log file for a replay. Returns false on failure.
 fn map_log(path: *const c_char) -> bool {
+    if is_following() {
+        MAP_BYTES.store(u64::MAX, Ordering::Relaxed);
+        MAP.store(RING.load(Ordering::Relaxed).wrapping_add(PAGE), Ordering::Release);
+        return true;
+    }
     // SAFETY: `path` is NUL-terminated, and the mapping is checked before it is used.
     unsafe {
         let fd = open64(path, 0);
@@ -402,6 +417,16 @@ fn write(byte: u8) {
     written.store(at + 1, Ordering::Release);
 }
 
+/// Returns the index in [`MAP`] of log offset `at`. If the log is growing, waits until the node has fed that byte.
+fn wait_for_byte(at: u64) -> u64 {
+    let (true, Some(capacity), Some(fed)) = (is_following(), field(24), field(216)) else { return at };
+    while at >= fed.load(Ordering::Acquire) {
+        // SAFETY: `usleep` takes no pointers.
+        unsafe { usleep(FEED_POLL_MICROSECONDS) };
+    }
+    at % capacity.load(Ordering::Relaxed)
+}
+
 /// Reads one byte of the log at the current offset.
 fn read() -> c_int {
     let at = AT.load(Ordering::Relaxed);
@@ -409,9 +434,10 @@ fn read() -> c_int {
         IS_AT_EOF.store(1, Ordering::Relaxed);
         return EOF;
     }
+    let index = wait_for_byte(at);
     mark(at);
-    // SAFETY: the offset is below the mapping's length.
-    let byte = unsafe { *MAP.load(Ordering::Relaxed).add(at as usize) };
+    // SAFETY: the index is below the length of the mapped log or of the byte ring.
+    let byte = unsafe { *MAP.load(Ordering::Relaxed).add(index as usize) };
     AT.store(at + 1, Ordering::SeqCst);
     if let Some(read) = field(64) {
         read.store(at + 1, Ordering::Release);

@@ -272,7 +272,7 @@ impl Process {
 
     fn limit(&self, memory_bytes: u64, mode: Mode) {
         let memory = memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
-        // Only replays have a CPU limit, because a user may record for any length of time.
+        // Only replays of finished logs have a CPU limit, because a user may record for any length of time.
         let cpu = (mode == Mode::Replay).then_some(CPU_SECONDS_MAX);
         for (resource, limit) in
             [(Resource::As, Some(memory)), (Resource::Cpu, cpu), (Resource::Core, Some(0))]

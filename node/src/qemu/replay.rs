@@ -35,7 +35,12 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
     let mut started = span.start(build, RunOptions { is_pinned: true, is_stopped: false })?;
     let started_ms = start_time.elapsed().as_millis() as u64;
     let mut tracer = Tracer::new(span);
-    tracer.add_last(span.from.event, span.events.as_slice().into(), std::mem::take(&mut started.feed));
+    tracer.add_last(
+        span.from.event,
+        span.events.as_slice().into(),
+        std::mem::take(&mut started.feed),
+        span.to,
+    );
     let mut watch = Watch::new(&mut started.process, build, control);
     let end = loop {
         match watch.poll(&mut started.process, &mut tracer)? {

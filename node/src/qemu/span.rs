@@ -16,7 +16,9 @@ use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
-use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
+use heddle_qemu::feed::{
+    Feed, FeedBounds, VcpuOnly, feed, header, saving_reads, stray_reads, with_second_reset,
+};
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
 use heddle_replay_engine::page_tree::BlockSource;
@@ -24,7 +26,7 @@ use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
 /// The size of the log prefix that QEMU may read before it loads a snapshot. The prefix covers machine
@@ -34,6 +36,11 @@ const PROLOGUE_BYTES: usize = 4096;
 pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 /// An upper bound on the number of clock reads that devices make while a snapshot is saved.
 const SAVING_READS_MAX: u64 = 32;
+/// The capacity, in ranges, of the file of holds for a growing log. It exceeds the number of events that the node
+/// feeds ahead of QEMU.
+const HOLDS_MAX: u64 = 1 << 18;
+/// The size of one range in the file of holds.
+const HOLD_BYTES: u64 = 16;
 /// The maximum number of differences that a divergence lists.
 const DIFFERENCES_SHOWN: usize = 8;
 
@@ -80,39 +87,19 @@ impl QemuSpan {
         let manifest = Manifest::decode(&row.manifest)?;
         let bounds = with_start_snapshot(&manifest, &row, bounds)?;
         let spec = manifest.qemu().context("the recording was not made with QEMU")?;
-        allowlist::check(&spec.arguments)?;
-        allowlist::check_icount(&spec.icount)?;
-        let mut contents = Contents::default();
-        for file in &spec.files {
-            contents.files.push(blocks.image(file).await?);
+        let mut span = QemuSpan::fetch_without_log(&blocks, &manifest).await?;
+        span.is_last = bounds.to_event == 0;
+        if span.is_last {
+            span.find_end(store, &row).await?;
+        } else {
+            let digest = (!bounds.to_digest.is_empty()).then(|| Hash::from_slice(&bounds.to_digest));
+            span.set_end(
+                &row,
+                Position { icount: bounds.to_icount, event: bounds.to_event },
+                digest.transpose()?,
+            )?;
         }
-        for file in &spec.firmware {
-            contents.firmware.push((file.name.clone(), blocks.image(file).await?));
-        }
-        if let Some(state) = &spec.state {
-            contents.state = Some(blocks.image(state).await?);
-        }
-        for disk in &spec.disks {
-            contents.disks.push(blocks.image(&disk.image).await?);
-        }
-        // If no instructions were executed after the last snapshot, that snapshot marks the end of the
-        // recording.
-        let last = row.snapshots.iter().max_by_key(|snapshot| (snapshot.icount, snapshot.event));
-        let last =
-            last.filter(|last| last.icount == row.committed_icount && last.event <= row.committed_events);
-        let is_last = bounds.to_event == 0;
-        let (to, digest) = match (is_last, last) {
-            (false, _) => {
-                let digest = (!bounds.to_digest.is_empty()).then(|| Hash::from_slice(&bounds.to_digest));
-                (Position { icount: bounds.to_icount, event: bounds.to_event }, digest.transpose()?)
-            }
-            (true, Some(last)) => {
-                (Position { icount: last.icount, event: last.event }, Some(Hash::from_slice(&last.digest)?))
-            }
-            (true, None) => (end_without_snapshot(store, id, &row).await?, None),
-        };
-        let end = row.snapshots.iter().find(|at| at.icount == to.icount && at.event == to.event);
-        let end = end.map(|at| Hash::from_slice(&at.root)).transpose()?;
+        let (to, end) = (span.to, span.end);
         let beyond = (to.event + SAVING_READS_MAX).min(row.committed_events);
         let mut events = read_events(store, id, bounds.from_event, beyond).await?;
         let mut skipped = BTreeSet::new();
@@ -150,21 +137,52 @@ impl QemuSpan {
         );
         let first = if start.is_some() { bounds.from_event.min(PROLOGUE_EVENTS) } else { 0 };
         let prologue = prologue(&read_events(store, id, 0, first).await?)?;
-        Ok(QemuSpan {
-            manifest: manifest.clone(),
-            contents,
-            events,
-            prologue,
-            skipped,
-            reads,
-            start,
-            from,
-            to,
-            digest,
-            end,
-            is_last,
-            blocks: blocks.clone(),
-        })
+        Ok(QemuSpan { events, prologue, skipped, reads, start, from, ..span })
+    }
+
+    /// Fetches only the guest's files. The span starts at power-on, and has neither events nor an end yet.
+    pub(crate) async fn fetch_without_log(blocks: &BlockCache, manifest: &Manifest) -> Result<QemuSpan> {
+        let blocks = blocks.reading(manifest.id);
+        let spec = manifest.qemu().context("the recording was not made with QEMU")?;
+        allowlist::check(&spec.arguments)?;
+        allowlist::check_icount(&spec.icount)?;
+        let mut contents = Contents::default();
+        for file in &spec.files {
+            contents.files.push(blocks.image(file).await?);
+        }
+        for file in &spec.firmware {
+            contents.firmware.push((file.name.clone(), blocks.image(file).await?));
+        }
+        if let Some(state) = &spec.state {
+            contents.state = Some(blocks.image(state).await?);
+        }
+        for disk in &spec.disks {
+            contents.disks.push(blocks.image(&disk.image).await?);
+        }
+        QemuSpan::from_parts(manifest.clone(), contents, &[], None, None, blocks)
+    }
+
+    /// Makes the span end where the recording with this row ends. Does not fetch the span's events.
+    pub(crate) async fn find_end(&mut self, store: &StoreClient, row: &v1::RecordingRow) -> Result<()> {
+        // If no instructions were executed after the last snapshot, that snapshot marks the end of the
+        // recording.
+        let last = row.snapshots.iter().max_by_key(|snapshot| (snapshot.icount, snapshot.event));
+        let last =
+            last.filter(|last| last.icount == row.committed_icount && last.event <= row.committed_events);
+        let (to, digest) = match last {
+            Some(last) => {
+                (Position { icount: last.icount, event: last.event }, Some(Hash::from_slice(&last.digest)?))
+            }
+            None => (end_without_snapshot(store, self.manifest.id, row).await?, None),
+        };
+        self.set_end(row, to, digest)
+    }
+
+    fn set_end(&mut self, row: &v1::RecordingRow, to: Position, digest: Option<Hash>) -> Result<()> {
+        let end = row.snapshots.iter().find(|at| at.icount == to.icount && at.event == to.event);
+        self.end = end.map(|at| Hash::from_slice(&at.root)).transpose()?;
+        (self.to, self.digest) = (to, digest);
+        Ok(())
     }
 
     /// Builds a span from an in-memory recording. The span starts at the snapshot `start`, or else at
@@ -275,13 +293,7 @@ impl QemuSpan {
 
     /// Encodes the span's events as the log that QEMU reads.
     pub fn feed(&self) -> Result<Feed> {
-        let undecoded = self.events.iter().position(|e| matches!(e.body, Body::Qemu(QemuEvent::Raw { .. })));
-        if let Some(at) = undecoded {
-            bail!(
-                "event {} could not be decoded when it was recorded, so the replay cannot continue past it",
-                self.from.event + at as u64
-            );
-        }
+        ensure_decoded(&self.events, self.from.event)?;
         let bounds = FeedBounds {
             offset: self.start.as_ref().map_or(HEADER_BYTES, |root| root.log_offset),
             icount: self.start.as_ref().map_or(self.from.icount, |root| root.log_icount),
@@ -304,20 +316,40 @@ impl QemuSpan {
     /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
     /// run on an async thread.
     pub fn start(&self, build: &QemuBuild, run: RunOptions) -> Result<RunningReplay> {
+        self.launch(build, run, Mode::Replay, self.feed()?)
+    }
+
+    /// Like [`QemuSpan::start`], but QEMU waits for the caller to feed it the log, starting with the header.
+    pub(crate) fn start_following(&self, build: &QemuBuild) -> Result<RunningReplay> {
+        ensure!(
+            build.is_tapped,
+            "{} does not load Heddle's tap library, so it cannot wait for its log",
+            build.name
+        );
+        self.launch(build, RunOptions { is_pinned: true, is_stopped: false }, Mode::Follow, Feed::default())
+    }
+
+    fn launch(&self, build: &QemuBuild, run: RunOptions, mode: Mode, feed: Feed) -> Result<RunningReplay> {
         let spec = self.spec()?;
-        let feed = self.feed()?;
         let mut source = self.blocks.clone();
         let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));
         let scratch = Scratch::for_replay(spec, &self.contents, root)?;
         let log = scratch.path().join("log");
         self.write_log(&log, &feed)?;
-        let holds = Some(write_holds(&scratch, &feed, !run.is_stopped)?);
-        let console = scratch.path().join("console");
+        let holds_path = scratch.path().join("holds");
+        let context = || format!("cannot write {}", holds_path.display());
+        let holds = File::create(&holds_path).with_context(context)?;
+        holds.write_all_at(&encode_holds(&feed.vcpu_only, !run.is_stopped), 0).with_context(context)?;
+        if mode == Mode::Follow {
+            holds.set_len(HOLDS_MAX * HOLD_BYTES).with_context(context)?;
+        }
+        let console =
+            File::create(scratch.path().join("console")).context("cannot create the console's file")?;
         let process = Process::start(Launch {
             program: &build.program,
             arguments: recorded::isolated(scratch.arguments(spec)?),
             icount: &spec.icount,
-            mode: Mode::Replay,
+            mode,
             log,
             snapshot: self.start.as_ref().map(|_| VM_STATE),
             loads_vm_state: self.start.is_none() && spec.state.is_some(),
@@ -327,10 +359,10 @@ impl QemuSpan {
             dialect: build.dialect()?,
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::piped(),
-            stdout: Stdio::from(File::create(&console).context("cannot create the console's file")?),
+            stdout: Stdio::from(console.try_clone().context("cannot open the console's file")?),
             is_pinned: run.is_pinned,
             is_stopped: run.is_stopped,
-            holds,
+            holds: Some(holds_path),
             sandbox: Some(SandboxPolicy {
                 readable: build.readable.clone(),
                 writable: vec![],
@@ -339,7 +371,7 @@ impl QemuSpan {
             }),
             is_tapped: build.is_tapped,
         })?;
-        Ok(RunningReplay { process, scratch, feed })
+        Ok(RunningReplay { process, scratch, feed, console, holds, holds_listed: 0 })
     }
 }
 
@@ -383,6 +415,36 @@ pub struct RunningReplay {
     pub scratch: Scratch,
     /// The log that QEMU is replaying.
     pub feed: Feed,
+    /// The file that receives the guest's console output.
+    pub(crate) console: File,
+    /// The file that lists the log ranges in which the tap may keep QEMU's main loop asleep.
+    holds: File,
+    /// The number of ranges that [`RunningReplay::add_holds`] has written.
+    holds_listed: u64,
+}
+
+impl RunningReplay {
+    /// Lists the ranges of the next part of a growing feed. Call this before QEMU gets that part's bytes.
+    pub(crate) fn add_holds(&mut self, feed: &Feed) -> Result<()> {
+        let bytes = encode_holds(&feed.vcpu_only, true);
+        for range in bytes.chunks(HOLD_BYTES as usize) {
+            let at = self.holds_listed % HOLDS_MAX * HOLD_BYTES;
+            self.holds.write_all_at(range, at).context("cannot write the file of holds for the tap")?;
+            self.holds_listed += 1;
+        }
+        self.process.ring.set_holds_listed(self.holds_listed)
+    }
+}
+
+/// Fails if one of `events`, of which the first has the index `first`, cannot be replayed because it is undecoded.
+pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
+    match events.iter().position(|event| matches!(event.body, Body::Qemu(QemuEvent::Raw { .. }))) {
+        None => Ok(()),
+        Some(at) => bail!(
+            "event {} could not be decoded when it was recorded, so the replay cannot continue past it",
+            first + at as u64
+        ),
+    }
 }
 
 /// Encodes the first events of a recording as the log prefix that QEMU reads before it loads a snapshot.
@@ -417,24 +479,17 @@ async fn end_without_snapshot(
 }
 
 /// A flag bit in the end offset of a log range. It tells the tap library to keep QEMU's main loop asleep
-/// throughout that range, even if the host is slow.
+/// throughout that range, unless the node wakes it with `Ring::wake_main_loop`.
 const STRICT: u64 = 1 << 63;
 
-/// Writes the file that lists the log ranges in which the tap may keep QEMU's main loop asleep. If
-/// `is_strict` is true, the ranges that contain a shutdown get the [`STRICT`] flag. Pass true only if the
-/// replay will not be paused midway.
-fn write_holds(scratch: &Scratch, feed: &Feed, is_strict: bool) -> Result<PathBuf> {
-    let path = scratch.path().join("holds");
-    let bytes: Vec<u8> = feed
-        .vcpu_only
-        .iter()
-        .flat_map(|range| {
-            let flag = if range.has_shutdown && is_strict { STRICT } else { 0 };
-            [range.from.to_ne_bytes(), (range.to | flag).to_ne_bytes()].concat()
-        })
-        .collect();
-    std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(path)
+/// Encodes the log ranges in which the tap may keep QEMU's main loop asleep. If `is_strict` is true, the ranges
+/// that contain a shutdown get the [`STRICT`] flag. Pass true only if the replay will not be paused midway.
+fn encode_holds(ranges: &[VcpuOnly], is_strict: bool) -> Vec<u8> {
+    let encode = |range: &VcpuOnly| {
+        let flag = if range.has_shutdown && is_strict { STRICT } else { 0 };
+        [range.from.to_ne_bytes(), (range.to | flag).to_ne_bytes()].concat()
+    };
+    ranges.iter().flat_map(encode).collect()
 }
 
 async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {

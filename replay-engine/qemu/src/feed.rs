@@ -12,6 +12,8 @@
 //! Each event keeps its original index, so that an offset in the feed can be mapped to a position in the
 //! recording.
 
+pub mod growing;
+
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
@@ -153,6 +155,23 @@ pub fn feed(
     skipped: &dyn Fn(u64) -> bool,
     reads: &[Event],
 ) -> Result<Feed, EncodeError> {
+    encode(events, bounds, skipped, reads, Neighbors::default())
+}
+
+/// Whether other parts of a [`growing::GrowingFeed`] come before and after the events that are being encoded.
+#[derive(Clone, Copy, Default)]
+struct Neighbors {
+    has_previous: bool,
+    has_next: bool,
+}
+
+fn encode(
+    events: &[Event],
+    bounds: FeedBounds,
+    skipped: &dyn Fn(u64) -> bool,
+    reads: &[Event],
+    neighbors: Neighbors,
+) -> Result<Feed, EncodeError> {
     let mut feed = Feed { offset: bounds.offset, ..Feed::default() };
     let mut icount = bounds.icount;
     let mut deferred_shutdowns: Vec<(u64, &Body)> = vec![];
@@ -187,7 +206,7 @@ pub fn feed(
     }
     feed.reads_bytes = (feed.bytes.len() - before) as u64;
     encode_body(&mut feed.bytes, &Body::End)?;
-    feed.vcpu_only = vcpu_only(events, &feed, bounds.first_event);
+    feed.vcpu_only = vcpu_only(events, &feed, bounds.first_event, neighbors);
     Ok(feed)
 }
 
@@ -239,7 +258,7 @@ fn is_vcpu_only_event(event: &Event) -> bool {
         )
 }
 
-fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
+fn vcpu_only(events: &[Event], feed: &Feed, first: u64, neighbors: Neighbors) -> Vec<VcpuOnly> {
     let event_at = |entry: &EventRange| &events[(entry.event - first) as usize];
     let mut ranges = vec![];
     let mut from = None;
@@ -248,21 +267,21 @@ fn vcpu_only(events: &[Event], feed: &Feed, first: u64) -> Vec<VcpuOnly> {
         match (is_vcpu_only, from) {
             (true, None) => from = Some(at),
             (false, Some(start)) => {
-                ranges.extend(range(feed, start, at, event_at));
+                ranges.extend(range(feed, start, at, neighbors, event_at));
                 from = None;
             }
             _ => {}
         }
     }
     if let Some(start) = from {
-        ranges.extend(range(feed, start, feed.event_ranges.len(), event_at));
+        ranges.extend(range(feed, start, feed.event_ranges.len(), neighbors, event_at));
     }
     ranges
 }
 
 /// Returns the range of feed offsets in which QEMU's main loop can sleep while the vCPU thread handles the
 /// events `from..to`. Returns `None` if there are fewer than [`RUN_EVENTS_MIN`] events and the range cannot
-/// contain a shutdown.
+/// contain a shutdown or continue in a neighboring part.
 ///
 /// The range extends from the end of the previous event to the start of the next one, because the vCPU thread
 /// also executes the instructions before and after its events.
@@ -270,17 +289,20 @@ fn range<'e>(
     feed: &Feed,
     from: usize,
     to: usize,
+    neighbors: Neighbors,
     event_at: impl Fn(&EventRange) -> &'e Event,
 ) -> Option<VcpuOnly> {
     let has_shutdown = feed.event_ranges[from..to]
         .iter()
         .any(|entry| matches!(event_at(entry).body, Body::Qemu(QemuEvent::Shutdown { .. })));
     let is_last = feed.event_ranges[to..].iter().all(|entry| event_at(entry).role == Role::Iothread);
-    let has_shutdown = has_shutdown || is_last;
+    let has_shutdown = has_shutdown || (is_last && !neighbors.has_next);
+    let continues =
+        (neighbors.has_previous && from == 0) || (neighbors.has_next && to == feed.event_ranges.len());
     let start = from.checked_sub(1).map_or(feed.offset, |before| feed.event_ranges[before].end);
     let end = feed.event_ranges.get(to).map_or(feed.end_offset(), |next| next.start);
     let range = VcpuOnly { from: start, to: end, has_shutdown };
-    (to - from >= RUN_EVENTS_MIN || has_shutdown).then_some(range)
+    (to - from >= RUN_EVENTS_MIN || has_shutdown || continues).then_some(range)
 }
 
 impl Feed {

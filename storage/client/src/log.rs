@@ -29,6 +29,17 @@ impl LogReader {
 
     /// Returns the index of the next event and the events that start there, or `None` at the end of the log.
     pub async fn next(&mut self) -> Result<Option<(u64, Vec<Event>)>, StoreError> {
+        let mut next = self.next_chunks().await?;
+        if let Some((first, events)) = &mut next {
+            // The last chunk may contain events that were committed after the log was opened.
+            events.truncate((self.end - *first) as usize);
+        }
+        Ok(next)
+    }
+
+    /// Like [`LogReader::next`], but also returns the events after [`LogReader::end`] that are in the same chunk.
+    /// A caller that follows a growing log can therefore raise `end` between calls without losing events.
+    pub async fn next_chunks(&mut self) -> Result<Option<(u64, Vec<Event>)>, StoreError> {
         if self.next_event >= self.end {
             return Ok(None);
         }
@@ -63,8 +74,6 @@ impl LogReader {
                 "recording {id} is missing event {first} and later events"
             )));
         }
-        // The last chunk may contain events that were committed after the log was opened.
-        events.truncate((self.end - first) as usize);
         Ok(Some((first, events)))
     }
 }

@@ -53,6 +53,10 @@ const HOLDS_TIMERS: u64 = 192;
 const WAKES_AT: u64 = 200;
 /// The header offset of a flag that asks the tap to zero the slack of heap allocations.
 const ZEROES_SLACK: u64 = 208;
+/// The header offset of the log offset up to which the node has fed a growing log.
+const FED: u64 = 216;
+/// The header offset of the number of ranges that the node has listed for a growing log.
+const HOLDS_LISTED: u64 = 224;
 const PROGRAM: u64 = 256;
 
 /// The tap's mode of operation.
@@ -62,6 +66,8 @@ pub enum Mode {
     Record = 1,
     /// The tap reports how far QEMU has read the log, and on which thread.
     Replay = 2,
+    /// Like `Replay`, but QEMU reads a growing log from the ring, and blocks until the node feeds more.
+    Follow = 3,
 }
 
 /// The tap's progress through its life cycle.
@@ -84,6 +90,8 @@ pub struct Ring {
     path: PathBuf,
     consumed: u64,
     marks_consumed: u64,
+    /// The log offset up to which [`Ring::feed`] has written.
+    fed: u64,
 }
 
 /// Writes the tap's shared library into `dir` and returns its path.
@@ -99,7 +107,7 @@ impl Ring {
         let context = || format!("cannot create {}", path.display());
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).open(path).with_context(context)?;
-        let bytes = if mode == Mode::Record { BYTES } else { 0 };
+        let bytes = if mode == Mode::Replay { 0 } else { BYTES };
         file.set_len(PAGE + bytes + MARKS * 8).with_context(context)?;
         let mut head = [0; 48];
         head[..4].copy_from_slice(MAGIC);
@@ -111,7 +119,7 @@ impl Ring {
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
         file.write_all_at(&number.to_ne_bytes(), DIALECT).with_context(context)?;
-        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0 })
+        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 })
     }
 
     /// Opens a ring file that a crashed node left behind.
@@ -122,7 +130,7 @@ impl Ring {
         file.read_exact_at(&mut head, 0).with_context(context)?;
         let version = u32::from_ne_bytes(head[4..].try_into().expect("4 bytes"));
         ensure!(&head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
-        let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0 };
+        let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 };
         (ring.consumed, ring.marks_consumed) = (ring.read_u64(CONSUMED)?, ring.read_u64(MARKS_CONSUMED)?);
         let (bytes, marks) = (ring.read_u64(BYTE_CAPACITY_FIELD)?, ring.read_u64(MARK_CAPACITY_FIELD)?);
         ensure!(bytes == BYTES && marks == MARKS, "{} has an unexpected ring capacity", path.display());
@@ -211,17 +219,38 @@ impl Ring {
         let used = used.filter(|_| written.checked_add(BYTES).is_some());
         let free = BYTES - used.with_context(|| format!("{} is damaged", self.path.display()))?;
         let bytes = &bytes[..bytes.len().min(free as usize)];
+        self.write_bytes(written, bytes)?;
+        self.set(WRITTEN, written + bytes.len() as u64)?;
+        Ok(bytes.len())
+    }
+
+    /// Appends bytes to the log that QEMU reads in [`Mode::Follow`]. Returns the number of bytes that fit.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<usize> {
+        // Half of the ring keeps bytes that QEMU has read, because it seeks backwards when it loads a state.
+        let free = (BYTES / 2).saturating_sub(self.fed.saturating_sub(self.offset()?));
+        let bytes = &bytes[..bytes.len().min(free as usize)];
+        self.write_bytes(self.fed, bytes)?;
+        self.fed += bytes.len() as u64;
+        self.set(FED, self.fed)?;
+        Ok(bytes.len())
+    }
+
+    /// Tells the tap how many ranges the node has written to the file of holds in [`Mode::Follow`].
+    pub fn set_holds_listed(&self, count: u64) -> Result<()> {
+        self.set(HOLDS_LISTED, count)
+    }
+
+    fn write_bytes(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let mut done = 0;
         while done < bytes.len() {
-            let at = (written + done as u64) % BYTES;
+            let at = (offset + done as u64) % BYTES;
             let len = (bytes.len() - done).min((BYTES - at) as usize);
             self.file
                 .write_all_at(&bytes[done..done + len], PAGE + at)
                 .context("cannot write the ring buffer shared with QEMU")?;
             done += len;
         }
-        self.set(WRITTEN, written + done as u64)?;
-        Ok(done)
+        Ok(())
     }
 
     /// Freezes or unfreezes QEMU's monotonic clock.

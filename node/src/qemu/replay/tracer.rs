@@ -90,8 +90,9 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    /// Like [`Tracer::add`], for the part that ends the feed.
-    pub(crate) fn add_last(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed) {
+    /// Like [`Tracer::add`], for the part that ends the feed at position `to`.
+    pub(crate) fn add_last(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed, to: Position) {
+        self.to = to;
         self.end_offset = Some(feed.end_offset());
         self.add(first_event, events, feed);
     }
