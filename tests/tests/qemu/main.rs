@@ -5,5 +5,7 @@ mod architectures;
 mod backends;
 mod command_lines;
 mod devices;
+mod follow;
+mod heap;
 mod keep_last;
 mod record_replay;
