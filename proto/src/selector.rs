@@ -185,6 +185,24 @@ impl Selector {
         })
     }
 
+    /// Returns a copy of the selector for a field whose value is `yes` if it is set. The term `KEY` becomes `KEY=yes`,
+    /// and `!KEY` becomes `KEY!=yes`. The values `true` and `false` mean the same as these two terms.
+    pub fn with_flag(&self, key: &str) -> Selector {
+        let mut selector = self.clone();
+        for term in selector.0.iter_mut().filter(|term| term.key == key) {
+            let is_set = match &term.test {
+                Test::Exists => true,
+                Test::Missing => false,
+                Test::In(values) if values == &["true"] || values == &["false"] => values[0] == "true",
+                Test::NotIn(values) if values == &["true"] || values == &["false"] => values[0] == "false",
+                _ => continue,
+            };
+            let yes = vec!["yes".to_string()];
+            term.test = if is_set { Test::In(yes) } else { Test::NotIn(yes) };
+        }
+        selector
+    }
+
     /// Returns whether any term uses this key.
     pub fn is_about(&self, key: &str) -> bool {
         self.0.iter().any(|term| term.key == key)
