@@ -5,8 +5,9 @@
 
 use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 
-/// The identity of a finding. Two divergences with equal causes are the same finding, even in different batches.
+/// The identity of a finding. Divergences with different causes are different findings, even in different batches.
 ///
 /// Accepted findings are matched by these values, so their text must never change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -24,12 +25,45 @@ pub struct Cause {
 }
 
 /// The point at which the replay of a recording noticed a divergence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Occurrence {
     /// The recording.
     pub id: RecordingId,
     /// The instruction count in that recording.
     pub icount: u64,
+    /// The details that tell this divergence from others with the same cause. Release 0.5.0 stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<Evidence>,
+}
+
+/// The details of a divergence that distinguish two faults with the same [`Cause`].
+///
+/// Accepted findings are matched by these values, so the way in which they are derived must never change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    /// A hash of what the replay found in place of the recorded event, such as the wrong checksum.
+    pub symptom: String,
+    /// A hash of the name of the emulator build that diverged.
+    pub emulator: String,
+    /// The first difference, if a hunt has located it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// The first difference of a divergence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The first instruction count at which the states differ.
+    pub icount: u64,
+    /// For each item of [`Cause::differs`], the number of the wrong bit, or `None` unless exactly one bit is wrong.
+    pub bits: Vec<Option<u32>>,
+}
+
+impl Occurrence {
+    /// Returns the first difference, if it is known.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.evidence.as_ref()?.origin.as_ref()
+    }
 }
 
 /// Whether a finding shows a real defect.
@@ -57,7 +91,7 @@ pub struct Finding {
     /// Whether the finding shows a real defect.
     #[serde(rename = "standing")]
     pub classification: Classification,
-    /// Whether a user has accepted a finding with this cause. It is false in stored findings and set on each read.
+    /// Whether an accepted finding covers all of these divergences. It is false in stored findings and set on each read.
     #[serde(rename = "known")]
     pub is_known: bool,
     /// The names of the affected recordings, shortest recording first.
@@ -81,6 +115,18 @@ impl Finding {
     /// Returns whether the recording has a divergence with this cause.
     pub fn affects(&self, recording: RecordingId) -> bool {
         self.occurrences.iter().any(|occurrence| occurrence.id == recording)
+    }
+
+    /// Returns whether two findings have the same cause, and hunts have not shown them to corrupt different bits.
+    pub fn is_same_fault(&self, other: &Finding) -> bool {
+        fn bits(finding: &Finding) -> HashSet<&[Option<u32>]> {
+            finding.occurrences.iter().filter_map(|occurrence| Some(&occurrence.origin()?.bits[..])).collect()
+        }
+        if self.cause != other.cause {
+            return false;
+        }
+        let (ours, theirs) = (bits(self), bits(other));
+        ours.is_empty() || theirs.is_empty() || !ours.is_disjoint(&theirs)
     }
 
     /// Returns the `heddle hunt` command line that locates the divergence in the shortest recording.

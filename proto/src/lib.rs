@@ -21,6 +21,7 @@ pub mod slabs;
 mod snapshot;
 pub mod units;
 pub mod verdict;
+pub mod verification;
 pub mod view;
 pub mod wire;
 mod words;

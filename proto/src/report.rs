@@ -1,5 +1,9 @@
 //! Reports on finished jobs. The table, JSON and HTML outputs are all rendered from these types.
 
+mod conclusion;
+
+pub use conclusion::{Conclusion, Judgement, WithJudgement};
+
 use crate::event::{Position, Role};
 use crate::id::{Hash, RecordingId};
 use crate::v1;

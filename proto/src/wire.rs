@@ -18,13 +18,15 @@ pub mod notes {
     /// The key prefix for the result of a recording's latest matching replay. The rest of the key is the
     /// recording's id.
     pub const LAST_MATCH: &str = "proved/";
+    /// The key prefix for the latest verdict of a recording's own emulator. The rest of the key is the recording's id.
+    pub const VERIFIED: &str = "verified/";
     /// The key prefix for the settings and state of the archive.
     pub const ARCHIVE: &str = "archive/";
     /// The key prefix under which a backup stores the row of a finished job or batch. The rest of the key is
     /// the row's key.
     pub const ENDED: &str = "ended/";
     /// The prefixes of the notes that archives and backups store together with the recordings.
-    pub const BACKED_UP: [&str; 4] = [FINDINGS, ACCEPTED, LAST_REPLAY, LAST_MATCH];
+    pub const BACKED_UP: [&str; 5] = [FINDINGS, ACCEPTED, LAST_REPLAY, LAST_MATCH, VERIFIED];
 
     /// Returns the key of a batch's findings.
     pub fn findings(batch: &str) -> String {

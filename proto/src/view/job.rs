@@ -1,7 +1,7 @@
 //! The views of a job.
 
 use super::View;
-use crate::report::SpanReport;
+use crate::report::{Conclusion, Judgement, SpanReport};
 use crate::wire::TaskState;
 use crate::{RecordingId, v1};
 use serde::Serialize;
@@ -22,6 +22,10 @@ pub struct JobView {
     pub phase: String,
     /// The name of the job's [`JobOutcome`](crate::wire::JobOutcome), or an empty string while the job runs.
     pub outcome: String,
+    /// The verdict of a replay or hunt, or `None` if the job has none.
+    pub conclusion: Option<Conclusion>,
+    /// The explanation of the verdict, if it needs one.
+    pub reason: Option<String>,
     /// The emulator build that the job runs the recording against.
     pub against: String,
     /// The id of the job's batch, or an empty string if the job has no batch.
@@ -40,6 +44,7 @@ impl JobView {
         let short_id = || RecordingId::from_slice(&job.recording).unwrap_or_default().short();
         let is_finished =
             |task: &&v1::TaskRow| task.state != TaskState::Waiting && task.state != TaskState::Leased;
+        let judgement = Judgement::from_job(job);
         JobView {
             name: job.id.clone(),
             kind: job.kind.clone(),
@@ -47,6 +52,8 @@ impl JobView {
             state: job.state.clone(),
             phase: job.phase.clone(),
             outcome: job.outcome.clone(),
+            conclusion: judgement.as_ref().map(|judgement| judgement.conclusion),
+            reason: judgement.and_then(|judgement| judgement.reason),
             against: job.against.clone(),
             batch: job.batch.clone(),
             tasks_done: format!("{}/{}", job.tasks.iter().filter(is_finished).count(), job.tasks.len()),

@@ -3,6 +3,8 @@
 use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
 use crate::report::LastReplay;
+use crate::selector::Selector;
+use crate::verification::{VerificationNote, VerificationState};
 use crate::wire::JobOutcome;
 use crate::{EmulatorSpec, Manifest, RecordingId, v1};
 use serde::{Deserialize, Serialize};
@@ -57,18 +59,29 @@ pub struct RecordingView {
     /// The duration of the most recent matching replay.
     #[serde(rename = "proved_seconds", skip_serializing_if = "Option::is_none")]
     pub verified_seconds: Option<f64>,
+    /// Whether the recording's own emulator replays it, or `None` if the replay results were not read.
+    /// [`RecordingView::set_verification`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verified: Option<VerificationState>,
+    /// The reason why the recording is unreplayable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreplayable_reason: Option<String>,
 }
 
 impl RecordingView {
     /// The selector key for the outcome of the most recent replay.
     pub const RESULT: &str = "result";
 
+    /// The selector key for the recording's [`VerificationState`].
+    pub const VERIFIED: &str = "verified";
+
     /// The selector keys that refer to a field if the object has no label with that key. The list includes
     /// the keys of jobs and replicas as well as those of recordings.
     ///
     /// Do not send selector terms with these keys to the store, because the store can filter only by labels.
-    pub const FIELDS: [&str; 16] = [
+    pub const FIELDS: [&str; 17] = [
         Self::RESULT,
+        Self::VERIFIED,
         "name",
         "id",
         "state",
@@ -117,6 +130,8 @@ impl RecordingView {
             verified_by: None,
             verified_unix_ms: None,
             verified_seconds: None,
+            verified: None,
+            unreplayable_reason: None,
         }
     }
 
@@ -131,6 +146,17 @@ impl RecordingView {
         self.verified_unix_ms = Some(replay.at_unix_ms);
         self.verified_seconds = Some(replay.seconds);
     }
+
+    /// Adds the note `verified/ID`. Call this after [`RecordingView::set_last_match`]: older coordinators write no such
+    /// note, so without one the recording counts as verified if its last match was on its own emulator.
+    pub fn set_verification(&mut self, note: Option<&VerificationNote>) {
+        self.verified = Some(match note {
+            Some(note) => note.state,
+            None if self.verified_by.as_ref() == Some(&self.build) => VerificationState::Yes,
+            None => VerificationState::No,
+        });
+        self.unreplayable_reason = note.and_then(|note| note.reason.clone());
+    }
 }
 
 impl View for RecordingView {
@@ -140,6 +166,14 @@ impl View for RecordingView {
 
     fn created_unix_ms(&self) -> Option<u64> {
         Some(self.created_unix_ms)
+    }
+
+    fn matches(&self, selector: &Selector, now_unix_ms: u64) -> bool {
+        let value = |key: &str| self.value_of(key, now_unix_ms);
+        if selector.is_about(Self::VERIFIED) && !self.labels.contains_key(Self::VERIFIED) {
+            return selector.with_flag(Self::VERIFIED).selects(value);
+        }
+        selector.selects(value)
     }
 
     /// Returns the label `key` or, if there is no such label, the field `key`.
@@ -166,6 +200,8 @@ impl View for RecordingView {
             "harts" => self.harts?.to_string(),
             "created_unix_ms" => self.created_unix_ms.to_string(),
             Self::RESULT => self.result?.to_string(),
+            Self::VERIFIED => self.verified?.to_string(),
+            "unreplayable_reason" => self.unreplayable_reason.clone()?,
             "proved_by" => self.verified_by.clone()?,
             "proved_unix_ms" => self.verified_unix_ms?.to_string(),
             "proved_seconds" => Value::from(self.verified_seconds?).to_string(),
@@ -280,6 +316,8 @@ mod tests {
             verified_by: Some("builtin-1".into()),
             verified_unix_ms: Some(10),
             verified_seconds: Some(11.0),
+            verified: Some(VerificationState::Unreplayable),
+            unreplayable_reason: Some("stall".into()),
         }
     }
 
@@ -303,6 +341,25 @@ mod tests {
         assert!(view.matches(&selector, 12_500));
         view.labels.insert("state".into(), "triaged".into());
         assert!(!view.matches(&selector, 12_500));
+    }
+
+    #[test]
+    fn verified_is_both_a_flag_and_a_field() {
+        use VerificationState::{No, Unreplayable, Yes};
+        for (selector, expected) in [
+            ("verified", [true, false, false]),
+            ("!verified", [false, true, true]),
+            ("verified=yes", [true, false, false]),
+            ("verified=no", [false, true, false]),
+            ("verified=unreplayable", [false, false, true]),
+            ("verified!=unreplayable", [true, true, false]),
+            ("verified=true", [true, false, false]),
+            ("verified=false", [false, true, true]),
+        ] {
+            let views =
+                [Yes, No, Unreplayable].map(|state| RecordingView { verified: Some(state), ..view() });
+            assert_eq!(views.map(|view| view.matches(&selector.parse().unwrap(), 0)), expected, "{selector}");
+        }
     }
 
     #[test]
