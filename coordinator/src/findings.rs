@@ -93,7 +93,32 @@ struct Case {
     icount: u64,
     cause: Cause,
     classification: Classification,
-    needs_hunt: bool,
+    need: Need,
+}
+
+/// The reason to hunt a divergence, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    /// The cause is unknown.
+    Locate,
+    /// The divergence looks like an accepted one, but another emulator build showed it, so the cause may differ.
+    Recheck,
+    /// A hunt would add nothing.
+    Nothing,
+}
+
+impl Case {
+    /// Assumes the cause of an accepted divergence that looks the same, if there is one.
+    fn adopt_precedent(&mut self, baseline: &Baseline) {
+        let Some((cause, accepted)) = baseline.precedent(&self.occurrence) else { return };
+        (self.cause, self.need) = (cause.clone(), Need::Nothing);
+        if let (Some(accepted), Some(evidence)) = (accepted, &mut self.occurrence.evidence) {
+            evidence.origin.clone_from(&accepted.origin);
+            if accepted.origin.is_some() && accepted.emulator != evidence.emulator {
+                self.need = Need::Recheck;
+            }
+        }
+    }
 }
 
 /// The divergences of one batch, with everything that is known about their causes.
@@ -102,6 +127,7 @@ pub struct Analysis {
     /// The replays that diverged, shortest recording first.
     replays: Vec<Replay>,
     cases: Vec<Case>,
+    baseline: Baseline,
 }
 
 impl Analysis {
@@ -121,32 +147,35 @@ impl Analysis {
             let is_incompatible =
                 incompatible.iter().any(|pair| pair.0 == replay.build && pair.1 == replay.against);
             for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
-                let occurrence = Occurrence { id: replay.recording, icount: divergence.position.icount };
-                let accepted = baseline.cause_at(occurrence);
-                let (cause, classification) = match accepted {
-                    _ if is_incompatible => {
-                        (cause::incompatible(&replay.build, &replay.against), Classification::Incompatible)
-                    }
-                    Some(cause) => (cause.clone(), Classification::Defect),
-                    None => (cause::from_divergence(divergence), Classification::Defect),
-                };
-                cases.push(Case {
+                let (icount, evidence) =
+                    (divergence.position.icount, cause::evidence(divergence, &replay.against));
+                let mut case = Case {
                     replay: index,
-                    occurrence,
+                    occurrence: Occurrence { id: replay.recording, icount, evidence: Some(evidence) },
                     from_icount: *from_icount,
-                    icount: occurrence.icount,
-                    cause,
-                    classification,
-                    needs_hunt: !is_incompatible && accepted.is_none(),
-                });
+                    icount,
+                    cause: cause::from_divergence(divergence),
+                    classification: Classification::Defect,
+                    need: Need::Locate,
+                };
+                if is_incompatible {
+                    case.cause = cause::incompatible(&replay.build, &replay.against);
+                    (case.classification, case.need) = (Classification::Incompatible, Need::Nothing);
+                } else {
+                    case.adopt_precedent(baseline);
+                }
+                cases.push(case);
             }
         }
-        Analysis { replays, cases }
+        Analysis { replays, cases, baseline: baseline.clone() }
     }
 
-    /// Returns up to `limit` hunts for the divergences whose cause is unknown, shortest recording first.
+    /// Returns up to `limit` hunts, shortest recording first. Divergences whose cause is unknown come before those that
+    /// look like accepted ones.
     pub fn hunts(&self, limit: usize) -> Vec<Hunt> {
-        let unknown = self.cases.iter().enumerate().filter(|(_, case)| case.needs_hunt);
+        let mut wanted: Vec<_> =
+            self.cases.iter().enumerate().filter(|(_, case)| case.need != Need::Nothing).collect();
+        wanted.sort_by_key(|(_, case)| case.need);
         let hunt = |(index, case): (usize, &Case)| {
             let replay = &self.replays[case.replay];
             Hunt {
@@ -157,7 +186,7 @@ impl Analysis {
                 case: index,
             }
         };
-        unknown.take(limit).map(hunt).collect()
+        wanted.into_iter().take(limit).map(hunt).collect()
     }
 
     /// Records the result of a hunt that [`Analysis::hunts`] selected. If no hunt locates a divergence, the
@@ -170,12 +199,15 @@ impl Analysis {
         if let Some(difference) = &hunted.finding {
             case.cause = cause::from_hunt(difference);
             case.icount = difference.icount;
+            if let Some(evidence) = &mut case.occurrence.evidence {
+                evidence.origin = Some(cause::origin(difference));
+            }
         }
     }
 
     /// Returns the findings. The finding that affects the most recordings comes first.
     pub fn findings(&self) -> Vec<Finding> {
-        group::by_cause(&self.cases, &self.replays)
+        group::by_cause(&self.cases, &self.replays, &self.baseline)
     }
 }
 

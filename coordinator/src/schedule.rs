@@ -9,12 +9,14 @@ mod queue;
 mod results;
 
 use crate::work::batch::{self, Batch, Hunting, ResultsRow, Stage};
-use crate::work::hunt;
-use crate::work::job::{Job, JobKind, JobState, Lease, Task, TaskState, Work};
-use crate::work::plan;
+use crate::work::job::{
+    FAULT_NEEDS_BUILTIN, Job, JobKind, JobState, Lease, Task, TaskState, Work, is_faulty_qemu,
+};
+use crate::work::{hunt, plan, replay};
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
-use heddle_proto::report::{CANCELLED, JobResult, LastReplay};
+use heddle_proto::report::{CANCELLED, Conclusion, JobResult, Judgement, LastReplay};
 use heddle_proto::verdict::TaskResult;
+use heddle_proto::verification::VerificationNote;
 use heddle_proto::wire::{BatchState, JobOutcome, Phase, TaskKind};
 use heddle_proto::{RecordingId, v1};
 use queue::{FairQueue, QueueKey, RequiredBuilds, Unit};
@@ -100,6 +102,7 @@ pub struct Scheduler {
     slots: HashMap<Vec<String>, u64>,
     ended: VecDeque<String>,
     judged: Vec<LastReplay>,
+    verified: Vec<VerificationNote>,
     surplus_runs: Vec<SurplusRun>,
     jobs_started: u64,
     /// The ids of the single jobs that changed since the last call of `take_changed`.
@@ -129,6 +132,8 @@ pub struct Changes {
     pub to_hunt: Vec<v1::BatchRow>,
     /// The outcomes of the replays that have ended.
     pub judged: Vec<LastReplay>,
+    /// The recordings that were found to be verified or unreplayable.
+    pub verified: Vec<VerificationNote>,
     /// The guest templates (recordings that hold only a guest's files and settings) to delete, because their
     /// batches have ended.
     pub templates: Vec<RecordingId>,
@@ -146,6 +151,9 @@ pub struct SurplusRun {
 }
 
 fn offers(builds: &[String], wanted: &str) -> bool {
+    if is_faulty_qemu(wanted) {
+        return false;
+    }
     builds.iter().any(|build| {
         let stands_for_many = build.ends_with("+flip") || build == BROUGHT;
         // A node that runs uploaded emulators can fetch any QEMU build from the store.
@@ -246,6 +254,21 @@ impl Scheduler {
         })
     }
 
+    /// Explains why no node can run a recording of the emulator `build` on the emulator `against`.
+    pub fn explain_unoffered(&self, build: &str, against: &str) -> String {
+        if is_faulty_qemu(against) {
+            return FAULT_NEEDS_BUILTIN.into();
+        }
+        let builds = match (self.is_offered(&[build]), self.is_offered(&[against])) {
+            (_, false) => format!("build {against}"),
+            (true, true) => format!("both {build} and {against}"),
+            (false, true) => {
+                format!("build {build}, which made the recording, so the baseline was not checked")
+            }
+        };
+        format!("no node offers {builds}; `heddle get nodes -o wide` shows what they offer")
+    }
+
     /// Adopts the running jobs of a previous coordinator. Lease renewals are not stored, so every lease gets
     /// a full new period.
     pub fn take_over(&mut self, jobs: impl IntoIterator<Item = Job>, now: u64) {
@@ -271,6 +294,7 @@ impl Scheduler {
     /// Returns the changes since the last call, and removes the batches that have ended.
     pub fn take_changed(&mut self) -> Changes {
         let mut changes = Changes { judged: std::mem::take(&mut self.judged), ..Changes::default() };
+        changes.verified = std::mem::take(&mut self.verified);
         changes.surplus_runs = std::mem::take(&mut self.surplus_runs);
         for id in std::mem::take(&mut self.changed) {
             let Some(job) = self.jobs.get_mut(&id) else { continue };
@@ -310,6 +334,15 @@ impl Scheduler {
             self.changed.insert(job.id.clone());
             self.put(job, None);
         }
+    }
+
+    /// Adds a single job in place of a failed job with the same id.
+    pub fn resubmit(&mut self, job: Job) {
+        if self.jobs.get(&job.id).is_some_and(|old| old.state == JobState::Failed) {
+            self.jobs.remove(&job.id);
+            self.ended.retain(|id| *id != job.id);
+        }
+        self.submit(job);
     }
 
     /// Returns whether a batch may start hunts: its replays have ended, its findings are pending, and it has

@@ -3,9 +3,12 @@
 //! This module does no I/O and imports no other module of this crate.
 
 pub mod batch;
+pub mod confirm;
 pub mod hunt;
 pub mod job;
 mod keep;
 pub mod plan;
+pub(crate) mod replay;
 mod snapshot_check;
 pub mod spec;
+pub(crate) mod verification;

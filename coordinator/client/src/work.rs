@@ -3,9 +3,10 @@
 use crate::Recording;
 use bytes::Bytes;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
+use heddle_proto::finding::ReplayOptions;
 use heddle_proto::run::{GuestPlan, files_key};
 use heddle_proto::verdict::Overrides;
-use heddle_proto::wire::JobKind;
+use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 
 /// The operation that a job performs on its recording.
@@ -83,7 +84,20 @@ impl Work {
         };
         let batch_of_one =
             |entry| Request::Batch(self.batch_plan(recording.manifest.name.clone()), vec![entry]);
+        // Only a batch can limit the number of its tasks that run at once. The coordinator does not check that the
+        // recordings of a batch can be replayed, so a recording that cannot is submitted as a single job and refused.
+        let is_limited = self.slots > 0
+            && recording.row.state != RecordingState::Recording
+            && recording.row.committed_events > 0;
         match &self.spec {
+            JobSpec::Replay { spans } if is_limited && *spans > self.slots => {
+                let mut plan = self.batch_plan(recording.manifest.name.clone());
+                ReplayOptions { hunts: 0 }.write_to(&mut plan);
+                return Request::Batch(plan, vec![Entry::new(recording, against)]);
+            }
+            JobSpec::Hunt { overrides } if is_limited && overrides.is_empty() => {
+                return batch_of_one(Entry::new(recording, against));
+            }
             JobSpec::Replay { spans } => job.spans = *spans,
             JobSpec::Hunt { overrides } if overrides.is_empty() => {}
             JobSpec::Hunt { overrides } => job.side_b = json_bytes(serde_json::to_vec(overrides)),

@@ -3,8 +3,8 @@
 //! Users' accepted findings contain the strings that this module produces. Changing one would make those findings
 //! count as new.
 
-use heddle_proto::finding::{Cause, escape_controls};
-use heddle_proto::{Divergence, DivergenceKind, verdict};
+use heddle_proto::finding::{Cause, Evidence, Origin, escape_controls};
+use heddle_proto::{Divergence, DivergenceKind, Hash, verdict};
 
 /// Returns the cause of a divergence whose exact instruction no hunt has located.
 pub(super) fn from_divergence(divergence: &Divergence) -> Cause {
@@ -43,4 +43,33 @@ pub(super) fn incompatible(build: &str, against: &str) -> Cause {
     let kind =
         format!("{} reads the log otherwise than {}", escape_controls(against), escape_controls(build));
     Cause { kind, instruction: None, differs: vec![], pc: None }
+}
+
+/// Returns the evidence for a divergence of the emulator build `against`, before any hunt.
+pub(super) fn evidence(divergence: &Divergence, against: &str) -> Evidence {
+    let Divergence { kind, position, found, pc, .. } = divergence;
+    // If QEMU stalled or exited, the description holds its messages, which vary from run to run.
+    let is_stable = found.role.is_some() || *kind == DivergenceKind::State;
+    let found = if is_stable { format!("{} {}", found.icount, found.what) } else { String::new() };
+    let symptom = format!("{} {} {pc} {found}", from_divergence(divergence).kind, position.event);
+    let hash = |text: &str| Hash::of(text.as_bytes()).to_string()[..16].to_string();
+    Evidence { symptom: hash(&symptom), emulator: hash(against), origin: None }
+}
+
+/// Returns the origin of a divergence whose first difference a hunt found.
+pub(super) fn origin(difference: &verdict::Finding) -> Origin {
+    Origin {
+        icount: difference.icount,
+        bits: difference.differs.iter().map(|line| wrong_bit(line)).collect(),
+    }
+}
+
+/// Returns the number of the only bit in which the two values of a line such as `a0 (0x1 / 0x9)` differ.
+fn wrong_bit(line: &str) -> Option<u32> {
+    let words = line.split([' ', ':', '(', ')', '/']).skip(1);
+    let values: Vec<u128> =
+        words.filter_map(|word| u128::from_str_radix(word.trim_start_matches("0x"), 16).ok()).collect();
+    let [recorded, replayed] = values[..] else { return None };
+    let wrong = recorded ^ replayed;
+    wrong.is_power_of_two().then(|| wrong.trailing_zeros())
 }

@@ -1,15 +1,17 @@
 //! Merges divergences that have the same cause into one finding.
 
-use super::{Case, Replay};
+use super::{Baseline, Case, Replay};
 use heddle_proto::finding::{Cause, Classification, Finding};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
-/// Groups `cases`, which must be sorted by the length of their recordings. The largest group comes first.
-pub(super) fn by_cause(cases: &[Case], replays: &[Replay]) -> Vec<Finding> {
-    let mut groups: BTreeMap<(Classification, &Cause), Vec<&Case>> = BTreeMap::new();
+/// Groups `cases`, which must be sorted by the length of their recordings. The largest group comes first. Accepted and
+/// new divergences never share a group.
+pub(super) fn by_cause(cases: &[Case], replays: &[Replay], baseline: &Baseline) -> Vec<Finding> {
+    let mut groups: BTreeMap<(Classification, &Cause, bool), Vec<&Case>> = BTreeMap::new();
     for case in cases {
-        groups.entry((case.classification, &case.cause)).or_default().push(case);
+        let is_accepted = baseline.covers(&case.cause, &case.occurrence);
+        groups.entry((case.classification, &case.cause, is_accepted)).or_default().push(case);
     }
     let mut findings: Vec<Finding> = groups.values().map(|group| finding(group, replays)).collect();
     findings.sort_by_key(|finding| Reverse(finding.recordings.len()));
@@ -29,6 +31,6 @@ fn finding(group: &[&Case], replays: &[Replay]) -> Finding {
         icount: shortest.icount,
         against: replays[shortest.replay].candidate(),
         next: None,
-        occurrences: group.iter().map(|case| case.occurrence).collect(),
+        occurrences: group.iter().map(|case| case.occurrence.clone()).collect(),
     }
 }

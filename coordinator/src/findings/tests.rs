@@ -160,3 +160,51 @@ fn accepted_finding_is_not_hunted_and_hides_nothing() {
     assert_eq!(names(&findings), ["r1 r2", "r1"]);
     assert_eq!((findings[0].is_known, findings[0].occurrences.len(), findings[1].is_known), (true, 3, false));
 }
+
+/// Analyzes one divergence of a recording, which is noticed at instruction 50 with the wrong checksum `check`. A hunt, if
+/// the analysis asks for one, finds `difference`. Returns the findings and the number of hunts.
+fn analyze_fault(
+    baseline: &Baseline,
+    (recording, against, check): (u8, &str, &str),
+    difference: Option<(u64, &str)>,
+) -> (Vec<Finding>, usize) {
+    let mut divergence = state(50, 7);
+    divergence.1.found.what = check.into();
+    let replay = Replay { against: against.into(), ..replay(recording, 100, vec![divergence]) };
+    let mut analysis = Analysis::new(vec![replay], baseline);
+    let hunts = analysis.hunts(1);
+    if let (Some(hunt), Some((icount, line))) = (hunts.first(), difference) {
+        analysis.apply_hunt(hunt, JobOutcome::Diverged, &hunted(icount, &[line]));
+    }
+    let mut findings = analysis.findings();
+    baseline.mark_known(&mut findings);
+    (findings, hunts.len())
+}
+
+#[test]
+fn accepted_finding_covers_only_the_same_fault() {
+    let (bit_5, bits) = (Some((20, "a0 (0x1 / 0x21)")), Some((20, "EAX 00000001 / 000000f7")));
+    for (accepted, replay, difference, is_known, hunts) in [
+        (bit_5, (1, "new", "x"), bit_5, true, 0),
+        (bit_5, (1, "newer", "x"), bit_5, true, 1),
+        (bit_5, (1, "newer", "x"), None, true, 1),
+        (bit_5, (2, "newer", "y"), Some((33, "a0 (0x67 / 0x47)")), true, 1),
+        (bit_5, (1, "newer", "y"), Some((20, "a0 (0x1 / 0x3)")), false, 1),
+        (bit_5, (1, "newer", "x"), Some((30, "a1 (0x1 / 0x21)")), false, 1),
+        (bit_5, (1, "newer", "y"), bit_5, false, 1),
+        (bit_5, (1, "newer", "y"), None, false, 1),
+        (bits, (2, "newer", "y"), Some((33, "EAX 00000500 / 00000011")), true, 1),
+        (bits, (1, "newer", "y"), Some((20, "EAX 00000001 / 00000007")), false, 1),
+        (None, (1, "newer", "x"), bit_5, true, 0),
+        (None, (1, "newer", "y"), None, false, 1),
+    ] {
+        let (findings, _) = analyze_fault(&Baseline::default(), (1, "new", "x"), accepted);
+        let stored: Vec<Finding> = serde_json::from_value(serde_json::json!(findings)).unwrap();
+        let (findings, hunted) = analyze_fault(&Baseline::new(stored), replay, difference);
+        assert_eq!(
+            (findings[0].is_known, hunted),
+            (is_known, hunts),
+            "{accepted:?} {replay:?} {difference:?}"
+        );
+    }
+}

@@ -232,7 +232,9 @@ impl Scheduler {
         let is_idle = self.queue.count() == 0;
         for (id, index) in &self.leases {
             let job = self.jobs.get_mut(id);
-            let speed = job.as_ref().and_then(|job| self.speeds.get(base_build(&job.against))).copied();
+            // A job that follows a guest is never slow, because it has no expected duration.
+            let timed = job.as_ref().filter(|job| !job.is_following());
+            let speed = timed.and_then(|job| self.speeds.get(base_build(&job.against))).copied();
             let task =
                 job.and_then(|job| job.tasks.get_mut(*index as usize)).filter(|task| !task.has_ended());
             let Some(task) = task else {
@@ -322,7 +324,7 @@ impl Requester for LeaseRequester<'_> {
         let batch = self.scheduler.batches.get(&queue_key.batch);
         // Guest runs are leased one at a time, because their duration is unknown.
         let is_single = batch.is_some_and(|batch| batch.plan().slots > 0 || batch.kind() == JobKind::Record);
-        is_single || self.task(unit).is_some_and(|(_, task)| task.attempt > 0)
+        is_single || self.task(unit).is_some_and(|(job, task)| task.attempt > 0 || job.is_following())
     }
 
     fn has_files(&self, queue_key: &QueueKey, unit: &Unit) -> bool {
@@ -362,12 +364,12 @@ fn message(job: &Job, index: u32, epoch: u64) -> v1::Task {
         .into(),
         recording: job.recording.to_vec().into(),
         build: job.build.clone(),
-        against: job.against.clone(),
+        against: if task.is_baseline { &job.build } else { &job.against }.clone(),
         span: Some(task.span.bounds()),
         roles: plan::roles(),
         epoch,
         every_instruction: task.work == Work::Trace,
-        side_b: job.side_b.clone().into(),
+        side_b: if task.is_baseline { Default::default() } else { job.side_b.clone().into() },
         snapshots: job.snapshots,
         guest: Default::default(),
         traceparent: String::new(),

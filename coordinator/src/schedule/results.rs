@@ -15,15 +15,15 @@ impl Scheduler {
 
     /// Fails the given entries of a batch, because no node offers their builds.
     pub fn refuse(&mut self, id: &str, numbers: Vec<u32>) {
+        let mut errors: HashMap<RequiredBuilds, String> = HashMap::new();
         for number in numbers {
             self.start_entry(BatchEntry { batch: id.into(), number });
             let id = batch::job_id(id, number);
+            let Some(required) = self.jobs.get(&id).map(Job::required) else { continue };
+            let explain =
+                |required: &RequiredBuilds| self.explain_unoffered(&required.build, &required.against);
+            let error = errors.entry(required).or_insert_with_key(explain).clone();
             let Some(job) = self.jobs.get_mut(&id) else { continue };
-            let builds = match job.is_unchanged() {
-                true => job.build.clone(),
-                false => format!("both {} and {}", job.build, job.against),
-            };
-            let error = format!("no node offers {builds}; `heddle get nodes -o wide` shows what they offer");
             job.result = JobResult::Failed { error, incompatible: true };
             job.outcome = JobOutcome::Error.into();
             Self::end(job, JobState::Failed);
@@ -79,13 +79,16 @@ impl Scheduler {
     /// Handles a node's report on a task, and returns whether the report was used. Only a task's first result
     /// is used.
     pub fn handle_report(&mut self, report: &v1::ReportRequest) -> bool {
-        if self.is_split(&report.job) && report.epoch != self.epoch {
-            // The task was leased by a previous coordinator, which may have split the recording differently.
+        let is_added_to_entry = report.index > 0 && batch::parse_job_id(&report.job).is_some();
+        if (self.is_split(&report.job) || is_added_to_entry) && report.epoch != self.epoch {
+            // The task was leased by a previous coordinator, which may have split the recording differently, or have
+            // used this index for another replay to confirm a divergence.
             return false;
         }
         self.adopt_reported(&report.job);
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
         let against = base_build(&job.against).to_string();
+        let is_following = job.is_following();
         let needs_snapshot_check = job.needs_snapshot_check();
         let batch = self.entries.get(&report.job).and_then(|entry| self.batches.get(&entry.batch));
         let keeps_passing_run = batch.is_none_or(Batch::keeps_next_passing_run);
@@ -135,7 +138,7 @@ impl Scheduler {
                         *verdict = verdict.clone().behind(&before);
                     }
                 }
-                if report.elapsed_us > 0 && task.span.instructions > 0 {
+                if report.elapsed_us > 0 && !is_following && task.span.instructions > 0 {
                     let speed = task.span.instructions as f64 * 1e6 / report.elapsed_us as f64;
                     let smooth = |old: f64| if old == 0.0 { speed } else { old.mul_add(0.9, speed * 0.1) };
                     self.speed = smooth(self.speed);
@@ -144,6 +147,9 @@ impl Scheduler {
                     }
                     let build_speed = self.speeds.entry(against).or_default();
                     *build_speed = smooth(*build_speed);
+                }
+                if let (true, TaskResult::Replay(verdict)) = (is_following, &result) {
+                    task.span.instructions = verdict.instructions;
                 }
                 task.state = TaskState::Done;
                 task.node = report.node.clone();
@@ -164,6 +170,8 @@ impl Scheduler {
             Err(_) if report.attempt != task.attempt || report.node != task.node => return false,
             Err(error) => {
                 task.failures += 1;
+                let stated = Judgement::from_error(&error, false).map(|judgement| judgement.conclusion);
+                task.inconclusive_attempts += u32::from(stated == Some(Conclusion::Inconclusive));
                 task.error = error;
                 task.is_incompatible = report.incompatible;
                 task.avoid = Some(report.node.clone());
@@ -208,8 +216,8 @@ impl Scheduler {
         is_retry
     }
 
-    /// Ends a job if the results of its tasks decide its outcome. For a hunt, starts the next phase when the
-    /// current phase is complete.
+    /// Ends a job if the results of its tasks decide its outcome. For a replay or hunt, adds the tasks that the results
+    /// call for.
     pub(super) fn advance(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state == JobState::Running) else { return };
         let expired = job.tasks.iter().find(|task| task.expired_leases >= EXPIRED_LEASES_MAX).map(|task| {
@@ -228,11 +236,7 @@ impl Scheduler {
         } else {
             match job.kind {
                 JobKind::Hunt => hunt::advance(job),
-                JobKind::Replay if job.tasks.iter().all(Task::has_ended) => {
-                    let all_match = job.tasks.iter().all(|task| task.is_match() == Some(true));
-                    job.outcome = if all_match { JobOutcome::Match } else { JobOutcome::Diverged }.into();
-                    job.state = JobState::Done;
-                }
+                JobKind::Replay => replay::advance(job),
                 JobKind::Index if job.tasks.iter().all(Task::has_ended) => {
                     let made = job.tasks.iter().filter_map(|task| match &task.result {
                         Some(TaskResult::Index { snapshots }) => Some(snapshots.clone()),
@@ -252,7 +256,7 @@ impl Scheduler {
                     job.outcome = JobOutcome::Match.into();
                     job.state = JobState::Done;
                 }
-                JobKind::Replay | JobKind::Index | JobKind::Record | JobKind::Archive => {}
+                JobKind::Index | JobKind::Record | JobKind::Archive => {}
             }
         }
         if job.state != JobState::Running {
@@ -267,6 +271,11 @@ impl Scheduler {
         self.queue_tasks(id);
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state != JobState::Running) else { return };
         job.ended_unix_ms = self.unix_ms;
+        if job.kind == JobKind::Replay {
+            // Clients add up the tasks of a replay, so keep only its spans.
+            job.tasks.truncate(job.span_count());
+        }
+        self.verified.extend(job.verification_note());
         if job.kind == JobKind::Replay
             && let Ok(outcome @ (JobOutcome::Match | JobOutcome::Diverged)) = job.outcome.parse()
         {
@@ -292,7 +301,18 @@ impl Scheduler {
         let Some(batch) = self.batches.get_mut(&entry.batch) else { return };
         batch.end(entry.number, job);
         self.changed_batches.insert(entry.batch.clone());
-        if batch.has_failed() {
+        let has_failed = batch.has_failed();
+        // The verification is stored in the same commit as the run's result, so a failover cannot lose it.
+        if let Some(TaskResult::Recorded(run)) = job.tasks.first().and_then(|task| task.result.as_ref())
+            && run.is_kept
+            && run.failure.is_some()
+            && run.events > 0
+            && batch.repeats_guest()
+        {
+            let verification = job.verification_of_run(run, self.unix_ms);
+            self.submit(verification);
+        }
+        if has_failed {
             self.stop_batch(&entry.batch);
         }
     }

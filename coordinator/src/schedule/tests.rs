@@ -1,5 +1,7 @@
 //! Tests of leases, retries, conflicting results and the end of batches.
 
+mod verdicts;
+
 use super::*;
 use crate::work::job::FAILURES_MAX;
 use crate::work::job::{Span, Target};
@@ -33,6 +35,7 @@ fn scheduler_for_build(build: &str, kind: JobKind, spans: u64) -> Scheduler {
         tasks: hunt::tasks((0..spans).map(span).collect()),
         outcome: String::new(),
         result: JobResult::Nothing,
+        judgement: None,
         created_unix_ms: 0,
         ended_unix_ms: 0,
     });
@@ -92,7 +95,9 @@ fn diverged_at(event: u64) -> Verdict {
 #[test]
 fn divergence_after_a_snapshot_is_checked_from_power_on() {
     let builds = ["qemu-b".to_string()];
-    let encode = |verdict: Verdict| serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
+    let encode = |verdict: Verdict| {
+        prost::bytes::Bytes::from(serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap())
+    };
     for (second, outcome, from) in
         [(verdict(1), "match", 0), (diverged_at(7), "diverged", 10), (diverged_at(3), "diverged", 0)]
     {
@@ -107,7 +112,14 @@ fn divergence_after_a_snapshot_is_checked_from_power_on() {
         let span = again.span.clone().unwrap();
         assert_eq!((span.from_icount, span.to_icount, again.index), (0, 20, 1));
         assert!(!s.handle_report(&found), "a repeated report must not count again");
-        assert!(s.handle_report(&v1::ReportRequest { verdict: encode(second), ..report(&again, "two", 1) }));
+        let second = encode(second);
+        assert!(s.handle_report(&v1::ReportRequest { verdict: second.clone(), ..report(&again, "two", 1) }));
+        // Only a divergence at a new position has to be repeated.
+        let repeat = lease(&mut s, "one", &builds, 1, 0);
+        assert_eq!(repeat.is_some(), (outcome, from) == ("diverged", 0));
+        if let Some(repeat) = repeat {
+            assert!(s.handle_report(&v1::ReportRequest { verdict: second, ..report(&repeat, "one", 1) }));
+        }
         let job = &s.jobs["j"];
         assert_eq!((job.outcome.as_str(), job.tasks[1].span.from_icount), (outcome, from));
         assert!(!s.handle_report(&found) && !s.nodes["one"].is_quarantined);
@@ -400,9 +412,11 @@ fn batch_with_a_divergence(failures: u32) -> (Scheduler, v1::BatchRequest) {
     let request = v1::BatchRequest { plan: Some(plan), builds: builds(), entries: vec![entry; 3] };
     let mut s = Scheduler::new(100);
     s.submit_batch(Batch::new(std::slice::from_ref(&request), 0).unwrap(), vec![]);
-    let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
-    let verdict = serde_json::to_vec(&TaskResult::Replay(diverged_at(3))).unwrap().into();
-    assert!(s.handle_report(&v1::ReportRequest { verdict, ..report(&task, "one", 1) }));
+    for _replay_and_repeat in 0..2 {
+        let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
+        let verdict = serde_json::to_vec(&TaskResult::Replay(diverged_at(3))).unwrap().into();
+        assert!(s.handle_report(&v1::ReportRequest { verdict, ..report(&task, "one", 1) }));
+    }
     (s, request)
 }
 

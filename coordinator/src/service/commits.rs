@@ -2,7 +2,7 @@
 //! new changes collect in the next group.
 
 use crate::schedule::Changes;
-use crate::service::notes::replay_result_rows;
+use crate::service::notes::{replay_result_rows, verification_row};
 use crate::work::batch::{self, ResultsRow, encode_results};
 use crate::work::job::Job;
 use heddle_proto::v1;
@@ -114,8 +114,9 @@ impl Commits {
             let id = row.plan.as_ref().map(|plan| plan.id.as_str()).unwrap_or_default();
             (format!("{}{id}", batch::KEY), Row::Batch(Box::new(row)))
         });
-        let judged =
-            changes.judged.iter().flat_map(replay_result_rows).map(|(key, value)| (key, Row::Encoded(value)));
+        let judged = changes.judged.iter().flat_map(replay_result_rows);
+        let judged = judged.chain(changes.verified.iter().map(verification_row));
+        let judged = judged.map(|(key, value)| (key, Row::Encoded(value)));
         let hunting = changes.hunting.into_iter().map(|(id, hunting)| {
             let encode = |hunting| {
                 Row::Encoded(serde_json::to_vec(&hunting).expect("cannot encode `Hunting` as JSON"))

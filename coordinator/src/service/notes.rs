@@ -8,7 +8,8 @@ use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
 use heddle_proto::report::LastReplay;
-use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY};
+use heddle_proto::verification::VerificationNote;
+use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY, VERIFIED};
 use heddle_proto::{RecordingId, v1};
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashSet};
@@ -20,7 +21,9 @@ const KEY: &str = "note/";
 const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// The key prefixes that only operators may write: the archive's settings, and replay results restored from
 /// another cluster.
-const OPERATOR_PREFIXES: [&str; 3] = [ARCHIVE, LAST_REPLAY, LAST_MATCH];
+const OPERATOR_PREFIXES: [&str; 4] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED];
+/// The key prefixes of the results that belong to one recording, whose id is the rest of the key.
+const RECORDING_PREFIXES: [&str; 4] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES];
 /// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
@@ -43,9 +46,15 @@ pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (S
     kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
 }
 
+/// Returns the row that marks a recording as verified or unreplayable.
+pub(super) fn verification_row(note: &VerificationNote) -> (String, Vec<u8>) {
+    let value = serde_json::to_vec(note).expect("a verification has only string keys");
+    (format!("{KEY}{VERIFIED}{}", note.recording), value)
+}
+
 /// Returns the recording id, or its prefix, in the key of a replay result or an audit attempt.
 fn recording_of(key: &str) -> Option<&str> {
-    [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].iter().find_map(|prefix| key.strip_prefix(prefix))
+    RECORDING_PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))
 }
 
 /// Returns the key of the store's row that holds a note.
@@ -154,7 +163,7 @@ impl Coordinator {
     /// days. Records of deletions and of removed legal holds expire after [`DELETION_DAYS`] days.
     pub(super) async fn sweep_notes(&self, days: u32) -> Result<(), Status> {
         let mut stored: Option<HashSet<Vec<u8>>> = None;
-        let results = [LAST_REPLAY, LAST_MATCH, AUDITED_NOTES].map(|prefix| (prefix, days));
+        let results = RECORDING_PREFIXES.map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
         for (prefix, days) in results.into_iter().chain(deletions) {
             let oldest = unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);

@@ -10,7 +10,7 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// Converts a job to its protobuf row.
 pub(crate) fn job_row(job: &Job) -> v1::JobRow {
-    v1::JobRow {
+    let mut row = v1::JobRow {
         id: job.id.clone(),
         kind: job.kind.into(),
         recording: job.recording.to_vec().into(),
@@ -23,7 +23,11 @@ pub(crate) fn job_row(job: &Job) -> v1::JobRow {
         ended_unix_ms: job.ended_unix_ms,
         phase: job.phase.into(),
         batch: job.batch.clone(),
+    };
+    if let Some(judgement) = &job.judgement {
+        judgement.attach_to(&mut row);
     }
+    row
 }
 
 /// Returns a reply with as many of the rows as fit in one page.

@@ -1,6 +1,6 @@
 //! The handlers of the coordinator's gRPC methods.
 
-use super::scope::{Scope, authorize_batch, in_scope, may_see_batch};
+use super::scope::{Scope, authorize_batch, authorize_job, in_scope, may_see_batch};
 use super::{Coordinator, TRACES_MAX, store_unavailable};
 use crate::schedule::Scheduler;
 use crate::service::rows::{job_row, page};
@@ -160,6 +160,7 @@ impl Service for Coordinator {
         let request = request.into_inner();
         let id = request.id.clone();
         caller.touches(&id);
+        authorize_job(&caller, &request)?;
         check_id(&id)?;
         self.submit_job(&caller, request).await?;
         Ok(Response::new(v1::SubmitReply { id }))

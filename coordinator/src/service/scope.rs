@@ -6,7 +6,7 @@ use heddle_proto::archive::ArchiveStep;
 use heddle_proto::manifest::{EMULATOR, HOLD};
 use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::wire::JobKind;
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::{RecordingId, v1, verification};
 use std::collections::HashSet;
 use tonic::Status;
 
@@ -15,6 +15,18 @@ pub(super) type Scope = Option<HashSet<RecordingId>>;
 
 pub(super) fn in_scope(scope: &Scope, recording: RecordingId) -> bool {
     scope.as_ref().is_none_or(|known| known.contains(&recording))
+}
+
+/// Fails unless the caller's role allows it to submit this job.
+///
+/// The role `recorder` may submit verifications. That grants no new power, because the role may already run the guest of
+/// any recording in its label scope on a node.
+pub(super) fn authorize_job(caller: &Caller, request: &v1::SubmitRequest) -> Result<(), Status> {
+    let is_verification = verification::recording_of(&request.id).is_some();
+    if caller.has(Role::Replayer) || (is_verification && caller.has(Role::Recorder)) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(format!("this request needs the role {}", Role::Replayer)))
 }
 
 /// Fails unless the caller's role and label scope allow it to submit this batch.

@@ -2,14 +2,15 @@
 
 use super::Coordinator;
 use crate::work::batch::{self, Batch};
-use crate::work::job::{Job, Target};
+use crate::work::job::{Job, Target, is_faulty_qemu};
 use crate::work::plan::{self, Limits};
 use crate::work::spec::{InvalidSpec, Submission};
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::Manifest;
 use heddle_proto::run::files_key;
-use heddle_proto::wire::RecordingState;
+use heddle_proto::verification::{self, FOLLOWER};
+use heddle_proto::wire::{JobKind, JobState, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use prost::Message as _;
@@ -84,6 +85,9 @@ impl Coordinator {
     /// Handles `Submit`. Does nothing if a job with the request's id already exists.
     pub(super) async fn submit_job(&self, caller: &Caller, request: v1::SubmitRequest) -> Result<(), Status> {
         let _claim = self.submissions.claim(&request.id).await;
+        if let Some(recording) = verification::recording_of(&request.id) {
+            return self.submit_verification(caller, recording, &request).await;
+        }
         if self.job(&request.id).await?.is_some() {
             return Ok(());
         }
@@ -93,6 +97,50 @@ impl Coordinator {
         let job = self.plan_job(caller, request.id, &submission, recording, request.against).await?;
         self.remember_trace(&job.id);
         self.change(|scheduler| scheduler.submit(job)).await
+    }
+
+    /// Starts the job that verifies a recording, which may still be open. Does nothing if that job is running or has
+    /// reached a verdict.
+    async fn submit_verification(
+        &self,
+        caller: &Caller,
+        recording: RecordingId,
+        request: &v1::SubmitRequest,
+    ) -> Result<(), Status> {
+        let is_plain_replay =
+            request.kind == JobKind::Replay && request.against.is_empty() && request.side_b.is_empty();
+        if !is_plain_replay
+            || request.recording != recording.to_vec()
+            || request.id != verification::job_id(recording)
+        {
+            return Err(Status::invalid_argument(format!(
+                "the job id {} is reserved for a replay of that recording on its own emulator",
+                request.id
+            )));
+        }
+        let (row, manifest) = self.recording_row(recording).await?;
+        caller.may(&manifest.labels)?;
+        let previous = self.job(&request.id).await?;
+        if previous.as_ref().is_some_and(|job| job.state != JobState::Failed) {
+            return Ok(());
+        }
+        let instructions = (row.state != RecordingState::Recording).then_some(row.committed_icount);
+        if instructions.is_some() {
+            ensure_replayable(&row)?;
+        }
+        let (files, build) = (files_key(&manifest), manifest.build);
+        self.ensure_offered(&build, &build)?;
+        if instructions.is_none() && !self.scheduler().is_offered(&[FOLLOWER, &build]) {
+            return Err(Status::failed_precondition(
+                "the recording has not ended yet, and the nodes are too old to follow it",
+            ));
+        }
+        let target = Target { recording, files, against: build.clone(), build };
+        let mut job = Job::verification(target, instructions, (&request.user, request.priority), unix_ms());
+        // Continue the numbering of attempts, because a node may still be abandoning the previous job's lease.
+        job.tasks[0].attempt = previous.and_then(|job| Some(job.tasks.first()?.attempt)).unwrap_or(0);
+        self.remember_trace(&job.id);
+        self.change(|scheduler| scheduler.resubmit(job)).await
     }
 
     /// Plans a single job. An empty `against` selects the build that made the recording. Fails if no node can run the job.
@@ -121,17 +169,10 @@ impl Coordinator {
             return Ok(());
         }
         // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
-        if self.is_starting_up() {
+        if self.is_starting_up() && !is_faulty_qemu(against) {
             return Err(Status::unavailable("no node that offers the build has registered yet"));
         }
-        let builds = match scheduler.is_offered(&[against]) {
-            true if scheduler.is_offered(&[build]) => format!("both {build} and {against}"),
-            true => format!("build {build}"),
-            false => format!("build {against}"),
-        };
-        Err(Status::unimplemented(format!(
-            "no node offers {builds}; `heddle get nodes -o wide` shows what they offer"
-        )))
+        Err(Status::unimplemented(scheduler.explain_unoffered(build, against)))
     }
 
     /// Creates the jobs for those entries of a batch that must be split into spans, skipping the entries in

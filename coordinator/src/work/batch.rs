@@ -327,6 +327,12 @@ impl Batch {
         self.entries.first().filter(|_| guest.is_template).map(|entry| entry.recording)
     }
 
+    /// Returns whether the batch runs one guest many times.
+    pub fn repeats_guest(&self) -> bool {
+        let JobSpec::Record { guest } = self.spec() else { return false };
+        serde_json::from_slice::<GuestPlan>(guest).is_ok_and(|guest| guest.is_repeated)
+    }
+
     /// Returns whether the batch has reached its limit of diverged or failed jobs.
     pub fn has_failed(&self) -> bool {
         let limit = self.plan().failures;

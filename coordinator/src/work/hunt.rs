@@ -1,19 +1,21 @@
 //! The phases of a hunt. A hunt replays all spans in parallel, runs the first diverging span in lockstep, and
-//! then replays that span again on another node. The functions here derive a job's next tasks from its
+//! confirms the divergence by replaying that span again. The functions here derive a job's next tasks from its
 //! results so far.
 //!
 //! ```text
 //! a span diverges, other build:  spans -> narrowing -> repeat -> done   (finds the instruction)
+//! the same, with QEMU:           spans -> repeat -> narrowing -> done   (QEMU may be unable to replay the span)
 //! a span diverges, same build:   spans -> repeat -> done                (finds the interval between two checks)
 //! all spans match, other build:  spans -> tracing -> done               (finds a difference that checks missed)
 //! all spans match, same build:   spans -> done
 //! ```
 
-use crate::work::job::{Job, JobState, Span, Task, TaskState, Work};
-use heddle_proto::report::{HuntResult, JobResult, Repeated};
+use crate::work::job::{Job, Span, Task, TaskState, Work};
+use crate::work::replay;
+use heddle_proto::Divergence;
+use heddle_proto::report::{Conclusion, HuntResult, JobResult, Judgement, Repeated};
 use heddle_proto::verdict::{Finding, TaskResult};
-use heddle_proto::wire::{JobOutcome, Phase};
-use heddle_proto::{Divergence, Verdict};
+use heddle_proto::wire::Phase;
 
 /// The finding kind for two runs that differ only in the replaced input files themselves.
 const INPUTS: &str = "inputs";
@@ -54,16 +56,14 @@ pub fn deciding_error(job: &mut Job) -> Option<(String, bool)> {
     let has_failed = |task: &&Task| task.has_failed() && !task.has_ended();
     let first =
         tasks_in_phase(job, Phase::Spans).map(|(_, task)| task).find(|task| task.is_match() != Some(true));
-    let others = job.tasks.iter().filter(|task| task.phase != Phase::Spans);
+    // A task that fails to confirm a divergence makes only its span inconclusive.
+    let others = job.tasks.iter().filter(|task| task.phase != Phase::Spans && task.confirms.is_none());
     let failed = first.into_iter().chain(others).find(has_failed)?;
     Some((failed.error.clone(), failed.is_incompatible))
 }
 
 fn divergence(task: &Task) -> Option<&Divergence> {
-    match &task.result {
-        Some(TaskResult::Replay(verdict)) => verdict.divergence(),
-        _ => None,
-    }
+    task.verdict()?.divergence()
 }
 
 /// Moves the hunt to its next phase if the current phase has all the results it needs.
@@ -71,12 +71,12 @@ pub fn advance(job: &mut Job) {
     match job.phase {
         Phase::Spans => after_spans(job),
         Phase::Narrowing if tasks_in_phase(job, Phase::Narrowing).all(|(_, task)| task.has_ended()) => {
-            repeat(job)
+            confirm(job)
         }
         Phase::Tracing if tasks_in_phase(job, Phase::Tracing).all(|(_, task)| task.has_ended()) => {
-            finish(job)
+            finish(job, None)
         }
-        Phase::Repeat if tasks_in_phase(job, Phase::Repeat).all(|(_, task)| task.has_ended()) => finish(job),
+        Phase::Repeat => confirm(job),
         _ => {}
     }
 }
@@ -89,18 +89,9 @@ fn after_spans(job: &mut Job) {
             for task in job.tasks.iter_mut().skip(bad + 1).filter(|task| !task.has_ended()) {
                 task.state = TaskState::Dropped;
             }
-            if job.is_unchanged() {
-                return repeat(job);
-            }
-            let mut span = job.tasks[bad].span.clone();
-            if let Some(divergence) = divergence(&job.tasks[bad]) {
-                let to = divergence.position.icount.max(divergence.found.icount).saturating_add(1);
-                span.to_icount = if span.to_icount == 0 { to } else { to.min(span.to_icount) };
-            }
-            job.tasks.push(Task::new(Work::Lockstep, Phase::Narrowing, span));
-            job.phase = Phase::Narrowing;
+            if job.is_unchanged() || job.is_qemu() { confirm(job) } else { narrow(job, bad) }
         }
-        None if all_ended && job.is_unchanged() => finish(job),
+        None if all_ended && job.is_unchanged() => finish(job, None),
         None if all_ended => {
             let spans: Vec<Span> =
                 tasks_in_phase(job, Phase::Spans).map(|(_, task)| task.span.clone()).collect();
@@ -111,16 +102,37 @@ fn after_spans(job: &mut Job) {
     }
 }
 
-/// Adds a task that replays the diverging span again, on another node if possible.
-fn repeat(job: &mut Job) {
-    let Some(bad) = first_diverged(job) else { return finish(job) };
-    let mut task = Task::new(Work::Replay, Phase::Repeat, job.tasks[bad].span.clone());
-    task.avoid = Some(job.tasks[bad].node.clone());
-    job.tasks.push(task);
-    job.phase = Phase::Repeat;
+/// Adds the task that runs the diverging span in lockstep.
+fn narrow(job: &mut Job, bad: usize) {
+    let mut span = job.tasks[bad].span.clone();
+    if let Some(divergence) = divergence(&job.tasks[bad]) {
+        let to = divergence.position.icount.max(divergence.found.icount).saturating_add(1);
+        span.to_icount = if span.to_icount == 0 { to } else { to.min(span.to_icount) };
+    }
+    job.tasks.push(Task::new(Work::Lockstep, Phase::Narrowing, span));
+    job.phase = Phase::Narrowing;
 }
 
-fn finish(job: &mut Job) {
+/// Replays the diverging span until it has a judgement, and then continues or ends the hunt.
+fn confirm(job: &mut Job) {
+    let Some(bad) = first_diverged(job) else { return finish(job, None) };
+    // The built-in machine is deterministic, so a difference in lockstep already shows that the candidate is at fault.
+    let skips_baseline = !job.is_qemu() && findings(job).next().is_some();
+    let Some(mut judgement) = replay::judge_span(job, bad, skips_baseline) else { return };
+    let is_narrowed = tasks_in_phase(job, Phase::Narrowing).next().is_some();
+    match judgement.conclusion {
+        Conclusion::Diverged if !job.is_unchanged() && !is_narrowed => narrow(job, bad),
+        Conclusion::Match => {
+            // The later spans were dropped, so the hunt cannot report a match.
+            judgement.conclusion = Conclusion::Inconclusive;
+            finish(job, Some(judgement));
+        }
+        _ => finish(job, Some(judgement)),
+    }
+}
+
+/// Ends the hunt. `judgement` is the judgement on the diverging span, if there is one.
+fn finish(job: &mut Job, judgement: Option<Judgement>) {
     // If the two runs differ only in the input files that the user replaced, the replacement had no effect on
     // the guest. Do not report that as a divergence.
     let inputs = findings(job).find(|finding| finding.kind == INPUTS).map(|found| found.inputs.clone());
@@ -140,8 +152,12 @@ fn finish(job: &mut Job) {
     };
     job.result =
         JobResult::Hunt { spans: tasks_in_phase(job, Phase::Spans).count(), hunted: Box::new(hunted) };
-    job.outcome = if is_found { JobOutcome::Diverged } else { JobOutcome::Match }.into();
-    job.state = JobState::Done;
+    let judgement = match judgement {
+        _ if !is_found => Conclusion::Match.into(),
+        Some(judgement) => judgement,
+        None => Conclusion::Diverged.into(),
+    };
+    replay::conclude(job, judgement);
 }
 
 fn findings(job: &Job) -> impl Iterator<Item = &Finding> {
@@ -162,14 +178,8 @@ fn instructions(task: &Task) -> u64 {
 /// Compares the first replay of the diverging span with its repetition. Returns `None` unless both have a
 /// verdict.
 fn repeated(job: &Job, bad: usize) -> Option<Repeated> {
-    let verdict = |task: &Task| -> Option<Verdict> {
-        match &task.result {
-            Some(TaskResult::Replay(verdict)) => Some(verdict.clone()),
-            _ => None,
-        }
-    };
-    let (_, again) = tasks_in_phase(job, Phase::Repeat).next()?;
-    let (first, second) = (verdict(&job.tasks[bad])?, verdict(again)?);
+    let again = job.confirming(bad).next()?;
+    let (first, second) = (job.tasks[bad].verdict()?, again.verdict()?);
     let is_same = first.divergence() == second.divergence() && first.digest == second.digest;
     Some(Repeated { first: job.tasks[bad].node.clone(), node: again.node.clone(), same: is_same })
 }

@@ -1,9 +1,11 @@
 //! Jobs and their tasks. The coordinator stores these types as JSON, so their serialized names must not
 //! change.
 
+use crate::work::confirm::INCONCLUSIVE_RETRIES;
 use crate::work::snapshot_check::SnapshotAttempt;
 use crate::work::spec::{JobSpec, Submission};
-use heddle_proto::report::JobResult;
+use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
+use heddle_proto::report::{JobResult, Judgement};
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 pub use heddle_proto::wire::{JobKind, JobState};
@@ -12,6 +14,10 @@ use serde::{Deserialize, Serialize};
 
 /// The number of failed attempts after which a task is no longer retried.
 pub const FAILURES_MAX: u32 = 4;
+
+/// The error for a request to inject a fault into QEMU.
+pub const FAULT_NEEDS_BUILTIN: &str = "+flip injects a fault only into the built-in machine, but QEMU made this \
+     recording; to test another QEMU, pass its version or path to --against";
 
 /// One operation on one recording, with its tasks and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,7 +38,7 @@ pub struct Job {
     pub priority: i32,
     /// The recording that the job works on.
     pub recording: RecordingId,
-    /// The emulator build that made the recording.
+    /// The emulator build that made the recording, unless the job [follows an open recording](Job::is_following).
     pub build: String,
     /// The build to replay with.
     pub against: String,
@@ -53,6 +59,9 @@ pub struct Job {
     pub outcome: String,
     /// The report of a hunt, the snapshots of an index job, or the error of a failed job.
     pub result: JobResult,
+    /// The verdict of a replay or hunt whose spans have ended, unless it is an ordinary match.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub judgement: Option<Judgement>,
     /// The time at which the job was submitted, in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
     /// The time at which the job ended, in milliseconds since the Unix epoch, or 0 while it is running.
@@ -65,8 +74,8 @@ pub struct Job {
     pub files: u64,
 }
 
-fn is_default(priority: &i32) -> bool {
-    *priority == 0
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The scheduling state of a task.
@@ -121,6 +130,19 @@ pub struct Task {
     pub attempt: u32,
     /// The number of attempts that ended in an error.
     pub failures: u32,
+    /// The number of those attempts that were inconclusive.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inconclusive_attempts: u32,
+    /// The index of the task whose divergence this task confirms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirms: Option<usize>,
+    /// Whether the task replays on the recording's own emulator and inputs, instead of the job's candidate.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_baseline: bool,
+    /// The span before the first handoff. A divergence is confirmed on this span, because the snapshot of a handoff may
+    /// already contain the candidate's fault.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub planned_span: Option<Box<Span>>,
     /// The number of leases that expired because the node sent no heartbeat.
     #[serde(default, rename = "silences")]
     pub expired_leases: u32,
@@ -196,6 +218,17 @@ pub struct Span {
 }
 
 impl Span {
+    /// Returns a span with the same end that starts at the beginning of the recording.
+    pub fn extended_to_power_on(&self) -> Span {
+        Span {
+            snapshot_root: vec![],
+            from_icount: 0,
+            from_event: 0,
+            instructions: self.instructions.saturating_add(self.from_icount),
+            ..self.clone()
+        }
+    }
+
     /// Converts the span to the message that nodes receive.
     pub fn bounds(&self) -> v1::SpanBounds {
         v1::SpanBounds {
@@ -220,6 +253,16 @@ pub struct Target {
     pub against: String,
     /// A key that identifies the guest's files, or 0 if they are unknown.
     pub files: u64,
+}
+
+/// Returns whether `build` names an installed or uploaded QEMU.
+fn is_qemu(build: &str) -> bool {
+    build.starts_with(BUILD_PREFIX) || build.starts_with(BROUGHT)
+}
+
+/// Returns whether `build` names a QEMU with an injected fault, which does not exist.
+pub fn is_faulty_qemu(build: &str) -> bool {
+    is_qemu(build) && build.contains("+flip")
 }
 
 impl Job {
@@ -252,6 +295,7 @@ impl Job {
             tasks,
             outcome: String::new(),
             result: JobResult::Nothing,
+            judgement: None,
             created_unix_ms,
             ended_unix_ms: 0,
             rank: 0,
@@ -266,7 +310,17 @@ impl Job {
 
     /// Returns whether the job uses the build that made the recording and has no overrides.
     pub fn is_unchanged(&self) -> bool {
-        self.against == self.build && self.side_b.is_empty()
+        self.against == self.recorded_build() && self.side_b.is_empty()
+    }
+
+    /// Returns the emulator build that made the recording.
+    pub fn recorded_build(&self) -> &str {
+        if self.is_following() { &self.against } else { &self.build }
+    }
+
+    /// Returns whether QEMU made the recording.
+    pub fn is_qemu(&self) -> bool {
+        is_qemu(self.recorded_build())
     }
 }
 
@@ -280,6 +334,10 @@ impl Task {
             state: TaskState::Waiting,
             attempt: 0,
             failures: 0,
+            inconclusive_attempts: 0,
+            confirms: None,
+            is_baseline: false,
+            planned_span: None,
             expired_leases: 0,
             avoid: None,
             node: String::new(),
@@ -336,6 +394,7 @@ impl Task {
             Some(before) => verdict.behind(before),
             None => verdict,
         }));
+        self.planned_span.get_or_insert_with(|| Box::new(self.span.clone()));
         self.span.snapshot_root = handoff.snapshot_root.to_vec();
         (self.span.from_icount, self.span.from_event) = (handoff.icount, handoff.event);
         self.span.instructions = self.span.instructions.saturating_sub(done);
@@ -356,13 +415,18 @@ impl Task {
 
     /// Returns whether the task has failed too often to be retried.
     pub fn has_failed(&self) -> bool {
-        self.failures >= FAILURES_MAX
+        self.failures >= FAILURES_MAX || self.inconclusive_attempts > INCONCLUSIVE_RETRIES
     }
 
     /// Returns whether the task's replay matched, or `None` if the task has no replay verdict.
     pub fn is_match(&self) -> Option<bool> {
+        self.verdict().map(Verdict::is_match)
+    }
+
+    /// Returns the verdict of the task's replay, if it has one.
+    pub fn verdict(&self) -> Option<&Verdict> {
         match &self.result {
-            Some(TaskResult::Replay(verdict)) => Some(verdict.is_match()),
+            Some(TaskResult::Replay(verdict)) => Some(verdict),
             _ => None,
         }
     }

@@ -4,6 +4,7 @@
 //! recording is fine. A span that diverges after a snapshot is therefore replayed from power-on before the
 //! divergence is reported.
 
+use crate::work::confirm;
 use crate::work::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::verdict::{Divergence, TaskResult, Verdict};
@@ -39,13 +40,7 @@ impl Task {
         if verdict.is_match() || !starts_at_snapshot || self.snapshot_attempt.is_some() {
             return false;
         }
-        let whole = Span {
-            snapshot_root: vec![],
-            from_icount: 0,
-            from_event: 0,
-            instructions: self.span.instructions.saturating_add(self.span.from_icount),
-            ..self.span.clone()
-        };
+        let whole = self.span.extended_to_power_on();
         self.snapshot_attempt = Some(Box::new(SnapshotAttempt {
             span: std::mem::replace(&mut self.span, whole),
             verdict: verdict.clone(),
@@ -65,15 +60,19 @@ impl Task {
         self.snapshot_attempt.as_ref().filter(|_| matches)?.verdict.divergence()
     }
 
+    /// Returns whether the task diverged at the same position from its snapshot and from power-on.
+    pub fn is_confirmed_from_power_on(&self) -> bool {
+        let first = self.snapshot_attempt.as_ref().and_then(|first| first.verdict.divergence());
+        first.zip(self.verdict().and_then(Verdict::divergence)).is_some_and(|(a, b)| confirm::is_same(a, b))
+    }
+
     /// Compares the task's two replays, one from a snapshot and one from power-on. If both diverged at the
     /// same position, the snapshot is not at fault. The task then reports the first replay's result, whose
     /// shorter span locates the divergence more precisely.
     pub fn confirm_divergence(&mut self) {
-        let (Some(first), Some(TaskResult::Replay(second))) = (&self.snapshot_attempt, &self.result) else {
-            return;
-        };
-        let position = |verdict: &Verdict| verdict.divergence().map(|found| (found.kind, found.position));
-        if position(&first.verdict) == position(second) {
+        if self.is_confirmed_from_power_on()
+            && let Some(first) = &self.snapshot_attempt
+        {
             self.span = first.span.clone();
             self.node.clone_from(&first.node);
             self.elapsed_us = self.elapsed_us.saturating_add(first.elapsed_us);

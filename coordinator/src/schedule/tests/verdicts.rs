@@ -1,0 +1,155 @@
+//! Tests of the replays that decide a verdict, and of verification jobs.
+
+use super::*;
+use heddle_proto::verification::{FOLLOWER, VerificationState};
+
+const QEMU: &str = "qemu-own";
+const CANDIDATE: &str = "qemu-new";
+
+fn offered() -> Vec<String> {
+    ["b", QEMU, CANDIDATE, FOLLOWER].map(String::from).into()
+}
+
+/// Returns a scheduler with the job `j`, and two nodes that can run it.
+fn start(kind: JobKind, build: &str, against: &str, spans: u64) -> Scheduler {
+    let mut job = scheduler_for_build(build, kind, spans).jobs["j"].clone();
+    job.against = against.into();
+    take_over(&job)
+}
+
+/// Returns a new scheduler that has read `job` from its stored form.
+fn take_over(job: &Job) -> Scheduler {
+    let mut s = Scheduler::new(100);
+    for node in ["one", "two"] {
+        s.handle_heartbeat(&v1::HeartbeatRequest { builds: offered(), ..heartbeat(node, &[]) }, 1);
+    }
+    s.take_over([serde_json::from_slice(&serde_json::to_vec(job).unwrap()).unwrap()], 1);
+    s
+}
+
+/// Runs the next task. `result` is `m` for a match, a digit for a divergence at that event, `?` for an inconclusive
+/// attempt, or `!` for a missing emulator. Returns the task and its node.
+fn run_next(s: &mut Scheduler, result: char) -> (v1::Task, &'static str) {
+    let leased = ["one", "two"].into_iter().find_map(|node| Some((lease(s, node, &offered(), 0, 2)?, node)));
+    let (task, node) = leased.expect("no task is waiting");
+    let mut report = report(&task, node, 1);
+    match result {
+        'm' => {}
+        '?' => report.error = "inconclusive: the host is overloaded".into(),
+        '!' => (report.error, report.incompatible) = ("no such QEMU".into(), true),
+        event => {
+            let verdict = diverged_at(event.to_digit(10).unwrap().into());
+            report.verdict = serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
+        }
+    }
+    assert!(s.handle_report(&report));
+    (task, node)
+}
+
+#[test]
+fn replays_decide_the_verdict_with_and_without_failovers() {
+    use Conclusion::*;
+    let (yes, bad) = (Some(VerificationState::Yes), Some(VerificationState::Unreplayable));
+    // The results of the replays are in order. Those after the slash must run on the recording's own emulator.
+    for (build, against, results, conclusion, outcome, remark, verified) in [
+        (QEMU, QEMU, "m", Match, "match", None, yes),
+        (QEMU, QEMU, "??m", Match, "match", None, yes),
+        (QEMU, QEMU, "???", Inconclusive, "error", Some("overloaded"), None),
+        (QEMU, QEMU, "11", Unreplayable, "diverged", Some("cannot replay"), bad),
+        (QEMU, QEMU, "1mm", Match, "match", Some("did not repeat"), yes),
+        (QEMU, QEMU, "1m2", Inconclusive, "error", Some("did not repeat"), None),
+        (QEMU, QEMU, "1???", Inconclusive, "error", Some("could not be repeated"), None),
+        ("b", "b", "11", Diverged, "diverged", None, bad),
+        (QEMU, CANDIDATE, "m", Match, "match", None, None),
+        (QEMU, CANDIDATE, "11/m", Diverged, "diverged", None, None),
+        (QEMU, CANDIDATE, "1m1/m", Diverged, "diverged", Some("only 2 of 3"), None),
+        (QEMU, CANDIDATE, "123/m", Diverged, "diverged", Some("different position"), None),
+        (QEMU, CANDIDATE, "1mm", Inconclusive, "error", Some("did not repeat"), None),
+        (QEMU, CANDIDATE, "11/22", Unreplayable, "error", Some("cannot replay"), bad),
+        (QEMU, CANDIDATE, "11/1m", Inconclusive, "error", Some("same divergence"), None),
+        (QEMU, CANDIDATE, "11/!!!!", Inconclusive, "error", Some("baseline was not checked"), None),
+    ] {
+        for fails_over in [false, true] {
+            let mut s = start(JobKind::Replay, build, against, 1);
+            for (part, emulator) in results.split('/').zip([against, build]) {
+                for result in part.chars() {
+                    if fails_over {
+                        s = take_over(&s.jobs["j"]);
+                    }
+                    assert_eq!(run_next(&mut s, result).0.against, emulator, "{results}");
+                }
+            }
+            let job = s.jobs["j"].clone();
+            let judgement = match &job.result {
+                JobResult::Failed { error, incompatible } => {
+                    Judgement::from_error(error, *incompatible).unwrap()
+                }
+                _ => job.judgement.clone().unwrap_or(Match.into()),
+            };
+            assert_eq!(
+                (judgement.conclusion, &*job.outcome, job.tasks.len()),
+                (conclusion, outcome, 1),
+                "{results}"
+            );
+            assert_eq!(judgement.reason.is_some(), remark.is_some(), "{results}: {judgement}");
+            assert!(judgement.to_string().contains(remark.unwrap_or_default()), "{results}: {judgement}");
+            assert_eq!(judgement.is_missing_emulator(), results.contains('!'), "{results}");
+            assert_eq!(s.take_changed().verified.pop().map(|note| note.state), verified, "{results}");
+            let has_divergence = job.tasks[0].is_match() == Some(false);
+            assert!(outcome == "error" || has_divergence == (outcome == "diverged"), "{results}");
+            assert_eq!(s.tasks(), (0, 0));
+        }
+    }
+}
+
+#[test]
+fn retries_and_repeats_run_on_another_node() {
+    for first in ['?', '1'] {
+        let mut s = start(JobKind::Replay, QEMU, QEMU, 1);
+        assert_eq!([run_next(&mut s, first).1, run_next(&mut s, 'm').1], ["one", "two"]);
+    }
+}
+
+#[test]
+fn unreplayable_span_is_not_reported_against_the_candidate() {
+    let mut s = start(JobKind::Replay, "b", CANDIDATE, 2);
+    while s.jobs["j"].state == JobState::Running {
+        let tasks = &s.jobs["j"].tasks;
+        let is_first_baseline =
+            |task: &Task| task.is_baseline && task.confirms == Some(0) && task.state == TaskState::Waiting;
+        let matching = tasks.iter().position(is_first_baseline);
+        let (task, node) = ["one", "two"]
+            .into_iter()
+            .find_map(|node| Some((lease(&mut s, node, &offered(), 0, 2)?, node)))
+            .unwrap();
+        let verdict = if matching == Some(task.index as usize) { verdict(1) } else { diverged_at(1) };
+        let verdict = serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
+        s.handle_report(&v1::ReportRequest { verdict, ..report(&task, node, 1) });
+    }
+    let job = &s.jobs["j"];
+    assert_eq!(job.tasks.iter().map(Task::is_match).collect::<Vec<_>>(), [Some(false), None]);
+    assert!(
+        job.judgement.as_ref().unwrap().to_string().starts_with("diverged: another span is unreplayable")
+    );
+}
+
+#[test]
+fn hunt_narrows_a_qemu_divergence_only_if_the_baseline_matches() {
+    for (results, phase, outcome) in [("11m", Phase::Narrowing, ""), ("1111", Phase::Done, "error")] {
+        let mut s = start(JobKind::Hunt, QEMU, CANDIDATE, 1);
+        for result in results.chars() {
+            run_next(&mut s, result);
+        }
+        assert_eq!((s.jobs["j"].phase, &*s.jobs["j"].outcome), (phase, outcome));
+    }
+}
+
+#[test]
+fn only_a_node_that_can_follow_gets_an_open_recording() {
+    let target = Target { build: "b".into(), against: "b".into(), ..Target::default() };
+    let mut s = take_over(&Job::verification(target, None, ("", 0), 0));
+    assert!(lease(&mut s, "old", &builds(), 0, 2).is_none());
+    let (task, _) = run_next(&mut s, 'm');
+    assert_eq!((&*task.build, &*task.against), (FOLLOWER, "b"));
+    assert_eq!(s.take_changed().verified[0].state, VerificationState::Yes);
+}

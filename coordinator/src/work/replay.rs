@@ -1,0 +1,143 @@
+//! Concludes a replay job. Each span that diverged is first confirmed by the extra tasks that [`confirm`] asks for.
+//!
+//! The extra tasks follow the job's spans, and never replace a span's verdict while the job runs. A coordinator of
+//! release 0.5.0 that takes over therefore still sees the divergence, and cannot mistake a baseline's match for the
+//! candidate's.
+
+use crate::work::confirm::{self, Confirmation, Step};
+use crate::work::job::{Job, JobKind, JobState, Task, TaskState, Work};
+use heddle_proto::report::{Conclusion, JobResult, Judgement};
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::{JobOutcome, Phase};
+
+/// Adds the tasks that confirm the job's divergences, or ends the job if it needs no more replays.
+pub fn advance(job: &mut Job) {
+    let spans = job.span_count();
+    if !job.tasks[..spans].iter().all(Task::has_ended) {
+        return;
+    }
+    // Visit every span even if an earlier one is undecided, so that the spans are confirmed in parallel.
+    let judgements: Vec<Option<Judgement>> = (0..spans).map(|index| judge_span(job, index, false)).collect();
+    let Some(judgements) = judgements.into_iter().collect::<Option<Vec<Judgement>>>() else { return };
+    let Some(mut judgement) = judgements.iter().min_by_key(|judgement| precedence(judgement)).cloned() else {
+        return;
+    };
+    for (index, own) in judgements.iter().enumerate() {
+        if job.tasks[index].is_match() == Some(true) {
+            continue;
+        }
+        if own.conclusion == Conclusion::Match || own.conclusion == judgement.conclusion {
+            let confirmation = confirmation(job, index, false);
+            let verdict = confirmation.replays.get(confirmation.representative(own.conclusion));
+            job.tasks[index].result = verdict.map(|verdict| TaskResult::Replay((*verdict).clone()));
+        } else {
+            // Findings are computed from the spans' verdicts, so remove a divergence that the job does not stand by.
+            (job.tasks[index].state, job.tasks[index].result) = (TaskState::Dropped, None);
+            if judgement.conclusion == Conclusion::Diverged {
+                judgement.reason.get_or_insert_with(|| format!("another span is {own}"));
+            }
+        }
+    }
+    conclude(job, judgement);
+}
+
+/// Orders the judgements on a job's spans. The lowest becomes the judgement on the job.
+fn precedence(judgement: &Judgement) -> (u8, bool) {
+    match judgement.conclusion {
+        Conclusion::Diverged => (0, false),
+        Conclusion::Unreplayable => (1, false),
+        Conclusion::Inconclusive => (2, false),
+        Conclusion::Match => (3, judgement.reason.is_none()),
+    }
+}
+
+/// Ends a replay or hunt, with the outcome that release 0.5.0 has for `judgement`.
+pub fn conclude(job: &mut Job, judgement: Judgement) {
+    let outcome = match judgement.conclusion {
+        Conclusion::Match => JobOutcome::Match,
+        Conclusion::Diverged => JobOutcome::Diverged,
+        Conclusion::Unreplayable if job.is_unchanged() => JobOutcome::Diverged,
+        Conclusion::Unreplayable | Conclusion::Inconclusive => JobOutcome::Error,
+    };
+    job.outcome = outcome.into();
+    job.state = JobState::Done;
+    if outcome == JobOutcome::Error {
+        let incompatible =
+            judgement.conclusion == Conclusion::Unreplayable || judgement.is_missing_emulator();
+        job.result = JobResult::Failed { error: judgement.to_string(), incompatible };
+        job.state = JobState::Failed;
+    }
+    job.judgement = Some(judgement).filter(|judgement| *judgement != Conclusion::Match.into());
+}
+
+/// Returns the judgement on a span that has ended, or `None` while it needs more replays. Adds the task for the next
+/// such replay.
+pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<Judgement> {
+    let task = &job.tasks[index];
+    let Some(verdict) = task.verdict() else {
+        let reason = format!("a span has no verdict: {}", task.error);
+        return Some(Judgement::new(Conclusion::Inconclusive, reason));
+    };
+    let Some(divergence) = verdict.divergence() else {
+        let reason = match task.snapshot_fault() {
+            Some(_) => Some("a span diverged when it started from its snapshot, but matched from power-on"),
+            None => task.is_disputed.then_some("a second node reported a different result for a span"),
+        };
+        return Some(Judgement { conclusion: Conclusion::Match, reason: reason.map(String::from) });
+    };
+    let step = match confirmation(job, index, skips_baseline).next_step() {
+        Step::Conclude(judgement) => return Some(judgement),
+        step => step,
+    };
+    if let Some(last) = job.confirming(index).last().filter(|last| last.verdict().is_none()) {
+        let is_running = !last.has_ended() && !last.has_failed();
+        return (!is_running)
+            .then(|| confirm::unconfirmed(divergence, &step, &last.error, last.is_incompatible));
+    }
+    let is_baseline = step == Step::Baseline;
+    let previous = job.confirming(index).filter(|task| task.is_baseline == is_baseline).last();
+    let mut span = task.planned_span.as_deref().unwrap_or(&task.span).clone();
+    if is_baseline && previous.is_some() && job.is_qemu() {
+        // The first baseline may have diverged only because QEMU's snapshot lacks the state of a device.
+        span = span.extended_to_power_on();
+    }
+    let next = Task {
+        confirms: Some(index),
+        is_baseline,
+        avoid: previous.or((!is_baseline).then_some(task)).map(|task| task.node.clone()),
+        ..Task::new(Work::Replay, Phase::Repeat, span)
+    };
+    job.tasks.push(next);
+    job.phase = Phase::Repeat;
+    None
+}
+
+fn confirmation(job: &Job, index: usize, skips_baseline: bool) -> Confirmation<'_> {
+    let task = &job.tasks[index];
+    let verdicts = |is_baseline: bool| {
+        job.confirming(index).filter(move |task| task.is_baseline == is_baseline).filter_map(Task::verdict)
+    };
+    // The replay from power-on counts as a repetition, except in a hunt, whose report describes a repetition of its own.
+    let from_power_on =
+        task.verdict().filter(|_| task.is_confirmed_from_power_on() && job.kind == JobKind::Replay);
+    Confirmation {
+        replays: task.verdict().into_iter().chain(from_power_on).chain(verdicts(false)).collect(),
+        baselines: verdicts(true).collect(),
+        has_candidate: !job.is_unchanged(),
+        is_qemu: job.is_qemu(),
+        skips_baseline,
+        diverged_from_power_on: task.snapshot_attempt.is_some(),
+    }
+}
+
+impl Job {
+    /// Returns the number of tasks in the first phase of a replay or hunt.
+    pub fn span_count(&self) -> usize {
+        self.tasks.iter().take_while(|task| task.phase == Phase::Spans).count()
+    }
+
+    /// Returns the tasks that confirm the divergence of a span, oldest first.
+    pub fn confirming(&self, index: usize) -> impl Iterator<Item = &Task> {
+        self.tasks.iter().filter(move |task| task.confirms == Some(index))
+    }
+}
