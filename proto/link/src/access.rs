@@ -157,7 +157,9 @@ pub fn needed(path: &str) -> &'static [Role] {
         }
         // This method is the recorder's heartbeat.
         ("Coordinator", "Recording") => &[Role::Recorder],
-        ("Coordinator", "Submit" | "Cancel" | "Note" | "AcceptFindings") => &[Role::Replayer],
+        ("Coordinator", "Cancel" | "Note" | "AcceptFindings") => &[Role::Replayer],
+        // A recorder may submit only verifications, which the handler checks.
+        ("Coordinator", "Submit") => &[Role::Replayer, Role::Recorder],
         // Recorders use batches to run guests on nodes. The handler checks the role for each kind of batch.
         ("Coordinator", "SubmitBatch" | "Console") => &[Role::Replayer, Role::Recorder],
         // A recorder may delete only its own recordings, which the handler checks.
@@ -244,7 +246,7 @@ mod tests {
     /// Each string has one character per method: `x` if the call is allowed, and `.` if it is denied.
     #[test]
     fn each_role_allows_only_its_methods() {
-        let methods = ["LogStore/Get", "LogStore/Open", "Coordinator/Submit", "LogStore/Delete"]
+        let methods = ["LogStore/Get", "LogStore/Open", "Coordinator/Cancel", "LogStore/Delete"]
             .into_iter()
             .chain(["LogStore/SetMember", "LogStore/MetaWrite"])
             .map(|method| format!("/heddle.v1.{method}"));

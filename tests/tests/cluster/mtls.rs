@@ -264,8 +264,8 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
         "Jobs Watch Nodes Info Batches Results Notes Findings",
     ),
     ("Coordinator", &["recorder", "operator", "admin"], "Recording"),
-    ("Coordinator", &["replayer", "operator", "admin"], "Submit Cancel Note AcceptFindings"),
-    ("Coordinator", &["recorder", "replayer", "operator", "admin"], "SubmitBatch Console"),
+    ("Coordinator", &["replayer", "operator", "admin"], "Cancel Note AcceptFindings"),
+    ("Coordinator", &["recorder", "replayer", "operator", "admin"], "Submit SubmitBatch Console"),
 ];
 
 /// Calls every gRPC method with every role, and compares the result with [`ALLOWED`].
