@@ -1,6 +1,7 @@
 //! The worker of a node: leases tasks from the coordinator, executes them, and reports their results.
 
 mod execute;
+mod follow;
 mod heartbeat;
 mod lease;
 mod memory;
@@ -22,6 +23,7 @@ use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::v1::node_server::{Node, NodeServer};
+use heddle_proto::verification::FOLLOWER;
 use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_store::StoreClient;
@@ -31,7 +33,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -86,9 +88,11 @@ impl NodeConfig {
             .collect()
     }
 
-    /// Returns the names that release 0.4.0 may have given to the node's QEMU builds.
+    /// Returns the names that the node offers but `heddle get nodes` does not list: those that release 0.4.0 may have
+    /// given to the node's QEMU builds, and [`FOLLOWER`].
     fn former_builds(&self) -> Vec<String> {
-        self.qemu.iter().flat_map(|build| build.former_names.iter().cloned()).collect()
+        let former = self.qemu.iter().flat_map(|build| build.former_names.iter().cloned());
+        former.chain([FOLLOWER.to_string()]).collect()
     }
 }
 
@@ -108,6 +112,8 @@ pub struct Worker {
     memory: MemoryBudget,
     screens: GuestConsoles,
     slots: Slots,
+    /// Limits the number of open recordings that the node follows at once. Following takes none of `slots`.
+    followers: Arc<Semaphore>,
     /// Whether the node is shutting down and leases no more tasks.
     is_leaving: Arc<AtomicBool>,
     /// The progress of the replays that the shutdown interrupted.
@@ -135,6 +141,7 @@ impl Worker {
             memory: MemoryBudget::new(config.memory_mib),
             screens: GuestConsoles::default(),
             slots: Slots::new(config.slots.max(1)),
+            followers: Arc::new(Semaphore::new(config.slots.max(1) as usize)),
             is_leaving: Arc::default(),
             handed_off: Arc::default(),
             ready: watch::channel(Err("the node has just started".into())).0,

@@ -7,7 +7,8 @@ use crate::control::Control;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::verdict::{Overrides, TaskResult};
-use heddle_proto::wire::TaskKind;
+use heddle_proto::verification::FOLLOWER;
+use heddle_proto::wire::{RecordingState, TaskKind};
 use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
 use heddle_replay_engine::Snapshot;
 use tokio::sync::OwnedSemaphorePermit;
@@ -18,8 +19,11 @@ impl Worker {
         check_roles(&task.roles)?;
         let id = RecordingId::from_slice(&task.recording)?;
         match task.kind.parse()? {
+            TaskKind::Replay if task.build == FOLLOWER => self.follow(id, control).await,
             TaskKind::Replay => {
                 let (recording, _memory) = self.admit(id).await?;
+                // A match on the committed part of the log would mark the whole recording as verified.
+                ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
                 let replayed = recording.backend().replay(&recording, span_request(task)?, control).await?;
                 if let (TaskResult::Replay(verdict), Some(state)) =
                     (&replayed.result, replayed.handoff_snapshot)

@@ -2,12 +2,15 @@
 
 use super::{RETRY_DELAY, Worker, lease_key, needs_another_build};
 use crate::control::Control;
+use crate::error::Inconclusive;
 use crate::metrics::METRICS;
 use anyhow::anyhow;
 use heddle_link::backoff::Backoff;
 use heddle_link::{channel, telemetry};
+use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::v1;
 use heddle_proto::verdict::TaskResult;
+use heddle_proto::verification::FOLLOWER;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -62,10 +65,18 @@ impl Worker {
             return std::future::pending().await;
         }
         let reply = self.context.coordinator.clone().lease(request).await?.into_inner();
-        if reply.task.is_none() {
+        let tasks: Vec<v1::Task> = reply.task.into_iter().chain(reply.more).collect();
+        let Some(first) = tasks.first() else { return Ok(()) };
+        if first.build == FOLLOWER {
+            // Following a guest takes no slot, so this loop goes on leasing.
+            let worker = self.clone();
+            tokio::spawn(async move {
+                let (reports, span) = worker.run_tasks(tasks).await;
+                worker.report(reports).instrument(span).await;
+            });
             return Ok(());
         }
-        let (reports, span) = self.run_tasks(reply.task.into_iter().chain(reply.more).collect()).await;
+        let (reports, span) = self.run_tasks(tasks).await;
         if let Some(previous) = pending_report.take() {
             let _ = previous.await;
         }
@@ -121,7 +132,9 @@ impl Worker {
         let result = tokio::spawn(execution.instrument(span)).await;
         let result = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
         let started = ticket.started_at();
-        self.slots.record_duration(started.elapsed());
+        if task.build != FOLLOWER {
+            self.slots.record_duration(started.elapsed());
+        }
         METRICS.record_task(started, &result);
         let key = lease_key(&task.job, task.index, task.attempt);
         let is_handed_off = self.handed_off.lock().iter().any(|progress| progress.task == key);
@@ -148,6 +161,9 @@ impl Worker {
             Err(error) => {
                 report.incompatible = error.chain().any(needs_another_build);
                 report.error = format!("{error:#}");
+                if error.is::<Inconclusive>() || error.chain().any(|cause| cause.is::<Inconclusive>()) {
+                    report.error = Judgement::new(Conclusion::Inconclusive, report.error).to_string();
+                }
             }
         }
         Some(report)

@@ -70,9 +70,18 @@ impl MemoryBudget {
             need.files / MIB,
             self.total_mib
         );
-        let mib = need.files.saturating_add(need.ram).div_ceil(MIB).clamp(1, u64::from(self.total_mib));
         let _others_wait = self.waiting.lock().await;
-        Ok(self.free.clone().acquire_many_owned(mib as u32).await?)
+        Ok(self.free.clone().acquire_many_owned(self.permits(need)).await?)
+    }
+
+    /// Reserves the task's memory if it is free now, and if the task does not need the whole budget.
+    pub(crate) fn try_reserve(&self, need: MemoryDemand) -> Option<OwnedSemaphorePermit> {
+        let permits = Some(self.permits(need)).filter(|permits| *permits < self.total_mib)?;
+        self.free.clone().try_acquire_many_owned(permits).ok()
+    }
+
+    fn permits(&self, need: MemoryDemand) -> u32 {
+        need.files.saturating_add(need.ram).div_ceil(MIB).clamp(1, u64::from(self.total_mib)) as u32
     }
 
     /// Waits until no task is waiting for memory. The node leases no new tasks in the meantime, so that other
