@@ -3,10 +3,11 @@
 use heddle_coordinator_client::Error as ClientError;
 use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
-use heddle_node::error::QueryError;
+use heddle_node::error::{Inconclusive, QueryError};
 use heddle_node::input_file::BadFile;
 use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
+use heddle_proto::report::Judgement;
 use heddle_qemu::command::Refusals;
 use heddle_store::StoreError;
 
@@ -26,7 +27,7 @@ pub const CORRUPT: u8 = 5;
 pub const INCOMPATIBLE: u8 = 6;
 /// The coordinator or a majority of the store's replicas is unreachable.
 pub const NO_QUORUM: u8 = 7;
-/// The operation did not finish before its timeout.
+/// The operation did not finish before its timeout, or a replay was inconclusive.
 pub const TIMEOUT: u8 = 8;
 
 /// The user pressed Ctrl-C. Shells use the same code for SIGINT.
@@ -86,6 +87,7 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         | ClientError::FindingsUnsupported { .. }
         | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
         ClientError::Manifest { .. } => CORRUPT,
+        ClientError::JobFailed { message, .. } if Judgement::from_error(message, false).is_some() => TIMEOUT,
         ClientError::JobFailed { .. } | ClientError::InvalidId(_) | ClientError::InvalidFindings { .. } => {
             UNEXPECTED
         }
@@ -158,6 +160,9 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
         }
         if cause.is::<BadRequest>() || cause.is::<BadFile>() {
             return USAGE;
+        }
+        if cause.is::<Inconclusive>() {
+            return TIMEOUT;
         }
         if needs_another_build(cause) {
             return INCOMPATIBLE;

@@ -26,6 +26,7 @@ pub mod progress;
 pub mod recordings;
 mod replacement;
 pub mod serve;
+pub mod verification;
 
 use clap::Parser;
 use heddle_node::qemu::process::namespace;

@@ -15,7 +15,7 @@ pub struct BatchSelection {
     #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording")]
     pub selector: Option<Selector>,
     /// List the selected recordings without processing them.
-    #[arg(long, requires = "selector")]
+    #[arg(long)]
     pub dry_run: bool,
     /// The scheduling options.
     #[command(flatten)]

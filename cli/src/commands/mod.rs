@@ -96,7 +96,7 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Get(command) => get::run(cluster, command, format).await,
         Command::Describe(command) => describe::run(cluster, command, format).await,
         Command::Delete(command) => delete::run(cluster, command, format).await,
-        Command::Cancel(command) => cancel::run(cluster, command).await,
+        Command::Cancel(command) => cancel::run(cluster, command, format).await,
         Command::Wait(command) => wait::run(cluster, command, format).await,
         Command::Retry(command) => retry::run(cluster, command, format).await,
         Command::Accept(command) => accept::run(cluster, command, format).await,

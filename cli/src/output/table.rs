@@ -77,6 +77,7 @@ impl Row for RecordingView {
         wide("RESULT", |view| view.result.map(String::from).unwrap_or_default()),
         wide("PROVED BY", |view| view.verified_by.as_deref().map(plain).unwrap_or_default()),
         wide("EPOCH", |view| grouped(view.epoch)),
+        column("VERIFIED", |view| view.verified.map_or_else(|| "unknown".into(), |state| state.to_string())),
     ];
 }
 
@@ -90,6 +91,7 @@ impl Row for JobView {
         column("TASKS", |view| view.tasks_done.clone()),
         wide("AGAINST", |view| plain(&view.against)),
         wide("PHASE", |view| plain(&view.phase)),
+        column("CONCLUSION", |view| view.conclusion.map(|verdict| verdict.to_string()).unwrap_or_default()),
     ];
 }
 

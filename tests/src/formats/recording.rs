@@ -347,6 +347,7 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
         tasks,
         outcome: String::new(),
         result: JobResult::Nothing,
+        judgement: None,
         created_unix_ms: 1,
         ended_unix_ms: 0,
     };

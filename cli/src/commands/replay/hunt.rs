@@ -11,7 +11,7 @@ use heddle_coordinator_client::JobSpec;
 use heddle_node::blocks::put_image;
 use heddle_node::input_file;
 use heddle_proto::Event;
-use heddle_proto::report::{DivergenceReport, EventLine, Interval};
+use heddle_proto::report::{DivergenceReport, EventLine, Interval, Judgement, WithJudgement};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::JobOutcome;
 use heddle_store::log;
@@ -27,10 +27,15 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
         return batch::run_selected(cluster, plan, selected, against, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
+    if command.batch.dry_run {
+        return recordings::print_dry_run(&[recording], "hunted", format);
+    }
     let request =
         work(store_overrides(cluster, &recording, &command).await?).for_recording(&recording, against);
     let started = Instant::now();
-    let job = cluster.run_job(request, command.timeout, format).await?;
+    let job = cluster.run_job(request, command.timeout, format).await;
+    let job = job.map_err(|error| super::report_error(error, &command.recording, started, format))?;
+    let judgement = Judgement::from_job(&job);
     let mut card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
     // Add to the report the events between the last state check that matched and the first that failed.
     if let Some(Interval { from, to, .. }) = &card.hunted.interval {
@@ -46,8 +51,17 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
         card.events = Some(inside.map(line).collect());
     }
     match format {
-        Format::Json | Format::Yaml => output::value(format, &card)?,
+        Format::Json | Format::Yaml => {
+            output::value(format, &WithJudgement { report: &card, judgement: judgement.as_ref() })?
+        }
         _ => output::line(report_text(&card, &command.recording, &override_options(&command)))?,
+    }
+    if let Some(judgement) = judgement.filter(|judgement| judgement.reason.is_some()) {
+        output::eprint_line(format_args!(
+            "heddle: {}: {}",
+            command.recording,
+            output::plain(&judgement.to_string())
+        ));
     }
     Ok(if card.outcome == JobOutcome::Match { OK } else { DIVERGED })
 }

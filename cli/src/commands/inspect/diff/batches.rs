@@ -23,7 +23,7 @@ struct Comparison {
 impl Comparison {
     fn new(before: &[Finding], after: &[Finding]) -> Comparison {
         let only_in = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
-            let is_shared = |finding: &Finding| others.iter().any(|other| other.cause == finding.cause);
+            let is_shared = |finding: &Finding| others.iter().any(|other| other.is_same_fault(finding));
             findings.iter().filter(|finding| !is_shared(finding)).map(Finding::to_view).collect()
         };
         let new = only_in(after, before);
