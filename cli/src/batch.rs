@@ -1,21 +1,25 @@
 //! Submits a batch, prints its results as they arrive, and summarizes them. A batch keeps running on the cluster if
 //! this process exits.
 
-mod junit;
+pub mod judgement;
+pub mod junit;
 pub mod result;
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded, coordinator_error};
+use crate::exit::{
+    DIVERGED, INCOMPATIBLE, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded, coordinator_error,
+};
 use crate::findings;
 use crate::output::{self, counted};
 use crate::process::write_output_file;
-use crate::progress::Progress;
+use crate::progress::{self, Progress};
 use crate::recordings::{self, Recording};
 use crate::serve::shutdown_signal;
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
 use heddle_proto::finding::{Finding, ReplayOptions};
+use heddle_proto::report::Conclusion;
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
@@ -36,6 +40,10 @@ struct Summary<'a> {
     /// The number of recordings whose findings have all been accepted.
     known: usize,
     failed: usize,
+    /// The number of unreplayable recordings. They also count as `failed`, or as `diverged` on their own emulator.
+    unreplayable: usize,
+    /// The number of replays and hunts without a verdict: those that count as `failed`, and those that timed out.
+    inconclusive: usize,
     findings: Vec<Finding>,
     seconds: f64,
 }
@@ -156,6 +164,7 @@ async fn report_results(
     let mut follower = Follower::batch(&cluster.coordinator, id);
     let (mut progress, mut results, mut batch) = (None, Vec::<FinishedJob>::new(), v1::BatchRow::default());
     let mut has_cancelled_job = false;
+    let mut first_seen = None;
     let has_timed_out = loop {
         let Ok(next) = tokio::time::timeout_at(deadline, follower.next()).await else { break true };
         let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
@@ -180,7 +189,7 @@ async fn report_results(
         if options.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
             break false;
         }
-        if options.hides_progress {
+        if options.hides_progress || batch.jobs == 0 {
             continue;
         }
         let progress =
@@ -188,9 +197,11 @@ async fn report_results(
         let text = if is_hunting(&batch) {
             "hunting the divergences".into()
         } else {
-            progress_text(&batch, started.elapsed())
+            let (since, done_before) =
+                *first_seen.get_or_insert_with(|| (Instant::now(), work_done(&batch).0));
+            progress_text(&batch, done_before, since.elapsed())
         };
-        progress.update(results.len() as u64, &text);
+        progress.update(ended_jobs(&batch).into(), &text);
     };
     drop(progress);
     // A timeout is not a failure if every replay already has a verdict, because only the details of the
@@ -226,10 +237,17 @@ async fn report_results(
     results.iter_mut().for_each(|job| job.apply_findings(&findings));
     if let Some(path) = &options.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
-        let test_cases = test_cases(&order, &recordings, &results);
+        let mut test_cases = test_cases(&order, &recordings, &results);
+        if has_timed_out {
+            mark_timed_out(&mut test_cases, id);
+        }
         write_output_file(path, junit::report(&selected_by, started.elapsed().as_secs_f64(), &test_cases))?;
     }
-    print_summary(id, &batch, &results, &findings, started.elapsed().as_secs_f64(), format)?;
+    let gives_verdicts =
+        batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Replay || plan.kind == JobKind::Hunt);
+    let timed_out =
+        if has_timed_out && gives_verdicts { (batch.jobs as usize).saturating_sub(results.len()) } else { 0 };
+    print_summary(id, &batch, &results, timed_out, &findings, started.elapsed().as_secs_f64(), format)?;
     let code = combined_exit_code(&results);
     // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
     // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
@@ -245,7 +263,7 @@ async fn report_results(
         ));
     }
     Ok(match code {
-        OK if has_timed_out => TIMEOUT,
+        OK | INCOMPATIBLE if has_timed_out => TIMEOUT,
         OK if is_cancelled => UNEXPECTED,
         code => code,
     })
@@ -313,40 +331,64 @@ fn progress_title(batch: &v1::BatchRow) -> &'static str {
     }
 }
 
-/// Formats the number of finished jobs and an estimate of the remaining time.
-fn progress_text(batch: &v1::BatchRow, elapsed: Duration) -> String {
-    let ended = batch.matched + batch.diverged + batch.failed;
-    // Measure progress in instructions if they are known. Counting jobs would overestimate the remaining
-    // time, because the longest jobs start first.
-    let fraction = match batch.instructions {
-        0 => f64::from(ended) / f64::from(batch.jobs.max(1)),
-        all => batch.replayed_instructions as f64 / all as f64,
-    };
+fn ended_jobs(batch: &v1::BatchRow) -> u32 {
+    batch.matched + batch.diverged + batch.failed
+}
+
+/// Returns the finished and the total work of a batch, in instructions if they are known. Counting jobs would
+/// overestimate the remaining time, because the longest jobs start first.
+fn work_done(batch: &v1::BatchRow) -> (u64, u64) {
+    match batch.instructions {
+        0 => (ended_jobs(batch).into(), batch.jobs.into()),
+        total => (batch.replayed_instructions, total),
+    }
+}
+
+/// Formats the number of finished jobs and an estimate of the remaining time. `done_before` is the work that was already
+/// finished when this command started to watch the batch, `elapsed` ago.
+fn progress_text(batch: &v1::BatchRow, done_before: u64, elapsed: Duration) -> String {
+    let (done, total) = work_done(batch);
+    let left = progress::time_left(elapsed, done.saturating_sub(done_before), total.saturating_sub(done));
     let bad = batch.diverged + batch.failed;
     let failures = if bad > 0 { format!(", {bad} unsuccessful") } else { String::new() };
-    if fraction == 0.0 {
-        return format!("{ended} of {}{failures}", batch.jobs);
-    }
-    let left = elapsed.as_secs_f64() * (1.0 - fraction) / fraction;
-    format!("{ended} of {}{failures}, about {left:.0} s left", batch.jobs)
+    format!("{} of {}{failures}{left}", ended_jobs(batch), batch.jobs)
 }
 
-/// Returns the exit code of a batch: that of a divergence if there is one, and otherwise that of the first
-/// job that failed.
+/// Returns the most serious exit code of a batch's jobs, so that the order in which they ended does not matter.
 fn combined_exit_code(results: &[FinishedJob]) -> u8 {
-    results.iter().map(FinishedJob::exit_code).fold(OK, |all, code| match (all, code) {
-        (all, OK) => all,
-        (_, DIVERGED) | (DIVERGED, _) => DIVERGED,
-        (OK, code) => code,
-        (all, _) => all,
-    })
+    let seriousness = |code: &u8| match *code {
+        OK => (0, 0),
+        INCOMPATIBLE => (1, 0),
+        TIMEOUT => (2, 0),
+        DIVERGED => (4, 0),
+        error => (3, error),
+    };
+    results.iter().map(FinishedJob::exit_code).max_by_key(seriousness).unwrap_or(OK)
 }
 
-/// Prints the findings and the totals of a batch.
+/// Turns the test cases that have no result into errors, so that the report of a batch that timed out does not pass.
+/// Adds a case for the batch itself if the report lists only finished jobs.
+fn mark_timed_out(cases: &mut Vec<Case>, batch: &str) {
+    let is_unfinished = |case: &Case| matches!(case.outcome, Outcome::Skipped(None));
+    if !cases.iter().any(is_unfinished) {
+        cases.push(Case {
+            class: "batches".into(),
+            name: batch.into(),
+            seconds: 0.0,
+            outcome: Outcome::Skipped(None),
+        });
+    }
+    for case in cases.iter_mut().filter(|case| is_unfinished(case)) {
+        case.outcome = Outcome::Error(format!("{}: timed out waiting for {batch}", Conclusion::Inconclusive));
+    }
+}
+
+/// Prints the findings and the totals of a batch. `timed_out` counts the replays that had not ended at the timeout.
 fn print_summary(
     id: &str,
     batch: &v1::BatchRow,
     results: &[FinishedJob],
+    timed_out: usize,
     findings: &[Finding],
     seconds: f64,
     format: Format,
@@ -355,6 +397,9 @@ fn print_summary(
     let good = results.iter().filter(|job| job.exit_code() == OK).count() - known;
     let bad = results.iter().filter(|job| job.exit_code() == DIVERGED).count();
     let failed = results.len() - good - bad - known;
+    let count = |conclusion| results.iter().filter(|job| job.has_conclusion(conclusion)).count();
+    let (unreplayable, inconclusive) =
+        (count(Conclusion::Unreplayable), count(Conclusion::Inconclusive) + timed_out);
     match format {
         Format::Json | Format::Yaml => {
             let findings = findings.iter().map(Finding::to_view).collect();
@@ -365,6 +410,8 @@ fn print_summary(
                 diverged: bad,
                 known,
                 failed,
+                unreplayable,
+                inconclusive,
                 findings,
                 seconds,
             };
@@ -389,8 +436,12 @@ fn print_summary(
                 ));
             }
             let known = if known > 0 { format!("{known} with accepted findings, ") } else { String::new() };
+            let verdicts = match unreplayable + inconclusive {
+                0 => String::new(),
+                _ => format!("; {unreplayable} unreplayable, {inconclusive} inconclusive"),
+            };
             output::line(format!(
-                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s",
+                "{findings}{id}: {}, {good} matched, {bad} diverged, {known}{failed} could not be verified, {seconds:.1} s{verdicts}",
                 counted(batch.jobs, "recording")
             ))
         }
@@ -427,7 +478,7 @@ fn test_cases(
         *counts.entry(&recording.manifest.name).or_default() += 1;
     }
     let name_of = |id: RecordingId, name: &str, suite: Option<&String>| {
-        let class = suite.cloned().unwrap_or_else(|| "recordings".into());
+        let class = junit::class(suite);
         let is_shared = counts.get(name).is_some_and(|count| *count > 1);
         (class, if is_shared { format!("{name} {}", id.short()) } else { name.to_string() })
     };
@@ -445,8 +496,30 @@ fn test_cases(
         let (class, name) = name_of(id, &manifest.name, manifest.labels.get("suite"));
         match ended.get(&id) {
             Some(job) => job.test_case((class, name)),
-            None => Case { class, name, seconds: 0.0, outcome: Outcome::Skipped },
+            None => Case { class, name, seconds: 0.0, outcome: Outcome::Skipped(None) },
         }
     });
     test_cases.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimate_needs_a_fair_share_of_the_work() {
+        let text = |replayed_instructions, done_before| {
+            let batch = v1::BatchRow {
+                jobs: 4,
+                matched: 3,
+                instructions: 1_000_000,
+                replayed_instructions,
+                ..Default::default()
+            };
+            progress_text(&batch, done_before, Duration::from_secs(10))
+        };
+        assert_eq!(text(30, 0), "3 of 4");
+        assert_eq!(text(250_000, 0), "3 of 4, about 30 s left");
+        assert_eq!(text(750_000, 700_000), "3 of 4, about 50 s left");
+    }
 }

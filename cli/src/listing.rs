@@ -11,21 +11,34 @@ use heddle_archive::format::is_current;
 use heddle_link::clock::unix_ms;
 use heddle_proto::report::LastReplay;
 use heddle_proto::selector::Selector;
+use heddle_proto::verification::VerificationNote;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
 };
 use heddle_proto::wire::{ReplicaRole, notes};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::{StoreClient, StoreError, replica_id};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 /// The maximum number of recordings to look up one by one. For more recordings, one request fetches all of them.
 const LOOKUPS_MAX: usize = 32;
 
+/// How long a listing waits for replay results that it can do without, in case the coordinator hangs.
+const OPTIONAL_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The selector keys of the fields that [`add_replay_results`] sets.
-const RESULT_FIELDS: [&str; 4] = [RecordingView::RESULT, "proved_by", "proved_unix_ms", "proved_seconds"];
+const RESULT_FIELDS: [&str; 6] = [
+    RecordingView::RESULT,
+    RecordingView::VERIFIED,
+    "unreplayable_reason",
+    "proved_by",
+    "proved_unix_ms",
+    "proved_seconds",
+];
 
 /// The criteria that choose and order the objects of a listing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -127,9 +140,11 @@ pub async fn recordings(
     let mut views: Vec<_> =
         recordings::all(&cluster.store, request).await?.iter().map(recording_view).collect();
     let needs_results = selector.is_some_and(needs_replay_results)
-        || sort.is_some_and(|key| key == RecordingView::RESULT || key.contains("proved"));
+        || sort.is_some_and(|key| RESULT_FIELDS.contains(&key) || key.contains("proved"));
     if needs_results || wants_results || sort.is_some() {
-        match add_replay_results(cluster, &mut views).await {
+        let patience = if needs_results { Duration::MAX } else { OPTIONAL_RESULTS_TIMEOUT };
+        let added = tokio::time::timeout(patience, add_replay_results(cluster, &mut views)).await;
+        match added.unwrap_or(Ok(())) {
             Err(error) if needs_results => return Err(error),
             Err(error) if is_denied(&error) => {
                 output::eprint_line(format_args!("heddle: replay results are omitted: {error:#}"));
@@ -141,10 +156,19 @@ pub async fn recordings(
     Ok(views)
 }
 
-/// Adds each recording's most recent replay and most recent matching replay to its view.
+/// Adds each recording's most recent replay, most recent matching replay and verification to its view.
 pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
-    let replays = replay_notes(cluster, notes::LAST_REPLAY, views).await?;
-    let matches = replay_notes(cluster, notes::LAST_MATCH, views).await?;
+    let (replays, matches, verifications) = tokio::join!(
+        recording_notes::<LastReplay>(cluster, notes::LAST_REPLAY, views),
+        recording_notes::<LastReplay>(cluster, notes::LAST_MATCH, views),
+        recording_notes::<VerificationNote>(cluster, notes::VERIFIED, views),
+    );
+    let (replays, matches) = (replays?, matches?);
+    let verifications = match verifications {
+        // A coordinator of release 0.5.0 has no such notes, and denies unknown prefixes to a label-scoped user.
+        Err(error) if is_denied(&error) => HashMap::new(),
+        verifications => verifications?,
+    };
     for view in views {
         if let Some(replay) = replays.get(&view.id) {
             view.set_last_replay(replay);
@@ -152,17 +176,18 @@ pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) 
         if let Some(replay) = matches.get(&view.id) {
             view.set_last_match(replay);
         }
+        view.set_verification(verifications.get(&view.id));
     }
     Ok(())
 }
 
 /// Reads the replay results that the coordinator stores under the key prefix `prefix`. Returns the results
 /// for the recordings in `views`, and may also return results for other recordings.
-async fn replay_notes(
+async fn recording_notes<T: DeserializeOwned>(
     cluster: &Cluster,
     prefix: &str,
     views: &[RecordingView],
-) -> Result<HashMap<RecordingId, LastReplay>> {
+) -> Result<HashMap<RecordingId, T>> {
     let prefixes = match views.len() <= LOOKUPS_MAX {
         true => views.iter().map(|view| format!("{prefix}{}", view.id)).collect(),
         false => vec![prefix.to_string()],
@@ -171,8 +196,10 @@ async fn replay_notes(
     for prefix in prefixes {
         notes.extend(cluster.catalog().notes(&prefix).await.map_err(readable_error)?);
     }
-    let replays = notes.iter().filter_map(|note| serde_json::from_slice::<LastReplay>(&note.value).ok());
-    Ok(replays.map(|replay| (replay.recording, replay)).collect())
+    let parse = |note: &v1::NoteRequest| {
+        Some((note.key.strip_prefix(prefix)?.parse().ok()?, serde_json::from_slice(&note.value).ok()?))
+    };
+    Ok(notes.iter().filter_map(parse).collect())
 }
 
 /// Returns the job called `name` or, if there is none, the finished jobs of the batch called `name`. Without a name,

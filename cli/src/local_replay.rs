@@ -5,7 +5,6 @@ use crate::cluster::Cluster;
 use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_node::backend::{self, Emulators, TaskContext};
-use heddle_node::control::Replayed;
 use heddle_node::query::location::{self, Location};
 use std::path::PathBuf;
 
@@ -37,10 +36,4 @@ impl From<&PositionArg> for Location {
 /// Returns the icount of a location that was given on the command line.
 pub async fn icount(cluster: &Cluster, recording: &Recording, place: &PositionArg) -> Result<u64> {
     location::resolve(&open_locally(cluster, recording, &[]), &place.into()).await
-}
-
-/// Returns the icount at which each byte of a replay's console was printed.
-pub async fn printed_at(cluster: &Cluster, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
-    let recording = open_locally(cluster, recording, &[]);
-    recording.backend().console_icounts(&recording, replayed).await
 }

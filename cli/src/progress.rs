@@ -7,6 +7,19 @@ use std::time::{Duration, Instant};
 /// The minimum time between two progress lines when standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The remaining time is estimated only if the remaining work is at most this multiple of the finished work. Fixed
+/// costs dominate a smaller sample, and would be multiplied into hours.
+const EXTRAPOLATION_MAX: u64 = 50;
+
+/// Formats an estimate such as ", about 5 s left", given that `done` units of work took `elapsed`. Returns an empty
+/// string if too little is done for an estimate.
+pub fn time_left(elapsed: Duration, done: u64, remaining: u64) -> String {
+    if done == 0 || remaining / done > EXTRAPOLATION_MAX {
+        return String::new();
+    }
+    format!(", about {:.0} s left", elapsed.as_secs_f64() * remaining as f64 / done as f64)
+}
+
 /// The progress display of one operation.
 pub struct Progress {
     label: String,
@@ -43,8 +56,7 @@ impl Progress {
     /// Returns an estimate of the remaining time, such as ", about 5 s left", to append to a progress
     /// message.
     pub fn time_left(&self, position: u64) -> String {
-        let seconds = self.started.elapsed().as_secs_f64() * self.total.saturating_sub(position) as f64;
-        if position == 0 { String::new() } else { format!(", about {:.0} s left", seconds / position as f64) }
+        time_left(self.started.elapsed(), position, self.total.saturating_sub(position))
     }
 
     /// Moves the display to `position` and shows the message `detail`.

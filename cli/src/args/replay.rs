@@ -47,8 +47,8 @@ pub struct Replay {
     #[arg(short = 'l', long, value_name = "SELECTOR", help_heading = BATCH)]
     #[arg(conflicts_with_all = ["recording", "from", "to", "console", "qemu"])]
     pub selector: Option<Selector>,
-    /// List the selected recordings without replaying them.
-    #[arg(long, requires = "selector", help_heading = BATCH)]
+    /// List the recordings without replaying them.
+    #[arg(long)]
     pub dry_run: bool,
     /// Stop the batch at the first recording that does not match.
     #[arg(long, requires = "selector", help_heading = BATCH)]
@@ -60,7 +60,7 @@ pub struct Replay {
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
     pub hunts: usize,
     /// Write a JUnit XML report with one test case per recording.
-    #[arg(long, value_name = "FILE", requires = "selector", help_heading = BATCH)]
+    #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
     /// The scheduling options.
     #[command(flatten)]

@@ -14,16 +14,23 @@ pub struct Case {
     pub outcome: Outcome,
 }
 
+/// Returns the class name of a test case, given the `suite` label of its recording.
+pub fn class(suite: Option<&String>) -> String {
+    suite.cloned().unwrap_or_else(|| "recordings".into())
+}
+
 /// The result of a test case.
 pub enum Outcome {
     /// The test passed.
     Passed,
+    /// The test passed, but something unusual happened, which the field describes.
+    PassedWithRemark(String),
     /// The replay diverged or the guest failed. The fields are a one-line summary and the details.
     Failed(String, String),
     /// An error prevented a verdict. The field is the error message.
     Error(String),
-    /// The test did not run.
-    Skipped,
+    /// The test did not run, or its recording is unreplayable. The field is the reason.
+    Skipped(Option<String>),
 }
 
 /// Returns the XML report of one test suite.
@@ -36,7 +43,7 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
         count(|outcome| matches!(outcome, Outcome::Failed(..))),
         count(|outcome| matches!(outcome, Outcome::Error(_))),
     );
-    let skipped = count(|outcome| matches!(outcome, Outcome::Skipped));
+    let skipped = count(|outcome| matches!(outcome, Outcome::Skipped(_)));
     let suite = escape(suite);
     let mut text = format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites name=\"heddle\" {totals} time=\"{seconds:.3}\">\n\
@@ -56,7 +63,13 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
             Outcome::Error(message) => {
                 writeln!(text, "><error message=\"{}\" type=\"error\"/></testcase>", escape(message))
             }
-            Outcome::Skipped => writeln!(text, "><skipped/></testcase>"),
+            Outcome::PassedWithRemark(remark) => {
+                writeln!(text, "><system-out>{}</system-out></testcase>", escape(remark))
+            }
+            Outcome::Skipped(None) => writeln!(text, "><skipped/></testcase>"),
+            Outcome::Skipped(Some(reason)) => {
+                writeln!(text, "><skipped>{}</skipped></testcase>", escape(reason))
+            }
         };
     }
     text + "</testsuite>\n</testsuites>\n"

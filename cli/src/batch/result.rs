@@ -1,5 +1,6 @@
 //! Interprets the result of one job in a batch, and formats it as text, as JSON or as a JUnit test case.
 
+use super::judgement::{self, ErrorView};
 use super::junit::{Case, Outcome};
 use crate::args::Format;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
@@ -9,7 +10,7 @@ use anyhow::Result;
 use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::Archived;
 use heddle_proto::finding::{Classification, Finding};
-use heddle_proto::report::{CANCELLED, DivergenceReport, JobResult, ReplayReport};
+use heddle_proto::report::{CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport};
 use heddle_proto::run::Recorded;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome, JobState};
@@ -64,6 +65,8 @@ pub struct FinishedJob {
     pub seconds: f64,
     /// The job's output, or the error that ended the job.
     pub output: Result<JobOutput>,
+    /// The verdict, if the job is a replay or hunt that has one.
+    pub judgement: Option<Judgement>,
     /// The reason why the divergence, if any, does not count as a new defect.
     pub exemption: Option<Exemption>,
 }
@@ -75,6 +78,8 @@ struct ResultView<'a> {
     /// precedence if a key occurs twice.
     #[serde(flatten)]
     details: Details<'a>,
+    #[serde(flatten)]
+    judgement: Option<&'a Judgement>,
     /// The recording's name.
     recording: &'a str,
     id: RecordingId,
@@ -101,13 +106,7 @@ enum Details<'a> {
         lacks_emulator: bool,
         seconds: f64,
     },
-    /// The job ended without a verdict, so `verdict` is always null.
-    Failed {
-        verdict: (),
-        error: String,
-        exit_code: u8,
-        seconds: f64,
-    },
+    Failed(ErrorView),
 }
 
 fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
@@ -164,6 +163,7 @@ impl FinishedJob {
             against: job.against.clone(),
             seconds,
             output,
+            judgement: Judgement::from_job(job),
             exemption: None,
         }
     }
@@ -186,6 +186,11 @@ impl FinishedJob {
     /// Returns whether the job is a replay that diverged.
     pub fn is_diverged_replay(&self) -> bool {
         matches!(&self.output, Ok(JobOutput::Replayed(report)) if report.divergence.is_some())
+    }
+
+    /// Returns whether the job is a replay or hunt with this verdict.
+    pub fn has_conclusion(&self, conclusion: Conclusion) -> bool {
+        self.judgement.as_ref().is_some_and(|judgement| judgement.conclusion == conclusion)
     }
 
     /// Returns whether the job was cancelled before it produced a result.
@@ -235,11 +240,20 @@ impl FinishedJob {
     fn line(&self) -> Option<String> {
         let name = plain(&self.name);
         let next = self.next_step().map_or_else(String::new, |next| format!("; next: {next}"));
+        let remark = match &self.judgement {
+            Some(Judgement { conclusion: Conclusion::Diverged, reason: Some(reason) }) => {
+                format!("; {}", plain(reason))
+            }
+            Some(judgement) if judgement.reason.is_some() => {
+                return Some(format!("{name}: {}{next}", plain(&judgement.to_string())));
+            }
+            _ => String::new(),
+        };
         match &self.output {
             Ok(JobOutput::Replayed(report)) => {
                 let divergence = report.divergence.as_ref()?;
                 let at = grouped(divergence.position.icount);
-                Some(format!("{name}: diverged ({}) at instruction {at}{next}", divergence.kind))
+                Some(format!("{name}: diverged ({}) at instruction {at}{remark}{next}", divergence.kind))
             }
             Ok(JobOutput::HuntResult(card)) => match &card.hunted.finding {
                 Some(finding) => {
@@ -296,15 +310,16 @@ impl FinishedJob {
                 lacks_emulator: archived.lacks_emulator,
                 seconds,
             },
-            Err(error) => Details::Failed {
-                verdict: (),
-                error: format!("{error:#}"),
-                exit_code: exit_code(error),
-                seconds,
-            },
+            Err(error) => Details::Failed(ErrorView::new(error, seconds)),
         };
         let id = if let Ok(JobOutput::Ran(run)) = &self.output { run.recording } else { self.id };
-        Ok(serde_json::to_value(ResultView { details, recording: &self.name, id, next: self.next_step() })?)
+        Ok(serde_json::to_value(ResultView {
+            details,
+            judgement: self.judgement.as_ref(),
+            recording: &self.name,
+            id,
+            next: self.next_step(),
+        })?)
     }
 
     /// Prints the result. JSON and YAML output have one JSON line for every job; the other formats omit matches and
@@ -328,19 +343,15 @@ impl FinishedJob {
         let outcome = match (&self.output, divergence) {
             (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => Outcome::Passed,
             (Ok(_), _) if self.exemption.is_some() => Outcome::Error(self.line().unwrap_or_default()),
-            (_, Some(divergence)) => {
-                let card = format!(
-                    "at {}\nexpected {}\nfound {}\nlast good {}\n{next}",
-                    divergence.position, divergence.expected, divergence.found, divergence.last_good,
-                );
-                Outcome::Failed(divergence.to_string(), card)
+            (Ok(JobOutput::Replayed(_)), divergence) => {
+                judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)
             }
             (Ok(JobOutput::Ran(run)), _) if run.failure.is_some() => {
                 Outcome::Failed(run.failure.clone().unwrap_or_default(), format!("{}\n{next}", run.console))
             }
             (Ok(_), _) if self.exit_code() == OK => Outcome::Passed,
             (Ok(_), _) => Outcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next),
-            (Err(error), _) => Outcome::Error(format!("{error:#}")),
+            (Err(error), _) => judgement::error_outcome(error, self.judgement.as_ref()),
         };
         Case { class, name, seconds: self.seconds, outcome }
     }

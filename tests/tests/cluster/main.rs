@@ -12,3 +12,4 @@ mod main_job;
 mod mtls;
 mod operations;
 mod regression;
+mod verdicts;

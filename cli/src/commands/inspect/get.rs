@@ -23,8 +23,7 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
     let printer = Printer { format, watches: command.watch };
     match command.kind {
         Kind::Recordings => {
-            // Skip fetching replay results for the default table, which has no column for them.
-            let wants_results = format != Format::Table;
+            let wants_results = format != Format::Name;
             printer
                 .run(async || Ok((query, listing::recordings(cluster, &query, wants_results).await?)))
                 .await

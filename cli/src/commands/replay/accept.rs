@@ -6,6 +6,7 @@ use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output;
 use anyhow::Result;
 use heddle_coordinator_client::findings;
+use serde_json::json;
 
 /// Accepts the findings of a batch, or withdraws the acceptance.
 pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u8> {
@@ -17,9 +18,18 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
     if count == 0 {
         return Err(coded(NOTHING, format!("{name} has no findings")));
     }
-    if !output::is_machine_readable(format) {
-        let action = if command.undo { "withdrew the acceptance of" } else { "accepted" };
-        eprintln!("{action} {} of {name}", output::counted(count, "finding"));
+    match format {
+        Format::Json | Format::Yaml => {
+            output::value(
+                format,
+                &json!({ "batch": name, "findings": count, "is_accepted": !command.undo }),
+            )?;
+        }
+        Format::Name => output::line(name.clone())?,
+        Format::Table | Format::Wide => {
+            let action = if command.undo { "withdrew the acceptance of" } else { "accepted" };
+            eprintln!("{action} {} of {name}", output::counted(count, "finding"));
+        }
     }
     if command.undo
         && let Ok(Some(findings)) = findings::fetch(&cluster.coordinator, name).await

@@ -1,14 +1,15 @@
 //! `heddle cancel`: stops a job or a batch.
 
-use crate::args::Cancel;
+use crate::args::{Cancel, Format};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, coded, coordinator_error};
-use crate::output::counted;
+use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_proto::v1;
+use serde_json::json;
 
 /// Cancels the job with the given name, or all jobs of the batch with that name.
-pub async fn run(cluster: &Cluster, command: Cancel) -> Result<u8> {
+pub async fn run(cluster: &Cluster, command: Cancel, format: Format) -> Result<u8> {
     let mut coordinator = cluster.coordinator.clone();
     let mut cancelled = 0;
     for request in [
@@ -23,6 +24,12 @@ pub async fn run(cluster: &Cluster, command: Cancel) -> Result<u8> {
             format!("no running job or batch is named {:?}; it may have ended already", command.name),
         ));
     }
-    eprintln!("cancelled {}", counted(cancelled, "job"));
+    match format {
+        Format::Json | Format::Yaml => {
+            output::value(format, &json!({ "name": command.name, "cancelled": cancelled }))?
+        }
+        Format::Name => output::line(command.name)?,
+        Format::Table | Format::Wide => eprintln!("cancelled {}", counted(cancelled, "job")),
+    }
     Ok(OK)
 }

@@ -29,6 +29,9 @@ pub async fn run(cluster: &Cluster, command: Index, format: Format) -> Result<u8
         return batch::run_selected(cluster, plan, selected, None, command.timeout, format).await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
+    if command.batch.dry_run {
+        return recordings::print_dry_run(&[recording], "indexed", format);
+    }
     let started = Instant::now();
     let job = cluster.run_job(work.for_recording(&recording, None), command.timeout, format).await?;
     let snapshots = match serde_json::from_slice(&job.result) {

@@ -8,6 +8,7 @@ use crate::output::counted;
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec, Recording, batches};
 use heddle_proto::finding::ReplayOptions;
+use heddle_proto::run::GuestPlan;
 use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
 use heddle_store::StoreError;
@@ -20,6 +21,18 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
         return Err(coded(
             USAGE,
             format!("{name} is still running; run `heddle wait {name}` or `heddle cancel {name}` first"),
+        ));
+    }
+    let old = row.plan.unwrap_or_default();
+    if old.kind == JobKind::Record
+        && serde_json::from_slice::<GuestPlan>(&old.guest).is_ok_and(|guest| guest.is_template)
+    {
+        return Err(coded(
+            NOTHING,
+            format!(
+                "cannot retry {name}: the cluster stores the guest of `record --on-cluster` only while its batch runs; \
+                 run that command again, or run the guest of a kept recording with `heddle rerun NAME`"
+            ),
         ));
     }
     let jobs = batches::submitted_jobs(&cluster.coordinator, name).await?;
@@ -44,7 +57,6 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
     if entries.is_empty() {
         return Err(coded(NOTHING, format!("{name} has no jobs to retry")));
     }
-    let old = row.plan.unwrap_or_default();
     let ReplayOptions { hunts } = ReplayOptions::from_plan(&old);
     // The new batch performs the same operation as the old one. Only its id and its scheduling options are new.
     let scheduling =

@@ -23,8 +23,9 @@ pub(super) async fn run(
     let against = command.against.as_deref();
     // A replay stops at its first divergence, so an accepted divergence could hide a new one later in the
     // same recording. So if any findings are accepted, split each recording at every snapshot and replay each
-    // section separately.
+    // section separately, unless the user chose the number of spans.
     let has_accepted = against.is_some()
+        && command.spans.is_none()
         && match findings::accepted(&cluster.coordinator).await {
             // Accepted findings do not apply to a user whose access is limited to some labels. Such a user
             // gets a warning about this if a replay diverges.
