@@ -214,6 +214,14 @@ mod tests {
             (ClientError::Disconnected("j".into()), NO_QUORUM),
             (failed(true), INCOMPATIBLE),
             (failed(false), UNEXPECTED),
+            (
+                ClientError::JobFailed {
+                    id: "j".into(),
+                    message: "inconclusive: m".into(),
+                    is_incompatible: false,
+                },
+                TIMEOUT,
+            ),
             (ClientError::BatchNotFound("b".into()), NOTHING),
             (ClientError::RecordingNotFound("r".into()), NOTHING),
             (ClientError::FindingsNotStored(String::new()), NOTHING),
