@@ -2,7 +2,7 @@
 
 use heddle_cli::verification;
 use heddle_proto::report::Conclusion;
-use heddle_proto::{Body, RecordingId};
+use heddle_proto::{Body, Manifest, RecordingId, v1};
 use heddle_store::log;
 use heddle_tests::{CommandOutput, Processes, copy, until};
 use serde_json::{Value, json};
@@ -152,5 +152,23 @@ async fn verification_of_an_open_recording_leaves_the_only_slot_free() {
     recorder.wait().await.unwrap();
     assert_eq!(verification.finish().await.unwrap().to_string(), "verified");
     assert_eq!(selected(&p, "verified").await, "other idle");
+    p.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_takes_precedence_over_a_missing_emulator() {
+    let mut p = Processes::start(1, 3000).await;
+    heddle(&p, &record_line(&p, "good", &COUNTDOWN), 0).await;
+    let row = p.row("good").await.unwrap();
+    let events = log::read_all(&p.client.store, id_of(&p, "good").await).await.unwrap();
+    let manifest = Manifest { build: "builtin-9".into(), ..Manifest::decode(&row.manifest).unwrap() };
+    let foreign = v1::RecordingRow { manifest: manifest.encode().into(), ..row };
+    let id = copy(&p.client.store, &foreign, "foreign", &events, |event| event).await;
+    heddle(&p, "replay -l suite=s", 6).await;
+    assert_eq!(verification::start(&p.client, id).await.unwrap().finish().await.unwrap().exit_code(), 6);
+
+    p.cluster.kill("node-1").await.unwrap();
+    let summary = last_line(&heddle(&p, "replay -l suite=s --timeout 2 -o json", 8).await);
+    assert_eq!(summary["inconclusive"], 2, "{summary}");
     p.cluster.stop().await;
 }
