@@ -13,7 +13,7 @@ pub use baseline::Baseline;
 use heddle_proto::finding::{Cause, Classification, Finding, Occurrence};
 use heddle_proto::report::{HuntResult, ReplayReport};
 use heddle_proto::wire::JobOutcome;
-use heddle_proto::{Divergence, DivergenceKind, RecordingId};
+use heddle_proto::{Divergence, DivergenceKind, Hash, RecordingId};
 use std::collections::BTreeMap;
 
 /// The maximum number of hunts that one batch runs concurrently.
@@ -42,12 +42,20 @@ pub struct Replay {
     /// One item for each span that diverged, in order: the instruction count at which the span starts, and
     /// its divergence. Empty if the replay matched.
     pub divergences: Vec<(u64, Divergence)>,
+    /// The digest of the machine state in which a span diverged, by the instruction count at which the span starts.
+    pub digests: BTreeMap<u64, Hash>,
 }
 
 impl Replay {
     /// Extracts the value of [`Replay::divergences`] from a report.
     pub fn divergences_in(report: &ReplayReport) -> Vec<(u64, Divergence)> {
         report.spans.iter().filter_map(|span| Some((span.from, span.divergence.clone()?))).collect()
+    }
+
+    /// Extracts the value of [`Replay::digests`] from a report.
+    pub fn digests_in(report: &ReplayReport) -> BTreeMap<u64, Hash> {
+        let diverged = report.spans.iter().filter(|span| span.divergence.is_some());
+        diverged.filter_map(|span| Some((span.from, span.digest?))).collect()
     }
 
     /// Returns the build that replayed the recording, unless that build also made the recording.
@@ -147,8 +155,10 @@ impl Analysis {
             let is_incompatible =
                 incompatible.iter().any(|pair| pair.0 == replay.build && pair.1 == replay.against);
             for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
-                let (icount, evidence) =
-                    (divergence.position.icount, cause::evidence(divergence, &replay.against));
+                let (icount, evidence) = (
+                    divergence.position.icount,
+                    cause::evidence(divergence, replay.digests.get(from_icount), &replay.against),
+                );
                 let mut case = Case {
                     replay: index,
                     occurrence: Occurrence { id: replay.recording, icount, evidence: Some(evidence) },

@@ -61,6 +61,7 @@ fn to_replay(job: &FinishedJob) -> Option<Replay> {
         build: job.build.clone(),
         against: job.against.clone(),
         divergences: Replay::divergences_in(report),
+        digests: Replay::digests_in(report),
     })
 }
 

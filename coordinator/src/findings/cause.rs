@@ -45,13 +45,18 @@ pub(super) fn incompatible(build: &str, against: &str) -> Cause {
     Cause { kind, instruction: None, differs: vec![], pc: None }
 }
 
-/// Returns the evidence for a divergence of the emulator build `against`, before any hunt.
-pub(super) fn evidence(divergence: &Divergence, against: &str) -> Evidence {
+/// Returns the evidence for a divergence of the emulator build `against`, before any hunt. `digest` describes
+/// the machine state in which the replay ended.
+pub(super) fn evidence(divergence: &Divergence, digest: Option<&Hash>, against: &str) -> Evidence {
     let Divergence { kind, position, found, pc, .. } = divergence;
     // If QEMU stalled or exited, the description holds its messages, which vary from run to run.
     let is_stable = found.role.is_some() || *kind == DivergenceKind::State;
     let found = if is_stable { format!("{} {}", found.icount, found.what) } else { String::new() };
-    let symptom = format!("{} {} {pc} {found}", from_divergence(divergence).kind, position.event);
+    // Many faults make the guest miss the same event, and only the state tells them apart. A state check describes the
+    // state itself, and the state at a stall depends on the host.
+    let digest = digest.filter(|_| !matches!(kind, DivergenceKind::State | DivergenceKind::Stall));
+    let digest = digest.map(Hash::to_string).unwrap_or_default();
+    let symptom = format!("{} {} {pc} {found} {digest}", from_divergence(divergence).kind, position.event);
     let hash = |text: &str| Hash::of(text.as_bytes()).to_string()[..16].to_string();
     Evidence { symptom: hash(&symptom), emulator: hash(against), origin: None }
 }

@@ -26,6 +26,7 @@ fn replay(number: u8, instructions: u64, divergences: Vec<(u64, Divergence)>) ->
         build: "old".into(),
         against: "new".into(),
         divergences,
+        digests: BTreeMap::new(),
     }
 }
 
@@ -207,4 +208,17 @@ fn accepted_finding_covers_only_the_same_fault() {
             "{accepted:?} {replay:?} {difference:?}"
         );
     }
+}
+
+#[test]
+fn final_state_tells_apart_faults_that_miss_the_same_event() {
+    let findings = |digest: u8, baseline: &Baseline| {
+        let missed = replay(1, 100, vec![divergence(DivergenceKind::WrongIcount, 50, 7)]);
+        let replay = Replay { digests: [(40, Hash([digest; 32]))].into(), ..missed };
+        let mut findings = Analysis::new(vec![replay], baseline).findings();
+        baseline.mark_known(&mut findings);
+        findings
+    };
+    let baseline = Baseline::new(findings(1, &Baseline::default()));
+    assert_eq!([1, 2].map(|digest| findings(digest, &baseline)[0].is_known), [true, false]);
 }

@@ -189,6 +189,7 @@ impl Coordinator {
                     build: job.build,
                     against: job.against,
                     divergences: Replay::divergences_in(&report),
+                    digests: Replay::digests_in(&report),
                 });
             }
         }
