@@ -185,11 +185,13 @@ async fn report_results(
                 results.push(ended);
             }
         }
+        // Results that are read from the store arrive without the batch's counts.
+        let has_counts = row.is_some();
         batch = row.unwrap_or(batch);
         if options.hunts == 0 && is_hunting(&batch) && hunt_limit(&batch) > 0 {
             break false;
         }
-        if options.hides_progress || batch.jobs == 0 {
+        if options.hides_progress || !has_counts {
             continue;
         }
         let progress =
