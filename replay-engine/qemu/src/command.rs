@@ -92,6 +92,8 @@ pub struct Plan {
     pub memory_bytes: u64,
     /// Messages that tell the user which options were added or changed.
     pub notes: Vec<String>,
+    /// Messages about devices that are known not to replay. Unlike notes, they are shown in every output format.
+    pub warnings: Vec<String>,
     /// The host-only arguments, such as forwarded ports. They apply while recording, but not in a replay.
     pub live: Vec<HostArgument>,
 }
@@ -255,6 +257,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
         refused.extend(result.err());
     }
     refused.extend(planner.join_legacy_networks().err());
+    refused.extend(planner.check_default_usb().err());
     match planner.finish() {
         Ok(plan) => {
             // Check the allowlist now, although the worker node checks it too, so that the user sees a
@@ -446,10 +449,7 @@ impl<'a> Planner<'a> {
                 self.push(name, value);
                 Ok(())
             }
-            "smp" => self.report_changed(
-                option_text(),
-                "QEMU can record only one CPU, so the guest runs on a single CPU and races between CPUs cannot occur",
-            ),
+            "smp" => self.report_changed(option_text(), ONE_CPU),
             "icount" => self.icount(value),
             "loadvm" => {
                 self.plan.start_state = Some(StateSource::Snapshot(value.into()));
@@ -569,6 +569,8 @@ const INCOMING: &str =
     "save the state to a file with migrate \"exec:cat >FILE\", and start with -incoming \"exec:cat FILE\"";
 const MIPS_TIMER: &str =
     "this QEMU version can hang in the MIPS timer when icount is enabled; use QEMU 10 to avoid this";
+const ONE_CPU: &str =
+    "QEMU can record only one CPU, so the guest runs on a single CPU and races between CPUs cannot occur";
 const TCG: &str = "QEMU records only with software emulation (TCG), so the guest runs slower";
 
 #[cfg(test)]

@@ -82,14 +82,35 @@ pub(super) fn refused_device(name: &str) -> Option<&'static str> {
     REFUSED_DEVICES.iter().find(|(refused, _)| name.starts_with(refused)).map(|(_, reason)| *reason)
 }
 
-/// Devices that QEMU cannot replay, each with a replacement that replays correctly. A replay fails at the
-/// guest's first use of such a device.
-const UNREPLAYABLE_DEVICES: [(&str, &str); 3] =
-    [("nvme", "virtio-blk-pci"), ("sdhci-pci", "virtio-blk-pci"), ("usb-ehci", "qemu-xhci")];
+/// Devices that QEMU accepts but cannot replay, each as a name prefix, the problem and a replacement.
+const UNREPLAYABLE_DEVICES: [(&str, &str, &str); 5] = [
+    ("nvme", STALLS, "virtio-blk-pci"),
+    ("usb-ehci", STALLS, "qemu-xhci"),
+    ("ich9-usb-ehci", STALLS, "qemu-xhci"),
+    ("sdhci-pci", HANGS, "virtio-blk-pci"),
+    ("floppy", HANGS, "ide-hd"),
+];
+/// The problem of devices that do their work in QEMU's main loop, at a moment that the log does not record.
+const STALLS: &str = "QEMU cannot replay this controller, so the recording will be unreplayable once the guest or its firmware uses it";
+/// The problem of devices that wait for the disk within one guest instruction. While recording, a disk request
+/// completes only between instructions.
+const HANGS: &str = "QEMU hangs while recording when the guest reads a disk through this device";
 
-/// Returns a replacement for the device `name` if QEMU cannot replay the guest's use of that device.
-pub(super) fn replacement_device(name: &str) -> Option<&'static str> {
-    UNREPLAYABLE_DEVICES.iter().find(|(device, _)| *device == name).map(|(_, replacement)| *replacement)
+/// Returns the problem and a replacement if the device `name` is known not to replay.
+pub(super) fn unreplayable_device(name: &str) -> Option<String> {
+    // These devices belong to an NVMe controller, which has its own warning.
+    if ["nvme-ns", "nvme-subsys"].contains(&name) {
+        return None;
+    }
+    let (_, problem, replacement) =
+        UNREPLAYABLE_DEVICES.iter().find(|(device, ..)| name.starts_with(device))?;
+    Some(format!("{problem}; use -device {replacement} instead"))
+}
+
+/// Returns whether the device `name` is a CPU, such as `qemu64-x86_64-cpu`, or a group of CPUs, such as
+/// `power9_v2.0-spapr-cpu-core`.
+pub(super) fn is_cpu_device(name: &str) -> bool {
+    name.ends_with("-cpu") || name.ends_with("-cpu-core")
 }
 
 /// Returns whether the option is `-bios none` or `-bios default`, neither of which names a file.

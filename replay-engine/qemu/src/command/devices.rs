@@ -1,8 +1,8 @@
 //! Converts `-device` and `-object` options into a recordable form. The files that they name are stored with
 //! the recording, and devices that access the host are rejected.
 
-use super::{Planner, Refused, join, pairs, refuse, take};
-use crate::options::{refused_device, replacement_device};
+use super::{ONE_CPU, PlanMode, Planner, Refused, join, pairs, refuse, take};
+use crate::options::{is_cpu_device, refused_device, unreplayable_device};
 
 impl Planner<'_> {
     pub(super) fn object(&mut self, value: &str) -> Result<(), Refused> {
@@ -41,6 +41,10 @@ impl Planner<'_> {
         if let Some(reason) = refused_device(&name) {
             return refuse(format!("-device {name}"), reason);
         }
+        // QEMU refuses to record with `-smp 2`, but does not count the CPUs that `-device` adds.
+        if is_cpu_device(&name) {
+            return self.report_changed(format!("-device {name}"), ONE_CPU);
+        }
         if let Some(id) = take(&mut properties, "chardev") {
             let reason =
                 format!("QEMU records character input only for serial ports; use -serial chardev:{id}");
@@ -63,10 +67,9 @@ impl Planner<'_> {
                 format!("the host file named by {key} cannot be stored with the recording"),
             );
         }
-        if let Some(replacement) = replacement_device(&name) {
-            self.plan.notes.push(format!(
-                "-device {name}: a replay stops when the guest first uses this device; use {replacement} instead"
-            ));
+        // A floppy drive without a disk is harmless.
+        if name != "floppy" || properties.iter().any(|(key, _)| key == "drive") {
+            self.check_replayable(&name, format!("-device {name}"))?;
         }
         if name.starts_with("virtio-net")
             && !properties.iter().any(|(key, _)| key == "tx")
@@ -76,6 +79,37 @@ impl Planner<'_> {
         }
         self.has_net |= properties.iter().any(|(key, _)| key == "netdev");
         self.push("device", join(&properties));
+        Ok(())
+    }
+
+    /// Warns if `device`, which `option` adds, is known not to replay. Rejects the option in strict mode.
+    pub(super) fn check_replayable(&mut self, device: &str, option: String) -> Result<(), Refused> {
+        let Some(reason) = unreplayable_device(device) else { return Ok(()) };
+        if self.target.mode == PlanMode::Strict {
+            return refuse(option, reason);
+        }
+        let warning = format!("{option}: {reason}");
+        if !self.plan.warnings.contains(&warning) {
+            self.plan.warnings.push(warning);
+        }
+        Ok(())
+    }
+
+    /// Checks the USB controller that the board adds for `-usb` or `-machine usb=on`. On q35, it is an EHCI
+    /// controller.
+    pub(super) fn check_default_usb(&mut self) -> Result<(), Refused> {
+        let mut has_usb = false;
+        for (at, argument) in self.plan.arguments.iter().enumerate() {
+            has_usb |= argument == "-usb";
+            if let Some(value) = self.plan.arguments.get(at + 1).filter(|_| argument == "-machine")
+                && let Some(usb) = take(&mut pairs(value), "usb")
+            {
+                has_usb = ["", "on", "yes", "true", "y"].contains(&usb.as_str());
+            }
+        }
+        if has_usb && self.plan.machine.contains("q35") {
+            self.check_replayable("ich9-usb-ehci1", "-usb on q35 (an EHCI controller)".into())?;
+        }
         Ok(())
     }
 }

@@ -44,6 +44,9 @@ impl Planner<'_> {
             self.push("drive", format!("file={placeholder},if=pflash,format=raw,readonly=on{unit}"));
             return Ok(());
         }
+        if interface == "floppy" && self.target.is_x86() {
+            self.check_replayable("floppy", format!("the floppy disk {path}"))?;
+        }
         let id = take(&mut properties, "id");
         for key in HOST_PROPERTIES {
             take(&mut properties, key);

@@ -267,13 +267,52 @@ fn attaches_drives_to_default_bus_of_board() {
 }
 
 /// A device that QEMU cannot replay is accepted with a warning, because the recording still replays up to the
-/// guest's first use of the device.
+/// guest's first use of the device. Strict mode rejects it.
 #[test]
 fn warns_about_devices_that_stop_replay() {
-    let words = ["-device", "nvme,serial=1,drive=d", "-device", "virtio-rng-pci"].map(String::from);
-    let notes = plan(&words, X86).unwrap().notes.join("\n");
-    assert!(notes.contains("nvme") && notes.contains("use virtio-blk-pci instead"), "{notes}");
-    assert!(!notes.contains("rng"), "{notes}");
+    let strict = |line: &str| {
+        let words: Vec<String> = line.split(' ').map(String::from).collect();
+        plan(&words, Target { mode: PlanMode::Strict, ..X86 })
+    };
+    for (line, named, replacement) in [
+        ("-device nvme,serial=1 -device nvme-ns,drive=d -device virtio-rng-pci", "nvme", "virtio-blk-pci"),
+        ("-device serial=1,driver=nvme", "nvme", "virtio-blk-pci"),
+        ("-device sdhci-pci", "sdhci-pci", "virtio-blk-pci"),
+        ("-device usb-ehci", "usb-ehci", "qemu-xhci"),
+        ("-device ich9-usb-ehci2", "ich9-usb-ehci2", "qemu-xhci"),
+        ("-usb -M q35", "-usb", "qemu-xhci"),
+        ("-M pc-q35-7.2,usb=on", "-usb", "qemu-xhci"),
+        ("-fda boot.img", "boot.img", "ide-hd"),
+        ("-device floppy,drive=d", "floppy", "ide-hd"),
+    ] {
+        let is_clear =
+            |text: &str| text.contains(named) && text.contains(&format!("use -device {replacement}"));
+        let warnings = plan_x86(line).unwrap().warnings;
+        assert!(matches!(&warnings[..], [warning] if is_clear(warning)), "{line}: {warnings:?}");
+        assert!(is_clear(&strict(line).unwrap_err().to_string()), "{line}");
+    }
+    for line in ["-M pc -usb", "-M q35", "-M q35 -usb -M usb=off", "-device qemu-xhci", "-device floppy"] {
+        assert_eq!(strict(line).unwrap().warnings, Vec::<String>::new(), "{line}");
+    }
+}
+
+/// A CPU that `-device` adds is handled like `-smp 2`. Recordings that already have one must still open.
+#[test]
+fn drops_cpus_that_device_adds() {
+    for device in [
+        "qemu64-x86_64-cpu,socket-id=0,core-id=1,thread-id=0",
+        "core-id=1,driver=max-s390x-cpu",
+        "power9_v2.0-spapr-cpu-core,core-id=1",
+    ] {
+        let words = ["-machine", "pc,smp.cpus=1,smp.maxcpus=2", "-device", device].map(String::from);
+        let adapted = plan(&words, X86).unwrap();
+        assert!(!adapted.arguments.iter().any(|argument| argument.contains("-cpu")), "{device}");
+        assert!(adapted.notes.iter().any(|note| note.contains("only one CPU")), "{device}");
+        for mode in [PlanMode::Strict, PlanMode::ExistingLog] {
+            assert!(plan(&words, Target { mode, ..X86 }).is_err(), "{device}");
+        }
+    }
+    check(&["-device", "qemu64-x86_64-cpu,core-id=1"].map(String::from)).unwrap();
 }
 
 /// When QEMU has already recorded a log with the command line, host-only options may be dropped, but the
