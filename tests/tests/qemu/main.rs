@@ -9,3 +9,4 @@ mod follow;
 mod heap;
 mod keep_last;
 mod record_replay;
+mod unreplayable_devices;

@@ -52,6 +52,7 @@ pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Resu
     if !is_quiet {
         planned.plan.notes.iter().for_each(|note| eprintln!("heddle: {note}"));
     }
+    planned.plan.warnings.iter().for_each(|warning| eprintln!("heddle: warning: {warning}"));
     let has = |part: &str| command.command.iter().any(|argument| argument.contains(part));
     let is_on_terminal = has("stdio") || (has("-nographic") && !has("-serial"));
     if !is_on_terminal && (command.common.until.is_some() || command.common.prompt.is_some()) {
