@@ -220,6 +220,7 @@ macro_rules! next {
     }};
 }
 
+mod budget;
 mod condition;
 mod console;
 mod exported;
@@ -382,6 +383,9 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if let Some(holds) = field(192).filter(|_| is_recording()) {
         holds.store(paused::hold_timers().is_some().into(), Ordering::Release);
     }
+    if is_recording() {
+        budget::watch_shift();
+    }
     LOG.store(stream, Ordering::Release);
     // QEMU's child processes must not load the tap.
     for name in [c"LD_PRELOAD", c"HEDDLE_TAP_LOG", c"HEDDLE_TAP_RING", c"HEDDLE_TAP_HOLDS"] {
@@ -415,6 +419,7 @@ fn write(byte: u8) {
     unsafe { *RING.load(Ordering::Relaxed).add(PAGE + (at % capacity) as usize) = byte };
     END.store(at + 1, Ordering::Relaxed);
     written.store(at + 1, Ordering::Release);
+    budget::log_written();
 }
 
 /// Returns the index in [`MAP`] of log offset `at`. If the log is growing, waits until the node has fed that byte.

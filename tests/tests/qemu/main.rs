@@ -8,5 +8,6 @@ mod devices;
 mod follow;
 mod heap;
 mod keep_last;
+mod late_timers;
 mod record_replay;
 mod unreplayable_devices;
