@@ -33,7 +33,7 @@ impl AddAssign for Cost {
 }
 
 /// Returns the user plus system CPU seconds of a process or, with `children`, of its terminated children.
-fn process_cpu_seconds(process: &str, children: bool) -> f64 {
+pub fn process_cpu_seconds(process: &str, children: bool) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let at = if children { 13 } else { 11 };
@@ -41,18 +41,22 @@ fn process_cpu_seconds(process: &str, children: bool) -> f64 {
     (tick(at) + tick(at + 1)) / TICKS
 }
 
-/// Returns the CPU seconds of the cluster's components, which are the running children of this process.
-pub fn cluster_cpu_seconds() -> f64 {
-    let own = std::process::id().to_string();
-    let Ok(entries) = std::fs::read_dir("/proc") else { return 0.0 };
+/// Returns the process ids of the children of the process `parent`.
+pub fn children(parent: &str) -> Vec<String> {
+    let Ok(entries) = std::fs::read_dir("/proc") else { return vec![] };
     let ids = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     ids.filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()))
         .filter(|id| {
             let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-            stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1)) == Some(own.as_str())
+            stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1)) == Some(parent)
         })
-        .map(|id| process_cpu_seconds(&id, false) + process_cpu_seconds(&id, true))
-        .sum()
+        .collect()
+}
+
+/// Returns the CPU seconds of the cluster's components, which are the running children of this process.
+pub fn cluster_cpu_seconds() -> f64 {
+    let components = children(&std::process::id().to_string());
+    components.iter().map(|id| process_cpu_seconds(id, false) + process_cpu_seconds(id, true)).sum()
 }
 
 /// Waits up to five seconds for the cluster to become idle, so that leftover work from one run does not count

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod archive;
+mod boot;
 mod cost;
 pub mod fleet;
 mod growth;
@@ -13,7 +14,9 @@ pub mod machine;
 mod night;
 mod peers;
 pub mod qemu;
+pub mod soak;
 pub mod store;
+pub mod verify;
 
 use anyhow::Result;
 use cost::{median, quartiles};
@@ -37,6 +40,8 @@ pub async fn run(args: Args) -> Result<u8> {
         Command::Bench(Bench::Store(command)) => store::store(command, args.output).await,
         Command::Bench(Bench::Archive(command)) => archive::archive(command, args.output).await,
         Command::Bench(Bench::Fleet(command)) => fleet::fleet(command, args.output).await,
+        Command::Bench(Bench::Soak(command)) => soak::soak(command, args.output).await,
+        Command::Bench(Bench::Verify(command)) => verify::verify(command, args.output).await,
         _ => Err(coded(USAGE, "heddle-bench runs only `heddle bench`; use heddle for other commands")),
     }
 }
@@ -64,7 +69,7 @@ struct Measurement {
     /// The reason why the measurement was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    /// Heddle's value and the baseline's value in each pair of concurrent runs.
+    /// Heddle's value and the baseline's value in each pair of runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pairs: Option<Vec<(f64, f64)>>,
     /// The lower and upper quartiles of the pairs' ratios.
@@ -134,7 +139,7 @@ impl Rows {
     }
 
     /// Adds a row for a measurement that was repeated several times. Each pair holds Heddle's value and the
-    /// baseline's value from two runs that executed at the same time.
+    /// baseline's value from two runs that executed at the same time or back to back.
     ///
     /// The row reports Heddle's median, the baseline's median, and the median of the pairs' ratios. It also
     /// lists all pairs and the quartiles of the ratios, which show how noisy the result is.
@@ -159,6 +164,11 @@ impl Rows {
             reason: Some(reason.into()),
             ..Measurement::default()
         });
+    }
+
+    /// Returns whether any row misses its target.
+    pub fn has_missed_target(&self) -> bool {
+        self.0.iter().any(|row| row.holds == Some(false))
     }
 
     /// Prints all rows.

@@ -19,6 +19,12 @@ pub enum Bench {
     Fleet(BenchFleet),
     /// Measure the size and replay speed of archived Linux boots.
     Archive(BenchArchive),
+    /// Record and replay varied Linux boots on a loaded host, and count the verdicts.
+    ///
+    /// Exits with 3 if a result misses its target.
+    Soak(BenchSoak),
+    /// Compare verification during a recording with a separate replay.
+    Verify(BenchVerify),
 }
 
 /// The arguments of `heddle bench machine`.
@@ -165,4 +171,55 @@ pub struct BenchArchive {
     /// Path of rclone, to compare the upload speed with. Requires an s3:// location in --url.
     #[arg(long, value_name = "PROGRAM")]
     pub rclone: Option<PathBuf>,
+}
+
+/// The arguments of `heddle bench soak`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchSoak {
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("boots").help("Linux boots with varied boards, shifts, snapshots and endings"),
+        PossibleValue::new("checks").help("An injected fault, a log that cannot be replayed, and a paused replay"),
+    ])]
+    pub part: Vec<String>,
+    /// Number of boots to record and replay.
+    #[arg(long, default_value_t = 30, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub boots: u32,
+    /// Number of boots that run at the same time.
+    #[arg(long, default_value_t = 2, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=256))]
+    pub jobs: u32,
+    /// Number of busy loops that compete with the guests for the CPU.
+    #[arg(long, default_value_t = 2, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(0..=1024))]
+    pub load: u32,
+    /// Seed that chooses the settings of the first boot; each later boot uses the next number. The default is
+    /// random.
+    #[arg(long, value_name = "N")]
+    pub seed: Option<u64>,
+    /// Directory of the Linux guests that `tests/linux-guest` and `tests/foreign-guests` create.
+    #[arg(long, value_name = "DIR", default_value = "target/guests")]
+    pub guests: PathBuf,
+    /// Directory to which boots that do not match are exported.
+    #[arg(long, value_name = "DIR", default_value = "soak-failures")]
+    pub failures: PathBuf,
+    /// Also replay a file from `heddle export`, and check that the verdict is match, diverged, unreplayable or
+    /// inconclusive (repeatable).
+    #[arg(long, value_name = "VERDICT=FILE")]
+    pub expect: Vec<String>,
+}
+
+/// The arguments of `heddle bench verify`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchVerify {
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("builtin").help("The bundled guest on the built-in machine"),
+        PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
+    ])]
+    pub part: Vec<String>,
+    /// Directory of the Linux guest that `tests/linux-guest` creates.
+    #[arg(long, value_name = "DIR", default_value = "target/guests")]
+    pub guests: PathBuf,
+    /// Number of pairs of runs. The median is reported.
+    #[arg(long, default_value_t = 5, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
 }

@@ -1,0 +1,75 @@
+//! A short Linux boot on QEMU, for the benchmarks that record many of them.
+
+use anyhow::Result;
+use heddle_cli::exit::{USAGE, coded};
+use heddle_node::qemu::install::builds::QemuBuild;
+use std::path::Path;
+
+/// The line that the guest prints when its kernel has booted.
+pub const BOOTED: &str = "guest: up";
+/// The line that the guest prints when it has finished its work.
+pub const DONE: &str = "guest: done";
+
+/// Kernel options that skip self-tests and unused subsystems, which take two thirds of a boot.
+const FAST: &str = "quiet panic=-1 cryptomgr.notests lpj=4000000 \
+    initcall_blacklist=trace_eval_init,tracer_init_tracefs,load_system_certificate_list,inet6_init";
+
+/// A QEMU board, and the Linux guest for it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Board {
+    pub name: &'static str,
+    program: &'static str,
+    options: &'static str,
+    console: &'static str,
+    /// The kernel and the initial RAM disk, relative to the directory of guests.
+    files: [&'static str; 2],
+    /// The command that creates the files.
+    script: &'static str,
+}
+
+pub const PC: Board = Board {
+    name: "pc",
+    program: "qemu-system-x86_64",
+    options: "-M pc -m 128 -vga none",
+    console: "ttyS0",
+    files: ["vmlinuz", "initrd"],
+    script: "tests/linux-guest",
+};
+pub const Q35: Board = Board { name: "q35", options: "-M q35 -m 128 -vga none", ..PC };
+pub const ARM_VIRT: Board = Board {
+    name: "aarch64 virt",
+    program: "qemu-system-aarch64",
+    options: "-M virt -cpu cortex-a57 -m 192",
+    console: "ttyAMA0",
+    files: ["arm64/kernel", "arm64/initrd"],
+    script: "tests/foreign-guests arm64",
+};
+
+impl Board {
+    /// Checks that the board's QEMU is installed, and that its guest is in the directory `guests`.
+    pub fn check(&self, guests: &Path) -> Result<()> {
+        if let Some(file) = self.files.iter().map(|file| guests.join(file)).find(|file| !file.is_file()) {
+            let message =
+                format!("{} does not exist; run {} to create the guest", file.display(), self.script);
+            return Err(coded(USAGE, message));
+        }
+        QemuBuild::probe(Path::new(self.program))?;
+        Ok(())
+    }
+
+    /// Returns the command line of a QEMU whose guest boots, hashes a file, sleeps for `idle_seconds` and
+    /// powers off.
+    pub fn command_line(&self, guests: &Path, shift: &str, idle_seconds: u32) -> Vec<String> {
+        let fixed = format!("{} {} -nographic -no-reboot -nic none", self.program, self.options);
+        let mut line: Vec<String> = fixed.split(' ').map(String::from).collect();
+        let [kernel, initrd] = self.files.map(|file| guests.join(file).display().to_string());
+        let script = format!(
+            "echo {BOOTED}; /bin/busybox md5sum /bin/busybox; echo {DONE}; \
+             /bin/busybox sleep {idle_seconds}; /bin/busybox poweroff -f"
+        );
+        let append = format!("console={} {FAST} rdinit=/bin/busybox -- sh -c \"{script}\"", self.console);
+        line.extend(["-kernel".into(), kernel, "-initrd".into(), initrd, "-append".into(), append]);
+        line.extend(["-icount".into(), format!("shift={shift}")]);
+        line
+    }
+}

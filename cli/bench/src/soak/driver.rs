@@ -1,0 +1,122 @@
+//! Runs the `heddle` commands of the soak benchmark, each with a time limit.
+
+use super::variant::{Ending, Variant};
+use crate::boot::{BOOTED, DONE};
+use anyhow::{Context, Result, ensure};
+use heddle_cli::exit::TIMEOUT;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+
+pub const MATCH: &str = "match";
+pub const INCONCLUSIVE: &str = "inconclusive";
+
+/// The time after which a command is killed.
+const COMMAND_LIMIT: Duration = Duration::from_secs(600);
+/// The `--timeout` of a replay, which is shorter so that the command can report it.
+const REPLAY_LIMIT: &str = "9m";
+/// How long a guest sleeps before it powers off, if something else should end its recording first.
+const IDLE_SECONDS: u32 = 120;
+
+/// Runs `heddle` on the benchmark's cluster.
+pub struct Driver {
+    /// The cluster's directory.
+    pub cluster: PathBuf,
+    /// The directory with the Linux guests.
+    pub guests: PathBuf,
+}
+
+impl Driver {
+    pub fn heddle(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(crate::heddle());
+        command.arg("--cluster").arg(&self.cluster).args(arguments);
+        command
+    }
+
+    /// Records a boot, and ends the recording as `variant` specifies.
+    pub async fn record_boot(&self, name: &str, variant: &Variant) -> Result<()> {
+        let mut command = self.heddle(&["record", "qemu", "--name", name]);
+        command.args(variant.snapshots.record_options());
+        if variant.ending == Ending::Until {
+            command.args(["--until", DONE]);
+        }
+        let idle_seconds = if variant.ending == Ending::PowerOff { 0 } else { IDLE_SECONDS };
+        command.arg("--").args(variant.board.command_line(&self.guests, variant.shift, idle_seconds));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut recorder = command.spawn().context("cannot start heddle record")?;
+        let pid =
+            recorder.id().and_then(|id| Pid::from_raw(id as i32)).context("heddle record has exited")?;
+        let console = recorder.stdout.take().expect("standard output is piped");
+        let signal = match variant.ending {
+            Ending::Terminate => Some(Signal::TERM),
+            Ending::Interrupt => Some(Signal::INT),
+            Ending::PowerOff | Ending::Until => None,
+        };
+        // The recorder is reaped only after its console has closed, so `pid` cannot name another process.
+        let recorded = async {
+            let (mut lines, mut has_booted) = (BufReader::new(console).split(b'\n'), false);
+            while let Some(line) = lines.next_segment().await? {
+                if !has_booted && String::from_utf8_lossy(&line).contains(BOOTED) {
+                    has_booted = true;
+                    if let Some(signal) = signal {
+                        sleep(variant.signal_delay).await;
+                        kill_process(pid, signal)?;
+                    }
+                }
+            }
+            anyhow::Ok((has_booted, recorder.wait_with_output().await?))
+        };
+        let (has_booted, output) = timeout(COMMAND_LIMIT, recorded).await.context("heddle record hung")??;
+        // A recorder that handles a signal may report it in its exit code, but must not be killed by it.
+        let has_ended_well = output.status.success()
+            || signal.is_some_and(|signal| output.status.code() == Some(128 + signal.as_raw()));
+        ensure!(has_ended_well, "heddle record failed with {}", describe(&output));
+        ensure!(
+            has_booted,
+            "the guest did not print {BOOTED:?}; heddle record ended with {}",
+            describe(&output)
+        );
+        Ok(())
+    }
+
+    /// Replays a recording, and returns the conclusion.
+    pub async fn replay(&self, name: &str, options: &[&str]) -> Result<String> {
+        let mut command = self.heddle(&["replay", name, "-o", "json", "--timeout", REPLAY_LIMIT]);
+        let output = finish(command.args(options)).await?;
+        let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        match result["conclusion"].as_str().or(result["verdict"].as_str().filter(|word| *word != "error")) {
+            Some(conclusion) => Ok(conclusion.into()),
+            None if output.status.code() == Some(TIMEOUT.into()) => Ok(INCONCLUSIVE.into()),
+            None => {
+                anyhow::bail!("heddle replay reported no conclusion, and ended with {}", describe(&output))
+            }
+        }
+    }
+
+    /// Exports a recording to a file in `dir`.
+    pub async fn export(&self, name: &str, dir: &Path) -> Result<()> {
+        succeed(self.heddle(&["export", name, "--to"]).arg(dir)).await.map(drop)
+    }
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+pub async fn succeed(command: &mut Command) -> Result<String> {
+    let output = finish(command).await?;
+    ensure!(output.status.success(), "{:?} failed with {}", command.as_std(), describe(&output));
+    Ok(String::from_utf8_lossy(&output.stdout).into())
+}
+
+async fn finish(command: &mut Command) -> Result<Output> {
+    let text = format!("{:?}", command.as_std());
+    let output = timeout(COMMAND_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    output.with_context(|| format!("{text} hung"))?.with_context(|| format!("cannot start {text}"))
+}
+
+fn describe(output: &Output) -> String {
+    format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())
+}
