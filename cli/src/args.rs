@@ -21,7 +21,9 @@ mod values;
 
 pub use archive::{Apply, Archive, ArchiveTargets, Audit, Backup, Restore, Set};
 pub use batch::{Accept, BatchSelection, Cancel, Rerun, Retry, Scheduling, WaitFor};
-pub use bench::{Bench, BenchArchive, BenchFleet, BenchMachine, BenchQemu, BenchStore};
+pub use bench::{
+    Bench, BenchArchive, BenchFleet, BenchMachine, BenchQemu, BenchSoak, BenchStore, BenchVerify,
+};
 pub use cluster::{
     AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Up,
 };
