@@ -3,7 +3,7 @@
 use super::variant::{Ending, Variant};
 use crate::boot::{BOOTED, DONE};
 use anyhow::{Context, Result, ensure};
-use heddle_cli::exit::TIMEOUT;
+use heddle_cli::exit::{INTERRUPTED, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -72,9 +72,9 @@ impl Driver {
             anyhow::Ok((has_booted, recorder.wait_with_output().await?))
         };
         let (has_booted, output) = timeout(COMMAND_LIMIT, recorded).await.context("heddle record hung")??;
-        // A recorder that handles a signal may report it in its exit code, but must not be killed by it.
-        let has_ended_well = output.status.success()
-            || signal.is_some_and(|signal| output.status.code() == Some(128 + signal.as_raw()));
+        // The recorder reports both signals with the same exit code.
+        let has_ended_well =
+            output.status.success() || (signal.is_some() && output.status.code() == Some(INTERRUPTED.into()));
         ensure!(has_ended_well, "heddle record failed with {}", describe(&output));
         ensure!(
             has_booted,
