@@ -73,6 +73,12 @@ pub trait HostInterface {
     /// Returns whether the host wants the run to stop. The machine polls this method every 131,072
     /// instructions, at the next basic block boundary.
     fn must_stop(&mut self) -> bool;
+
+    /// Tells the host that the guest has looked for console input and found none, after printing `printed_bytes`
+    /// in total. Returns whether the run must end with [`Exit::Work`], so that the host can send input.
+    fn note_console_poll(&mut self, _printed_bytes: u64) -> bool {
+        false
+    }
 }
 
 /// A stub host for testing the machine in isolation. Its clocks return the icount, and it never stops a run.

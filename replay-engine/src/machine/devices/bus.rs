@@ -53,6 +53,9 @@ impl Machine {
             }
             // An aligned access of any size reads only the one-byte register at its address.
             map::UART..=0x1000_00ff if pa % size as u64 == 0 => {
+                if self.uart.is_empty_poll(pa - map::UART) {
+                    self.report_console_poll(host);
+                }
                 let value = self.uart.load(pa - map::UART, self.version);
                 self.update_lines();
                 Some(u64::from(value))
@@ -203,6 +206,13 @@ impl Machine {
         // replay must then end here.
         self.request_work_exit();
         host.read_clock(ClockKind::Host, self.instruction_time(), self.icount, &self.hart)
+    }
+
+    /// Tells the host that the guest has looked for console input and found none.
+    pub(in crate::machine) fn report_console_poll(&mut self, host: &mut dyn HostInterface) {
+        if host.note_console_poll(self.uart.output.bytes) {
+            self.request_work_exit();
+        }
     }
 
     /// Makes `Machine::run` return `Exit::Work` after the current instruction.

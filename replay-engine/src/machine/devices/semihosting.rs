@@ -93,7 +93,10 @@ impl Machine {
                 self.set_x(10, result);
                 pc.wrapping_add(4)
             }
-            None => pc,
+            None => {
+                self.report_console_poll(host);
+                pc
+            }
         }
     }
 

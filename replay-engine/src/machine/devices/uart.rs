@@ -132,6 +132,21 @@ impl Uart {
         self.backlog.len()
     }
 
+    /// Returns whether the receive interrupt is enabled and the guest has read all input.
+    pub fn awaits_input(&self) -> bool {
+        self.ier & IER_DATA != 0 && self.is_empty()
+    }
+
+    /// Returns whether reading the register at `offset` looks for input, and would find none. Those registers are
+    /// the receive buffer and the line status.
+    pub fn is_empty_poll(&self, offset: u64) -> bool {
+        matches!(offset, 0 | 5) && self.is_empty()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.fifo.is_empty() && self.backlog.is_empty()
+    }
+
     /// Removes and returns the next input byte without going through the registers. Semihosting uses this to
     /// read the console.
     pub fn take_input(&mut self) -> Option<u8> {
