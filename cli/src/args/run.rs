@@ -23,7 +23,9 @@ pub struct Run {
     /// Stop the program after this many instructions, such as 500M.
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     pub max_instructions: Option<u64>,
-    /// Send standard input to the guest's console. Console output always goes to standard output.
+    /// Send standard input even if the guest does not wait for it, and let an idle guest wait for input indefinitely.
+    ///
+    /// By default, Heddle reads a line of standard input each time the guest waits for input.
     #[arg(long)]
     pub console: bool,
     /// Write the signature of a RISC-V architectural test to this file.

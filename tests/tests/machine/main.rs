@@ -12,3 +12,4 @@ mod positions;
 mod qemu_virt;
 mod races;
 mod run;
+mod run_input;

@@ -1,5 +1,6 @@
 //! `heddle run`: runs a bare-metal ELF file on the built-in machine, without recording it.
 
+mod input;
 mod signature;
 
 use crate::args::Run;
@@ -14,20 +15,16 @@ use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};
 use heddle_replay_engine::machine::{Machine, MachineVersion};
 use heddle_replay_engine::standalone::{Standalone, StopReason};
-use std::io::{ErrorKind, Read, Write};
+use input::Input;
+use std::io::{ErrorKind, Write};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Each instruction takes 2^SHIFT nanoseconds of guest time. Recordings use the same default.
 const SHIFT: u32 = 3;
 /// The number of instructions between two polls of the console. Executing them takes a few milliseconds.
 const SLICE: u64 = 1_000_000;
-/// The maximum number of input chunks that are queued for the guest. Reading standard input pauses while the
-/// queue is full.
-const INPUT_CHUNKS: usize = 16;
-const INPUT_BYTES: usize = 256;
 
 /// Runs the guest and returns its exit code.
 pub async fn run(command: Run) -> Result<u8> {
@@ -43,10 +40,11 @@ fn run_blocking(command: &Run) -> Result<u8> {
     let machine = load(command, elf)?;
     let epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut guest = Standalone::new(machine, epoch.as_nanos() as i64);
-    let mut input = if command.console { Some(spawn_stdin_reader()?) } else { None };
+    let mut input = Input::new(command.console);
     let limit = command.max_instructions.unwrap_or(u64::MAX);
     loop {
-        let pause = guest.run(guest.machine().icount().saturating_add(SLICE).min(limit));
+        let until = guest.machine().icount().saturating_add(SLICE).min(limit);
+        let pause = run_with_input(&mut guest, &mut input, until)?;
         print(&guest.machine_mut().take_console())?;
         match pause {
             StopReason::PoweredOff => {
@@ -65,21 +63,47 @@ fn run_blocking(command: &Run) -> Result<u8> {
                         return Err(error);
                     }
                 }
-                forward_input(&mut guest, &mut input);
+                // A guest that is busy until an interrupt arrives does not visibly wait for input.
+                while (guest.awaits_input_interrupt() || (command.console && guest.accepts_input()))
+                    && let Some(line) = input.read_line()
+                {
+                    guest.send_input(line);
+                }
             }
             // All harts are waiting and no timer is set, so only console input can wake the guest.
-            StopReason::Stuck => match input.as_ref().and_then(|input| input.recv().ok()) {
-                Some(data) => guest.send_input(data),
-                None => {
-                    let text = format!(
-                        "the guest is waiting forever at {}: no timer is set and nothing else can wake it",
-                        location(guest.machine())
-                    );
-                    return Err(coded(UNEXPECTED, text));
+            StopReason::Stuck => {
+                let can_wake = guest.awaits_input_interrupt();
+                match can_wake.then(|| input.wait_for_line()).flatten() {
+                    Some(line) => guest.send_input(line),
+                    None => return Err(stuck_error(guest.machine(), can_wake && !input.has_ended())),
                 }
-            },
+            }
         }
     }
+}
+
+/// Runs the guest up to icount `until`, and sends it a line of input whenever it waits for one.
+fn run_with_input(guest: &mut Standalone, input: &mut Input, until: u64) -> Result<StopReason> {
+    while !input.has_ended() {
+        if let Some(stop) = guest.run_until_input_wait(until) {
+            return Ok(stop);
+        }
+        // Print the guest's prompt first, because the sender may be waiting for it.
+        print(&guest.machine_mut().take_console())?;
+        let Some(line) = input.read_line() else { break };
+        guest.send_input(line);
+    }
+    Ok(guest.run(until))
+}
+
+/// Returns the error for an idle guest without a timer. `may_get_input` is true if later input could wake it.
+fn stuck_error(machine: &Machine, may_get_input: bool) -> anyhow::Error {
+    let reason = match may_get_input {
+        true => "standard input is silent; pass --console to keep waiting for input",
+        false => "nothing else can wake it",
+    };
+    let text = format!("the guest is waiting forever at {}: no timer is set and {reason}", location(machine));
+    coded(UNEXPECTED, text)
 }
 
 /// Returns an error if the guest is stuck in a trap loop or has reached the instruction limit.
@@ -148,37 +172,6 @@ fn load(command: &Run, elf: Vec<u8>) -> Result<Machine> {
         LoadError::OutOfMemory(_) => BadRequest::from(error).into(),
         _ => invalid_file(&command.elf, &error.to_string()),
     })
-}
-
-/// Starts a thread that reads standard input, and returns the channel on which it sends the chunks.
-fn spawn_stdin_reader() -> Result<Receiver<Vec<u8>>> {
-    let (sender, receiver) = sync_channel(INPUT_CHUNKS);
-    let read = move || {
-        let mut buffer = [0; INPUT_BYTES];
-        while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
-            if sender.send(buffer[..count].to_vec()).is_err() {
-                return;
-            }
-        }
-    };
-    std::thread::Builder::new()
-        .name("console".into())
-        .spawn(read)
-        .context("cannot start the console thread")?;
-    Ok(receiver)
-}
-
-/// Passes pending input to the guest until its input buffer is full.
-fn forward_input(guest: &mut Standalone, input: &mut Option<Receiver<Vec<u8>>>) {
-    while let Some(typed) = input
-        && guest.accepts_input()
-    {
-        match typed.try_recv() {
-            Ok(data) => guest.send_input(data),
-            Err(TryRecvError::Empty) => return,
-            Err(TryRecvError::Disconnected) => *input = None,
-        }
-    }
 }
 
 /// Prints console output. If standard output was closed, ends the run with exit code 0.
