@@ -43,8 +43,9 @@ const COUNT_KEYS: &[&str] = &[
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector(Vec<Term>);
 
+/// One condition of a selector, such as `suite=nightly`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Term {
+pub struct Term {
     key: String,
     test: Test,
 }
@@ -74,6 +75,10 @@ enum Reason {
     Syntax,
     #[error("the operators >= and <= are not supported; use > or <")]
     OrEqual,
+    #[error("separate the terms with commas, as in suite=nightly,age<7d")]
+    Separator,
+    #[error("quotes are not part of the selector syntax; remove them")]
+    Quote,
     #[error(transparent)]
     Bound(UnitError),
 }
@@ -82,8 +87,28 @@ impl FromStr for Selector {
     type Err = BadSelector;
 
     fn from_str(text: &str) -> Result<Selector, BadSelector> {
-        split_terms(text).into_iter().map(parse_term).collect::<Result<_, _>>().map(Selector)
+        let parse = |term| parse_term(term).map_err(with_likely_cause);
+        split_terms(text).into_iter().map(parse).collect::<Result<_, _>>().map(Selector)
     }
+}
+
+/// Replaces the reason for an invalid term if the term would be valid without its quotes, or if it consists of
+/// several terms with the wrong separator.
+fn with_likely_cause(error: BadSelector) -> BadSelector {
+    let term = error.term.as_str();
+    // A single word is a valid term, but it is more likely a mistyped operator, as in `team of kernel`.
+    let is_evident_term = |text: &str| text.contains(['=', '<', '>', '!', '(']) && parse_term(text).is_ok();
+    let is_joined = term.match_indices([' ', '\t', '\n', ';', '&']).any(|(at, _)| {
+        let (first, rest) = (&term[..at], term[at..].trim_start_matches([' ', '\t', '\n', ';', '&']));
+        let has_connector = rest.starts_with("and ") || term[at..].trim_start().starts_with([';', '&']);
+        parse_term(first).is_ok() && (has_connector || is_evident_term(first) || is_evident_term(rest))
+    });
+    let reason = match error.reason {
+        _ if parse_term(&term.replace(['"', '\''], "")).is_ok() => Reason::Quote,
+        Reason::Syntax | Reason::Bound(_) if is_joined => Reason::Separator,
+        reason => reason,
+    };
+    BadSelector { reason, term: error.term }
 }
 
 /// Returns whether a parenthesis after `before` opens an `in` or `notin` list. Any other parenthesis belongs to a
@@ -171,18 +196,12 @@ fn numeric_value(key: &str, value: &str) -> Option<u64> {
 impl Selector {
     /// Returns whether a resource matches all terms. `value` returns the resource's label or field for a key.
     pub fn selects(&self, value: impl Fn(&str) -> Option<String>) -> bool {
-        self.0.iter().all(|term| {
-            let actual = value(&term.key);
-            let number = || actual.as_deref().and_then(|actual| numeric_value(&term.key, actual));
-            match &term.test {
-                Test::In(values) => actual.as_ref().is_some_and(|actual| values.contains(actual)),
-                Test::NotIn(values) => actual.as_ref().is_none_or(|actual| !values.contains(actual)),
-                Test::Exists => actual.is_some(),
-                Test::Missing => actual.is_none(),
-                Test::Above(bound) => number().is_some_and(|actual| actual > *bound),
-                Test::Below(bound) => number().is_some_and(|actual| actual < *bound),
-            }
-        })
+        self.0.iter().all(|term| term.accepts(value(&term.key).as_deref()))
+    }
+
+    /// Returns the terms in the order in which they were written.
+    pub fn terms(&self) -> &[Term] {
+        &self.0
     }
 
     /// Returns a copy of the selector for a field whose value is `yes` if it is set. The term `KEY` becomes `KEY=yes`,
@@ -228,20 +247,66 @@ impl Selector {
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, Term { key, test }) in self.0.iter().enumerate() {
-            f.write_str(if at > 0 { "," } else { "" })?;
-            match test {
-                Test::In(values) if values.len() == 1 => write!(f, "{key}={}", values[0])?,
-                Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values[0])?,
-                Test::In(values) => write!(f, "{key} in ({})", values.join(","))?,
-                Test::NotIn(values) => write!(f, "{key} notin ({})", values.join(","))?,
-                Test::Exists => write!(f, "{key}")?,
-                Test::Missing => write!(f, "!{key}")?,
-                Test::Above(bound) => write!(f, "{key}>{bound}")?,
-                Test::Below(bound) => write!(f, "{key}<{bound}")?,
-            }
+        for (at, term) in self.0.iter().enumerate() {
+            write!(f, "{}{term}", if at > 0 { "," } else { "" })?;
         }
         Ok(())
+    }
+}
+
+impl From<Term> for Selector {
+    fn from(term: Term) -> Selector {
+        Selector(vec![term])
+    }
+}
+
+impl Term {
+    /// Returns the name of the label or field that the term tests.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Returns the values of an `=`, `!=`, `in` or `notin` term. Other terms have none.
+    pub fn values(&self) -> &[String] {
+        match &self.test {
+            Test::In(values) | Test::NotIn(values) => values,
+            _ => &[],
+        }
+    }
+
+    /// Returns whether the term matches a resource that lacks its key, as `!=`, `notin` and `!KEY` do.
+    pub fn is_negative(&self) -> bool {
+        self.accepts(None)
+    }
+
+    /// Returns whether the term matches a resource that has the value `actual` under the term's key.
+    fn accepts(&self, actual: Option<&str>) -> bool {
+        let number = || actual.and_then(|actual| numeric_value(&self.key, actual));
+        let is_listed = |values: &[String]| values.iter().any(|value| Some(value.as_str()) == actual);
+        match &self.test {
+            Test::In(values) => is_listed(values),
+            Test::NotIn(values) => !is_listed(values),
+            Test::Exists => actual.is_some(),
+            Test::Missing => actual.is_none(),
+            Test::Above(bound) => number().is_some_and(|actual| actual > *bound),
+            Test::Below(bound) => number().is_some_and(|actual| actual < *bound),
+        }
+    }
+}
+
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = &self.key;
+        match &self.test {
+            Test::In(values) if values.len() == 1 => write!(f, "{key}={}", values[0]),
+            Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values[0]),
+            Test::In(values) => write!(f, "{key} in ({})", values.join(",")),
+            Test::NotIn(values) => write!(f, "{key} notin ({})", values.join(",")),
+            Test::Exists => write!(f, "{key}"),
+            Test::Missing => write!(f, "!{key}"),
+            Test::Above(bound) => write!(f, "{key}>{bound}"),
+            Test::Below(bound) => write!(f, "{key}<{bound}"),
+        }
     }
 }
 
@@ -327,6 +392,22 @@ mod tests {
     fn error_names_the_expected_unit() {
         let error = "age<5K".parse::<Selector>().unwrap_err().to_string();
         assert!(error.contains("\"5K\" is not a duration"), "{error}");
+    }
+
+    #[test]
+    fn error_names_a_wrong_separator_or_quotes() {
+        for (text, expected) in [
+            ("age<7d suite=a", Reason::Separator),
+            ("age<7d && size>1M", Reason::Separator),
+            ("flaky and slow", Reason::Separator),
+            ("flaky suite=a", Reason::Separator),
+            ("team in (a,b) suite=a", Reason::Separator),
+            ("'age<7d'", Reason::Quote),
+            ("suite of nightly", Reason::Syntax),
+            ("suite in nightly", Reason::Syntax),
+        ] {
+            assert_eq!(text.parse::<Selector>().unwrap_err().reason, expected, "{text}");
+        }
     }
 
     #[test]
