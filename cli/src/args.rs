@@ -1,16 +1,19 @@
 //! The command line: the list of commands, and the options that all of them share.
 //!
 //! The doc comments on commands and options are the `--help` text. The first paragraph is the summary that `-h`
-//! prints. A new command also needs a group in `help.rs` and an example in `examples.txt`.
+//! prints. A new command also needs a group in `help.rs` and an example in `examples.txt`, and a new option needs an
+//! entry in `applicability/table.rs`.
 //!
 //! Released flags keep working, so a renamed flag keeps its old name as a hidden `alias`.
 
+mod applicability;
 mod archive;
 mod batch;
 mod bench;
 mod cluster;
 mod help;
 mod inspect;
+mod number_errors;
 mod record;
 mod recordings;
 mod replay;
@@ -34,7 +37,9 @@ pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
 pub use values::{MemoryRange, PositionArg, Sample, ValueError};
 
-use clap::{Args as ClapArgs, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// The upper bound of `--harts`, in the type that clap's ranges use.
@@ -75,6 +80,23 @@ impl CommandFactory for Args {
 }
 
 impl Parser for Args {}
+
+impl Args {
+    /// Parses a command line, and checks that each option has an effect. Returns the arguments, and a warning for
+    /// each option that has no effect but is accepted for compatibility.
+    pub fn parse_checked(
+        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<(Args, Vec<String>), clap::Error> {
+        let mut root = Args::command();
+        let matches = root.try_get_matches_from_mut(words).map_err(number_errors::explain)?;
+        let ignored = applicability::find_ignored(&root, &matches);
+        if let Some(refused) = ignored.iter().find(|ignored| ignored.is_refused) {
+            return Err(clap::Error::raw(ErrorKind::ArgumentConflict, format!("{}\n", refused.message)));
+        }
+        let args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
+        Ok((args, ignored.into_iter().map(|ignored| ignored.message).collect()))
+    }
+}
 
 /// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -117,6 +139,8 @@ pub enum Command {
     ///
     /// The program runs on the built-in machine and needs no cluster. Every hart starts at the ELF entry point in
     /// machine mode, with its hart id in a0 and the address of the device tree in a1.
+    ///
+    /// The console prints to standard output, and reads standard input when the program waits for input.
     ///
     /// The program exits by writing to the test finisher device or to its `tohost` symbol, or by semihosting.
     /// Heddle limits the program's exit code to 65535 and exits with the low byte of the result. If a nonzero

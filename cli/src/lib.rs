@@ -25,10 +25,10 @@ mod process;
 pub mod progress;
 pub mod recordings;
 mod replacement;
+mod selection;
 pub mod serve;
 pub mod verification;
 
-use clap::Parser;
 use heddle_node::qemu::process::namespace;
 use std::process::ExitCode;
 
@@ -42,14 +42,26 @@ pub fn main() -> ExitCode {
         output::eprint_line(format_args!("heddle: cannot enter the emulator's sandbox: {error:#}"));
         return ExitCode::from(exit::UNEXPECTED);
     }
-    start(commands::run)
+    // `heddle bench` passes its command line to `heddle-bench`, which prints the warnings about it.
+    start_with(commands::run, |command| !matches!(command, args::Command::Bench(_)))
 }
 
 /// Parses the command line, calls `run` on a new async runtime, and returns the exit code. `heddle-bench`
-/// starts here too.
+/// starts here.
 pub fn start<F: Future<Output = anyhow::Result<u8>>>(run: impl FnOnce(args::Args) -> F) -> ExitCode {
+    start_with(run, |_| true)
+}
+
+fn start_with<F: Future<Output = anyhow::Result<u8>>>(
+    run: impl FnOnce(args::Args) -> F,
+    prints_warnings: impl FnOnce(&args::Command) -> bool,
+) -> ExitCode {
     process::prepare();
-    let args = args::Args::parse();
+    let (args, warnings) =
+        args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    if prints_warnings(&args.command) {
+        warnings.iter().for_each(|warning| output::eprint_line(format_args!("heddle: warning: {warning}")));
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -3,8 +3,9 @@
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
-use crate::listing::{add_replay_results, needs_replay_results, recording_view};
-use crate::output::{self, counted, plain};
+use crate::listing::{Query, add_replay_results, needs_replay_results, recording_view};
+use crate::output::{self, counted, plain, quoted};
+use crate::selection::{self, Purpose};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
@@ -47,19 +48,47 @@ fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
 
 /// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
 pub async fn selected(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
+    selected_for(cluster, selector, Purpose::Use).await
+}
+
+/// Like [`selected`], but checks the selector as strictly as `purpose` requires. For a retention policy, the result
+/// may be empty.
+pub(crate) async fn selected_for(
+    cluster: &Cluster,
+    selector: &Selector,
+    purpose: Purpose,
+) -> Result<Vec<Recording>> {
     let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
-    list.retain(|recording| recording.row.state != RecordingState::Recording);
     let mut views: Vec<_> = list.iter().map(recording_view).collect();
     if needs_replay_results(selector) {
         add_replay_results(cluster, &mut views).await?;
     }
+    selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
+        .await?;
     let (mut views, now) = (views.iter(), unix_ms());
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
-    if list.is_empty() {
-        return Err(coded(NOTHING, format!("no recording matches the selector {selector}")));
+    let matched = list.len();
+    list.retain(|recording| recording.row.state != RecordingState::Recording);
+    if list.is_empty() && !matches!(purpose, Purpose::Retention { .. }) {
+        let (selector, running) = (quoted(&selector.to_string()), counted(matched, "matching recording"));
+        let text =
+            format!("no finished recording matches the selector {selector}; skipped {running} in progress");
+        return Err(coded(NOTHING, text));
     }
     Ok(list)
+}
+
+/// Returns the recordings that match `selector` or, without a selector, the recording called `name`.
+pub async fn selected_or_named(
+    cluster: &Cluster,
+    selector: Option<&Selector>,
+    name: &str,
+) -> Result<Vec<Recording>> {
+    match selector {
+        Some(selector) => selected(cluster, selector).await,
+        None => Ok(vec![find(&cluster.store, name).await?]),
+    }
 }
 
 /// Parses the values of `--label KEY=VALUE` options.
@@ -84,14 +113,21 @@ pub fn reject_qemu_option(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
 /// Prints the recordings that a `--dry-run` selected. `action` is a past participle such as "deleted".
 pub fn print_dry_run(selected: &[Recording], action: &str, format: Format) -> Result<u8> {
     if output::is_machine_readable(format) {
-        output::table::list(format, &selected.iter().map(recording_view).collect::<Vec<_>>())?;
-        return Ok(OK);
+        return print_for_programs(selected, format).map(|()| OK);
     }
     for recording in selected {
         output::line(name_and_id(recording))?;
     }
     output::line(format!("{} would be {action}", counted(selected.len(), "recording")))?;
     Ok(OK)
+}
+
+/// Lists the recordings that a command has processed, if `format` is meant for programs.
+pub fn print_for_programs(recordings: &[Recording], format: Format) -> Result<()> {
+    if !output::is_machine_readable(format) {
+        return Ok(());
+    }
+    output::table::list(format, &recordings.iter().map(recording_view).collect::<Vec<_>>())
 }
 
 /// Formats a recording's name and short id for a terminal.

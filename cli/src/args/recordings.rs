@@ -16,7 +16,7 @@ pub struct Label {
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
     /// List the selected recordings without changing them.
-    #[arg(long, requires = "selector")]
+    #[arg(long)]
     pub dry_run: bool,
 }
 
@@ -33,7 +33,7 @@ pub struct Delete {
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
     /// List the selected recordings without deleting them.
-    #[arg(long, requires = "selector")]
+    #[arg(long)]
     pub dry_run: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct Export {
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
     /// List the selected recordings without exporting them.
-    #[arg(long, requires = "selector")]
+    #[arg(long)]
     pub dry_run: bool,
     /// Write only the log, in QEMU's own format, and print the QEMU command that replays it without Heddle (QEMU
     /// recordings only).
@@ -73,8 +73,8 @@ pub struct Import {
     /// With --qemu-log, the name of the new recording.
     #[arg(long, requires = "qemu_log")]
     pub name: Option<String>,
-    /// With --qemu-log, set a label on the new recording (repeatable).
-    #[arg(long = "label", value_name = "KEY=VALUE", requires = "qemu_log")]
+    /// Set a label on the imported recording (repeatable).
+    #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
     /// With --qemu-log, the QEMU program and the options that recorded the log.
     #[arg(last = true, value_name = "QEMU_COMMAND", requires = "qemu_log")]

@@ -47,7 +47,7 @@ async fn dispatch(args: Args) -> Result<u8> {
     }
     match args.command {
         Command::Demo(command) => return demo::run(command, format).await,
-        Command::Up(command) => return up::run(command).await,
+        Command::Up(command) => return up::run(command, format).await,
         Command::Serve(command) => return serve::run(command).await.map(|()| OK),
         Command::Doctor(command) => return doctor::run(command, format).await,
         Command::Run(command) => return run::run(command).await,
@@ -113,11 +113,15 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
                 let message = "cannot use --against FILE with --console, which replays locally; pass the QEMU binary with --qemu";
                 return Err(coded(USAGE, message));
             }
-            command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+            if !command.dry_run {
+                command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+            }
             replay::run(cluster, command, format).await
         }
         Command::Hunt(mut command) => {
-            command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+            if !command.batch.dry_run {
+                command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+            }
             hunt::run(cluster, command, format).await
         }
         Command::Debug(command) => debug::run(cluster, command, format).await,
@@ -128,7 +132,7 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Replica(command) => replica::run(cluster, command).await,
         Command::Scrub(command) => scrub::run(cluster, command, format).await,
         Command::Export(command) => transfer::export(cluster, command, format).await,
-        Command::Import(command) => transfer::import(cluster, command).await,
+        Command::Import(command) => transfer::import(cluster, command, format).await,
         Command::Demo(_)
         | Command::Up(_)
         | Command::Serve(_)

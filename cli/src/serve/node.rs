@@ -41,7 +41,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
         with_parent,
     } = options;
     check_urls(replicas.iter().chain([&coordinator]))?;
-    if emulators.is_some() {
+    if let Some(selector) = &emulators {
+        crate::selection::warn_if_malformed("--allow-emulators", selector);
         heddle_node::qemu::install::uploaded::check_namespaces()
             .map_err(|error| coded(USAGE, format!("--allow-emulators: {error:#}")))?;
     }

@@ -7,10 +7,11 @@ use crate::archive::cost::{Cost, count_fitting};
 use crate::archive::{GRACE_PERIOD, open_cluster};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
-use crate::exit::{INTERRUPTED, NOTHING, OK, exit_code};
+use crate::exit::{INTERRUPTED, OK};
 use crate::output::{self, counted, grouped, plain};
 use crate::periodic::run_periodically;
 use crate::recordings::{self, Recording};
+use crate::selection::Purpose;
 use anyhow::Result;
 use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::format::is_current;
@@ -110,13 +111,8 @@ async fn without_lost_labels(
 
 /// Returns the recordings to archive and the recordings to delete.
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
-    let selected = match recordings::selected(cluster, &command.selector).await {
-        Err(error) if exit_code(&error) == NOTHING => {
-            output::eprint_line(format_args!("heddle: {error:#}"));
-            vec![]
-        }
-        selected => selected?,
-    };
+    let purpose = Purpose::Retention { deletes: command.keep.is_some() };
+    let selected = recordings::selected_for(cluster, &command.selector, purpose).await?;
     let now = Duration::from_millis(unix_ms());
     let is_older = |recording: &Recording, age: Option<Duration>| {
         age.is_some_and(|age| {

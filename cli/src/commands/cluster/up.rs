@@ -1,16 +1,19 @@
 //! `heddle up`: runs a cluster of separate processes on this machine.
 
 use crate::archive::{self, readable_error};
-use crate::args::Up;
+use crate::args::{Format, Up};
 use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::local::{LocalCluster, LocalConfig, TLS_DIR};
-use crate::{output, serve};
+use crate::{output, selection, serve};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 
 /// Starts a cluster on this machine, and restarts components that fail until the user presses Ctrl-C.
-pub async fn run(command: Up) -> Result<u8> {
+pub async fn run(command: Up, format: Format) -> Result<u8> {
+    if let Some(selector) = &command.emulators {
+        selection::warn_if_malformed("--allow-emulators", selector);
+    }
     let mut cluster = LocalCluster::start(LocalConfig {
         program: std::env::current_exe().context("cannot find the heddle executable")?,
         dir: command.data.clone(),
@@ -31,7 +34,10 @@ pub async fn run(command: Up) -> Result<u8> {
         let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
         is_complete = restored.map_err(readable_error)? == OK;
     }
-    println!("{}", serde_json::to_string_pretty(&cluster.file())?);
+    match format {
+        Format::Yaml => output::value(format, &cluster.file())?,
+        _ => println!("{}", serde_json::to_string_pretty(&cluster.file())?),
+    }
     output::eprint_line(format_args!("the cluster is up: heddle --cluster {} ...", command.data.display()));
     if !is_complete {
         output::eprint_line(format_args!("heddle: the restore is incomplete; see the errors above"));

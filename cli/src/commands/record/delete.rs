@@ -3,9 +3,11 @@
 use crate::args::{Delete, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded};
-use crate::recordings::{find_in, name_and_id, print_dry_run, selected};
+use crate::recordings::{Recording, find_in, name_and_id, print_dry_run, print_for_programs, selected_for};
+use crate::selection::Purpose;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
+use heddle_proto::RecordingId;
 use heddle_store::StoreClient;
 
 /// Deletes the recordings. Blocks that other recordings also use stay in the store.
@@ -13,11 +15,21 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
     if command.kind != Kind::Recordings {
         return Err(coded(USAGE, "only recordings can be deleted"));
     }
-    let Some(selector) = &command.selector else {
-        delete_named(&cluster.store, &command.name.unwrap_or_default()).await?;
-        return Ok(OK);
+    let selected = match &command.selector {
+        Some(selector) => selected_for(cluster, selector, Purpose::Delete).await?,
+        None => match find_target(&cluster.store, command.name.as_deref().unwrap_or_default()).await? {
+            Target::Readable(recording) => vec![*recording],
+            Target::Unreadable(id) if command.dry_run => {
+                eprintln!("the unreadable recording {} would be deleted", id.short());
+                return Ok(OK);
+            }
+            Target::Unreadable(id) => {
+                cluster.store.delete(id).await?;
+                eprintln!("deleted unreadable recording {}", id.short());
+                return Ok(OK);
+            }
+        },
     };
-    let selected = selected(cluster, selector).await?;
     if command.dry_run {
         return print_dry_run(&selected, "deleted", format);
     }
@@ -25,21 +37,22 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
         cluster.store.delete(recording.id()).await?;
         eprintln!("deleted {}", name_and_id(recording));
     }
-    Ok(OK)
+    print_for_programs(&selected, format).map(|()| OK)
 }
 
-async fn delete_named(store: &StoreClient, name: &str) -> Result<()> {
+/// The recording that a name or id refers to.
+enum Target {
+    Readable(Box<Recording>),
+    Unreadable(RecordingId),
+}
+
+async fn find_target(store: &StoreClient, name: &str) -> Result<Target> {
     let listing = Listing::fetch_named(store, name).await?;
     let (has_unreadable, unreadable_id) = (!listing.unreadable.is_empty(), listing.unreadable_id(name));
     let recording = match find_in(listing, name) {
         Ok(recording) => recording,
-        Err(error) => {
-            // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.
-            let id = unreadable_id.ok_or(error)?;
-            store.delete(id).await?;
-            eprintln!("deleted unreadable recording {}", id.short());
-            return Ok(());
-        }
+        // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.
+        Err(error) => return unreadable_id.map(Target::Unreadable).ok_or(error),
     };
     if recording.manifest.name == name && has_unreadable {
         let text = format!(
@@ -49,7 +62,5 @@ async fn delete_named(store: &StoreClient, name: &str) -> Result<()> {
         );
         return Err(coded(CORRUPT, text));
     }
-    store.delete(recording.id()).await?;
-    eprintln!("deleted {}", name_and_id(&recording));
-    Ok(())
+    Ok(Target::Readable(Box::new(recording)))
 }

@@ -4,14 +4,15 @@ use crate::archive::{self, readable_error};
 use crate::args::{Format, Label};
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED, USAGE, coded};
-use crate::{output, recordings};
+use crate::output;
+use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_proto::manifest::HOLD;
-use heddle_proto::v1;
+use heddle_proto::{RecordingId, v1};
 
 /// Sets and removes labels on one recording or on all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
-    let (selected, changes) = match &command.selector {
+    let (mut selected, changes) = match &command.selector {
         Some(selector) => (recordings::selected(cluster, selector).await?, &command.arguments[..]),
         None => {
             let (name, changes) =
@@ -23,14 +24,28 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
     if command.dry_run {
         return recordings::print_dry_run(&selected, "labelled", format);
     }
+    apply(cluster, &selected.iter().map(Recording::id).collect::<Vec<_>>(), &change).await?;
+    if !output::is_machine_readable(format) {
+        eprintln!("labelled {}", output::counted(selected.len(), "recording"));
+    }
+    if matches!(format, Format::Json | Format::Yaml) {
+        for recording in &mut selected {
+            *recording = Recording::from_row(cluster.store.get(recording.id()).await?)?;
+        }
+    }
+    recordings::print_for_programs(&selected, format).map(|()| OK)
+}
+
+/// Applies a change of labels to each recording, and a change of the legal hold to the archive too.
+pub(super) async fn apply(cluster: &Cluster, ids: &[RecordingId], change: &v1::LabelRequest) -> Result<()> {
     let (mut labelled, mut result) = (vec![], Ok(()));
-    for recording in &selected {
-        let change = v1::LabelRequest { recording: recording.id().to_vec().into(), ..change.clone() };
+    for id in ids {
+        let change = v1::LabelRequest { recording: id.to_vec().into(), ..change.clone() };
         result = cluster.store.label(change).await;
         if result.is_err() {
             break;
         }
-        labelled.push(recording.id());
+        labelled.push(*id);
     }
     // Update the archive entries even after an error, because some recordings may already have the new label.
     if (change.set.contains_key(HOLD) || change.remove.iter().any(|key| key == HOLD))
@@ -43,11 +58,7 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
         );
         return Err(coded(UNEXPECTED, text));
     }
-    result?;
-    if !output::is_machine_readable(format) {
-        eprintln!("labelled {}", output::counted(selected.len(), "recording"));
-    }
-    Ok(OK)
+    Ok(result?)
 }
 
 /// Parses label changes: `KEY=VALUE` sets a label and `KEY-` removes one.

@@ -1,5 +1,6 @@
 //! `heddle export` and `heddle import`: copy a recording to or from a single file.
 
+use super::label;
 use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
@@ -13,6 +14,7 @@ use heddle_node::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};
 use heddle_node::qemu::record::plan;
 use heddle_node::transfer;
+use heddle_proto::{RecordingId, v1};
 use heddle_qemu::command::PlanMode;
 use heddle_store::log;
 use std::fs::File;
@@ -22,31 +24,29 @@ use std::path::Path;
 /// Runs `heddle export`, which writes one recording to standard output or several recordings into a
 /// directory.
 pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Result<u8> {
-    if let Some(to) = &command.qemu_log {
-        return export_log(cluster, &command.recording, to).await;
-    }
-    if let Some(dir) = &command.to {
-        let selected = match &command.selector {
-            Some(selector) => recordings::selected(cluster, selector).await?,
-            None => vec![recordings::find(&cluster.store, &command.recording).await?],
-        };
-        if command.dry_run {
-            return recordings::print_dry_run(&selected, "exported", format);
-        }
-        remove_abandoned(dir);
-        for recording in &selected {
-            export_into(cluster, dir, recording).await?;
-        }
-        return Ok(OK);
-    }
     let out = std::io::stdout();
-    if out.is_terminal() {
+    if out.is_terminal() && command.qemu_log.is_none() && command.to.is_none() && !command.dry_run {
         return Err(coded(
             USAGE,
             "cannot write binary data to a terminal; use `heddle export RECORDING > FILE`",
         ));
     }
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+    let selected =
+        recordings::selected_or_named(cluster, command.selector.as_ref(), &command.recording).await?;
+    if command.dry_run {
+        return recordings::print_dry_run(&selected, "exported", format);
+    }
+    if let Some(dir) = &command.to {
+        remove_abandoned(dir);
+        for recording in &selected {
+            export_into(cluster, dir, recording).await?;
+        }
+        return recordings::print_for_programs(&selected, format).map(|()| OK);
+    }
+    let recording = selected.first().expect("a name selects one recording, and --selector requires --to");
+    if let Some(to) = &command.qemu_log {
+        return export_log(cluster, recording, to).await;
+    }
     let transferred = transfer::export(&cluster.store, recording.id(), BufWriter::new(out)).await?;
     let name = plain(&recording.manifest.name);
     eprintln!(
@@ -77,8 +77,7 @@ async fn export_into(cluster: &Cluster, dir: &Path, recording: &Recording) -> Re
 
 /// Writes a recording's events in QEMU's own replay log format, and prints the QEMU command line that replays
 /// the log.
-async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8> {
-    let recording = recordings::find(&cluster.store, recording).await?;
+async fn export_log(cluster: &Cluster, recording: &Recording, to: &Path) -> Result<u8> {
     let Some(spec) = recording.manifest.qemu() else {
         return Err(coded(USAGE, "--qemu-log applies only to QEMU recordings"));
     };
@@ -91,7 +90,7 @@ async fn export_log(cluster: &Cluster, recording: &str, to: &Path) -> Result<u8>
 }
 
 /// Imports a replay log that QEMU recorded without Heddle.
-async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
+async fn import_log(cluster: &Cluster, command: Import) -> Result<RecordingId> {
     let path = command.qemu_log.unwrap_or_default();
     let io_error = |error: std::io::Error| coded(USAGE, format!("cannot read {}: {error}", path.display()));
     input_file::check_finite(&path)?;
@@ -119,12 +118,24 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<u8> {
         grouped(end.icount),
         counted(grouped(end.event), "event")
     );
+    Ok(done.id)
+}
+
+/// Runs `heddle import`.
+pub async fn import(cluster: &Cluster, command: Import, format: Format) -> Result<u8> {
+    let id = match &command.file {
+        Some(file) => import_file(cluster, file, &command.labels).await?,
+        None => import_log(cluster, command).await?,
+    };
+    if output::is_machine_readable(format) {
+        recordings::print_for_programs(&[Recording::from_row(cluster.store.get(id).await?)?], format)?;
+    }
     Ok(OK)
 }
 
-/// Runs `heddle import`. Verifies the whole file before it stores anything.
-pub async fn import(cluster: &Cluster, command: Import) -> Result<u8> {
-    let Some(from) = &command.file else { return import_log(cluster, command).await };
+/// Imports a file that `heddle export` wrote, and adds `labels`. Verifies the whole file before it stores anything.
+async fn import_file(cluster: &Cluster, from: &Path, labels: &[String]) -> Result<RecordingId> {
+    let change = v1::LabelRequest { set: parse_labels(labels)?.into_iter().collect(), ..Default::default() };
     let path = from.display().to_string();
     let file = File::open(from).map_err(|error| coded(USAGE, format!("cannot open {path}: {error}")))?;
     let container = tokio::task::spawn_blocking(move || Container::open(file))
@@ -139,5 +150,13 @@ pub async fn import(cluster: &Cluster, command: Import) -> Result<u8> {
         counted(transferred.events, "event"),
         counted(transferred.blocks, "block")
     );
-    Ok(OK)
+    if !change.set.is_empty() {
+        match label::apply(cluster, &[id], &change).await {
+            Err(error) if is_denied(&error) => {
+                output::eprint_line(format_args!("heddle: warning: --label has no effect: {error:#}"));
+            }
+            labelled => labelled?,
+        }
+    }
+    Ok(id)
 }

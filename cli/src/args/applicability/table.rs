@@ -1,0 +1,455 @@
+//! The modes of each command, and the options that have no effect in them.
+//!
+//! With `--dry-run`, an option that describes the real run counts as effective, so that users can add `--dry-run` to
+//! any command line. An option that names a report does not.
+
+use super::{Entry, Mode, mode, refuse, warn};
+
+const ALWAYS: Mode = mode("on this command", "");
+const DRY_RUN: Mode = mode("with --dry-run", "--dry-run");
+const DUMP_DTB: Mode = mode("with --dump-dtb", "--dump-dtb");
+const ON_CLUSTER: Mode = mode("with --on-cluster", "--on-cluster");
+const ONE_RECORDING: Mode = mode("without --selector", "!--selector");
+
+const BATCH_JSON: &str = "each result of a batch is printed as a line of JSON";
+const LOCAL_REPLAY: &str = "the replay runs in this process";
+const ONE_TASK: &str = "there is only one task";
+
+/// The classification of every option of every command.
+pub(super) const TABLE: &[Entry] = &[
+    // --dump-dtb comes first, because it overrides all other rules of its command.
+    Entry {
+        commands: "record builtin",
+        effective: "",
+        rules: &[
+            warn(
+                "--cluster --tls --output --name --label --until --prompt --on-cluster --keep-last \
+                --outbox --outbox-bytes --repeat --until-fail --jobs --fail-on --stall --keep \
+                --snapshot-every",
+                DUMP_DTB,
+                "the guest does not run",
+            ),
+            warn(
+                "--drive --netdev --rng --virtio-console --shift --sleep",
+                DUMP_DTB,
+                "the device tree does not depend on it",
+            ),
+        ],
+    },
+    // --cluster and --tls
+    Entry {
+        commands: "record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
+            cancel, accept, get, describe, debug, state, events, diff, plot, archive, audit, \
+            backup, restore, replica, scrub",
+        effective: "--cluster",
+        rules: &[warn(
+            "--tls",
+            mode("without --cluster", "!--cluster"),
+            "the embedded cluster uses a Unix socket",
+        )],
+    },
+    Entry {
+        commands: "run, doctor, certificate, token, completions",
+        effective: "",
+        rules: &[warn("--cluster --tls", ALWAYS, "it does not connect to a cluster")],
+    },
+    Entry {
+        commands: "demo, take-over",
+        effective: "",
+        rules: &[warn("--cluster --tls", ALWAYS, "it runs its own cluster")],
+    },
+    Entry {
+        commands: "bench",
+        effective: "",
+        rules: &[warn("--cluster --tls", mode("on this command", "!--one"), "it runs its own cluster")],
+    },
+    Entry {
+        commands: "up",
+        effective: "",
+        rules: &[
+            warn("--cluster", ALWAYS, "--data names the cluster to run"),
+            warn("--tls", ALWAYS, "the cluster uses the certificates that --mtls creates"),
+        ],
+    },
+    Entry {
+        commands: "serve",
+        effective: "--tls",
+        rules: &[warn("--cluster", ALWAYS, "a server finds the others with --peer or --replica")],
+    },
+    // --output
+    Entry { commands: "get", effective: "--output", rules: &[] },
+    Entry {
+        commands: "run, serve, take-over, completions, certificate, plot, replica, archive restore",
+        effective: "",
+        rules: &[warn("--output", ALWAYS, "it has no result to format")],
+    },
+    Entry {
+        commands: "archive set",
+        effective: "",
+        rules: &[warn("--output", ALWAYS, "it reports its result on standard error")],
+    },
+    Entry {
+        commands: "token",
+        effective: "",
+        rules: &[warn("--output", ALWAYS, "it always prints only the token")],
+    },
+    Entry {
+        commands: "export",
+        effective: "",
+        rules: &[warn(
+            "--output",
+            mode("without --to", "!--to !--dry-run"),
+            "the exported data has its own format",
+        )],
+    },
+    Entry {
+        commands: "up, demo, doctor, describe, debug, state, events, diff, backup, restore, \
+            archive compact, archive sweep",
+        effective: "",
+        rules: &[warn("--output=name", ALWAYS, "its result is not a list of names")],
+    },
+    Entry {
+        commands: "hunt, index",
+        effective: "",
+        rules: &[warn(
+            "--output=name",
+            mode("without --selector", "!--selector !--dry-run"),
+            "the result is not a list of names",
+        )],
+    },
+    Entry {
+        commands: "archive apply",
+        effective: "",
+        rules: &[warn("--output=name", DRY_RUN, "the plan has two lists; use -o json")],
+    },
+    Entry {
+        commands: "record",
+        effective: "",
+        rules: &[warn(
+            "--output=yaml",
+            mode("with --repeat and --on-cluster", "--repeat --on-cluster"),
+            BATCH_JSON,
+        )],
+    },
+    Entry {
+        commands: "replay, hunt, index",
+        effective: "",
+        rules: &[warn("--output=yaml", mode("with --selector", "--selector !--dry-run"), BATCH_JSON)],
+    },
+    Entry {
+        commands: "rerun, wait, retry, audit, archive push, archive pull, archive verify, archive apply",
+        effective: "",
+        rules: &[warn("--output=yaml", mode("on a batch", "!--dry-run"), BATCH_JSON)],
+    },
+    Entry {
+        commands: "events",
+        effective: "",
+        rules: &[warn(
+            "--output=yaml",
+            mode("with --follow", "--follow"),
+            "each event is printed as a line of JSON",
+        )],
+    },
+    Entry {
+        commands: "record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, cancel, accept, \
+            describe, debug, state, events, diff, archive, audit, backup, restore, up, scrub, \
+            demo, doctor, bench",
+        effective: "",
+        rules: &[warn("--output=wide", ALWAYS, "only `heddle get` has more columns")],
+    },
+    // Record
+    Entry {
+        commands: "record",
+        effective: "--name --label --until --prompt --on-cluster --keep-last --repeat --fail-on --stall \
+            --snapshot-every",
+        rules: &[
+            warn(
+                "--until-fail --jobs --keep",
+                mode("without --repeat", "!--repeat"),
+                "there is only one run",
+            ),
+            warn("--outbox --outbox-bytes", ON_CLUSTER, "the node uses its own outbox"),
+        ],
+    },
+    Entry {
+        commands: "record builtin",
+        effective: "--bios --kernel --initrd --append --memory --harts --seed --dtb --dump-dtb --machine",
+        rules: &[refuse("--netdev", ON_CLUSTER, "the socket is on this machine")],
+    },
+    Entry { commands: "record qemu", effective: "--no-last-snapshot --roles --keep-if --strict", rules: &[] },
+    Entry {
+        commands: "rerun",
+        effective: "--selector --dry-run --priority --with --label --fail-on --stall --timeout",
+        rules: &[
+            warn("--junit", DRY_RUN, "there are no results to report"),
+            warn("--slots", ONE_RECORDING, ONE_TASK),
+        ],
+    },
+    Entry {
+        commands: "run",
+        effective: "--harts --memory --seed --max-instructions --console --signature \
+            --signature-granularity",
+        rules: &[],
+    },
+    Entry {
+        commands: "import",
+        effective: "--qemu-log --label",
+        rules: &[warn(
+            "--name QEMU_COMMAND",
+            mode("without --qemu-log", "!--qemu-log"),
+            "the file contains the recording's name and command line",
+        )],
+    },
+    Entry { commands: "export", effective: "--selector --to --dry-run --qemu-log", rules: &[] },
+    Entry { commands: "label, delete", effective: "--selector --dry-run", rules: &[] },
+    // Replay
+    Entry {
+        commands: "replay",
+        effective: "--spans --against --timeout --bisect --selector --dry-run --console --from --to",
+        rules: &[
+            warn("--junit", DRY_RUN, "there are no results to report"),
+            warn("--fail-fast --max-hunts", ONE_RECORDING, "it applies to a batch"),
+            warn(
+                "--show-icount --qemu",
+                mode("without --console", "!--console"),
+                "no console output is printed",
+            ),
+            warn("--priority --slots", mode("with --console", "--console"), LOCAL_REPLAY),
+            warn("--priority --slots", mode("with --from", "--from"), LOCAL_REPLAY),
+            warn("--priority --slots", mode("with --to", "--to"), LOCAL_REPLAY),
+            warn("--slots", mode("without --selector or --spans", "!--selector !--spans"), ONE_TASK),
+            warn(
+                "--output=name",
+                mode("with --console", "--console"),
+                "standard output is the guest's console",
+            ),
+        ],
+    },
+    Entry {
+        commands: "replay, hunt",
+        effective: "",
+        rules: &[warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded")],
+    },
+    Entry {
+        commands: "hunt",
+        effective: "--selector --dry-run --priority --slots --against --with --log --timeout",
+        rules: &[],
+    },
+    Entry {
+        commands: "index",
+        effective: "--selector --dry-run --priority --snapshots --timeout",
+        rules: &[warn("--slots", ONE_RECORDING, ONE_TASK)],
+    },
+    Entry { commands: "wait", effective: "--junit --max-hunts --timeout", rules: &[] },
+    Entry { commands: "retry", effective: "--failed --priority --slots", rules: &[] },
+    Entry { commands: "accept", effective: "--undo", rules: &[] },
+    // Inspect
+    Entry {
+        commands: "get",
+        effective: "--selector --sort --watch",
+        rules: &[warn("--limit", mode("with a name", "NAME !TYPE~job"), "a name selects one row")],
+    },
+    Entry { commands: "debug", effective: "--at --listen --qemu", rules: &[] },
+    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices", rules: &[] },
+    Entry { commands: "events", effective: "--kind --role --from --to --follow", rules: &[] },
+    Entry { commands: "plot", effective: "--out", rules: &[] },
+    // Archive and back up
+    Entry { commands: "archive set", effective: "--rate-limit --quota --force", rules: &[] },
+    Entry {
+        commands: "archive push, archive pull, archive verify",
+        effective: "--selector --dry-run --priority",
+        rules: &[],
+    },
+    Entry {
+        commands: "archive push, archive pull",
+        effective: "",
+        rules: &[warn("--slots", ONE_RECORDING, ONE_TASK)],
+    },
+    Entry { commands: "archive push", effective: "--keep-local", rules: &[] },
+    Entry { commands: "archive verify", effective: "--slots", rules: &[] },
+    Entry {
+        commands: "archive apply",
+        effective: "--selector --after --max-local-size --keep --compact --every --dry-run",
+        rules: &[warn(
+            "--priority --slots",
+            mode("without --after or --max-local-size", "!--after !--max-local-size"),
+            "no job runs",
+        )],
+    },
+    Entry { commands: "archive compact", effective: "--level --rate-limit", rules: &[] },
+    Entry {
+        commands: "archive sweep",
+        effective: "--dry-run --older-than --remove-unreferenced",
+        rules: &[],
+    },
+    Entry { commands: "archive restore", effective: "--take-back", rules: &[] },
+    Entry {
+        commands: "audit",
+        effective: "--selector --sample --every --dry-run --priority --slots",
+        rules: &[],
+    },
+    Entry { commands: "backup", effective: "--verify --take-over --remove-unreferenced", rules: &[] },
+    Entry { commands: "restore", effective: "--selector --include-deleted", rules: &[] },
+    // Operate a cluster
+    Entry {
+        commands: "up",
+        effective: "--data --replicas --shards --nodes --lease-ms --mtls --restore",
+        rules: &[warn(
+            "--slots --allow-fault-injection --allow-emulators --qemu",
+            mode("with --nodes 0", "--nodes=0"),
+            "it configures the nodes",
+        )],
+    },
+    Entry {
+        commands: "serve",
+        effective: "--listen --audit-log --with-parent",
+        rules: &[warn(
+            "--require-roles --public-metrics",
+            mode("without --tls", "!--tls"),
+            "every client then has full access",
+        )],
+    },
+    Entry {
+        commands: "serve storage",
+        effective: "--id --dir --peer --address --join --replace --trust-copy",
+        rules: &[warn(
+            "--cluster-id --shards",
+            mode("with --join", "--join"),
+            "the value is taken from the cluster",
+        )],
+    },
+    Entry {
+        commands: "serve coordinator",
+        effective: "--replica --lease-ms --standby --address --keep-days --keep-results",
+        rules: &[],
+    },
+    Entry {
+        commands: "serve node",
+        effective: "--name --replica --coordinator --slots --allow-fault-injection --qemu \
+            --allow-emulators --memory",
+        rules: &[],
+    },
+    Entry { commands: "replica add, replica remove, replica drain", effective: "--timeout", rules: &[] },
+    Entry { commands: "scrub", effective: "--rate", rules: &[] },
+    Entry {
+        commands: "certificate",
+        effective: "--ca-dir --name --role --scope --days",
+        rules: &[warn(
+            "--host",
+            mode("without --role part", "--role !--role=part"),
+            "a user's certificate names no host",
+        )],
+    },
+    Entry { commands: "token", effective: "--file --role --scope", rules: &[] },
+    // Other
+    Entry { commands: "demo", effective: "--seed --keep", rules: &[] },
+    Entry {
+        commands: "bench machine",
+        effective: "--part --one",
+        rules: &[
+            warn(
+                "--guest",
+                mode("with this --part", "--part !--part=boot !--part=recording !--part=seek"),
+                "it applies only to the part boot, recording or seek",
+            ),
+            warn(
+                "--iterations",
+                mode("with this --part", "--part !--part=speed !--part=recording"),
+                "it applies only to the part speed or recording",
+            ),
+            warn(
+                "--idle-seconds",
+                mode("with this --part", "--part !--part=idle"),
+                "it applies only to the part idle",
+            ),
+            warn(
+                "--runs",
+                mode("with this --part", "--part !--part=speed !--part=boot !--part=recording !--part=idle"),
+                "it applies only to the part speed, boot, recording or idle",
+            ),
+        ],
+    },
+    Entry {
+        commands: "bench qemu",
+        effective: "--part --kernel --initrd",
+        rules: &[
+            warn(
+                "--rounds",
+                mode("with this --part", "--part !--part=recording !--part=spans !--part=many"),
+                "it applies only to the part recording, spans or many",
+            ),
+            warn(
+                "--log-rounds",
+                mode("with this --part", "--part !--part=stored"),
+                "it applies only to the part stored",
+            ),
+            warn(
+                "--idle-seconds",
+                mode("with this --part", "--part !--part=spans"),
+                "it applies only to the part spans",
+            ),
+            warn(
+                "--runs",
+                mode("with this --part", "--part !--part=recording"),
+                "it applies only to the part recording",
+            ),
+        ],
+    },
+    Entry {
+        commands: "bench store",
+        effective: "--part",
+        rules: &[
+            warn(
+                "--seconds",
+                mode("with this --part", "--part !--part=peers !--part=steady !--part=many"),
+                "it applies only to the part peers, steady or many",
+            ),
+            warn(
+                "--payload-kib",
+                mode("with this --part", "--part !--part=peers"),
+                "it applies only to the part peers",
+            ),
+            warn(
+                "--recordings",
+                mode("with this --part", "--part !--part=many"),
+                "it applies only to the part many",
+            ),
+            warn(
+                "--chunks",
+                mode("with this --part", "--part !--part=open"),
+                "it applies only to the part open",
+            ),
+            warn(
+                "--stored-recordings --stored-gib",
+                mode("with this --part", "--part !--part=grown"),
+                "it applies only to the part grown",
+            ),
+            warn(
+                "--boots",
+                mode("with this --part", "--part !--part=night"),
+                "it applies only to the part night",
+            ),
+        ],
+    },
+    Entry {
+        commands: "bench fleet",
+        effective: "--part",
+        rules: &[
+            warn(
+                "--recordings --hyperqueue",
+                mode("with this --part", "--part !--part=replays"),
+                "it applies only to the part replays",
+            ),
+            warn(
+                "--tasks --finished-jobs --idle-nodes",
+                mode("with this --part", "--part !--part=tasks"),
+                "it applies only to the part tasks",
+            ),
+        ],
+    },
+    Entry {
+        commands: "bench archive",
+        effective: "--kernel --initrd --boots --url",
+        rules: &[warn("--rclone", mode("without --url", "!--url"), "rclone is compared only on S3")],
+    },
+];

@@ -1,0 +1,191 @@
+//! Checks a selector against the resources that exist, and reports its mistakes.
+//!
+//! The parser cannot find most mistakes, because a label may contain any text: `suite=a team=b` is a valid test for
+//! the value `a team=b`. A term is therefore questioned only if no resource has its key or its value.
+
+mod diagnosis;
+mod spelling;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+use crate::cluster::Cluster;
+use crate::exit::{NOTHING, USAGE, coded};
+use crate::listing::{self, Query};
+use crate::output::{self, plain, quoted};
+use anyhow::Result;
+use diagnosis::{Diagnosis, Severity};
+use heddle_coordinator_client::recordings::Listing;
+use heddle_link::clock::unix_ms;
+use heddle_proto::selector::Selector;
+use heddle_proto::v1;
+use heddle_proto::view::{
+    ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
+};
+use heddle_proto::wire::{JobOutcome, RecordingState};
+
+/// A type of resource that a selector can choose from.
+pub trait Selectable: View + Sized {
+    /// The name of one resource in messages.
+    const NOUN: &str;
+
+    /// Returns the keys of the resource's labels.
+    fn label_keys(&self) -> impl Iterator<Item = &str> {
+        std::iter::empty()
+    }
+
+    /// Returns whether `key` names a field that may normally be unset in every resource.
+    fn is_optional_field(_key: &str) -> bool {
+        false
+    }
+
+    /// Returns all values that the field `key` can have, or none if they are not a fixed set.
+    fn field_values(_key: &str) -> Vec<&'static str> {
+        vec![]
+    }
+
+    /// Returns all resources, or `None` if the listing for `query` already has all of them.
+    async fn fetch_unfiltered(_cluster: &Cluster, _query: &Query<'_>) -> Result<Option<Vec<Self>>> {
+        Ok(None)
+    }
+}
+
+impl Selectable for RecordingView {
+    const NOUN: &str = "recording";
+
+    fn label_keys(&self) -> impl Iterator<Item = &str> {
+        self.labels.keys().map(String::as_str)
+    }
+
+    fn is_optional_field(key: &str) -> bool {
+        key.parse().is_ok_and(|selector| listing::needs_replay_results(&selector))
+    }
+
+    fn field_values(key: &str) -> Vec<&'static str> {
+        use RecordingState::{Cut, Recording, Sealed};
+        match key {
+            "state" => [Recording, Sealed, Cut].map(RecordingState::as_str).into(),
+            "emulator" => vec!["builtin", "qemu"],
+            "verified" => vec!["yes", "no", "unreplayable", "true", "false"],
+            RecordingView::RESULT => [JobOutcome::Match, JobOutcome::Diverged].map(JobOutcome::as_str).into(),
+            _ => vec![],
+        }
+    }
+
+    async fn fetch_unfiltered(cluster: &Cluster, query: &Query<'_>) -> Result<Option<Vec<Self>>> {
+        // The store filters a listing by the name and by the selector's labels.
+        let has_labels = |selector: &Selector| !selector.labels(&RecordingView::FIELDS).is_empty();
+        if query.name.is_none() && !query.selector.is_some_and(has_labels) {
+            return Ok(None);
+        }
+        let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
+        let mut views: Vec<_> = all.recordings.iter().map(listing::recording_view).collect();
+        if query.selector.is_some_and(listing::needs_replay_results) {
+            listing::add_replay_results(cluster, &mut views).await?;
+        }
+        Ok(Some(views))
+    }
+}
+
+impl Selectable for JobView {
+    const NOUN: &str = "job";
+}
+
+impl Selectable for BatchView {
+    const NOUN: &str = "batch";
+}
+
+impl Selectable for NodeView {
+    const NOUN: &str = "node";
+}
+
+impl Selectable for ReplicaView {
+    const NOUN: &str = "replica";
+}
+
+impl Selectable for ShardView {
+    const NOUN: &str = "shard";
+}
+
+impl Selectable for ArchiveView {
+    const NOUN: &str = "archive";
+}
+
+/// What a command does with the selected resources, which decides how strictly its selector is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The command deletes nothing.
+    Use,
+    /// The command deletes them, so a misspelled term that excludes nothing is refused.
+    Delete,
+    /// The command applies a retention policy. It is normal that nothing matches, unless a term is misspelled.
+    Retention {
+        /// Whether the policy deletes recordings.
+        deletes: bool,
+    },
+}
+
+/// Checks the selector of `query`, if it has one. `listed` is what the cluster returned for the query.
+///
+/// Prints a warning for each doubtful term. Fails if the selector is malformed or matches nothing.
+pub async fn check<V: Selectable>(
+    cluster: &Cluster,
+    query: &Query<'_>,
+    listed: &[V],
+    purpose: Purpose,
+) -> Result<()> {
+    let Some(selector) = query.selector else { return Ok(()) };
+    if diagnosis::is_beyond_doubt(selector, listed, unix_ms()) {
+        return Ok(());
+    }
+    let all = V::fetch_unfiltered(cluster, query).await?;
+    check_against(selector, all.as_deref().unwrap_or(listed), V::NOUN, purpose)
+}
+
+/// Like [`check`], for a caller that has all resources. `noun` names one of them in the error for no match.
+pub fn check_against<V: Selectable>(
+    selector: &Selector,
+    all: &[V],
+    noun: &str,
+    purpose: Purpose,
+) -> Result<()> {
+    for warning in judge(selector, &Diagnosis::new(selector, all, unix_ms()), noun, purpose)? {
+        output::eprint_line(format_args!("heddle: {warning}"));
+    }
+    Ok(())
+}
+
+/// Warns if the selector of a server's `option` seems malformed. It is not refused, because the labels that it will
+/// be tested on do not exist yet.
+pub fn warn_if_malformed(option: &str, selector: &Selector) {
+    let diagnosis = Diagnosis::new::<RecordingView>(selector, &[], 0);
+    for problem in diagnosis.problems.iter().filter(|problem| problem.severity == Severity::Malformed) {
+        output::eprint_line(format_args!("heddle: warning: {option}: {}", plain(&problem.text)));
+    }
+}
+
+/// Returns the messages to print for a diagnosis, or the error that ends the command.
+fn judge(selector: &Selector, diagnosis: &Diagnosis, noun: &str, purpose: Purpose) -> Result<Vec<String>> {
+    let (shown, problems) = (quoted(&selector.to_string()), &diagnosis.problems);
+    if let Some(problem) = problems.iter().find(|problem| problem.severity == Severity::Malformed) {
+        return Err(coded(USAGE, format!("invalid selector: {}", plain(&problem.text))));
+    }
+    let mut misspelled = problems.iter().filter(|problem| problem.severity == Severity::Misspelled);
+    if !diagnosis.has_match {
+        let reasons: String =
+            problems.iter().map(|problem| format!("\n  {}", plain(&problem.text))).collect();
+        let text = format!("no {noun} matches the selector {shown}{reasons}");
+        let is_normal = matches!(purpose, Purpose::Retention { .. }) && misspelled.next().is_none();
+        return if is_normal { Ok(vec![text]) } else { Err(coded(NOTHING, text)) };
+    }
+    if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true })
+        && let Some(problem) = misspelled.find(|problem| problem.is_negative)
+    {
+        let text = format!(
+            "refusing to delete with the selector {shown}; correct or remove this term:\n  {}",
+            plain(&problem.text)
+        );
+        return Err(coded(USAGE, text));
+    }
+    Ok(problems.iter().map(|problem| format!("warning: {}", plain(&problem.text))).collect())
+}
