@@ -9,6 +9,7 @@ use crate::listing::recording_view;
 use crate::output::{self, counted, plain};
 use crate::progress::Progress;
 use crate::recordings::Recording;
+use crate::selection::{self, Purpose};
 use anyhow::{Context, Result};
 use heddle_archive::deletion_log::DeletionLog;
 use heddle_archive::format::{Entry, ManifestSummary, labels_of};
@@ -203,11 +204,13 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
 /// emulators are included.
 async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> Result<Vec<EntryName>> {
     let (mut selected, mut emulators, mut needs_emulators) = (vec![], vec![], false);
+    let (mut views, mut has_damaged) = (vec![], false);
     for name in names {
         // The selector cannot be evaluated on a damaged entry, but the user may want its recording. Select
         // the entry, so that the restore reports the damage.
         let Ok(entry) = entries::read_one(bucket, &name).await else {
             selected.push(name);
+            has_damaged = true;
             continue;
         };
         let row = v1::RecordingRow {
@@ -218,18 +221,17 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
             ..Default::default()
         };
         let recording = Recording::from_row(row)?;
-        if recording_view(&recording).matches(selector, unix_ms()) {
+        let view = recording_view(&recording);
+        if view.matches(selector, unix_ms()) {
             needs_emulators |= recording.manifest.qemu().is_some();
             selected.push(name);
         } else if labels_of(entry.manifest.as_bytes()).contains_key(EMULATOR) {
             emulators.push(name);
         }
+        views.push(view);
     }
-    if selected.is_empty() {
-        return Err(coded(
-            NOTHING,
-            format!("no recording in the backup or archive matches the selector {selector}"),
-        ));
+    if !has_damaged {
+        selection::check_against(selector, &views, "recording in the backup or archive", Purpose::Use)?;
     }
     selected.extend(emulators.into_iter().filter(|_| needs_emulators));
     Ok(selected)

@@ -6,8 +6,8 @@ use crate::exit::OK;
 use crate::listing::{self, Query};
 use crate::output;
 use crate::output::table::Row;
+use crate::selection::{self, Purpose, Selectable};
 use anyhow::Result;
-use heddle_proto::view::View;
 use std::time::Duration;
 
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
         sort: command.sort.as_deref(),
         limit: command.limit,
     };
-    let printer = Printer { format, watches: command.watch };
+    let printer = Printer { cluster, format, watches: command.watch };
     match command.kind {
         Kind::Recordings => {
             let wants_results = format != Format::Name;
@@ -47,20 +47,24 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
 }
 
 /// The options that control how and how often a listing is printed.
-struct Printer {
+struct Printer<'c> {
+    cluster: &'c Cluster,
     format: Format,
     watches: bool,
 }
 
-impl Printer {
+impl Printer<'_> {
     /// Prints a listing once, or after every change. `fetch` returns the query to apply and the views to apply it to.
-    async fn run<'a, V: View + Row + PartialEq>(
+    async fn run<'a, V: Selectable + Row + PartialEq>(
         &self,
         fetch: impl AsyncFn() -> Result<(Query<'a>, Vec<V>)>,
     ) -> Result<u8> {
         let mut printed = None;
         loop {
             let (query, views) = fetch().await?;
+            if printed.is_none() {
+                selection::check(self.cluster, &query, &views, Purpose::Use).await?;
+            }
             let views = query.apply(views)?;
             if printed.as_ref() != Some(&views) {
                 match (self.format, views.as_slice()) {
