@@ -11,5 +11,6 @@ mod injected_faults;
 mod main_job;
 mod mtls;
 mod operations;
+mod options;
 mod regression;
 mod verdicts;
