@@ -14,6 +14,7 @@ const ONE_RECORDING: Mode = mode("without --selector", "!--selector");
 const BATCH_JSON: &str = "each result of a batch is printed as a line of JSON";
 const LOCAL_REPLAY: &str = "the replay runs in this process";
 const ONE_TASK: &str = "there is only one task";
+const UNBATCHED_HUNT: &str = "such a hunt cannot run as a batch, and only a batch has this limit";
 
 /// The classification of every option of every command.
 pub(super) const TABLE: &[Entry] = &[
@@ -232,8 +233,11 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "hunt",
-        effective: "--selector --dry-run --priority --slots --against --with --log --timeout",
-        rules: &[],
+        effective: "--selector --dry-run --priority --against --with --log --timeout",
+        rules: &[
+            warn("--slots", mode("with --with", "--with"), UNBATCHED_HUNT),
+            warn("--slots", mode("with --log", "--log"), UNBATCHED_HUNT),
+        ],
     },
     Entry {
         commands: "index",
