@@ -57,6 +57,8 @@ pub struct Replayer {
     /// Whether each checkpoint runs only on the thread (vCPU or iothread) that recorded it. This is turned
     /// off only to demonstrate that replays diverge without this rule.
     is_pinned: bool,
+    /// Whether the state's digests must equal the recorded ones.
+    compares_digests: bool,
     /// The checkpoints that each thread (vCPU and iothread) has reported that it can run. An entry is `None`
     /// if its thread has not reported since the replay last made progress.
     offers: [Option<Vec<CheckpointKind>>; 2],
@@ -80,6 +82,7 @@ impl Replayer {
             index: from.event,
             end,
             is_pinned: true,
+            compares_digests: true,
             offers: [None, None],
             outcome: None,
             last_good: from,
@@ -93,6 +96,12 @@ impl Replayer {
     /// unless each checkpoint runs on the thread that recorded it.
     pub fn unpin(&mut self) {
         self.is_pinned = false;
+    }
+
+    /// Accepts any digest. A guest with a replaced file needs this, because its digests cover that file and
+    /// so differ from the recorded ones even if the guest never reads it.
+    pub fn ignore_digests(&mut self) {
+        self.compares_digests = false;
     }
 
     /// Returns how the replay ended, or `None` while it is still running.
@@ -370,6 +379,7 @@ impl Replayer {
     /// returns the log's event if they match, and reports a divergence otherwise.
     pub fn expect(&mut self, icount: u64, body: &Body, pc: u64) -> Option<Event> {
         let role = role::current();
+        let is_compared = self.compares_digests || !matches!(body, Body::Digest { .. });
         let next = self.peek()?;
         let kind = if next.body.code() != body.code() {
             match body {
@@ -380,7 +390,7 @@ impl Replayer {
             DivergenceKind::WrongIcount
         } else if next.role != role && !next.body.is_mark() {
             DivergenceKind::WrongRole
-        } else if next.body != *body {
+        } else if is_compared && next.body != *body {
             match (&next.body, body) {
                 (Body::Check { value: a, .. }, Body::Check { value: b, .. }) if a == b => {
                     DivergenceKind::Output

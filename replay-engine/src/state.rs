@@ -431,6 +431,11 @@ impl StateTree {
         })
     }
 
+    /// Returns the RAM pages that differ between two states of `pages` pages, as of their last digests.
+    pub(crate) fn differing_pages(&self, other: &StateTree, pages: usize) -> Vec<u32> {
+        (0..pages as u32).filter(|page| self.ram.page(*page) != other.ram.page(*page)).collect()
+    }
+
     /// Lists the RAM pages, disk blocks, harts and devices that differ between two states.
     pub fn differences(
         &self,
@@ -442,7 +447,7 @@ impl StateTree {
         let pages = |a: &PageTree, b: &PageTree, count: usize| -> Vec<u32> {
             (0..count as u32).filter(|page| a.page(*page) != b.page(*page)).collect()
         };
-        for page in pages(&self.ram, &other.ram, machines[0].ram.len() / PAGE) {
+        for page in self.differing_pages(other, machines[0].ram.len() / PAGE) {
             out.push(format!("page {:#x}", crate::machine::RAM_BASE + u64::from(page) * PAGE as u64));
         }
         for (i, (a, b)) in self.disks.iter().zip(&other.disks).enumerate() {
