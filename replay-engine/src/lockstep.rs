@@ -1,11 +1,18 @@
 //! Runs two replays of one log in lockstep, to find the first icount at which their states differ and to
 //! report the differences.
 
-use crate::emulator::Emulator;
+mod effect;
+
+pub use effect::first_effect;
+
+use crate::emulator::{Emulator, Step};
+use crate::machine::debug_hook::{DebugHook, Search};
 use crate::machine::disasm::{float_register_name, register_name};
 use crate::machine::hart::Hart;
 use crate::replayer::ReplayEnd;
+use crate::role;
 use crate::schedule::advance;
+use heddle_proto::Role;
 use heddle_proto::verdict::{Finding, Masked};
 
 /// The number of instructions between two comparisons in each pass of the search, from coarse to fine. Each
@@ -21,7 +28,7 @@ const TRACED_STRIDES: [u64; 2] = [1 << 16, 1];
 /// may therefore be later than its true end.
 const MASK_COMPARE_INTERVAL: u64 = 1024;
 
-/// Two replays of the same log on different emulator builds.
+/// Two replays of the same log, on different emulator builds or with different files.
 pub struct Pair {
     /// The replay on the emulator version that made the recording.
     pub a: Emulator,
@@ -39,6 +46,22 @@ impl Pair {
         let a = advance(&mut self.a, until);
         let b = advance(&mut self.b, until);
         a && b
+    }
+
+    /// Returns the pc and disassembly of the instruction that `a` executes next. First lets `a` handle the
+    /// log's events, switch harts and take a pending interrupt, as a debugger does when it stops here.
+    fn next_instruction(&mut self) -> (u64, String) {
+        let a = &mut self.a;
+        let icount = a.machine.icount();
+        a.machine.debug_hook = Some(Box::new(DebugHook::new(Search::Immediate, vec![], vec![], None)));
+        while !a.has_ended() && a.machine.icount() == icount && !a.machine.is_stopped_by_debugger() {
+            if role::enter(Role::Vcpu, || a.replay_vcpu(1)) == Step::Wait {
+                role::enter(Role::Iothread, || a.replay_iothread());
+            }
+        }
+        a.machine.debug_hook = None;
+        let pc = a.machine.hart().pc;
+        (pc, a.machine.instruction_at(pc))
     }
 
     /// Makes both machines checksum their registers before every instruction from now on.
@@ -128,7 +151,8 @@ pub fn first_difference(
         match found {
             None => return Ok((None, replayed)),
             Some((pc, instruction)) if *stride == 1 => {
-                let mut finding = describe(&mut pair, pc, instruction);
+                let differs = pair.differences();
+                let mut finding = describe(&mut pair, pc, instruction, differs);
                 if !every_instruction && finding.differs.is_empty() {
                     let (found, more) = first_difference(make, from, to, true, is_cancelled)?;
                     replayed += more;
@@ -150,7 +174,8 @@ pub fn first_difference(
 }
 
 /// Compares the replays every `stride` instructions, and advances `equal_at` while they are equal. At the
-/// first difference, returns the pc and disassembly of the preceding instruction.
+/// first difference, returns the pc and disassembly of the preceding instruction, which are known only if
+/// `stride` is 1.
 fn scan(
     pair: &mut Pair,
     to: u64,
@@ -164,18 +189,13 @@ fn scan(
         if (stride > 1 || steps % 4096 == 0) && is_cancelled() {
             return Err("cancelled".into());
         }
-        let pcs: Vec<u64> = pair.a.machine().all_harts().map(|hart| hart.pc).collect();
+        let executed = if stride == 1 { pair.next_instruction() } else { Default::default() };
         let next = (*equal_at + stride).min(to);
         let both_ran = pair.advance(next);
         let registers_suffice = (stride == 1 || pair.is_traced()) && both_ran;
         let is_equal = if registers_suffice { pair.registers_equal() } else { pair.is_equal() };
         if !is_equal {
-            // Use the pc of the hart that is current after the step. The scheduler switches harts just before
-            // an instruction, so that hart is the one that executed the instruction.
-            let pc = pcs[pair.a.machine().current_hart()];
-            let instruction =
-                if stride == 1 { pair.a.machine_mut().instruction_at(pc) } else { String::new() };
-            return Ok(Some((pc, instruction)));
+            return Ok(Some(executed));
         }
         *equal_at = next;
         if !both_ran {
@@ -186,7 +206,7 @@ fn scan(
     Ok((stride == 1 && !pair.is_equal()).then(|| (pair.a.machine().hart().pc, String::new())))
 }
 
-fn describe(pair: &mut Pair, pc: u64, instruction: String) -> Finding {
+fn describe(pair: &mut Pair, pc: u64, instruction: String, differs: Vec<String>) -> Finding {
     let diverged = pair.b.replayer().and_then(|replayer| match replayer.outcome() {
         Some(ReplayEnd::Diverged(divergence)) => Some(divergence.kind.to_string()),
         _ => None,
@@ -198,7 +218,7 @@ fn describe(pair: &mut Pair, pc: u64, instruction: String) -> Finding {
         pc,
         hart: pair.a.machine().hart_for_report(),
         instruction,
-        differs: pair.differences(),
+        differs,
         kind: diverged.unwrap_or_else(|| "state".into()),
         inputs: vec![],
         masked: None,
