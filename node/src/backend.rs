@@ -122,7 +122,7 @@ pub struct SpanRequest {
     pub bounds: v1::SpanBounds,
     /// The emulator build to run, or `None` for the recorded build.
     pub build: Option<String>,
-    /// Files, disks or a log that replace the recorded ones. Only QEMU supports them.
+    /// Files, disks or a log that replace the recorded ones. Only QEMU supports another log.
     pub overrides: Overrides,
 }
 

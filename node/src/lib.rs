@@ -29,6 +29,7 @@ mod metrics;
 pub mod qemu;
 pub mod query;
 pub mod recovery;
+mod replaced_file;
 pub mod slots;
 pub mod transfer;
 pub mod verify;

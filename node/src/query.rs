@@ -5,3 +5,4 @@ pub mod log_diff;
 pub mod range;
 pub mod run_diff;
 pub mod state;
+pub mod symbols;

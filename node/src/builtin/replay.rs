@@ -41,7 +41,9 @@ impl EventSource for ChunkSource {
 #[derive(Clone)]
 pub struct Span {
     manifest: Manifest,
-    images: Images,
+    pub(super) images: Images,
+    /// Describes each of `images` that differs from the recorded file.
+    pub(super) replaced: Vec<String>,
     chunks: Vec<Chunk>,
     pub(super) bounds: v1::SpanBounds,
     end: LogEnd,
@@ -83,7 +85,7 @@ impl Span {
             0 => LogEnd::Truncated,
             event => LogEnd::Before(event),
         };
-        Ok(Span { manifest, images, chunks, bounds, end, blocks })
+        Ok(Span { manifest, images, replaced: vec![], chunks, bounds, end, blocks })
     }
 
     /// Returns the recording's manifest.
@@ -112,7 +114,10 @@ impl Span {
         let is_needed = |chunk: &&Chunk| chunk.header.end_event() > from.event;
         let chunks = self.chunks.iter().filter(is_needed).cloned().collect();
         let source = ChunkSource { chunks, next_event: from.event };
-        let replayer = Replayer::new(Box::new(source), from, self.end);
+        let mut replayer = Replayer::new(Box::new(source), from, self.end);
+        if !self.replaced.is_empty() {
+            replayer.ignore_digests();
+        }
         Ok(Emulator::replay(machine, replayer, positions.clone(), spec.sleep, build))
     }
 

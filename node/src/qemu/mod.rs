@@ -5,6 +5,7 @@
 
 pub mod compare;
 pub mod debug;
+mod disassembly;
 pub mod doctor;
 pub mod index;
 pub mod install;
@@ -16,4 +17,5 @@ pub mod self_test;
 pub mod snapshot;
 pub mod span;
 pub mod stepper;
+pub(crate) mod stop;
 pub(crate) mod timeline;

@@ -113,6 +113,22 @@ fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
 
 /// Reads snapshot `name` from QEMU's VM state file and disk overlays, and splits it into blocks.
 pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
+    split(tracker, name, vm_state, disks, true)
+}
+
+/// Like [`capture`], but also accepts a state that a replay saved in the middle of an event. The result can be
+/// compared with another state, but must not be stored or restored.
+pub(crate) fn capture_for_comparison(name: &str, vm_state: &Path, disks: &[PathBuf]) -> Result<Captured> {
+    split(&mut Tracker::default(), name, vm_state, disks, false)
+}
+
+fn split(
+    tracker: &mut Tracker,
+    name: &str,
+    vm_state: &Path,
+    disks: &[PathBuf],
+    must_restore: bool,
+) -> Result<Captured> {
     let open = |path: &Path| File::open(path).with_context(|| format!("cannot open {}", path.display()));
     let file = open(vm_state)?;
     let container = Qcow2::open(&file)?;
@@ -156,12 +172,16 @@ pub fn capture(tracker: &mut Tracker, name: &str, vm_state: &Path, disks: &[Path
     let digest =
         vmstate::digest(ram.iter().map(|(name, bytes, root)| (name.as_str(), *bytes, *root)), &leaves);
     let icount = state.icount().context("the VM state has no icount")?;
-    let ahead = state.instructions_ahead().context("the VM state was saved in the middle of an event")?;
+    let ahead = state.instructions_ahead().or((!must_restore).then_some(0));
+    let ahead = ahead.context("the VM state was saved in the middle of an event")?;
     let root = Root {
         version: VERSION,
         position: Position { icount, event: 0 },
         log_icount: icount.checked_add(ahead).context("the VM state's icount overflows")?,
-        log_offset: state.log_offset().context("the VM state has no log offset")?,
+        log_offset: state
+            .log_offset()
+            .or((!must_restore).then_some(0))
+            .context("the VM state has no log offset")?,
         digest,
         ram,
         leaves,

@@ -246,13 +246,11 @@ impl QemuSpan {
         for (number, image) in &overrides.disks {
             let disk = self.contents.disks.get_mut(*number);
             let disk = disk.with_context(|| format!("the recording has no disk {number}"))?;
-            ensure!(
-                disk.len() as u64 == image.bytes,
-                "the replacement for disk {number} has {} bytes, but the recorded disk has {}",
-                image.bytes,
-                disk.len()
-            );
             *disk = self.blocks.image(image).await?;
+            if let heddle_proto::EmulatorSpec::Qemu(spec) = &mut self.manifest.emulator {
+                let recorded = &mut spec.disks[*number];
+                recorded.guest_bytes = crate::replaced_file::disk_bytes(&recorded.format, &image.name, disk)?;
+            }
         }
         if let Some(log) = overrides.log {
             self.replace_log(store, log).await?;
