@@ -14,6 +14,7 @@ use crate::gdb_server::{DebugOptions, GdbServer};
 use anyhow::Result;
 use heddle_link::telemetry::part_of_trace;
 use heddle_replay_engine::Build;
+use std::sync::Arc;
 use std::time::Duration;
 use tracing::{Instrument, info_span};
 
@@ -34,8 +35,19 @@ impl Backend for BuiltinBackend {
             .await
     }
 
-    async fn replay(&self, recording: &Recording, span: SpanRequest, control: Control) -> Result<Replayed> {
-        let (span, build) = fetch(recording, span).await?;
+    async fn replay(
+        &self,
+        recording: &Recording,
+        request: SpanRequest,
+        mut control: Control,
+    ) -> Result<Replayed> {
+        let (span, build) = fetch(recording, &request).await?;
+        let span = compare::with_overrides(span, &request.overrides).await?;
+        if !request.overrides.is_empty() {
+            // Never hand this replay off. The rest of the hunt would start at the snapshot of the handoff,
+            // which a machine with the recorded files cannot restore.
+            control.handoff = Arc::default();
+        }
         // Restore the snapshot before waiting for a slot, because restoring it downloads its blocks.
         let ready = replay::prepare(span, build).await?;
         let _slot = control.acquire_slot().await;
@@ -49,7 +61,7 @@ impl Backend for BuiltinBackend {
         count: u32,
         control: Control,
     ) -> Result<Vec<u64>> {
-        let (span, build) = fetch(recording, span).await?;
+        let (span, build) = fetch(recording, &span).await?;
         let _slot = control.acquire_slot().await;
         index::index(&recording.context.store, span, build, count, control).instrument(run_span()).await
     }
@@ -57,14 +69,17 @@ impl Backend for BuiltinBackend {
     async fn compare(
         &self,
         recording: &Recording,
-        span: SpanRequest,
+        request: SpanRequest,
         every_instruction: bool,
         control: Control,
     ) -> Result<Comparison> {
-        let (span, build) = fetch(recording, span).await?;
+        let (span, build) = fetch(recording, &request).await?;
         let _slot = control.acquire_slot().await;
-        let (finding, replayed_instructions) =
-            compare::compare(span, build, every_instruction, control).instrument(run_span()).await?;
+        let (finding, replayed_instructions) = if request.overrides.is_empty() {
+            compare::compare(span, build, every_instruction, control).instrument(run_span()).await?
+        } else {
+            compare::first_effect(span, build, &request.overrides, control).instrument(run_span()).await?
+        };
         Ok(Comparison { finding, replayed_instructions })
     }
 
@@ -84,10 +99,11 @@ impl Backend for BuiltinBackend {
 }
 
 /// Resolves the requested build and fetches the span's files and events.
-async fn fetch(recording: &Recording, request: SpanRequest) -> Result<(Span, Build)> {
+async fn fetch(recording: &Recording, request: &SpanRequest) -> Result<(Span, Build)> {
     let context = &recording.context;
     let build = context.builtin_build(request.build_name(recording))?;
-    let span = Span::fetch_for_row(&context.store, &context.blocks, recording.row.clone(), request.bounds);
+    let span =
+        Span::fetch_for_row(&context.store, &context.blocks, recording.row.clone(), request.bounds.clone());
     Ok((span.instrument(part_of_trace(|| info_span!("fetch"))).await?, build))
 }
 

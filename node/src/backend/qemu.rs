@@ -12,7 +12,7 @@ use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::{debug, index, record, replay, timeline};
+use crate::qemu::{debug, index, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
@@ -79,14 +79,20 @@ impl Backend for QemuBackend {
         in_slot(control.clone(), async {
             let context = &recording.context;
             let (span, build) = fetch(recording, &request).await?;
-            let candidate =
-                Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
             let end = match request.bounds.to_icount {
                 0 => span.to.icount,
                 icount => icount.min(span.to.icount),
             };
-            let baseline = Side { span, build: context.qemu_build(&recording.manifest.build).await? };
             let is_cancelled = move || control.cancel.load(Ordering::Relaxed);
+            if request.overrides.is_empty() && request.build_name(recording) == recording.manifest.build {
+                // There is no candidate, so the replay can be compared only with the log.
+                let (finding, replayed_instructions) =
+                    spawn_blocking(move || stop::locate(&span, &build, end, &is_cancelled)).await??;
+                return Ok(Comparison { finding, replayed_instructions });
+            }
+            let candidate =
+                Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
+            let baseline = Side { span, build: context.qemu_build(&recording.manifest.build).await? };
             let (finding, replayed_instructions) =
                 spawn_blocking(move || compare::first_effect(&baseline, &candidate, end, &is_cancelled))
                     .await??;

@@ -11,7 +11,9 @@ use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper, diff_registers, parse_pc};
+use crate::replaced_file;
 use anyhow::{Context, Result, anyhow, bail};
+use heddle_proto::run::slots;
 use heddle_proto::verdict::Finding;
 use heddle_proto::{Body, Hash, QemuEvent};
 use heddle_qemu::vmstate::PAGE;
@@ -23,6 +25,9 @@ const REGISTER_PROBES: u64 = 48;
 /// The number of evenly spaced points at which one search pass compares snapshots. Each comparison takes
 /// about a third of a second.
 const STATE_PROBES: u64 = 8;
+/// If files are replaced, the registers are compared after every instruction of a range that starts at
+/// power-on and is at most this long. That also finds an effect that would disappear between two probes.
+const EVERY_INSTRUCTION_MAX: u64 = 1024;
 /// The number of differing pages after which the comparison stops, because more would add no information.
 const EFFECTS_MAX: usize = 400;
 /// The maximum number of differences in a divergence report.
@@ -38,44 +43,60 @@ pub struct Side {
 }
 
 /// The differences between the input files and disks of the baseline and the candidate.
-#[derive(Clone, Debug, Default)]
-pub struct Inputs {
+struct Inputs {
     /// A description of each file or disk that differs.
-    pub lines: Vec<String>,
-    /// The distinct pairs of baseline byte and candidate byte at the offsets that differ.
-    pairs: BTreeSet<(u8, u8)>,
+    lines: Vec<String>,
+    /// Whether a byte x of the baseline's inputs is a byte y in the candidate's, at index `256 * x + y`.
+    is_replaced: Vec<bool>,
+    /// The paths of the devices' fields that differ before the guest runs.
+    fields: BTreeSet<String>,
 }
 
 impl Inputs {
-    /// Compares the files and disks of two spans.
-    pub fn new(a: &QemuSpan, b: &QemuSpan) -> Inputs {
-        let mut inputs = Inputs::default();
-        let files = a.contents.files.iter().zip(&b.contents.files).enumerate();
-        let disks = a.contents.disks.iter().zip(&b.contents.disks).enumerate();
-        let spec = a.manifest.qemu();
-        for (kind, (number, (x, y))) in files.map(|f| ("file", f)).chain(disks.map(|d| ("disk", d))) {
-            if x == y {
-                continue;
-            }
-            let name = spec.and_then(|spec| match kind {
-                "file" => spec.files.get(number).map(|image| image.name.clone()),
-                _ => spec.disks.get(number).map(|disk| disk.image.name.clone()),
-            });
-            let at: Vec<usize> = (0..x.len().min(y.len())).filter(|at| x[*at] != y[*at]).collect();
-            inputs.pairs.extend(at.iter().map(|at| (x[*at], y[*at])));
-            let first = at.first().map_or(x.len().min(y.len()), |first| *first);
-            let count = at.len() + x.len().abs_diff(y.len());
-            let name = name.unwrap_or_else(|| format!("{kind} {number}"));
-            inputs.lines.push(format!("{name}: {count} bytes differ, from offset {first}"));
+    /// Compares the files and disks of two replays.
+    fn new(a: &Side, b: &Side) -> Result<Inputs> {
+        let mut inputs = Inputs { lines: vec![], is_replaced: vec![false; 1 << 16], fields: BTreeSet::new() };
+        let (x, y) = (&a.span.contents, &b.span.contents);
+        let contents = x.files.iter().zip(&y.files).chain(x.disks.iter().zip(&y.disks));
+        for (slot, (x, y)) in slots(&a.span.manifest).iter().zip(contents).filter(|(_, (x, y))| x != y) {
+            inputs.lines.push(replaced_file::describe(&slot.image.name, x, y));
+            inputs.add_replacements(x, y);
         }
-        inputs
+        if !inputs.lines.is_empty() {
+            inputs.add_loaded_state(a, b)?;
+        }
+        Ok(inputs)
+    }
+
+    /// Adds the differences that QEMU creates by loading the files. The files alone do not show them, because
+    /// two ELF files can load different offsets at the same address.
+    fn add_loaded_state(&mut self, a: &Side, b: &Side) -> Result<()> {
+        let Some((x, y)) = capture_both(&mut start(a)?, &mut start(b)?)? else { return Ok(()) };
+        let found = compare_pages(a, &x, &y, |_, p, q| {
+            self.add_replacements(p, q);
+            true
+        })?;
+        self.fields = found.fields.into_iter().map(|(path, ..)| path).collect();
+        Ok(())
+    }
+
+    /// Notes that `b` replaces `a`. The shorter one counts as padded with zeros, as unused memory is.
+    fn add_replacements(&mut self, a: &[u8], b: &[u8]) {
+        let byte = |bytes: &[u8], at: usize| bytes.get(at).copied().unwrap_or(0);
+        for at in 0..a.len().max(b.len()) {
+            self.is_replaced[Inputs::index(byte(a, at), byte(b, at))] = true;
+        }
     }
 
     /// Returns whether all differences between two RAM pages could have been copied from the input files.
     /// That is the case if, wherever `a` has byte x and `b` has a different byte y, the candidate's inputs
     /// also replace an x with a y somewhere.
     fn explain(&self, a: &[u8], b: &[u8]) -> bool {
-        a.iter().zip(b).filter(|(x, y)| x != y).all(|(x, y)| self.pairs.contains(&(*x, *y)))
+        a.iter().zip(b).all(|(x, y)| x == y || self.is_replaced[Inputs::index(*x, *y)])
+    }
+
+    fn index(x: u8, y: u8) -> usize {
+        usize::from(x) << 8 | usize::from(y)
     }
 }
 
@@ -94,48 +115,71 @@ pub fn first_effect(
     to: u64,
     is_cancelled: &(dyn Fn() -> bool + Sync),
 ) -> Result<(Option<Finding>, u64)> {
-    let inputs = Inputs::new(&a.span, &b.span);
+    let inputs = Inputs::new(a, b)?;
     let from = a.span.from.icount;
-    let mut replayed = 0;
+    let (printed, has_baseline_stalled, mut replayed) = {
+        let (mut x, mut y) = (start(a)?, start(b)?);
+        advance_both(&mut x, &mut y, to)?;
+        (console_difference(a, &x, &y)?, x.has_stalled, (x.icount - from) + y.icount.saturating_sub(from))
+    };
     // If the console outputs differ, first search only up to the point where they start to differ. An
     // emulator bug can make the guest print wrong output without leaving a lasting change in its state.
     // Comparing states at intervals over the whole range would miss such a bug.
-    let printed = console_difference(a, b, to, &mut replayed)?;
     let searches = printed.map(|at| (false, at)).into_iter().chain([(false, to), (true, to)]);
     for (compares_snapshots, to) in searches {
-        let (mut lo, mut hi) = (from, to);
-        let mut is_found = false;
-        while hi - lo > 1 || !is_found {
-            if is_cancelled() {
-                bail!("the task was cancelled");
+        let mut equal_at = from;
+        while let Some(icount) =
+            narrow(a, b, (equal_at, to), compares_snapshots, &inputs, is_cancelled, &mut replayed)?
+        {
+            let finding = build_report(a, b, icount, &inputs, &mut replayed)?;
+            if !finding.differs.is_empty() {
+                return Ok((Some(finding), replayed));
             }
-            match search_pass(a, b, (lo, hi), compares_snapshots, &inputs, &mut replayed)? {
-                PassResult::Equal => break,
-                PassResult::Diverged { lo: l, hi: h } => {
-                    is_found = true;
-                    if (l, h) == (lo, hi) {
-                        break;
-                    }
-                    (lo, hi) = (l, h);
-                }
-            }
+            // The difference is not reproducible, so the guest did not cause it. For example, the host was so
+            // slow that one replay seemed stuck.
+            equal_at = icount;
         }
-        if is_found {
-            let finding = build_report(a, b, (lo, hi), &inputs, &mut replayed)?;
-            return Ok((Some(finding), replayed));
+        if printed == Some(to) && !inputs.lines.is_empty() {
+            // A replaced instruction printed another byte without changing a register.
+            let finding = build_report(a, b, to, &inputs, &mut replayed)?;
+            let differs = vec!["console output".into()];
+            return Ok((Some(Finding { kind: "output".into(), differs, ..finding }), replayed));
         }
     }
-    let only_inputs =
-        Finding { icount: to, kind: "inputs".into(), inputs: inputs.lines.clone(), ..Finding::default() };
-    Ok(((!inputs.lines.is_empty()).then_some(only_inputs), replayed))
+    // If the baseline stalls, the rest of the recording was not compared, so the files may have an effect.
+    let has_no_effect = !inputs.lines.is_empty() && !has_baseline_stalled;
+    Ok((has_no_effect.then(|| replaced_file::no_effect(to, inputs.lines)), replayed))
+}
+
+/// Returns the first icount after `lo`, and no later than `hi`, at which the search sees a difference.
+fn narrow(
+    a: &Side,
+    b: &Side,
+    (mut lo, mut hi): (u64, u64),
+    compares_snapshots: bool,
+    inputs: &Inputs,
+    is_cancelled: &dyn Fn() -> bool,
+    replayed: &mut u64,
+) -> Result<Option<u64>> {
+    let mut found = None;
+    while hi - lo > 1 || found.is_none() {
+        if is_cancelled() {
+            bail!("the task was cancelled");
+        }
+        let pass = search_pass(a, b, (lo, hi), compares_snapshots, inputs, replayed)?;
+        let PassResult::Diverged { lo: after, hi: until } = pass else { break };
+        found = Some(until);
+        if (after, until) == (lo, hi) {
+            break;
+        }
+        (lo, hi) = (after, until);
+    }
+    Ok(found)
 }
 
 /// Returns the icount of the first console write whose output differs between the two replays.
-fn console_difference(a: &Side, b: &Side, to: u64, replayed: &mut u64) -> Result<Option<u64>> {
-    let (mut x, mut y) = (start(a)?, start(b)?);
-    let from = x.icount;
-    let _ = advance_both(&mut x, &mut y, to)?;
-    *replayed += (x.icount - from) + y.icount.saturating_sub(from);
+fn console_difference(a: &Side, x: &Stepper, y: &Stepper) -> Result<Option<u64>> {
+    let from = a.span.from.icount;
     let (p, q) = (x.console()?, y.console()?);
     let Some(at) = p.iter().zip(&q).position(|(p, q)| p != q) else { return Ok(None) };
     let mut printed = 0u64;
@@ -160,7 +204,9 @@ fn search_pass(
     replayed: &mut u64,
 ) -> Result<PassResult> {
     let probes = if compares_snapshots { STATE_PROBES } else { REGISTER_PROBES };
-    let step = (hi - lo).div_ceil(probes).max(1);
+    let is_short = lo == 0 && hi <= EVERY_INSTRUCTION_MAX;
+    let checks_all = is_short && !compares_snapshots && !inputs.lines.is_empty();
+    let step = if checks_all { 1 } else { (hi - lo).div_ceil(probes).max(1) };
     let (mut x, mut y) = (start(a)?, start(b)?);
     let from = x.icount;
     advance_both(&mut x, &mut y, lo)?;
@@ -220,7 +266,9 @@ fn advance_both(x: &mut Stepper, y: &mut Stepper, to: u64) -> Result<(Reached, R
 fn is_state_equal(a: &Side, x: &mut Stepper, y: &mut Stepper, inputs: &Inputs) -> Result<bool> {
     // QEMU cannot save while async events are queued. Treat the states as equal, and compare at the next
     // pause.
-    let (Some(x), Some(y)) = (x.capture()?, y.capture()?) else { return Ok(true) };
+    let (Some(x), Some(y)) = (x.capture_for_comparison()?, y.capture_for_comparison()?) else {
+        return Ok(true);
+    };
     if x.digest() == y.digest() {
         return Ok(true);
     }
@@ -236,31 +284,53 @@ fn classify_differences(
     y: &Captured,
     inputs: &Inputs,
 ) -> Result<(Difference, Vec<String>)> {
-    let blocks = x.blocks.iter().chain(&y.blocks).cloned().collect();
-    let mut source = Overlay { blocks, below: a.span.blocks().clone() };
-    let mut found = difference(&x.root, &y.root, &mut source)?;
-    let mut copies = vec![];
-    let mut effects = vec![];
-    let mut hashes: BTreeMap<String, [Vec<Hash>; 2]> = BTreeMap::new();
-    for (block, address) in std::mem::take(&mut found.pages) {
-        if effects.len() > EFFECTS_MAX {
-            break;
-        }
-        let page = (address / PAGE as u64) as usize;
-        if !hashes.contains_key(&block) {
-            let both = [ram_page_hashes(x, &block, &mut source)?, ram_page_hashes(y, &block, &mut source)?];
-            hashes.insert(block.clone(), both);
-        }
-        let [x_hashes, y_hashes] = &hashes[&block];
-        let (p, q) = (read_page(x_hashes[page], &mut source)?, read_page(y_hashes[page], &mut source)?);
-        if inputs.explain(&p, &q) {
+    let (mut copies, mut effects) = (vec![], vec![]);
+    let mut found = compare_pages(a, x, y, |(block, address), p, q| {
+        if inputs.explain(p, q) {
             copies.push(format!("page {block} {address:#x}"));
         } else {
-            effects.push((block, address));
+            effects.push((block.clone(), *address));
+        }
+        effects.len() <= EFFECTS_MAX
+    })?;
+    found.pages = effects;
+    found.fields.retain(|(path, ..)| !inputs.fields.contains(path));
+    Ok((found, copies))
+}
+
+/// Compares two snapshots. Passes the RAM block, the address and both contents of each differing page to
+/// `visit`, until that returns false.
+fn compare_pages(
+    a: &Side,
+    x: &Captured,
+    y: &Captured,
+    mut visit: impl FnMut(&(String, u64), &[u8], &[u8]) -> bool,
+) -> Result<Difference> {
+    let blocks = x.blocks.iter().chain(&y.blocks).cloned().collect();
+    let mut source = Overlay { blocks, below: a.span.blocks().clone() };
+    let found = difference(&x.root, &y.root, &mut source)?;
+    let mut hashes: BTreeMap<&str, [Vec<Hash>; 2]> = BTreeMap::new();
+    for place in &found.pages {
+        let (block, page) = (place.0.as_str(), (place.1 / PAGE as u64) as usize);
+        if !hashes.contains_key(block) {
+            let both = [ram_page_hashes(x, block, &mut source)?, ram_page_hashes(y, block, &mut source)?];
+            hashes.insert(block, both);
+        }
+        let [x_hashes, y_hashes] = &hashes[block];
+        let (p, q) = (read_page(x_hashes[page], &mut source)?, read_page(y_hashes[page], &mut source)?);
+        if !visit(place, &p, &q) {
+            break;
         }
     }
-    found.pages = effects;
-    Ok((found, copies))
+    Ok(found)
+}
+
+/// Saves the states of both replays. Returns `None` if QEMU cannot save them, now or on this machine.
+fn capture_both(x: &mut Stepper, y: &mut Stepper) -> Result<Option<(Captured, Captured)>> {
+    if x.ensure_savable().is_err() || y.ensure_savable().is_err() {
+        return Ok(None);
+    }
+    Ok(x.capture_for_comparison()?.zip(y.capture_for_comparison()?))
 }
 
 fn ram_page_hashes(state: &Captured, block: &str, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
@@ -277,26 +347,24 @@ fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
     Ok(found.into_iter().next().unwrap_or_default())
 }
 
-/// Replays both sides again, pausing at `lo` and `hi`, and builds the divergence report.
-fn build_report(
-    a: &Side,
-    b: &Side,
-    (lo, hi): (u64, u64),
-    inputs: &Inputs,
-    replayed: &mut u64,
-) -> Result<Finding> {
+/// Replays both sides again, pausing before and after instruction `hi`, and builds the divergence report.
+fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64) -> Result<Finding> {
     let (mut x, mut y) = (start(a)?, start(b)?);
     let from = x.icount;
-    advance_both(&mut x, &mut y, lo)?;
+    let (_, reached_b) = advance_both(&mut x, &mut y, hi - 1)?;
     let before = x.registers()?;
-    let instruction = x.instruction().unwrap_or_default();
+    let instruction = x.instruction(&before);
+    if !matches!(reached_b, Reached::Exited(_)) {
+        // Reading the registers can change them, so treat both sides alike.
+        y.registers()?;
+    }
     let (reached_a, reached_b) = advance_both(&mut x, &mut y, hi)?;
     let mut differs = vec![];
     let mut copies = vec![];
     let kind = match (&reached_a, &reached_b) {
         (Reached::Target, Reached::Target) => {
             differs.extend(diff_registers(&x.registers()?, &y.registers()?));
-            if let (Some(p), Some(q)) = (x.capture()?, y.capture()?) {
+            if let Some((p, q)) = capture_both(&mut x, &mut y)? {
                 let (effects, input_copies) = classify_differences(a, &p, &q, inputs)?;
                 differs.extend(effects.lines(LINES_MAX));
                 copies = input_copies;

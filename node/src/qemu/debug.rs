@@ -6,6 +6,7 @@ use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::{Reached, Stepper, parse_pc};
+use crate::qemu::stop;
 use anyhow::{Result, bail, ensure};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
@@ -41,12 +42,14 @@ pub(crate) async fn serve(
     let (store, blocks, runtime) = (store.clone(), blocks.clone(), Handle::current());
     let (stop, stop_requested) = mpsc::channel();
     let mut server = GdbServer::spawn(move |ready| {
-        let replay_from = |snapshot| {
+        let replay_from = |snapshot: Option<&v1::SnapshotRow>| {
             let span = runtime.block_on(QemuSpan::fetch(&store, &blocks, id, bounds_from(snapshot)))?;
-            let replay = replay_to(&span, &build, icount, &options.notify)?;
-            anyhow::Ok((replay, span.spec()?.machine_type.clone()))
+            // If a replay from a snapshot stops early, the retry below decides whether the recording does.
+            let may_stop_early = snapshot.is_none();
+            let (replay, early_end) = replay_to(&span, &build, icount, may_stop_early, &options.notify)?;
+            anyhow::Ok((replay, early_end, span.spec()?.machine_type.clone()))
         };
-        let (mut replay, board) = match replay_from(nearest.as_ref()) {
+        let (mut replay, early_end, board) = match replay_from(nearest.as_ref()) {
             // The snapshot may be the cause, because QEMU's snapshots omit the state of some devices. Retry
             // from the start of the recording.
             Err(error) if nearest.is_some() => {
@@ -57,7 +60,7 @@ pub(crate) async fn serve(
             }
             result => result?,
         };
-        let _ = ready.send(start_gdb_server(&mut replay, &build.arch, &board)?);
+        let _ = ready.send(GdbTarget { early_end, ..start_gdb_server(&mut replay, &build.arch, &board)? });
         wait_for_exit(replay, &stop_requested)
     })
     .await?;
@@ -66,25 +69,45 @@ pub(crate) async fn serve(
 }
 
 /// Replays a span up to `icount`, or up to the last earlier icount at which gdb can attach.
-fn replay_to(span: &QemuSpan, build: &QemuBuild, icount: u64, notify: &dyn Fn(&str)) -> Result<Stepper> {
+///
+/// With `may_stop_early`, a replay that cannot reach `icount` pauses as late as it can, and the reason is
+/// returned too.
+fn replay_to(
+    span: &QemuSpan,
+    build: &QemuBuild,
+    icount: u64,
+    may_stop_early: bool,
+    notify: &dyn Fn(&str),
+) -> Result<(Stepper, Option<String>)> {
     let mut replay = Stepper::start(span, build, false)?;
     replay.ensure_savable()?;
     // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
     let error = replay.hmp("savevm heddle-begin")?;
     ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
-    match replay.advance(icount)? {
-        Reached::Target => {}
-        Reached::Stuck(stuck) => bail!("the replay is stuck at icount {stuck}"),
-        Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
+    let stopped = match replay.advance(icount)? {
+        Reached::Target => None,
+        Reached::Stuck(at) => Some((Some(at), format!("the replay is stuck at icount {at}"))),
+        Reached::Exited(output) => Some((None, format!("QEMU ended before icount {icount}: {output}"))),
+    };
+    if let Some((at, reason)) = stopped {
+        if !may_stop_early {
+            bail!(reason);
+        }
+        drop(replay);
+        let last = match at {
+            Some(at) => at,
+            None => stop::last_icount_before_exit(span, build, icount, &|| false)?.0,
+        };
+        return Ok((replay_to(span, build, last, false, notify)?.0, Some(reason)));
     }
     if icount > span.from.icount && is_in_delay_slot(&build.arch, &replay.registers()?) {
         notify(&format!(
             "icount {icount} is in a delay slot; stopping at its branch, one instruction earlier"
         ));
         drop(replay);
-        return replay_to(span, build, icount - 1, notify);
+        return replay_to(span, build, icount - 1, false, notify);
     }
-    Ok(replay)
+    Ok((replay, None))
 }
 
 fn start_gdb_server(replay: &mut Stepper, arch: &str, board: &str) -> Result<GdbTarget> {
@@ -95,7 +118,7 @@ fn start_gdb_server(replay: &mut Stepper, arch: &str, board: &str) -> Result<Gdb
         icount: replay.icount,
         pc: parse_pc(&registers),
         hart: None,
-        instruction: replay.instruction().unwrap_or_default(),
+        instruction: replay.instruction(&registers),
         early_end: None,
         monitor_output,
         address: socket.display().to_string(),

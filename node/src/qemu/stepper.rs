@@ -1,12 +1,14 @@
 //! Runs a replay in steps, pausing at chosen icounts for indexing, hunting and debugging.
 
+use crate::qemu::disassembly;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::replay::console;
-use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
+use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The time to wait for a `STOP` event before checking the icount.
@@ -31,6 +33,8 @@ pub struct Stepper {
     qmp: Qmp,
     /// The number of instructions executed so far.
     pub icount: u64,
+    /// Whether the replay has got stuck although the guest has not powered off.
+    pub has_stalled: bool,
     saved: u32,
 }
 
@@ -40,7 +44,7 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp()?;
-        Ok(Stepper { started, qmp, icount: span.from.icount, saved: 0 })
+        Ok(Stepper { started, qmp, icount: span.from.icount, has_stalled: false, saved: 0 })
     }
 
     /// Runs the replay to `icount` and pauses it there.
@@ -82,7 +86,7 @@ impl Stepper {
                 last = at;
                 last_progress.restart();
             } else if last_progress.elapsed()? > STALL_TIMEOUT {
-                self.icount = at;
+                (self.icount, self.has_stalled) = (at, true);
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
                 return Ok(Reached::Stuck(at));
@@ -97,22 +101,31 @@ impl Stepper {
     }
 
     /// Returns the registers of all vCPUs, as printed by QEMU.
+    ///
+    /// Reading the registers can change them: on RISC-V, QEMU sets the hypervisor's bits of `mideleg` after
+    /// the first read. To compare two replays, read the registers of both at the same icounts.
     pub fn registers(&mut self) -> Result<String> {
         self.qmp.hmp("info registers -a")
     }
 
-    /// Returns the disassembly of the instruction at the program counter.
-    pub fn instruction(&mut self) -> Result<String> {
-        let output = self.qmp.hmp("x /1i $pc")?;
-        let line = output.lines().next().unwrap_or_default();
-        // QEMU prints lines like "0xffffffff81000000:  90   nop". Strip the address and the opcode bytes.
-        let text = line.split_once(':').map_or(line, |(_, rest)| rest);
-        Ok(text.split_whitespace().skip_while(|word| is_hex_byte(word)).collect::<Vec<_>>().join(" "))
+    /// Returns the disassembly of the instruction at the program counter, or an empty string if it is not
+    /// available. `registers` is the current result of [`Stepper::registers`].
+    pub fn instruction(&mut self, registers: &str) -> String {
+        disassembly::at_pc(|command| self.qmp.hmp(command), find_pc(registers)).unwrap_or_default()
     }
 
     /// Saves the current state and splits it into blocks. Returns `None` if QEMU cannot save because async
     /// events are queued.
     pub fn capture(&mut self) -> Result<Option<Captured>> {
+        self.save(|name, vm_state, disks| capture(&mut Tracker::default(), name, vm_state, disks))
+    }
+
+    /// Like [`Stepper::capture`], but also works at the icount of an event. The result cannot be restored.
+    pub(crate) fn capture_for_comparison(&mut self) -> Result<Option<Captured>> {
+        self.save(capture_for_comparison)
+    }
+
+    fn save(&mut self, read: fn(&str, &Path, &[PathBuf]) -> Result<Captured>) -> Result<Option<Captured>> {
         if self.saved == 0 {
             self.ensure_savable()?;
         }
@@ -123,7 +136,7 @@ impl Stepper {
             return Ok(None);
         }
         let (vm_state, overlays) = (self.started.scratch.vm_state(), &self.started.scratch.overlays);
-        let captured = capture(&mut Tracker::default(), &name, &vm_state, overlays)?;
+        let captured = read(&name, &vm_state, overlays)?;
         discard(&name, &vm_state)?;
         Ok(Some(captured))
     }
@@ -151,20 +164,19 @@ impl Stepper {
     }
 }
 
-fn is_hex_byte(word: &str) -> bool {
-    word.len() == 2 && word.chars().all(|c| c.is_ascii_hexdigit())
-}
-
 /// Extracts the program counter from a register dump. Returns 0 if none is found.
 pub fn parse_pc(registers: &str) -> u64 {
-    ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC "]
+    find_pc(registers).unwrap_or(0)
+}
+
+fn find_pc(registers: &str) -> Option<u64> {
+    ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC ", "IA_F "]
         .iter()
         .find_map(|prefix| {
             let rest = registers.split(prefix).nth(1)?.trim_start().trim_start_matches("0x");
             let digits: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
             u64::from_str_radix(&digits, 16).ok()
         })
-        .unwrap_or(0)
 }
 
 /// Parses a register dump into names and values. Accepts `NAME=VALUE`, `NAME VALUE` and `NAME =VALUES`.
@@ -272,6 +284,7 @@ mod tests {
             "NIP 000010a0   LR 0",
             "PSW=mask 0705 addr 10a0 cc 00 R15=7",
             "pc=0x10a0 HI=0x0",
+            "IA_F 00000000000010a0 IA_B 00000000000010a4",
         ] {
             assert_eq!(parse_pc(other), 0x10a0, "{other}");
         }

@@ -1,0 +1,78 @@
+//! Finds the instruction at which QEMU stops following a recording's log.
+//!
+//! QEMU stalls if the guest does not cause the log's next event, and exits if the guest causes an event that
+//! the log lacks. A stalled QEMU can be inspected. An exit leaves nothing to inspect, so the replay is repeated
+//! in ever smaller steps.
+
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::span::QemuSpan;
+use crate::qemu::stepper::{Reached, Stepper, parse_pc};
+use anyhow::{Result, ensure};
+use heddle_proto::verdict::Finding;
+
+/// The number of evenly spaced icounts at which one pass of the search for an exit pauses.
+const PROBES: u64 = 128;
+
+/// Replays `span` towards icount `to`. If the replay stalls or exits before that, returns the last icount
+/// that it reaches, with the instruction that comes next. Also returns the number of instructions replayed.
+pub(crate) fn locate(
+    span: &QemuSpan,
+    build: &QemuBuild,
+    to: u64,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<(Option<Finding>, u64)> {
+    let from = span.from.icount;
+    let mut replayed = 0;
+    let mut replay = Stepper::start(span, build, false)?;
+    let kind = match replay.advance(to)? {
+        Reached::Stuck(_) if replay.has_stalled => "stall",
+        Reached::Target | Reached::Stuck(_) => return Ok((None, replay.icount - from)),
+        Reached::Exited(_) => {
+            drop(replay);
+            let last;
+            (last, replayed) = last_icount_before_exit(span, build, to, is_cancelled)?;
+            replay = Stepper::start(span, build, false)?;
+            if replay.advance(last)? != Reached::Target {
+                return Ok((None, replayed));
+            }
+            "exit"
+        }
+    };
+    replayed += replay.icount - from;
+    // A stalled QEMU may hold the locks that its monitor needs.
+    let Ok(registers) = replay.registers() else { return Ok((None, replayed)) };
+    let finding = Finding {
+        icount: replay.icount,
+        event: span.from.event + span.events.partition_point(|event| event.icount < replay.icount) as u64,
+        pc: parse_pc(&registers),
+        instruction: replay.instruction(&registers),
+        kind: kind.into(),
+        replayed_instructions: replayed,
+        ..Finding::default()
+    };
+    Ok((Some(finding), replayed))
+}
+
+/// Returns the last icount at which a replay can pause, given that QEMU exits before it reaches `to`. Also
+/// returns the number of instructions replayed.
+pub(super) fn last_icount_before_exit(
+    span: &QemuSpan,
+    build: &QemuBuild,
+    to: u64,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<(u64, u64)> {
+    let (mut reached, mut missed, mut replayed) = (span.from.icount, to, 0);
+    while missed > reached + 1 {
+        let step = (missed - reached).div_ceil(PROBES);
+        let mut replay = Stepper::start(span, build, false)?;
+        while reached + step < missed {
+            ensure!(!is_cancelled(), "the task was cancelled");
+            match replay.advance(reached + step)? {
+                Reached::Target => reached += step,
+                Reached::Stuck(_) | Reached::Exited(_) => missed = reached + step,
+            }
+        }
+        replayed += replay.icount - span.from.icount;
+    }
+    Ok((reached, replayed))
+}
