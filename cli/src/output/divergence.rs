@@ -1,17 +1,67 @@
 //! Formats the divergence report of a hunt for a terminal.
 
-use super::{counted, grouped, quoted};
+mod range;
+
+pub use range::{Range, Stop};
+
+use super::{counted, grouped, plain, quoted};
+use heddle_proto::RecordingId;
 use heddle_proto::report::{DivergenceReport, HuntResult, Interval, Repeated};
 use heddle_proto::verdict::{Masked, on_hart};
 use heddle_proto::wire::JobOutcome;
+use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// The maximum number of events that the text report lists.
 const LISTED_EVENTS_MAX: usize = 20;
 
+/// The facts that `heddle hunt` adds to the cluster's report.
+#[derive(Default, Serialize)]
+pub struct Details {
+    /// The function that contains the reported pc, if the recorded programs have symbols.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub function: Option<String>,
+    /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub range: Option<Range>,
+    /// The `heddle debug` command that stops at the divergence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+/// Returns the command that pauses a recording at `icount`. It uses the id, because several recordings can
+/// have the same name.
+pub fn debug_command(id: RecordingId, icount: u64) -> String {
+    format!("heddle debug {} --at {icount}", id.short())
+}
+
+/// Returns the icount just before the first instruction that differs. If the hunt did not find that
+/// instruction, returns the icount at which the replay noticed the divergence.
+pub fn debug_icount(hunted: &HuntResult) -> Option<u64> {
+    let before_instruction = hunted.finding.as_ref().map(|finding| finding.icount.saturating_sub(1));
+    before_instruction.or(hunted.interval.as_ref().map(noticed_at))
+}
+
+/// Returns the icount at which a replay noticed a divergence. A stalled replay may stop before the icount of
+/// the event that it expects.
+pub fn noticed_at(interval: &Interval) -> u64 {
+    interval.found.icount.min(interval.to.icount)
+}
+
+/// Formats a program counter with its hart, function and instruction, as far as they are known.
+pub fn location(pc: u64, hart: Option<u32>, function: Option<&str>, instruction: &str) -> String {
+    let function = function.map_or_else(String::new, |name| format!(" in {}", plain(name)));
+    format!("{pc:#x}{}{function}  {}", on_hart(hart), plain(instruction)).trim_end().into()
+}
+
 /// Formats a divergence report as text. `options` is appended to the suggested command line that repeats the
 /// hunt.
 pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String {
+    detailed_text(card, &Details::default(), name, options)
+}
+
+/// Like [`report_text`], but includes `details`.
+pub fn detailed_text(card: &DivergenceReport, details: &Details, name: &str, options: &str) -> String {
     let span_verdicts: Vec<&str> = card
         .spans
         .iter()
@@ -53,20 +103,29 @@ pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String
             grouped(finding.icount),
             grouped(finding.event)
         )),
-        (None, Some(Interval { from, to, .. })) => out.push_str(&format!(
-            "\n DIVERGED between icount {}, event {} and icount {}, event {}\n",
-            grouped(from.icount),
-            grouped(from.event),
-            grouped(to.icount),
-            grouped(to.event)
-        )),
+        (None, Some(Interval { from, to, .. })) => {
+            let (from, to) = details.range.as_ref().map_or((from, to), |range| (&range.from, &range.to));
+            out.push_str(&format!(
+                "\n DIVERGED between icount {}, event {} and icount {}, event {}\n",
+                grouped(from.icount),
+                grouped(from.event),
+                grouped(to.icount),
+                grouped(to.event)
+            ));
+        }
         (None, None) => out.push_str("\n DIVERGED\n"),
     }
     if let Some(Interval { expected, found, .. }) = interval {
         out.push_str(&format!("   expected  {expected}\n   found     {found}\n"));
     }
+    let debug = details.next.as_ref().map_or_else(String::new, |next| format!("   debug     {next}\n"));
     let Some(finding) = finding else {
-        for event in card.events.iter().flatten().take(LISTED_EVENTS_MAX) {
+        let mut events = card.events.as_deref().unwrap_or_default();
+        if let Some(range) = &details.range {
+            out.push_str(&range.text(details.function.as_deref()));
+            events = range.last_events(events);
+        }
+        for event in events.iter().take(LISTED_EVENTS_MAX) {
             out.push_str(&format!(
                 "   event     {} at icount {} on {}: {}\n",
                 event.event,
@@ -75,14 +134,13 @@ pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String
                 event.what
             ));
         }
+        out.push_str(&debug);
         return out.trim_end().to_string();
     };
     out.push_str(&format!(
-        "   kind      {}\n   pc        {:#x}{}  {}\n   differs   {}  [recorded / candidate]\n",
+        "   kind      {}\n   pc        {}\n   differs   {}  [recorded / candidate]\n",
         finding.kind,
-        finding.pc,
-        on_hart(finding.hart),
-        finding.instruction,
+        location(finding.pc, finding.hart, details.function.as_deref(), &finding.instruction),
         finding.differs.join(", ")
     ));
     for line in &finding.inputs {
@@ -98,6 +156,7 @@ pub fn report_text(card: &DivergenceReport, name: &str, options: &str) -> String
     if let Some(snapshot) = card.hunted.last_good_snapshot {
         out.push_str(&format!("   last good snapshot at {}\n", grouped(snapshot)));
     }
+    out.push_str(&debug);
     out.push_str(&format!("   again     heddle hunt {} --against {}{options}", quoted(name), card.against));
     out
 }

@@ -3,11 +3,12 @@
 use crate::args::{Debug, Format};
 use crate::cluster::Cluster;
 use crate::exit::OK;
+use crate::output::divergence::location;
 use crate::{local_replay, output, recordings};
 use anyhow::Result;
 use heddle_node::gdb_server::{DebugOptions, GdbTarget};
 use heddle_node::query::location::resolve_within;
-use heddle_proto::verdict::on_hart;
+use heddle_node::query::symbols::function_at;
 use serde::Serialize;
 
 /// The JSON and YAML output of the command.
@@ -18,6 +19,8 @@ struct SessionView<'a> {
     pc: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     hart: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    function: Option<&'a str>,
     instruction: &'a str,
     socket: &'a str,
     #[serde(rename = "said")]
@@ -38,12 +41,13 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
         notify: Box::new(|notice| output::eprint_line(format_args!("heddle: {notice}"))),
     };
     let server = recording.backend().debug(&recording, icount, options).await?;
-    print(&command.recording, &server.target, format)?;
+    let function = function_at(&recording, server.target.pc).await;
+    print(&command.recording, &server.target, function.as_deref(), format)?;
     server.serve_until(crate::serve::shutdown_signal()).await?;
     Ok(OK)
 }
 
-fn print(name: &str, target: &GdbTarget, format: Format) -> Result<()> {
+fn print(name: &str, target: &GdbTarget, function: Option<&str>, format: Format) -> Result<()> {
     let GdbTarget { icount, pc, hart, instruction, early_end, program, commands, features, .. } = target;
     if matches!(format, Format::Json | Format::Yaml) {
         let view = SessionView {
@@ -51,6 +55,7 @@ fn print(name: &str, target: &GdbTarget, format: Format) -> Result<()> {
             icount: *icount,
             pc: *pc,
             hart: *hart,
+            function,
             instruction,
             socket: &target.address,
             message: early_end.as_ref().unwrap_or(&target.monitor_output),
@@ -63,9 +68,9 @@ fn print(name: &str, target: &GdbTarget, format: Format) -> Result<()> {
     }
     let arguments = String::from_iter(commands.iter().map(|command| format!(" -ex '{command}'")));
     output::line(format!(
-        "{name} is paused at icount {}: pc {pc:#x}{}  {instruction}\n  {program}{arguments}\n  \
+        "{name} is paused at icount {}: pc {}\n  {program}{arguments}\n  \
          gdb can use {features}; press Ctrl-C here to end the session",
         output::grouped(*icount),
-        on_hart(*hart),
+        location(*pc, *hart, function, instruction),
     ))
 }

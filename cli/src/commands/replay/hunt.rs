@@ -1,21 +1,33 @@
 //! `heddle hunt`: finds the first instruction at which a replay diverges, and prints a divergence report.
 
+mod replacements;
+
 use crate::args::{Format, Hunt};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{DIVERGED, OK, USAGE, coded};
-use crate::output::divergence::report_text;
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, USAGE, coded};
+use crate::output::divergence::{Details, Range, Stop, debug_command, debug_icount, detailed_text};
+use crate::output::quoted;
 use crate::recordings::{self, Recording};
-use crate::{batch, output};
+use crate::{batch, local_replay, output};
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
-use heddle_node::blocks::put_image;
-use heddle_node::input_file;
-use heddle_proto::Event;
-use heddle_proto::report::{DivergenceReport, EventLine, Interval, Judgement, WithJudgement};
-use heddle_proto::verdict::Overrides;
+use heddle_node::query::symbols::function_at;
+use heddle_proto::report::{DivergenceReport, EventLine, HuntResult, Interval, Judgement, WithJudgement};
+use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::wire::JobOutcome;
+use heddle_proto::{Event, Position, v1};
 use heddle_store::log;
+use serde::Serialize;
 use std::time::Instant;
+
+/// The JSON and YAML output of the command.
+#[derive(Serialize)]
+struct ReportView<'a> {
+    #[serde(flatten)]
+    card: &'a DivergenceReport,
+    #[serde(flatten)]
+    details: &'a Details,
+}
 
 /// Runs `heddle hunt`. Returns exit code 0 if nothing diverges and 3 otherwise.
 pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8> {
@@ -30,31 +42,39 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
     }
-    let request =
-        work(store_overrides(cluster, &recording, &command).await?).for_recording(&recording, against);
+    let overrides = store_overrides(cluster, &recording, &command).await?;
+    let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
+    let request = work(overrides).for_recording(&recording, against);
     let started = Instant::now();
     let job = cluster.run_job(request, command.timeout, format).await;
     let job = job.map_err(|error| super::report_error(error, &command.recording, started, format))?;
     let judgement = Judgement::from_job(&job);
     let mut card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
-    // Add to the report the events between the last state check that matched and the first that failed.
-    if let Some(Interval { from, to, .. }) = &card.hunted.interval {
+    if replaces_builtin_files && !lists_replaced_files(&card.hunted) {
+        let text = "the hunt ran on a worker node of release 0.5.0 or older, which ignores --with for the \
+                    built-in machine; upgrade the nodes that `heddle get nodes` lists";
+        return Err(coded(INCOMPATIBLE, text));
+    }
+    let mut details = Details::default();
+    if let Some(interval) = &card.hunted.interval {
         let events = log::read_all(&cluster.store, recording.id()).await?;
-        let inside = events.iter().zip(0..).skip(from.event as usize);
-        let inside = inside.take((to.event + 1).saturating_sub(from.event) as usize);
-        let line = |(event, index): (&Event, u64)| EventLine {
-            event: index,
-            icount: event.icount,
-            role: event.role,
-            what: event.body.to_string(),
-        };
-        card.events = Some(inside.map(line).collect());
+        if card.hunted.finding.is_none() && recording.manifest.qemu().is_some() {
+            let snapshot = last_good_snapshot(&recording, &card.hunted);
+            details.range = Some(Range::new(interval, snapshot, &events, stop(&job, interval)));
+        }
+        card.events = Some(events_in(interval, &events));
+    }
+    let stopped = details.range.as_ref().and_then(|range| range.stop.as_ref());
+    let icount = stopped.map(|stop| stop.icount).or(debug_icount(&card.hunted));
+    details.next = icount.map(|icount| debug_command(recording.id(), icount));
+    if let Some(pc) = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc)) {
+        details.function = function_at(&local_replay::open_locally(cluster, &recording, &[]), pc).await;
     }
     match format {
         Format::Json | Format::Yaml => {
-            output::value(format, &WithJudgement { report: &card, judgement: judgement.as_ref() })?
+            output::value(format, &WithJudgement { report: &ReportView { card: &card, details: &details }, judgement: judgement.as_ref() })?
         }
-        _ => output::line(report_text(&card, &command.recording, &override_options(&command)))?,
+        _ => output::line(detailed_text(&card, &details, &command.recording, &override_options(&command)))?,
     }
     if let Some(judgement) = judgement.filter(|judgement| judgement.reason.is_some()) {
         output::eprint_line(format_args!(
@@ -69,31 +89,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
 /// Uploads the files of `--with`, looks up the recording of `--log`, and returns them as overrides for the
 /// hunt.
 async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hunt) -> Result<Overrides> {
-    let mut overrides = Overrides::default();
-    for argument in &command.with {
-        let spec = recording.manifest.qemu();
-        let spec = spec.ok_or_else(|| coded(USAGE, "--with applies only to QEMU recordings"))?;
-        let (name, path) = argument
-            .split_once('=')
-            .ok_or_else(|| coded(USAGE, format!("--with {argument}: expected NAME=FILE")))?;
-        let bytes = input_file::read(path.as_ref())?;
-        let image = put_image(&cluster.store, recording.manifest.id, name, &bytes.into()).await?;
-        if let Some(number) = spec.files.iter().position(|file| file.name == name) {
-            overrides.files.push((number, image));
-        } else if let Some(number) = spec.disks.iter().position(|disk| disk.image.name == name) {
-            overrides.disks.push((number, image));
-        } else {
-            let names = spec.files.iter().chain(spec.disks.iter().map(|disk| &disk.image));
-            let names: Vec<&str> = names.map(|image| image.name.as_str()).collect();
-            return Err(coded(
-                USAGE,
-                format!(
-                    "--with {argument}: the recording has no such file; its files are {}",
-                    names.join(", ")
-                ),
-            ));
-        }
-    }
+    let mut overrides = replacements::store(&cluster.store, recording, command).await?;
     if let Some(log) = &command.log {
         if recording.manifest.qemu().is_none() {
             let text = "--log applies only to QEMU recordings; compare other logs with `heddle diff`";
@@ -104,8 +100,53 @@ async fn store_overrides(cluster: &Cluster, recording: &Recording, command: &Hun
     Ok(overrides)
 }
 
+/// Returns whether the node that compared the replays used the replaced files. Such a node lists them, whether
+/// or not they have an effect.
+fn lists_replaced_files(hunted: &HuntResult) -> bool {
+    hunted.inputs.is_some() || hunted.finding.as_ref().is_some_and(|finding| !finding.inputs.is_empty())
+}
+
+/// Returns the position at which the diverging span starts.
+fn last_good_snapshot(recording: &Recording, hunted: &HuntResult) -> Position {
+    let snapshots = &recording.row.snapshots;
+    let icount = hunted.last_good_snapshot.filter(|icount| *icount > 0);
+    let snapshot = snapshots.iter().find(|snapshot| Some(snapshot.icount) == icount);
+    let snapshot = snapshot.or(recording.manifest.beginning(snapshots));
+    snapshot.map_or_else(Position::default, |snapshot| Position {
+        icount: snapshot.icount,
+        event: snapshot.event,
+    })
+}
+
+/// Returns the point at which a QEMU replay stopped. A node locates it if the hunt has no candidate. Failing
+/// that, a stalled replay reports its pc, but not its instruction.
+fn stop(job: &v1::JobRow, interval: &Interval) -> Option<Stop> {
+    let located = job.tasks.iter().find_map(|task| match serde_json::from_slice(&task.verdict).ok()? {
+        TaskResult::Lockstep { finding: Some(found), .. } => {
+            Some(Stop { icount: found.icount, pc: found.pc, instruction: found.instruction })
+        }
+        _ => None,
+    });
+    let reported = Stop { icount: interval.found.icount, pc: interval.pc, instruction: String::new() };
+    located.or((interval.pc != 0).then_some(reported))
+}
+
+/// Returns the events between the last state check that matched and the first that failed.
+fn events_in(interval: &Interval, log: &[Event]) -> Vec<EventLine> {
+    let Interval { from, to, .. } = interval;
+    let inside = log.iter().zip(0..).skip(from.event as usize);
+    let inside = inside.take((to.event + 1).saturating_sub(from.event) as usize);
+    let line = |(event, index): (&Event, u64)| EventLine {
+        event: index,
+        icount: event.icount,
+        role: event.role,
+        what: event.body.to_string(),
+    };
+    inside.map(line).collect()
+}
+
 /// Formats the `--with` and `--log` options for the command line that repeats the hunt.
 fn override_options(command: &Hunt) -> String {
-    let with = command.with.iter().map(|argument| format!(" --with {argument}"));
-    with.chain(command.log.iter().map(|log| format!(" --log {log}"))).collect()
+    let with = command.with.iter().map(|argument| format!(" --with {}", quoted(argument)));
+    with.chain(command.log.iter().map(|log| format!(" --log {}", quoted(log)))).collect()
 }
