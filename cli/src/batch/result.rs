@@ -4,6 +4,7 @@ use super::judgement::{self, ErrorView};
 use super::junit::{Case, Outcome};
 use crate::args::Format;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
+use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, plain};
 use crate::recordings::Recording;
 use anyhow::Result;
@@ -218,17 +219,11 @@ impl FinishedJob {
 
     /// Returns a command that investigates the failure, if there is one.
     fn next_step(&self) -> Option<String> {
-        // Use the id, because several recordings can have the same name.
-        let id = self.id.short();
         match &self.output {
             Ok(JobOutput::Replayed(report)) => {
-                let divergence = report.divergence.as_ref()?;
-                Some(format!("heddle debug {id} --at {}", divergence.last_good.icount))
+                Some(debug_command(self.id, noticed_at(&report.divergence.as_ref()?.into())))
             }
-            Ok(JobOutput::HuntResult(card)) => {
-                let finding = card.hunted.finding.as_ref()?;
-                Some(format!("heddle debug {id} --at {}", finding.icount.saturating_sub(1)))
-            }
+            Ok(JobOutput::HuntResult(card)) => Some(debug_command(self.id, debug_icount(&card.hunted)?)),
             Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() => {
                 Some(format!("heddle replay {} --console", run.recording.short()))
             }

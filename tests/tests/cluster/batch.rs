@@ -65,7 +65,7 @@ async fn a_selection_is_replayed_as_one_batch() {
     assert_eq!(findings[0]["icount"], 9_000_000, "{}", output.out);
     assert!(findings[0]["instruction"].is_string() && findings[0]["differs"][0] == "a0", "{}", output.out);
     let next = results[0]["next"].as_str().unwrap();
-    assert!(next.starts_with("heddle debug ") && next.ends_with(" --at 8000000"), "{next}");
+    assert!(next.starts_with("heddle debug ") && next.ends_with(" --at 9000000"), "{next}");
     let text = std::fs::read_to_string(&report).unwrap();
     assert!(
         text.matches("type=\"divergence\"").count() == 4 && text.contains("classname=\"weekly\""),
