@@ -6,13 +6,15 @@
 //! a span diverges, other build:  spans -> narrowing -> repeat -> done   (finds the instruction)
 //! the same, with QEMU:           spans -> repeat -> narrowing -> done   (QEMU may be unable to replay the span)
 //! a span diverges, same build:   spans -> repeat -> done                (finds the interval between two checks)
+//! QEMU stops early, same build:  spans -> repeat -> narrowing -> done   (finds where the replay stops)
 //! all spans match, other build:  spans -> tracing -> done               (finds a difference that checks missed)
 //! all spans match, same build:   spans -> done
 //! ```
 
 use crate::work::job::{Job, Span, Task, TaskState, Work};
 use crate::work::replay;
-use heddle_proto::Divergence;
+use heddle_proto::{Divergence, DivergenceKind};
+use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::report::{Conclusion, HuntResult, JobResult, Judgement, Repeated};
 use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::Phase;
@@ -113,6 +115,16 @@ fn narrow(job: &mut Job, bad: usize) {
     job.phase = Phase::Narrowing;
 }
 
+/// Returns whether a hunt without a candidate should find the instruction at which QEMU stops following the
+/// log. That takes another replay, and only the report of a single hunt shows the result.
+fn should_locate_stop(job: &Job, bad: usize) -> bool {
+    let has_stopped =
+        |found: &Divergence| !matches!(found.kind, DivergenceKind::State | DivergenceKind::WrongRole);
+    job.build.starts_with(BUILD_PREFIX)
+        && job.batch.is_empty()
+        && divergence(&job.tasks[bad]).is_some_and(has_stopped)
+}
+
 /// Replays the diverging span until it has a judgement, and then continues or ends the hunt.
 fn confirm(job: &mut Job) {
     let Some(bad) = first_diverged(job) else { return finish(job, None) };
@@ -122,6 +134,7 @@ fn confirm(job: &mut Job) {
     let is_narrowed = tasks_in_phase(job, Phase::Narrowing).next().is_some();
     match judgement.conclusion {
         Conclusion::Diverged if !job.is_unchanged() && !is_narrowed => narrow(job, bad),
+        Conclusion::Unreplayable if job.is_unchanged() && !is_narrowed && should_locate_stop(job, bad) => narrow(job, bad),
         Conclusion::Match => {
             // The later spans were dropped, so the hunt cannot report a match.
             judgement.conclusion = Conclusion::Inconclusive;
@@ -160,8 +173,10 @@ fn finish(job: &mut Job, judgement: Option<Judgement>) {
     replay::conclude(job, judgement);
 }
 
+/// Returns the differences between the recorded execution and the candidate. Without a candidate there are
+/// none: a task then reports where the replay stopped, which may be long after the first difference.
 fn findings(job: &Job) -> impl Iterator<Item = &Finding> {
-    job.tasks.iter().filter_map(|task| match &task.result {
+    job.tasks.iter().filter(|_| !job.is_unchanged()).filter_map(|task| match &task.result {
         Some(TaskResult::Lockstep { finding, .. }) => finding.as_ref(),
         _ => None,
     })
