@@ -59,14 +59,14 @@ impl Baseline {
     /// Sets `is_known` on each finding according to whether all of its divergences have been accepted.
     pub fn mark_known(&self, findings: &mut [Finding]) {
         for finding in findings {
-            finding.is_known = self.causes.contains_key(&finding.cause)
+            finding.is_known = (self.causes.contains_key(&finding.cause) || self.has_legacy_form(&finding.cause))
                 && finding.occurrences.iter().all(|occurrence| self.covers(&finding.cause, occurrence));
         }
     }
 
     /// Returns whether a divergence with this cause has been accepted.
     pub(super) fn covers(&self, cause: &Cause, occurrence: &Occurrence) -> bool {
-        let Some(accepted) = self.causes.get(cause) else { return false };
+        let Some(accepted) = self.causes.get(cause) else { return self.has_legacy_form(cause) };
         let Some(evidence) = occurrence.evidence.as_ref().filter(|_| !accepted.covers_all) else {
             return true;
         };
@@ -94,7 +94,21 @@ impl Baseline {
         })
     }
 
+    fn has_legacy_form(&self, cause: &Cause) -> bool {
+        self.causes.keys().any(|accepted| covers_without_instruction(accepted, cause))
+    }
+
     fn at(&self, occurrence: &Occurrence) -> &[(Cause, Option<Evidence>)] {
         self.by_position.get(&(occurrence.id, occurrence.icount)).map_or(&[], Vec::as_slice)
     }
+}
+
+/// Returns whether `accepted` is the cause that release 0.5.0 reported for what is now `cause`. For most QEMU
+/// architectures, that release stored an error message as the instruction. On RISC-V, it also listed `mideleg`.
+fn covers_without_instruction(accepted: &Cause, cause: &Cause) -> bool {
+    let is_real = |name: &&String| *name != "mideleg";
+    accepted.instruction.as_deref() == Some("unknown register")
+        && cause.instruction.is_some()
+        && accepted.kind == cause.kind
+        && accepted.differs.iter().filter(is_real).eq(cause.differs.iter().filter(is_real))
 }
