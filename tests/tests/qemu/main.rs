@@ -7,6 +7,7 @@ mod command_lines;
 mod devices;
 mod follow;
 mod heap;
+mod hunt;
 mod keep_last;
 mod late_timers;
 mod record_replay;
