@@ -1,5 +1,11 @@
 //! Describes a guest that the cluster's nodes run and record, and the result of such a run.
 
+mod details;
+mod options;
+
+pub use details::{ChangedLines, ConsoleComparison, FailureKind, RunDetails};
+pub use options::{Cue, RunOptions, RunPlan};
+
 use crate::manifest::Image;
 use crate::{EmulatorSpec, Hash, Manifest, RecordingId};
 use serde::{Deserialize, Serialize};
@@ -20,6 +26,9 @@ pub const FAILURES: [&str; 7] = [
 /// The key of the label that marks a recording as a template. A template has no events. It only stores the
 /// configuration and files of a guest, so that a batch can run that guest.
 pub const TEMPLATE: &str = "template";
+
+/// The key of the label that all recordings of one local `--repeat` command share.
+pub const SERIES: &str = "series";
 
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
 use crate::report::LastReplay;
+use crate::run::RunOptions;
 use crate::selector::Selector;
 use crate::verification::{VerificationNote, VerificationState};
 use crate::wire::JobOutcome;
@@ -117,7 +118,12 @@ impl RecordingView {
             epoch: row.epoch,
             build: manifest.build.clone(),
             harts: manifest.builtin().map(|(machine, _)| machine.harts),
-            labels: manifest.labels.clone(),
+            labels: manifest
+                .labels
+                .iter()
+                .filter(|(key, _)| *key != RunOptions::LABEL)
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
             created_unix_ms: manifest.created_unix_ms,
             archived: row.archived.as_ref().map(|archived| ArchivedView {
                 generation: archived.generation,
@@ -263,6 +269,8 @@ pub struct RecordingDetails {
     pub summary: RecordingView,
     /// The configuration of the recorded machine.
     pub emulator: EmulatorSpec,
+    /// The end conditions and the chaos seed of the run, which a rerun applies again.
+    pub run_options: RunOptions,
     /// The number of events of each kind that occurs in the log.
     pub events_by_kind: BTreeMap<&'static str, u32>,
     /// The size of the log and packs on each replica's disk, if the store reported it.
@@ -284,6 +292,7 @@ impl RecordingDetails {
         RecordingDetails {
             summary: RecordingView { snapshots: Snapshots::List(snapshots.collect()), ..summary },
             emulator: manifest.emulator.clone(),
+            run_options: RunOptions::from_labels(&manifest.labels),
             events_by_kind: counts.filter(|(_, count)| *count > 0).collect(),
             bytes_local: None,
             bytes_archive_only: None,
