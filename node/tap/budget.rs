@@ -42,10 +42,16 @@ pub fn log_written() {
     let Some(qemu) = QEMU.get().filter(|_| thread() == IOTHREAD) else { return };
     let pace = (qemu.nanoseconds)(1);
     if (1..pace).contains(&PACE.swap(pace, Ordering::Relaxed)) {
-        // QEMU sets the initial shift before it creates the CPU.
-        let cpu = (qemu.cpu)(0);
-        if !cpu.is_null() {
-            (qemu.kick)(cpu);
-        }
+        kick();
+    }
+}
+
+/// Asks the vCPU to leave the guest's code, and so to release the replay lock.
+pub fn kick() {
+    let Some(qemu) = QEMU.get() else { return };
+    // QEMU sets the initial shift before it creates the CPU.
+    let cpu = (qemu.cpu)(0);
+    if !cpu.is_null() {
+        (qemu.kick)(cpu);
     }
 }

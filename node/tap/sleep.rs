@@ -9,8 +9,8 @@
 //! the recording did.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv, is_following, lseek64,
-    mmap64, open64, syscall, thread, usleep,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv,
+    is_following, lseek64, mmap64, open64, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -101,7 +101,8 @@ fn hold(is_strict: bool) {
         if at >= MAP_BYTES.load(Ordering::Relaxed) || at == TIMED_OUT_AT.load(Ordering::Relaxed) {
             return;
         }
-        let count = field(224).filter(|_| is_following()).map_or(capacity, |count| count.load(Ordering::Acquire));
+        let count =
+            field(224).filter(|_| is_following()).map_or(capacity, |count| count.load(Ordering::Acquire));
         next = next.max(count.saturating_sub(capacity));
         // SAFETY: the index is below the number of mapped pairs.
         let range = |next: u64| unsafe {
@@ -179,6 +180,10 @@ pub unsafe extern "C" fn ppoll(
         time,
         signals
     );
+    if ready >= 0 && count > 0 && super::is_recording() && thread() == IOTHREAD {
+        // SAFETY: the caller passes `count` entries, and the kernel has just written to them.
+        super::input::polled(unsafe { core::slice::from_raw_parts_mut(fds.cast(), count as usize) });
+    }
     // During the poll, the replay may have entered a log range that leads up to a shutdown event. If so,
     // sleep again, so that the main loop does not handle the shutdown too early.
     if HOLD_COUNT.load(Ordering::Relaxed) > 0 && thread() == IOTHREAD {

@@ -225,6 +225,7 @@ mod condition;
 mod console;
 mod exported;
 mod heap;
+mod input;
 mod paused;
 mod runtime;
 mod sleep;

@@ -4,6 +4,9 @@ mod driver;
 mod flatten;
 mod initial_state;
 mod input;
+mod trap_loop;
+
+pub use trap_loop::TrapLoopDetector;
 
 use crate::blocks::put_image;
 use crate::console::{AbortOnDrop, Console, Watermarks};
@@ -35,6 +38,7 @@ use heddle_proto::{EmulatorSpec, Manifest, Position, RecordingId};
 use heddle_qemu::allowlist;
 use heddle_qemu::command::{self, Plan, PlanMode, StateSource, Target};
 use heddle_store::StoreClient;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -254,6 +258,7 @@ pub async fn record(
     let (id, name) = (manifest.id, manifest.name.clone());
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
+    let _ = watermarks.recording.set(id);
     if let Some(length) = request.keep_last {
         series.keep_last(length, PROLOGUE_EVENTS as usize);
     }
@@ -266,18 +271,19 @@ pub async fn record(
     let (input_sender, input_receiver) = threads::sync_channel::<Vec<u8>>(16);
     let stop_code = stop.clone();
     let input_task = tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                Some(data) = input.recv() => {
-                    let sender = input_sender.clone();
-                    // Send on a blocking thread, so that a guest that reads no input does not stall other
-                    // tasks.
-                    let _ = tokio::task::spawn_blocking(move || sender.send(data)).await;
-                }
-                Some(code) = stop_requests.recv() => stop_code.store(code, Ordering::Relaxed),
-                else => return,
+        let typing = async {
+            while let Some(data) = input.recv().await {
+                let sender = input_sender.clone();
+                // Send on a blocking thread, so that a guest that reads no input does not stall other tasks.
+                let _ = tokio::task::spawn_blocking(move || sender.send(data)).await;
             }
-        }
+        };
+        let stopping = async {
+            while let Some(code) = stop_requests.recv().await {
+                stop_code.store(code, Ordering::Relaxed);
+            }
+        };
+        tokio::join!(typing, stopping);
     });
     let _input_task = AbortOnDrop(input_task.abort_handle());
     let driver = Driver {
@@ -288,7 +294,8 @@ pub async fn record(
         last_snapshot: request.last_snapshot,
         has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
-        input_progress: InputProgress { icount: watermarks.icount.clone(), ..InputProgress::default() },
+        input_progress: InputProgress::default(),
+        trap_loop: Mutex::default(),
     };
     let ring = request.outbox_dir.join(format!("{id}.ring"));
     let ring_path = ring.clone();
@@ -338,7 +345,10 @@ pub async fn record(
                 }
             })
         });
+        driver.watermarks.is_running.store(true, Ordering::Relaxed);
         let done = driver.run(&mut process, &scratch);
+        driver.watermarks.is_running.store(false, Ordering::Relaxed);
+        driver.input_progress.has_ended.store(true, Ordering::Relaxed);
         let stderr = process.read_stderr();
         drop(process);
         if let Some(printer) = printer {
@@ -374,8 +384,8 @@ pub async fn record(
         end: Position { event: done.end.event - from.event, ..done.end },
         digest: done.digest,
         exit_code: done.exit_code,
-        cutoff: None,
         is_truncated: done.is_truncated,
+        cutoff: done.cutoff,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,
         stderr,

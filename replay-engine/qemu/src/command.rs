@@ -11,6 +11,8 @@ mod disks;
 mod machine;
 mod network;
 
+pub use console::is_console_on_stdio;
+
 use super::allowlist::refusals;
 use super::log::Dialect;
 use super::options::{

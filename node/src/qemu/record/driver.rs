@@ -4,7 +4,7 @@
 //! sends them to the outbox. Ring space is released only after the events are in the outbox's file, so that a
 //! crash cannot lose them.
 
-use crate::console::Watermarks;
+use crate::console::{Cutoff, Watermarks};
 use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
 use crate::qemu::process::Process;
@@ -13,11 +13,13 @@ use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::input::InputProgress;
+use crate::qemu::record::trap_loop::TrapLoopDetector;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::qemu::RoleSource;
-use heddle_proto::{Hash, Position};
+use heddle_proto::{Body, CheckpointKind, Event, Hash, Position};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
+use parking_lot::Mutex;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -28,6 +30,8 @@ use std::time::{Duration, Instant};
 /// The interval between reads of QEMU's log from the ring buffer. It adds little delay, because events wait
 /// much longer for their chunk to fill. It is still long enough that the wake-ups cost little CPU time.
 const READ_INTERVAL: Duration = Duration::from_millis(4);
+/// The interval between those reads while console input is on its way to the guest, which limits the typing speed.
+const TYPING_READ_INTERVAL: Duration = Duration::from_micros(200);
 /// The interval between queries of QEMU's run state.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// The time allowed for QEMU to exit after `quit`. Killing QEMU after that loses no events, because its log
@@ -42,6 +46,7 @@ pub(super) struct Finished {
     pub(super) digest: Option<Hash>,
     pub(super) exit_code: u16,
     pub(super) is_truncated: bool,
+    pub(super) cutoff: Option<Cutoff>,
     pub(super) snapshots: u64,
     pub(super) cpu_seconds: f64,
 }
@@ -56,6 +61,7 @@ pub(super) struct Driver {
     pub(super) has_fixed_shift: bool,
     pub(super) roles: RoleSource,
     pub(super) input_progress: InputProgress,
+    pub(super) trap_loop: Mutex<TrapLoopDetector>,
 }
 
 /// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
@@ -208,6 +214,7 @@ impl Driver {
         loop {
             match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
+                Ok(None) if self.input_progress.is_typing() => std::thread::sleep(TYPING_READ_INTERVAL),
                 Ok(None) => std::thread::sleep(READ_INTERVAL),
                 // A stop was requested, but the guest keeps QEMU from responding.
                 Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
@@ -293,6 +300,8 @@ impl Driver {
         // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
         // request is queued.
         process.stop_guest(qmp)?;
+        // Saving the final state must not count towards the guest's time limits.
+        self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
         let name = format!("heddle-{}", session.saved);
         let is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
@@ -363,6 +372,11 @@ impl Driver {
             digest: session.digest.filter(|_| session.is_ending),
             exit_code: session.stop_code.unwrap_or(exit_code),
             is_truncated: process.ring.stage()? != Stage::Closed,
+            cutoff: self.trap_loop.lock().has_found_loop().then(|| {
+                Cutoff::TrapLoop(
+                    "the guest traps for ever, because its trap handler itself causes a trap".into(),
+                )
+            }),
             snapshots: session.snapshots,
             cpu_seconds: session.cpu_seconds,
         })
@@ -388,8 +402,20 @@ impl Driver {
         let events = reader.take(&mut process.ring)?;
         if !events.is_empty() {
             self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
-            self.watermarks.icount.store(reader.icount, Ordering::Relaxed);
+            let before = self.watermarks.icount.swap(reader.icount, Ordering::Relaxed);
+            let is_idle = |event: &Event| {
+                event.icount == reader.icount
+                    && event.body == Body::Checkpoint(CheckpointKind::ClockWarpStart)
+            };
+            let has_gone_idle = events.iter().any(is_idle);
+            if has_gone_idle || reader.icount > before {
+                self.watermarks.is_busy.store(!has_gone_idle, Ordering::Relaxed);
+            }
             self.input_progress.bytes.store(reader.char_bytes, Ordering::Relaxed);
+            let mut trap_loop = self.trap_loop.lock();
+            if events.iter().any(|event| trap_loop.push(event)) {
+                let _ = self.stop.compare_exchange(NO_STOP, 1, Ordering::Relaxed, Ordering::Relaxed);
+            }
             self.out.events(events);
         }
         if !keep_positions && let Some((offset, position)) = reader.release(self.out.written()) {

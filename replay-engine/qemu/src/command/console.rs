@@ -25,6 +25,12 @@ pub(super) fn with_absolute_paths(value: &str) -> String {
     join(&properties)
 }
 
+/// Returns whether QEMU connects the guest's console to its standard input and output, given its arguments.
+pub fn is_console_on_stdio(arguments: &[String]) -> bool {
+    let has = |part: &str| arguments.iter().any(|argument| argument.contains(part));
+    has("stdio") || (has("-nographic") && !has("-serial"))
+}
+
 impl Planner<'_> {
     pub(super) fn serial(&mut self, value: &str) -> Result<(), Refused> {
         let serial = self.serials;

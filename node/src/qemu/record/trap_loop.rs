@@ -1,0 +1,53 @@
+//! Recognizes a QEMU guest that traps for ever, from its log.
+
+use heddle_proto::{Body, Event, QemuEvent};
+
+/// The number of consecutive exceptions that count as a trap loop.
+const EXCEPTIONS_MIN: u32 = 100_000;
+
+/// Finds long runs of exceptions with at most one instruction, and no interrupt, between each two. That one
+/// instruction is the first of the trap handler, so the handler never gets to run.
+#[derive(Clone, Debug, Default)]
+pub struct TrapLoopDetector {
+    exceptions: u32,
+    last_icount: u64,
+}
+
+impl TrapLoopDetector {
+    /// Processes the next event, and returns whether the guest is in a trap loop.
+    pub fn push(&mut self, event: &Event) -> bool {
+        match event.body {
+            _ if self.has_found_loop() => {}
+            Body::Qemu(QemuEvent::Exception) => {
+                let is_consecutive = event.icount <= self.last_icount + 1;
+                self.exceptions = if is_consecutive { self.exceptions + 1 } else { 0 };
+                self.last_icount = event.icount;
+            }
+            Body::Qemu(QemuEvent::Interrupt) => self.exceptions = 0,
+            _ => {}
+        }
+        self.has_found_loop()
+    }
+
+    /// Returns whether the events so far contain a trap loop.
+    pub fn has_found_loop(&self) -> bool {
+        self.exceptions >= EXCEPTIONS_MIN
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_proto::Role;
+
+    #[test]
+    fn handler_that_runs_is_not_a_loop() {
+        let is_loop = |gap: u64| {
+            let mut detector = TrapLoopDetector::default();
+            let exception =
+                |n| Event { icount: n * gap, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Exception) };
+            (0..2 * u64::from(EXCEPTIONS_MIN)).any(|n| detector.push(&exception(n)))
+        };
+        assert_eq!([0, 1, 2].map(is_loop), [true, true, false]);
+    }
+}
