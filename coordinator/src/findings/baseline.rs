@@ -59,7 +59,8 @@ impl Baseline {
     /// Sets `is_known` on each finding according to whether all of its divergences have been accepted.
     pub fn mark_known(&self, findings: &mut [Finding]) {
         for finding in findings {
-            finding.is_known = (self.causes.contains_key(&finding.cause) || self.has_legacy_form(&finding.cause))
+            finding.is_known = (self.causes.contains_key(&finding.cause)
+                || self.has_legacy_form(&finding.cause))
                 && finding.occurrences.iter().all(|occurrence| self.covers(&finding.cause, occurrence));
         }
     }

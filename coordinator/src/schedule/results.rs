@@ -222,12 +222,15 @@ impl Scheduler {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.state == JobState::Running) else { return };
         let expired = job.tasks.iter().find(|task| task.expired_leases >= EXPIRED_LEASES_MAX).map(|task| {
             let last = &task.node;
-            (
-                format!(
-                    "the lease on a task expired {EXPIRED_LEASES_MAX} times, most recently on node {last}"
-                ),
-                false,
-            )
+            let error = format!(
+                "the lease on a task expired {EXPIRED_LEASES_MAX} times, most recently on node {last}"
+            );
+            match job.kind {
+                JobKind::Replay | JobKind::Hunt => {
+                    (Judgement::new(Conclusion::Inconclusive, error).to_string(), false)
+                }
+                _ => (error, false),
+            }
         });
         if let Some((error, is_incompatible)) = hunt::deciding_error(job).or(expired) {
             job.result = JobResult::Failed { error, incompatible: is_incompatible };

@@ -95,7 +95,8 @@ impl Confirmation<'_> {
     /// Returns the next step for a candidate's reproducible `divergence`, or `None` if the candidate is at fault.
     fn check_baseline(&self, divergence: &Divergence) -> Option<Step> {
         let Some(last) = self.baselines.last() else { return Some(Step::Baseline) };
-        if let Some(own) = last.divergence() {
+        // A recording that its own emulator replays past the candidate's divergence does not excuse that divergence.
+        if let Some(own) = last.divergence().filter(|own| own.position.event <= divergence.position.event) {
             let is_confirmed = repeated(&self.baselines).is_some() || self.baselines.len() >= REPLAYS_MAX;
             return Some(if is_confirmed { unreplayable(own) } else { Step::Baseline });
         }

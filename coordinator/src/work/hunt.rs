@@ -11,13 +11,13 @@
 //! all spans match, same build:   spans -> done
 //! ```
 
-use crate::work::job::{Job, Span, Task, TaskState, Work};
+use crate::work::job::{Job, JobKind, Span, Task, TaskState, Work};
 use crate::work::replay;
-use heddle_proto::{Divergence, DivergenceKind};
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::report::{Conclusion, HuntResult, JobResult, Judgement, Repeated};
 use heddle_proto::verdict::{Finding, TaskResult};
 use heddle_proto::wire::Phase;
+use heddle_proto::{Divergence, DivergenceKind};
 
 /// The finding kind for two runs that differ only in the replaced input files themselves.
 const INPUTS: &str = "inputs";
@@ -54,6 +54,13 @@ pub fn deciding_error(job: &mut Job) -> Option<(String, bool)> {
         later
             .filter(|task| task.phase == Phase::Spans && task.has_failed() && !task.has_ended())
             .for_each(|task| task.state = TaskState::Dropped);
+    }
+    if job.kind == JobKind::Replay && job.span_count() > 1 {
+        // Another span may still diverge, which outranks a span without a verdict.
+        let is_inconclusive =
+            |task: &Task| task.has_failed() && Judgement::from_error(&task.error, false).is_some();
+        let spans = job.tasks.iter_mut().filter(|task| task.phase == Phase::Spans && !task.has_ended());
+        spans.filter(|task| is_inconclusive(task)).for_each(|task| task.state = TaskState::Dropped);
     }
     let has_failed = |task: &&Task| task.has_failed() && !task.has_ended();
     let first =
@@ -134,7 +141,9 @@ fn confirm(job: &mut Job) {
     let is_narrowed = tasks_in_phase(job, Phase::Narrowing).next().is_some();
     match judgement.conclusion {
         Conclusion::Diverged if !job.is_unchanged() && !is_narrowed => narrow(job, bad),
-        Conclusion::Unreplayable if job.is_unchanged() && !is_narrowed && should_locate_stop(job, bad) => narrow(job, bad),
+        Conclusion::Unreplayable if job.is_unchanged() && !is_narrowed && should_locate_stop(job, bad) => {
+            narrow(job, bad)
+        }
         Conclusion::Match => {
             // The later spans were dropped, so the hunt cannot report a match.
             judgement.conclusion = Conclusion::Inconclusive;

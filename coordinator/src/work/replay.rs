@@ -75,7 +75,8 @@ pub fn conclude(job: &mut Job, judgement: Judgement) {
 pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<Judgement> {
     let task = &job.tasks[index];
     let Some(verdict) = task.verdict() else {
-        let reason = format!("a span has no verdict: {}", task.error);
+        let stated = Judgement::from_error(&task.error, false).and_then(|judgement| judgement.reason);
+        let reason = format!("a span has no verdict: {}", stated.as_ref().unwrap_or(&task.error));
         return Some(Judgement::new(Conclusion::Inconclusive, reason));
     };
     let Some(divergence) = verdict.divergence() else {

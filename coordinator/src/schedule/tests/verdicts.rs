@@ -65,7 +65,8 @@ fn replays_decide_the_verdict_with_and_without_failovers() {
         (QEMU, CANDIDATE, "1m1/m", Diverged, "diverged", Some("only 2 of 3"), None),
         (QEMU, CANDIDATE, "123/m", Diverged, "diverged", Some("different position"), None),
         (QEMU, CANDIDATE, "1mm", Inconclusive, "error", Some("did not repeat"), None),
-        (QEMU, CANDIDATE, "11/22", Unreplayable, "error", Some("cannot replay"), bad),
+        (QEMU, CANDIDATE, "11/2", Diverged, "diverged", None, None),
+        (QEMU, CANDIDATE, "22/11", Unreplayable, "error", Some("cannot replay"), bad),
         (QEMU, CANDIDATE, "11/1m", Inconclusive, "error", Some("same divergence"), None),
         (QEMU, CANDIDATE, "11/!!!!", Inconclusive, "error", Some("baseline was not checked"), None),
     ] {
