@@ -35,9 +35,20 @@ impl Worker {
                 return Ok(recording.replay(None, control).await?.result);
             }
             if let Ok(_follower) = self.followers.try_acquire()
-                && let Some(_memory) = self.memory.try_reserve(demand)
+                && let Some(memory) = self.memory.try_reserve(demand)
             {
-                let result = verify::follow(&recording, Control { slot: None, ..control }).await?.result;
+                // A task that needs this memory would otherwise stop the node for as long as the guest runs.
+                let yielding = async {
+                    while !self.memory.is_contended() {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                    drop(memory);
+                    std::future::pending().await
+                };
+                let result = tokio::select! {
+                    replayed = verify::follow(&recording, Control { slot: None, ..control }) => replayed?.result,
+                    never = yielding => never,
+                };
                 if matches!(&result, TaskResult::Replay(verdict) if verdict.is_match()) {
                     let is_open = self.context.store.get(id).await?.state == RecordingState::Recording;
                     ensure!(!is_open, Inconclusive("the replay ended before the recording did".into()));

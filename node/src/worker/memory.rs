@@ -84,6 +84,11 @@ impl MemoryBudget {
         need.files.saturating_add(need.ram).div_ceil(MIB).clamp(1, u64::from(self.total_mib)) as u32
     }
 
+    /// Returns whether a task is waiting for memory.
+    pub(crate) fn is_contended(&self) -> bool {
+        self.waiting.try_lock().is_err()
+    }
+
     /// Waits until no task is waiting for memory. The node leases no new tasks in the meantime, so that other
     /// nodes can take them.
     pub(crate) async fn wait_until_uncontended(&self) {
