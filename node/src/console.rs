@@ -1,7 +1,8 @@
 //! Connects a running recording to its caller: the guest's console and the progress counters.
 
-use std::sync::Arc;
+use heddle_proto::RecordingId;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 
 /// The progress of a running recording. The counters never decrease.
@@ -15,6 +16,12 @@ pub struct Watermarks {
     pub committed: Arc<AtomicU64>,
     /// Whether the guest is paused because the outbox or the snapshot queue is full.
     pub paused: Arc<AtomicBool>,
+    /// Whether the guest has started and has not ended yet.
+    pub is_running: Arc<AtomicBool>,
+    /// Whether a QEMU guest has executed instructions since it last went idle.
+    pub is_busy: Arc<AtomicBool>,
+    /// The id of the recording, once it is open.
+    pub recording: Arc<OnceLock<RecordingId>>,
 }
 
 /// The input and output channels of the guest's console.

@@ -4,7 +4,7 @@ use crate::Recording;
 use bytes::Bytes;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
 use heddle_proto::finding::ReplayOptions;
-use heddle_proto::run::{GuestPlan, files_key};
+use heddle_proto::run::{RunPlan, files_key};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
@@ -29,7 +29,7 @@ pub enum JobSpec {
         snapshots: u32,
     },
     /// Runs the recording's guest on a node and records the new run.
-    Record(Box<GuestPlan>),
+    Record(Box<RunPlan>),
     /// Copies the recording to or from the archive, or verifies its archived copy.
     Archive(ArchiveStep),
 }

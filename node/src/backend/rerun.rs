@@ -3,6 +3,8 @@
 use crate::blocks::BlockCache;
 use crate::builtin::network::Netdev;
 use crate::builtin::record::{NamedFile, RecordRequest};
+use crate::chaos;
+use crate::input_script::SharedScript;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::record::{Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
@@ -10,10 +12,11 @@ use bytes::Bytes;
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
-use heddle_proto::run::{GuestPlan, TEMPLATE, slot_of};
+use heddle_proto::run::{GuestPlan, RunOptions, TEMPLATE, slot_of};
 use heddle_qemu::allowlist;
 use heddle_qemu::command::{Disk, Plan, StateSource};
 use heddle_replay_engine::Build;
+use heddle_replay_engine::io::RecordControls;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +30,14 @@ pub const JOB: &str = "job";
 pub struct Rerun<'a> {
     /// The changes to the guest, its name and its labels.
     pub plan: &'a GuestPlan,
+    /// The options that the new recording keeps.
+    pub options: &'a RunOptions,
+    /// The number of instructions after which the built-in machine ends the guest.
+    pub max_instructions: Option<u64>,
+    /// The console input that the built-in machine sends.
+    pub script: Option<SharedScript>,
+    /// Whether this is a control run, which uses the original files and is deleted afterwards.
+    pub is_control: bool,
     /// The zero-based index of this run in its batch.
     pub number: u32,
     /// The id of the job that requested the run.
@@ -38,27 +49,29 @@ pub struct Rerun<'a> {
 impl Rerun<'_> {
     fn name(&self, manifest: &Manifest) -> Option<String> {
         let name = self.plan.name.as_deref().unwrap_or(&manifest.name);
-        Some(if self.plan.is_repeated { format!("{name}-{}", self.number + 1) } else { name.into() })
+        Some(match () {
+            () if self.is_control => format!("{name}-control"),
+            () if self.plan.is_repeated => format!("{name}-{}", self.number + 1),
+            () => name.into(),
+        })
     }
 
     fn labels(&self, manifest: &Manifest) -> BTreeMap<String, String> {
-        let mut labels = inherited(manifest.labels.clone());
-        labels.extend(self.plan.labels.clone());
+        let mut labels = BTreeMap::new();
+        // A control run has no labels, so that no selector picks it up while it exists.
+        if !self.is_control {
+            labels = inherited(manifest.labels.clone());
+            labels.extend(self.plan.labels.clone());
+            self.options.write_to(&mut labels);
+        }
         labels.insert(JOB.into(), self.job.into());
         labels.remove(TEMPLATE);
         labels
     }
 
-    /// Returns the icount shift (log2 of the nanoseconds per instruction) for this run.
-    ///
-    /// Repeated runs take turns at three CPU speeds: the recorded speed, half that speed, and twice that
-    /// speed. Varying the speed exposes race conditions in the guest sooner.
-    fn shift(&self, recorded: u32) -> u32 {
-        match self.number % 3 {
-            1 if self.plan.is_repeated => (recorded + 1).min(10),
-            2 if self.plan.is_repeated => recorded.saturating_sub(1),
-            _ => recorded,
-        }
+    /// Returns the seed that varies the guest's speed. A rerun has none, because it keeps the recorded speed.
+    fn speed_seed(&self) -> Option<u64> {
+        self.options.chaos_seed.filter(|_| self.plan.is_template)
     }
 
     /// Returns the contents of the guest file in `slot`: the plan's replacement if there is one, otherwise
@@ -71,7 +84,8 @@ impl Rerun<'_> {
         image: &Image,
     ) -> Result<Bytes> {
         let matches_slot = |(name, _): &&(String, Image)| slot_of(manifest, name).as_deref() == Some(slot);
-        let image = self.plan.with.iter().rfind(matches_slot).map_or(image, |(_, image)| image);
+        let replacement = self.plan.with.iter().rfind(matches_slot).filter(|_| !self.is_control);
+        let image = replacement.map_or(image, |(_, image)| image);
         blocks.image(image).await
     }
 }
@@ -111,19 +125,23 @@ pub(super) async fn builtin(
         positions.snapshot_every = every;
         positions.snapshots_at.clear();
     }
+    // A machine without chaos scheduling varies its speed instead.
+    let speed_seed = rerun.speed_seed().filter(|_| !build.machine.has_chaos());
     let has = |device| spec.devices.contains(&device);
     Ok(RecordRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
         harts: spec.harts,
         memory_bytes: spec.memory_bytes,
-        shift: rerun.shift(spec.shift),
+        shift: speed_seed.map_or(spec.shift, |seed| chaos::vary_shift(spec.shift, seed)),
         sleep: spec.sleep,
         bios: file("bios", &spec.bios).await?,
         kernel: file("kernel", &spec.kernel).await?,
         initrd: file("initrd", &spec.initrd).await?,
         dtb: file("dtb", &spec.dtb).await?,
-        seed: spec.seed.map(|seed| seed.wrapping_add(rerun.number.into())),
+        seed: spec
+            .seed
+            .map(|seed| seed.wrapping_add(if rerun.plan.is_repeated { rerun.number.into() } else { 0 })),
         append: spec.append.clone(),
         drives,
         machine: build.machine,
@@ -132,9 +150,13 @@ pub(super) async fn builtin(
         has_rng: has(Device::Rng),
         has_virtio_console: has(Device::Console),
         positions,
+        controls: RecordControls {
+            chaos_seed: rerun.options.chaos_seed.filter(|_| build.machine.has_chaos()),
+            max_instructions: rerun.max_instructions,
+            script: rerun.script.clone().map(|script| Box::new(script) as _),
+        },
         is_preallocated: false,
         keep_last: None,
-        controls: Default::default(),
         outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
     })
@@ -164,7 +186,7 @@ pub(super) async fn qemu(
     };
     let mut plan = Plan {
         arguments: spec.arguments.clone(),
-        icount: map_shift(&spec.icount, |shift| rerun.shift(shift)),
+        icount: spec.icount.clone(),
         machine: spec.machine_type.clone(),
         memory_bytes: spec.memory_bytes,
         ..Plan::default()
@@ -179,6 +201,9 @@ pub(super) async fn qemu(
         let path = write_file(format!("drive{number}"), &disk.image).await?;
         plan.disks.push(Disk { path, format: Some(disk.format.clone()) });
     }
+    if let Some(seed) = rerun.speed_seed() {
+        chaos::vary_qemu_speed(&mut plan, seed);
+    }
     Ok(QemuRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
@@ -192,15 +217,6 @@ pub(super) async fn qemu(
     })
 }
 
-/// Applies `shift` to the `shift=N` value in QEMU's `-icount` options. Leaves `shift=auto` unchanged.
-fn map_shift(options: &str, shift: impl Fn(u32) -> u32) -> String {
-    let option = |option: &str| match option.strip_prefix("shift=").and_then(|value| value.parse().ok()) {
-        Some(recorded) => format!("shift={}", shift(recorded)),
-        None => option.into(),
-    };
-    options.split(',').map(option).collect::<Vec<_>>().join(",")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -210,11 +226,5 @@ mod tests {
         let labels = |keys: &[&str]| keys.iter().map(|key| (key.to_string(), "true".to_string())).collect();
         assert_eq!(inherited(labels(&["suite", HOLD])), labels(&["suite"]));
         assert_eq!(inherited(labels(&[TEMPLATE, HOLD])), labels(&[TEMPLATE, HOLD]));
-    }
-
-    #[test]
-    fn changes_only_numeric_shift() {
-        assert_eq!(map_shift("shift=3,sleep=on", |shift| shift + 1), "shift=4,sleep=on");
-        assert_eq!(map_shift("shift=auto", |shift| shift + 1), "shift=auto");
     }
 }

@@ -201,6 +201,7 @@ pub async fn record(
     }
     let emulator = emulator.await?;
     started(id);
+    let _ = watermarks.recording.set(id);
 
     let kick: Arc<Mutex<Option<io::Kick>>> = Arc::default();
     let stop = StopRequests {
@@ -230,6 +231,7 @@ pub async fn record(
         });
     }
 
+    watermarks.is_running.store(true, Ordering::Relaxed);
     let kick_slot = kick.clone();
     let guest_queue = queue.clone();
     let mut guest = tokio::task::spawn_blocking(move || {
@@ -246,6 +248,7 @@ pub async fn record(
             bail!(reason);
         }
     };
+    watermarks.is_running.store(false, Ordering::Relaxed);
     let (end, digest, exit_code) = (recording.position, recording.digest, recording.exit_code);
     let cutoff = recording.cutoff.map(|cutoff| match cutoff {
         io::Cutoff::InstructionLimit => Cutoff::InstructionLimit,

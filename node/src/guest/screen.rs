@@ -4,15 +4,12 @@ use heddle_proto::v1;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
 /// The amount of recent output that is retained for clients that attach late.
 const KEPT_BYTES: usize = 1 << 20;
-/// The amount of earlier output that is searched again with each write, because a search text may be split
-/// across writes.
-const OVERLAP_BYTES: usize = 256;
 
 #[derive(Default)]
 struct Printed {
@@ -24,8 +21,8 @@ struct Printed {
 /// The console of one running guest.
 pub struct GuestConsole {
     printed: Mutex<Printed>,
-    /// The total number of bytes printed, and the time of the last output.
-    changed: watch::Sender<(u64, Instant)>,
+    /// Signals new output.
+    changed: watch::Sender<()>,
     typed: mpsc::Sender<Vec<u8>>,
     stop: mpsc::UnboundedSender<u16>,
 }
@@ -33,45 +30,19 @@ pub struct GuestConsole {
 impl GuestConsole {
     /// Creates an empty console that forwards input to `typed` and stop requests to `stop`.
     pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> GuestConsole {
-        GuestConsole {
-            printed: Mutex::default(),
-            changed: watch::channel((0, Instant::now())).0,
-            typed,
-            stop,
-        }
+        GuestConsole { printed: Mutex::default(), changed: watch::channel(()).0, typed, stop }
     }
 
-    /// Appends guest output. Returns the new text, preceded by a little earlier output, for the caller to
-    /// search.
-    pub fn print(&self, bytes: &[u8]) -> String {
+    /// Appends guest output.
+    pub fn print(&self, bytes: &[u8]) {
         let mut printed = self.printed.lock();
-        let from = printed.bytes.len().saturating_sub(OVERLAP_BYTES);
         printed.bytes.extend_from_slice(bytes);
-        let new = String::from_utf8_lossy(&printed.bytes[from..]).into_owned();
         if printed.bytes.len() > 2 * KEPT_BYTES {
             let excess = printed.bytes.len() - KEPT_BYTES;
             printed.bytes.drain(..excess);
             printed.dropped += excess as u64;
         }
-        self.changed.send_replace((printed.dropped + printed.bytes.len() as u64, Instant::now()));
-        new
-    }
-
-    /// Returns whether the guest has printed anything.
-    pub fn has_printed(&self) -> bool {
-        self.changed.borrow().0 > 0
-    }
-
-    /// Returns the time since the guest last printed.
-    pub fn quiet_for(&self) -> Duration {
-        self.changed.borrow().1.elapsed()
-    }
-
-    /// Returns the last `bytes_max` bytes of output.
-    pub fn tail(&self, bytes_max: usize) -> String {
-        let printed = self.printed.lock();
-        let from = printed.bytes.len().saturating_sub(bytes_max);
-        String::from_utf8_lossy(&printed.bytes[from..]).into_owned()
+        self.changed.send_replace(());
     }
 
     /// Returns the retained output from offset `at` onwards, and the offset of its end.
@@ -171,18 +142,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retains_recent_output_and_finds_text_split_across_writes() {
+    fn keeps_only_recent_output() {
         let screen = GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0);
-        screen.print(b"Kernel pa");
-        assert!(screen.print(b"nic - not").contains("Kernel panic"));
-        assert_eq!(screen.read_from(9), (b"nic - not".to_vec(), 18));
-        let filler = vec![b'.'; KEPT_BYTES];
-        for _ in 0..3 {
-            screen.print(&filler);
-        }
+        screen.print(&vec![b'a'; 2 * KEPT_BYTES]);
+        screen.print(b"end");
         let (kept, end) = screen.read_from(0);
-        assert_eq!(end, 18 + 3 * KEPT_BYTES as u64);
-        assert!((KEPT_BYTES..=2 * KEPT_BYTES).contains(&kept.len()));
-        assert_eq!(screen.tail(3), "...");
+        assert_eq!((kept.len(), end), (KEPT_BYTES, 2 * KEPT_BYTES as u64 + 3));
+        assert_eq!(screen.read_from(end - 3).0, b"end");
     }
 }

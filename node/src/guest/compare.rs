@@ -1,0 +1,113 @@
+//! Compares a rerun with the original run.
+//!
+//! A difference counts only if good runs do not show it. To find out, the guest runs again with its original files.
+//! Those control runs are needed only if there is a difference, and their recordings are deleted.
+
+use super::console_diff::Reference;
+use super::masks::Masks;
+use super::original::{Original, replay_console};
+use super::run::{Run, Runner};
+use super::transcript::Transcript;
+use crate::backend::Recording;
+use crate::input_script::COMPARED_BYTES_MAX;
+use anyhow::Result;
+use heddle_proto::run::{ConsoleComparison, RunDetails, slot_of, slots};
+
+/// The maximum number of control runs.
+const CONTROL_RUNS_MAX: usize = 3;
+/// A rerun is reported as slower if it needs more than this many times the instructions of every good run.
+const SLOWDOWN_MAX: f64 = 1.25;
+
+/// Compares the console output and the instruction count of `run` with those of the original run.
+pub async fn compare(
+    runner: &Runner<'_>,
+    original: &Original,
+    masks: &Masks,
+    run: &Run,
+    details: &mut RunDetails,
+) -> Result<()> {
+    if let Some(reason) = &original.missing_console {
+        details.console_comparison = Some(ConsoleComparison::NotCompared { reason: reason.clone() });
+        return Ok(());
+    }
+    let is_stopped = runner.options.stop_at.is_some();
+    let is_too_long = original.transcript.console.len() >= COMPARED_BYTES_MAX;
+    if is_too_long {
+        details
+            .notes
+            .push(format!("only the first {} MiB of the console were compared", COMPARED_BYTES_MAX >> 20));
+    }
+    let has_passed = run.supervised.failure.is_none();
+    let is_open_ended = (is_stopped && has_passed) || is_too_long;
+    let mut reference = Reference::new(masks.lines(&original.transcript.console), is_open_ended);
+    let transcript = read_transcript(runner, original, run).await?;
+    let lines = masks.lines(&transcript.console);
+    let has_new_files = has_new_files(runner);
+    if !has_new_files && !runner.plan.guest.with.is_empty() {
+        let note = "the files of --with are identical to the recorded ones; after an earlier rerun, select the original \
+                    recording by its id";
+        details.notes.push(note.into());
+    }
+    // The length of a run that is stopped from outside says nothing about its speed.
+    let is_timed = has_new_files && has_passed && !is_stopped;
+    let slowdown = |good: u64| {
+        let ratio = transcript.busy_instructions() as f64 / good.max(1) as f64;
+        (is_timed && ratio > SLOWDOWN_MAX).then_some(ratio)
+    };
+    let mut slowest_good = original.transcript.busy_instructions();
+    let mut changed = reference.compare(&lines);
+    for _ in 0..CONTROL_RUNS_MAX {
+        if !has_passed || (changed.is_none() && slowdown(slowest_good).is_none()) {
+            break;
+        }
+        let control = runner.control_run().await?;
+        let good = read_transcript(runner, original, &control).await;
+        runner.delete(&control).await?;
+        let good = good?;
+        if let Some(failure) = control.supervised.failure {
+            details.notes.push(format!("a control run with the original files failed: {}", failure.reason));
+            break;
+        }
+        let varies = reference.add_good_run(&masks.lines(&good.console));
+        slowest_good = slowest_good.max(good.busy_instructions());
+        changed = reference.compare(&lines);
+        if !varies && good.busy_instructions() == original.transcript.busy_instructions() {
+            break;
+        }
+    }
+    details.slowdown = slowdown(slowest_good);
+    details.console_comparison = Some(match changed {
+        None if original.transcript.console.is_empty() && lines.is_empty() => {
+            ConsoleComparison::NotCompared { reason: "the guest printed nothing".into() }
+        }
+        None => ConsoleComparison::Same,
+        Some(lines) if has_new_files || !has_passed => ConsoleComparison::Changed(lines),
+        Some(lines) => ConsoleComparison::Varies(lines),
+    });
+    Ok(())
+}
+
+async fn read_transcript(runner: &Runner<'_>, original: &Original, run: &Run) -> Result<Transcript> {
+    let context = &runner.source.context;
+    let mut transcript = Transcript::read(&context.store, run.recorded.id).await?;
+    let is_elsewhere = runner.source.manifest.qemu().is_some()
+        && run.supervised.console.is_empty()
+        && !original.transcript.console.is_empty();
+    // The output of a serial port that is connected to a file or a socket is available only from a replay.
+    let (console, icounts) = match is_elsewhere {
+        true => replay_console(&Recording::open(context, run.recorded.id).await?, runner.control).await?,
+        false => (run.supervised.console.clone(), run.supervised.output_icounts.clone()),
+    };
+    transcript.set_console(console, icounts);
+    transcript.end_at(runner.options.until.as_deref().unwrap_or_default());
+    Ok(transcript)
+}
+
+/// Returns whether any replacement differs from the file that it replaces.
+fn has_new_files(runner: &Runner<'_>) -> bool {
+    let manifest = &runner.source.manifest;
+    runner.plan.guest.with.iter().any(|(name, image)| {
+        let id = slot_of(manifest, name);
+        slots(manifest).iter().any(|slot| Some(&slot.id) == id.as_ref() && slot.image.hash != image.hash)
+    })
+}

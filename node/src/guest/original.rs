@@ -1,0 +1,134 @@
+//! Derives a rerun's input and end conditions from the original recording.
+
+use super::judge::Conditions;
+use super::transcript::{End, Transcript};
+use crate::backend::{JOB, Recording};
+use crate::control::Control;
+use crate::input_script::Script;
+use anyhow::{Result, bail};
+use heddle_proto::run::{Cue, FAILURES, RunOptions, SERIES};
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::RecordingState;
+use heddle_qemu::command::is_console_on_stdio;
+use std::time::Duration;
+
+/// By default, a rerun may execute this many times as many instructions as the original run.
+const BUDGET_FACTOR: u64 = 10;
+/// The lower bound of that budget.
+const BUDGET_MIN: u64 = 1_000_000_000;
+/// An idle rerun gets input without its cue after this time plus the duration of the whole original run.
+const CUE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// By default, an idle rerun fails after this time plus twice the duration of the whole original run.
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+
+/// The run that a rerun repeats.
+pub struct Original {
+    /// The input, output and end of the run.
+    pub transcript: Transcript,
+    /// The reason why the transcript lacks the console output, if it does.
+    pub missing_console: Option<String>,
+    is_qemu: bool,
+}
+
+impl Original {
+    /// Reads the log of a recording, and replays it to obtain its console output. If a user stopped the
+    /// run, adds the point at which to stop the rerun to `options`. `stored` holds the options of the original run.
+    pub async fn load(
+        recording: &Recording,
+        stored: &RunOptions,
+        options: &mut RunOptions,
+        control: &Control,
+    ) -> Result<Original> {
+        let manifest = &recording.manifest;
+        let mut transcript = Transcript::read(&recording.context.store, manifest.id).await?;
+        let console = match manifest.is_tail {
+            true => Err("the original recording has only the end of its run".into()),
+            false => replay_console(recording, control)
+                .await
+                .map_err(|error| format!("the original recording cannot be replayed: {error:#}")),
+        };
+        let missing_console = console.as_ref().err().cloned();
+        let (console, icounts) = console.unwrap_or_default();
+        transcript.set_console(console, icounts);
+        let is_qemu = manifest.qemu().is_some();
+        let is_on_stdio = manifest.qemu().is_none_or(|spec| is_console_on_stdio(&spec.arguments));
+        let was_stopped_by_user =
+            transcript.end == End::Stopped && !may_have_failed(recording, stored, &transcript);
+        match &options.until {
+            Some(text) => transcript.end_at(text),
+            None if was_stopped_by_user => {
+                let icount_only = Cue { offset: transcript.instructions, ..Cue::default() };
+                options.stop_at.get_or_insert(if is_on_stdio { transcript.end_cue() } else { icount_only });
+            }
+            None => {}
+        }
+        Ok(Original { transcript, missing_console, is_qemu })
+    }
+
+    /// Returns the end conditions of the rerun, with defaults for the limits that `options` does not set.
+    pub fn conditions(&self, mut options: RunOptions) -> Conditions {
+        let budget = self.transcript.instructions.saturating_mul(BUDGET_FACTOR).max(BUDGET_MIN);
+        options.max_instructions.get_or_insert(budget);
+        if options.fail_on.is_empty() {
+            // A run that was meant to end at a panic, as a kernel without a root file system does, has not failed.
+            let last_line = self.transcript.console.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+            let last_line = String::from_utf8_lossy(last_line);
+            let is_expected = |message: &&str| {
+                options
+                    .until
+                    .as_ref()
+                    .is_some_and(|text| last_line.ends_with(text) && last_line.contains(message))
+            };
+            options.fail_on =
+                FAILURES.into_iter().filter(|message| !is_expected(message)).map(Into::into).collect();
+        }
+        let has_time_limit = options.stall_seconds.or(options.timeout_seconds).is_some();
+        let idle_timeout = (!has_time_limit).then(|| IDLE_TIMEOUT_MIN + 2 * self.transcript.duration);
+        Conditions { options, idle_timeout }
+    }
+
+    /// Returns the script that repeats the original input.
+    pub fn script(&self) -> Script {
+        let Transcript { inputs, console, icounts, .. } = &self.transcript;
+        match self.is_qemu {
+            true => Script::recorded(&self.transcript.input_lines(), console, icounts),
+            false => Script::recorded(inputs, console, icounts),
+        }
+    }
+
+    /// Returns how long an idle rerun waits for the cue of its next input.
+    pub fn cue_timeout(&self) -> Duration {
+        CUE_TIMEOUT_MIN + self.transcript.duration
+    }
+}
+
+/// Returns whether a run that did not end by itself may have been stopped because it had failed. A rerun must then reach
+/// an end of its own, instead of passing at the point where the original run failed.
+fn may_have_failed(recording: &Recording, options: &RunOptions, transcript: &Transcript) -> bool {
+    let has_label = |label| recording.manifest.labels.contains_key(label);
+    if recording.row.state == RecordingState::Cut {
+        return true;
+    }
+    if recording.manifest.builtin().is_some() {
+        // The `--repeat` of release 0.5.0 stopped a failed run with SIGINT.
+        return has_label(SERIES) && transcript.stop_code != Some(0);
+    }
+    // QEMU's log does not show why its guest was stopped.
+    let has_conditions = !options.fail_on.is_empty()
+        || options.stall_seconds.or(options.timeout_seconds).is_some()
+        || options.max_instructions.is_some();
+    !options.was_interrupted && (has_conditions || has_label(JOB) || has_label(SERIES))
+}
+
+/// Replays a recording, and returns its console output. For the built-in machine, also returns the icount of each byte.
+pub async fn replay_console(recording: &Recording, control: &Control) -> Result<(Vec<u8>, Vec<u64>)> {
+    let control =
+        Control { cancel: control.cancel.clone(), collect_console_icounts: true, ..Control::default() };
+    let replayed = recording.replay(None, control).await?;
+    if let TaskResult::Replay(verdict) = &replayed.result
+        && let Some(divergence) = verdict.divergence()
+    {
+        bail!("the replay diverged at instruction {}", divergence.position.icount);
+    }
+    Ok((replayed.console, replayed.console_icounts))
+}

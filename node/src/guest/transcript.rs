@@ -1,0 +1,200 @@
+//! Summarizes a recorded run: its console output, its input and how it ended.
+
+use crate::input_script::{COMPARED_BYTES_MAX, cue_at_end_of};
+use crate::qemu::record::TrapLoopDetector;
+use anyhow::{Context, Result};
+use heddle_proto::qemu::SHUTDOWN_CAUSES;
+use heddle_proto::run::Cue;
+use heddle_proto::{AsyncEvent, Body, ClockKind, Event, QemuEvent, RecordingId, Role};
+use heddle_store::StoreClient;
+use heddle_store::log::LogReader;
+use std::time::Duration;
+
+/// Inputs to QEMU that are fewer instructions apart than this belong to the same line.
+const SAME_LINE_INSTRUCTIONS: u64 = 10_000_000;
+
+/// The way in which a run ended, according to its log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum End {
+    /// The guest powered off, reset or exited.
+    ByGuest,
+    /// The guest was stopped from outside, or the log is truncated.
+    #[default]
+    Stopped,
+    /// Heddle stopped the guest because it had failed.
+    Failed,
+}
+
+/// The facts about a run that a rerun needs.
+#[derive(Clone, Debug, Default)]
+pub struct Transcript {
+    /// The start of the console output.
+    pub console: Vec<u8>,
+    /// The icount of each byte of `console`.
+    pub icounts: Vec<u64>,
+    /// Each console input, with its icount.
+    pub inputs: Vec<(u64, Vec<u8>)>,
+    /// The final icount.
+    pub instructions: u64,
+    /// The approximate real time that the run took.
+    pub duration: Duration,
+    /// The way in which the run ended.
+    pub end: End,
+    /// The code with which the built-in machine was stopped from outside.
+    pub stop_code: Option<u16>,
+    has_quit: bool,
+    trap_loop: TrapLoopDetector,
+}
+
+impl Transcript {
+    /// Reads the log of a recording. The log does not contain the console output; see [`Transcript::set_console`].
+    pub async fn read(store: &StoreClient, id: RecordingId) -> Result<Transcript> {
+        let mut log = LogReader::open(store, id).await.context("cannot read the log")?;
+        let mut transcript = Transcript::default();
+        while let Some((_, events)) = log.next().await.context("cannot read the log")? {
+            events.into_iter().for_each(|event| transcript.push(event));
+        }
+        Ok(transcript)
+    }
+
+    fn push(&mut self, event: Event) {
+        self.instructions = event.icount;
+        if self.trap_loop.push(&event) {
+            self.end = End::Failed;
+        }
+        match event.body {
+            Body::Async(AsyncEvent::Char { data }) | Body::Qemu(QemuEvent::CharRead { data, .. }) => {
+                self.inputs.push((event.icount, data));
+            }
+            Body::Qemu(QemuEvent::CharWrite { written, .. }) => {
+                let count = (COMPARED_BYTES_MAX - self.icounts.len()).min(written as usize);
+                self.icounts.extend(std::iter::repeat_n(event.icount, count));
+            }
+            Body::Clock { clock: ClockKind::VirtualRt, value } => {
+                self.duration = self.duration.max(Duration::from_nanos(value.max(0) as u64));
+            }
+            Body::Shutdown { .. } if event.role == Role::Vcpu => self.end = End::ByGuest,
+            Body::Shutdown { code: 1 } => self.end = End::Failed,
+            Body::Shutdown { code } => self.stop_code = Some(code),
+            Body::Qemu(QemuEvent::Shutdown { cause }) => {
+                match SHUTDOWN_CAUSES.get(usize::from(cause)).copied() {
+                    Some("guest-shutdown" | "guest-panic") => self.end = End::ByGuest,
+                    Some("host-qmp-quit") => self.has_quit = true,
+                    // QEMU logs this cause whenever it exits. Without a quit command, an exit device ended it.
+                    Some("host-signal") if !self.has_quit => self.end = End::ByGuest,
+                    _ => {}
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds the console output. If `icounts` is empty, the icounts come from the log, as they do for QEMU.
+    pub fn set_console(&mut self, mut console: Vec<u8>, icounts: Vec<u64>) {
+        console.truncate(COMPARED_BYTES_MAX);
+        if !icounts.is_empty() {
+            self.icounts = icounts;
+        }
+        self.icounts.resize(console.len(), self.icounts.last().copied().unwrap_or(0));
+        self.console = console;
+    }
+
+    /// Discards the output after the first appearance of `text`, because the amount of that output depends on how
+    /// quickly the guest was stopped.
+    pub fn end_at(&mut self, text: &str) {
+        let windows = (!text.is_empty()).then(|| self.console.windows(text.len()));
+        if let Some(start) =
+            windows.and_then(|mut windows| windows.position(|window| window == text.as_bytes()))
+        {
+            self.console.truncate(start + text.len());
+            self.icounts.truncate(start + text.len());
+            self.instructions = self.icounts[start + text.len() - 1];
+        }
+    }
+
+    /// Returns the inputs, with the keys of each line joined. QEMU takes its input one byte at a time and at the
+    /// host's pace, so the timing within a line is not worth repeating.
+    pub fn input_lines(&self) -> Vec<(u64, Vec<u8>)> {
+        let (mut lines, mut previous) = (Vec::<(u64, Vec<u8>)>::new(), 0);
+        for (icount, data) in &self.inputs {
+            match lines.last_mut() {
+                Some((start, line))
+                    if !matches!(line.last(), Some(b'\r' | b'\n'))
+                        && icount.saturating_sub(previous) < SAME_LINE_INSTRUCTIONS
+                        // The guest has printed no more than an echo.
+                        && self.printed_before(*icount) - self.printed_before(*start) <= line.len() =>
+                {
+                    line.extend(data);
+                }
+                _ => lines.push((*icount, data.clone())),
+            }
+            previous = *icount;
+        }
+        lines
+    }
+
+    /// Returns the point at which the run ended, counted from its start.
+    pub fn end_cue(&self) -> Cue {
+        if self.console.len() >= COMPARED_BYTES_MAX {
+            return Cue { offset: self.instructions, ..Cue::default() };
+        }
+        let (cue, last) = cue_at_end_of(&self.console);
+        Cue { offset: self.instructions.saturating_sub(last.map_or(0, |last| self.icounts[last])), ..cue }
+    }
+
+    /// Returns the number of instructions, without those that the guest executed while it waited for input.
+    pub fn busy_instructions(&self) -> u64 {
+        let (mut waited, mut previous) = (0, 0);
+        for (icount, _) in self.inputs.iter().take_while(|(icount, _)| *icount <= self.instructions) {
+            let last_output =
+                self.printed_before(*icount).checked_sub(1).map_or(0, |last| self.icounts[last]);
+            waited += icount.saturating_sub(last_output.max(previous));
+            previous = *icount;
+        }
+        self.instructions.saturating_sub(waited)
+    }
+
+    fn printed_before(&self, icount: u64) -> usize {
+        self.icounts.partition_point(|at| *at < icount)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn transcript(inputs: &[(u64, &str)]) -> Transcript {
+        let inputs = inputs.iter().map(|(icount, text)| (*icount, text.as_bytes().to_vec())).collect();
+        let mut transcript = Transcript { inputs, instructions: 9000, ..Transcript::default() };
+        transcript.set_console(b">abok".to_vec(), vec![100, 1010, 2010, 8000, 8100]);
+        transcript
+    }
+
+    #[test]
+    fn waiting_for_input_and_for_the_stop_is_not_work() {
+        let mut run = transcript(&[(1000, "a"), (2000, "b")]);
+        assert_eq!(run.busy_instructions(), 9000 - 900 - 990);
+        run.end_at("ok");
+        assert_eq!(run.busy_instructions(), 8100 - 900 - 990);
+    }
+
+    #[test]
+    fn joins_the_keys_of_a_line() {
+        let lines = transcript(&[(1000, "a"), (2000, "b"), (3000, "\n"), (3001, "c")]).input_lines();
+        assert_eq!(lines, [(1000, b"ab\n".to_vec()), (3001, b"c".to_vec())]);
+    }
+
+    #[test]
+    fn tells_a_stopped_qemu_from_one_that_its_guest_ended() {
+        let end = |causes: &[u8]| {
+            let mut transcript = Transcript::default();
+            for cause in causes {
+                let body = Body::Qemu(QemuEvent::Shutdown { cause: *cause });
+                transcript.push(Event { icount: 0, role: Role::Iothread, body });
+            }
+            transcript.end
+        };
+        assert_eq!([end(&[6, 2, 4]), end(&[4])], [End::ByGuest; 2]);
+        assert_eq!([end(&[2, 4]), end(&[])], [End::Stopped; 2]);
+    }
+}
