@@ -4,6 +4,7 @@
 pub mod judgement;
 pub mod junit;
 pub mod result;
+pub mod runs;
 
 use crate::args::Format;
 use crate::cluster::Cluster;
@@ -24,7 +25,8 @@ use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use junit::{Case, Outcome};
-use result::{Exemption, FinishedJob, JobOutput};
+use result::{Exemption, FinishedJob};
+use runs::RunTotals;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -46,6 +48,8 @@ struct Summary<'a> {
     inconclusive: usize,
     findings: Vec<Finding>,
     seconds: f64,
+    #[serde(flatten)]
+    runs: Option<&'a RunTotals>,
 }
 
 /// The options that control how a command waits for a batch and reports its results.
@@ -63,6 +67,8 @@ pub struct WaitOptions {
     pub cancels_on_timeout: bool,
     /// Whether to omit the progress bar, because the caller shows its own.
     pub hides_progress: bool,
+    /// Whether to verify the passing runs that `record --repeat` keeps, and not only the failed runs.
+    pub verifies_passing_runs: bool,
 }
 
 /// Removes the recordings that have no events, such as stored guests and uploaded emulators. Fails if none remain.
@@ -249,8 +255,13 @@ async fn report_results(
         batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Replay || plan.kind == JobKind::Hunt);
     let timed_out =
         if has_timed_out && gives_verdicts { (batch.jobs as usize).saturating_sub(results.len()) } else { 0 };
-    print_summary(id, &batch, &results, timed_out, &findings, started.elapsed().as_secs_f64(), format)?;
-    let code = combined_exit_code(&results);
+    let seconds = started.elapsed().as_secs_f64();
+    let runs = RunTotals::new(cluster, &batch, &results, options.verifies_passing_runs, format).await;
+    print_summary(id, &batch, (&results, timed_out), (&findings, runs.as_ref()), seconds, format)?;
+    let code = match (combined_exit_code(&results), runs) {
+        (OK, Some(runs)) => runs.exit_code(),
+        (code, _) => code,
+    };
     // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
     // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
     // cancelled.
@@ -389,9 +400,8 @@ fn mark_timed_out(cases: &mut Vec<Case>, batch: &str) {
 fn print_summary(
     id: &str,
     batch: &v1::BatchRow,
-    results: &[FinishedJob],
-    timed_out: usize,
-    findings: &[Finding],
+    (results, timed_out): (&[FinishedJob], usize),
+    (findings, runs): (&[Finding], Option<&RunTotals>),
     seconds: f64,
     format: Format,
 ) -> Result<()> {
@@ -416,6 +426,7 @@ fn print_summary(
                 inconclusive,
                 findings,
                 seconds,
+                runs,
             };
             // Converting to a `Value` sorts the keys.
             output::line(serde_json::to_value(summary)?.to_string())
@@ -423,12 +434,12 @@ fn print_summary(
         Format::Name => Ok(()),
         Format::Table | Format::Wide => {
             let findings: String = findings.iter().map(|finding| findings::text(finding) + "\n").collect();
-            if results.iter().any(|job| matches!(job.output, Ok(JobOutput::Ran(_)))) {
-                let rate = bad as f64 / results.len() as f64 * 100.0;
-                let next = diff_command(results).map_or_else(String::new, |next| format!("\nnext: {next}"));
+            if let Some(runs) = runs {
+                let rate = bad as f64 / results.len().max(1) as f64 * 100.0;
                 return output::line(format!(
-                    "{id}: {bad} of {} failed ({rate:.2} %), {failed} could not be run, {seconds:.1} s{next}",
-                    counted(results.len(), "run")
+                    "{id}: {bad} of {} failed ({rate:.2} %), {failed} could not be run, {seconds:.1} s{}",
+                    counted(results.len(), "run"),
+                    runs.text()
                 ));
             }
             if batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Archive) {
@@ -448,24 +459,6 @@ fn print_summary(
             ))
         }
     }
-}
-
-/// Returns the `heddle diff` command that compares a failed run with two passing runs, if all runs have the same guest
-/// and three such recordings were kept.
-fn diff_command(results: &[FinishedJob]) -> Option<String> {
-    if results.iter().any(|other| other.id != results[0].id) {
-        return None;
-    }
-    let kept = |has_failed: bool| {
-        results.iter().filter_map(move |job| match &job.output {
-            Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() == has_failed => {
-                Some(run.recording.short())
-            }
-            _ => None,
-        })
-    };
-    let mut good = kept(false);
-    Some(format!("heddle diff {} {} {}", good.next()?, good.next()?, kept(true).next()?))
 }
 
 /// Returns the JUnit test cases. The class name of a case is the value of its recording's `suite` label. If

@@ -7,6 +7,7 @@ use crate::console::input::{KEY_HELP, Keys, Lines};
 use crate::output;
 use anyhow::{Context, Result};
 use heddle_node::console::Console;
+use heddle_node::input_script::TextCounter;
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -31,12 +32,10 @@ impl Terminal {
         let (stop_sender, stop) = mpsc::unbounded_channel();
         let (input_sender, input) = mpsc::channel(16);
         let (prompt_sender, prompts) = std::sync::mpsc::channel();
-        let waits_for_prompt = options.prompt.is_some();
+        let waits_for_prompt = options.prompt.as_ref().is_some_and(|prompt| !prompt.is_empty());
         let mut watcher = Watcher {
-            until: options.until.clone().unwrap_or_default().into_bytes(),
-            prompt: options.prompt.clone().unwrap_or_default().into_bytes(),
-            recent: vec![],
-            stop: stop_sender.clone(),
+            prompt: TextCounter::exact(options.prompt.as_deref().unwrap_or_default()),
+            prompts_seen: 0,
             prompts: prompt_sender,
             is_quiet: output::is_machine_readable(format),
             is_mid_line: Arc::default(),
@@ -74,13 +73,17 @@ impl Terminal {
 }
 
 /// Reads all of standard input, to send it to each run of a repeated guest. Returns no bytes if standard
-/// input is a terminal.
-pub fn read_piped_input() -> Result<Vec<u8>> {
+/// input is a terminal. With `as_lines`, converts the input to UTF-8 lines that each end with one Enter.
+pub fn read_piped_input(as_lines: bool) -> Result<Vec<u8>> {
     let mut input = vec![];
     if !std::io::stdin().is_terminal() {
         std::io::stdin()
             .read_to_end(&mut input)
             .context("cannot read the guest's input from standard input")?;
+    }
+    if as_lines {
+        let mut lines = Lines::default();
+        input = [lines.push(&input), lines.finish()].concat().concat();
     }
     Ok(input)
 }
@@ -111,17 +114,26 @@ async fn stop_on_interrupt(
         if let Some(raw) = &*raw {
             raw.restore();
         }
-        eprintln!("heddle: interrupted; events that the store has not committed remain in {outbox}");
-        std::process::exit(i32::from(INTERRUPTED));
+        exit_interrupted(&outbox);
     }
 }
 
-/// Prints the guest's output, and searches it for the texts of `--until` and `--prompt`.
+/// Exits immediately at the next Ctrl-C. Call this after the first one, when there is no [`Terminal`].
+pub async fn exit_on_second_interrupt(outbox: String) {
+    tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
+    crate::serve::shutdown_signal().await;
+    exit_interrupted(&outbox)
+}
+
+fn exit_interrupted(outbox: &str) -> ! {
+    eprintln!("heddle: interrupted; events that the store has not committed remain in {outbox}");
+    std::process::exit(i32::from(INTERRUPTED));
+}
+
+/// Prints the guest's output, and searches it for the text of `--prompt`.
 struct Watcher {
-    until: Vec<u8>,
-    prompt: Vec<u8>,
-    recent: Vec<u8>,
-    stop: mpsc::UnboundedSender<u16>,
+    prompt: TextCounter,
+    prompts_seen: u64,
     prompts: std::sync::mpsc::Sender<()>,
     is_quiet: bool,
     is_mid_line: Arc<AtomicBool>,
@@ -137,17 +149,11 @@ impl Watcher {
             }
         }
         for byte in bytes {
-            self.recent.push(*byte);
-            if !self.until.is_empty() && self.recent.ends_with(&self.until) {
-                let _ = self.stop.send(0);
-            }
-            if !self.prompt.is_empty() && self.recent.ends_with(&self.prompt) {
+            let seen = self.prompt.push(*byte);
+            if std::mem::replace(&mut self.prompts_seen, seen) < seen {
                 let _ = self.prompts.send(());
             }
         }
-        let keep = self.until.len().max(self.prompt.len());
-        let drop = self.recent.len().saturating_sub(keep);
-        self.recent.drain(..drop);
     }
 }
 

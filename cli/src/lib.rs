@@ -26,6 +26,7 @@ pub mod progress;
 pub mod recordings;
 mod replacement;
 mod selection;
+mod series;
 pub mod serve;
 pub mod verification;
 

@@ -58,18 +58,7 @@ pub fn eprint_line(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
-/// Formats a number with thousands separators: `1234567` becomes `1,234,567`.
-pub fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i) % 3 == 0 {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
-}
+pub use heddle_proto::units::grouped;
 
 /// Formats a size in B, KB or MB, in units of 1000.
 pub fn bytes(number: u64) -> String {

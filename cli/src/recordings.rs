@@ -68,6 +68,9 @@ pub(crate) async fn selected_for(
         .await?;
     let (mut views, now) = (views.iter(), unix_ms());
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
+    if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {
+        require_verified_label(selector, &mut list);
+    }
     let matched = list.len();
     list.retain(|recording| recording.row.state != RecordingState::Recording);
     if list.is_empty() && !matches!(purpose, Purpose::Retention { .. }) {
@@ -77,6 +80,24 @@ pub(crate) async fn selected_for(
         return Err(coded(NOTHING, text));
     }
     Ok(list)
+}
+
+/// Removes the recordings that a term such as `verified=yes` selects by the built-in field instead of by a label.
+/// Release 0.5.0 had no such field, so a script that deletes by that label must not start to delete other recordings.
+fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
+    let key = RecordingView::VERIFIED;
+    let mut terms = selector.terms().iter().filter(|term| term.key() == key && !term.is_negative());
+    if terms.any(|term| term.values() != ["unreplayable"]) {
+        let matched = list.len();
+        list.retain(|recording| recording.manifest.labels.contains_key(key));
+        if list.len() < matched {
+            eprintln!(
+                "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field only for \
+                 {key}=unreplayable and in negative terms",
+                counted(matched - list.len(), "recording")
+            );
+        }
+    }
 }
 
 /// Returns the recordings that match `selector` or, without a selector, the recording called `name`.

@@ -116,6 +116,11 @@ pub struct Verified {
 }
 
 impl Verified {
+    /// Describes a verification that an error prevented.
+    pub fn failed(error: &anyhow::Error) -> Verified {
+        Verified { conclusion: Conclusion::Inconclusive, reason: Some(format!("{error:#}")) }
+    }
+
     /// Returns 0 if the recording is verified, 3 if it is unreplayable, 6 if no node has its emulator, and 8 for any other
     /// inconclusive verification.
     pub fn exit_code(&self) -> u8 {

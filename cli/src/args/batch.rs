@@ -112,6 +112,24 @@ pub struct Rerun {
     /// Treat a guest as failed if it runs for longer than this, such as 90s or 10m.
     #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds)]
     pub timeout: Option<u32>,
+    /// Treat a guest as failed if it executes more instructions than this. The default is the original run's limit,
+    /// or else the larger of 1G and ten times the original run's instructions.
+    #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
+    pub max_instructions: Option<u64>,
+    /// End a guest when its console prints this text, and treat it as failed if it ends without printing the text.
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub until: Option<String>,
+    /// Treat this exit code of a guest as success, instead of 0 (repeatable).
+    #[arg(long = "success-code", value_name = "CODE")]
+    pub success_codes: Vec<u16>,
+    /// Treat a guest as failed if its console output differs from that of the original run. By default, a difference
+    /// is only reported.
+    #[arg(long)]
+    pub fail_on_diff: bool,
+    /// Ignore the console text that matches this regular expression (repeatable). Timestamps, addresses and text that
+    /// differs between good runs are always ignored.
+    #[arg(long, value_name = "REGEX", value_parser = values::regex)]
+    pub ignore: Vec<String>,
     /// Write a JUnit XML report with one test case per guest.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,

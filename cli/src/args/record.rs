@@ -1,8 +1,4 @@
 //! The arguments of `record`.
-//!
-//! `record --repeat` starts each run as a child process, and passes on its own command line minus the repeat
-//! options. It recognizes those options by name, so a new name or alias in [`Repeat`] must also be added to
-//! `REMOVED_OPTIONS` in `commands/record/repeat.rs`.
 
 use super::{HARTS_MAX, values};
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -14,6 +10,7 @@ use heddle_replay_engine::machine::MachineVersion;
 use std::path::PathBuf;
 
 const MACHINE: &str = "Machine options";
+const END: &str = "Options that end and judge a run";
 const REPEAT: &str = "Options for catching a rare failure";
 
 /// A subcommand of `heddle record`.
@@ -43,9 +40,6 @@ pub struct RecordCommon {
     /// Set a label on the recording (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// End the recording with exit code 0 when the console prints this text.
-    #[arg(long, value_name = "TEXT")]
-    pub until: Option<String>,
     /// Wait for the console to print this text before sending each line of standard input to the guest.
     #[arg(long, value_name = "TEXT")]
     pub prompt: Option<String>,
@@ -65,6 +59,41 @@ pub struct RecordCommon {
     /// pauses while the outbox is full.
     #[arg(long, default_value = "256M", value_name = "SIZE", value_parser = values::nonzero_size)]
     pub outbox_bytes: u64,
+    /// Replay the recording while the guest runs, and wait for the verdict. Exits with 3 if the guest passed but the
+    /// recording cannot be replayed.
+    #[arg(long)]
+    pub verify: bool,
+    /// End the recording with exit code 0 when the console prints this text. The run fails if the guest ends without
+    /// printing it.
+    #[arg(long, value_name = "TEXT", help_heading = END)]
+    pub until: Option<String>,
+    /// Treat the run as failed if its console prints this text (repeatable).
+    ///
+    /// With --repeat, Heddle looks for Linux failure messages such as a kernel panic, unless you give this option.
+    #[arg(long, value_name = "TEXT", help_heading = END)]
+    pub fail_on: Vec<String>,
+    /// Treat this exit code of the guest as success, instead of 0 (repeatable).
+    #[arg(long = "success-code", value_name = "CODE", help_heading = END)]
+    pub success_codes: Vec<u16>,
+    /// Stop the run and treat it as failed if it prints nothing for this long, such as 90s or 10m.
+    #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds, help_heading = END)]
+    pub stall: Option<u32>,
+    /// Stop the run and treat it as failed if it takes longer than this, such as 90s or 10m.
+    #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds, help_heading = END)]
+    pub timeout: Option<u32>,
+    /// Stop the run and treat it as failed if it executes more instructions than this, such as 500M.
+    #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count, help_heading = END)]
+    pub max_instructions: Option<u64>,
+    /// Vary the guest's timing to expose races. This is the default with --repeat.
+    ///
+    /// On the built-in machine, the seed varies the harts' time slices and delays interrupts and I/O. With QEMU, it
+    /// varies the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each further
+    /// run of --repeat uses the next seed.
+    #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
+    pub chaos: Option<Option<u64>>,
+    /// Do not vary the guest's timing, even with --repeat.
+    #[arg(long, conflicts_with = "chaos", help_heading = REPEAT)]
+    pub no_chaos: bool,
     /// The options that repeat the recording.
     #[command(flatten)]
     pub repeat: Repeat,
@@ -75,7 +104,7 @@ pub struct RecordCommon {
 pub struct Repeat {
     /// Record the guest this many times, as NAME-1, NAME-2 and so on. Exits with 3 if a run fails.
     ///
-    /// Standard input is read once and sent to every run.
+    /// Standard input is read once and sent to every run. Each failed run is kept, and verified by a replay.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPEAT)]
     pub repeat: Option<u32>,
     /// Stop repeating after the first failed run.
@@ -85,16 +114,6 @@ pub struct Repeat {
     #[arg(long, value_name = "COUNT", requires = "repeat", help_heading = REPEAT)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub jobs: Option<u32>,
-    /// Treat a run as failed if its console prints this text (repeatable).
-    ///
-    /// By default, Heddle looks for Linux failure messages such as a kernel panic. A run with a non-zero exit code
-    /// always counts as failed.
-    #[arg(long, value_name = "TEXT", requires = "repeat", help_heading = REPEAT)]
-    pub fail_on: Vec<String>,
-    /// Stop a run and treat it as failed if it prints nothing for this long, such as 90s or 10m.
-    #[arg(long, value_name = "DURATION", requires = "repeat", help_heading = REPEAT)]
-    #[arg(value_parser = values::nonzero_seconds)]
-    pub stall: Option<u32>,
     /// Recordings to keep after the runs.
     #[arg(long, value_name = "POLICY", requires = "repeat", default_value = "fail", help_heading = REPEAT)]
     #[arg(value_parser = [
@@ -123,7 +142,7 @@ pub struct RecordQemu {
     /// How to determine which QEMU thread (CPU or devices) produced each event.
     #[arg(long, value_name = "METHOD", value_parser = roles_parser(), default_value = "tap")]
     pub roles: String,
-    /// When to keep the recording: always, or only if the guest fails with a non-zero exit code.
+    /// When to keep the recording: always, or only if the run fails.
     #[arg(long, value_name = "WHEN", value_parser = ["always", "fail"], default_value = "always")]
     #[arg(conflicts_with = "repeat")]
     pub keep_if: String,

@@ -108,9 +108,9 @@ pub struct Hunt {
     /// --allow-emulators selector matches the labels.
     #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
     pub labels: Vec<String>,
-    /// Compare with a replay in which FILE replaces one of the guest's files (QEMU only, repeatable).
+    /// Compare with a replay in which FILE replaces one of the guest's files (repeatable).
     ///
-    /// NAME is the recorded file name, as shown by `heddle describe recording`.
+    /// NAME is kernel, initrd, bios, dtb, a disk such as drive0, or the recorded file name, as shown by `heddle describe recording`.
     #[arg(long, value_name = "NAME=FILE", conflicts_with = "selector")]
     pub with: Vec<String>,
     /// Compare with a replay that uses the event log of another recording (QEMU only).

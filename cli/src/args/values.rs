@@ -2,6 +2,7 @@
 //! and add limits.
 
 use heddle_node::delivery::writer::KeepLength;
+use heddle_node::guest::{InvalidPattern, Masks};
 use heddle_proto::units::{self, UnitError};
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;
@@ -55,6 +56,19 @@ pub fn nonzero_size(text: &str) -> Result<u64, ValueError> {
         0 => Err(ValueError::Expected("at least 1 byte")),
         bytes => Ok(bytes),
     }
+}
+
+/// Parses a count that is not zero.
+pub fn nonzero_count(text: &str) -> Result<u64, ValueError> {
+    match units::parse_count(text)? {
+        0 => Err(ValueError::Expected("at least 1")),
+        count => Ok(count),
+    }
+}
+
+/// Checks that a value is a regular expression for `rerun --ignore`.
+pub fn regex(text: &str) -> Result<String, InvalidPattern> {
+    Masks::new(&[text.into()]).map(|_| text.into())
 }
 
 /// Parses the size of guest RAM, with the same bounds as in a recording.

@@ -2,6 +2,7 @@
 
 use super::judgement::{self, ErrorView};
 use super::junit::{Case, Outcome};
+use super::runs::RunResult;
 use crate::args::Format;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
@@ -12,16 +13,11 @@ use heddle_coordinator_client::Error as ClientError;
 use heddle_proto::archive::Archived;
 use heddle_proto::finding::{Classification, Finding};
 use heddle_proto::report::{CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport};
-use heddle_proto::run::Recorded;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome, JobState};
 use heddle_proto::{RecordingId, v1};
 use serde::Serialize;
 use serde_json::Value;
-
-/// The slowdown threshold. A passing rerun is reported if its instruction count exceeds that of the original
-/// recording by more than this factor.
-const SLOWDOWN_MAX: f64 = 1.25;
 
 /// The output of a job that ran to completion.
 pub enum JobOutput {
@@ -32,7 +28,7 @@ pub enum JobOutput {
     /// The icounts of the snapshots that an index job added.
     Indexed(Vec<u64>),
     /// The outcome of a guest's run.
-    Ran(Box<Recorded>),
+    Ran(Box<RunResult>),
     /// The result of pushing, pulling or verifying an archived recording.
     Archived(Archived),
 }
@@ -94,7 +90,7 @@ struct ResultView<'a> {
 enum Details<'a> {
     Replayed(&'a ReplayReport),
     HuntResult(&'a DivergenceReport),
-    Ran(&'a Recorded),
+    Ran(&'a RunResult),
     Indexed {
         snapshots: &'a [u64],
         seconds: f64,
@@ -133,7 +129,7 @@ fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
         JobKind::Record => {
             let run = job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
             match run {
-                Some(TaskResult::Recorded(run)) => JobOutput::Ran(Box::new(run)),
+                Some(TaskResult::Recorded(run)) => JobOutput::Ran(Box::new(RunResult::new(run))),
                 _ => {
                     return Err(coded(
                         UNEXPECTED,
@@ -152,7 +148,7 @@ impl FinishedJob {
         let id = RecordingId::from_slice(&job.recording).unwrap_or_default();
         let output = decode_output(job, seconds);
         let name = match &output {
-            Ok(JobOutput::Ran(run)) => run.name.clone(),
+            Ok(JobOutput::Ran(run)) => run.recorded.name.clone(),
             _ => recording.map_or_else(|| id.short(), |recording| recording.manifest.name.clone()),
         };
         FinishedJob {
@@ -211,7 +207,7 @@ impl FinishedJob {
             Ok(JobOutput::Replayed(report)) => report.verdict == JobOutcome::Match,
             Ok(JobOutput::HuntResult(card)) => card.outcome == JobOutcome::Match,
             Ok(JobOutput::Indexed(_) | JobOutput::Archived(_)) => true,
-            Ok(JobOutput::Ran(run)) => run.failure.is_none(),
+            Ok(JobOutput::Ran(run)) => run.recorded.failure.is_none(),
             Err(error) => return exit_code(error),
         };
         if is_good { OK } else { DIVERGED }
@@ -224,8 +220,8 @@ impl FinishedJob {
                 Some(debug_command(self.id, noticed_at(&report.divergence.as_ref()?.into())))
             }
             Ok(JobOutput::HuntResult(card)) => Some(debug_command(self.id, debug_icount(&card.hunted)?)),
-            Ok(JobOutput::Ran(run)) if run.is_kept && run.failure.is_some() => {
-                Some(format!("heddle replay {} --console", run.recording.short()))
+            Ok(JobOutput::Ran(run)) if run.recorded.is_kept && run.recorded.failure.is_some() => {
+                Some(format!("heddle replay {} --console", run.recorded.recording.short()))
             }
             _ => None,
         }
@@ -272,21 +268,9 @@ impl FinishedJob {
                 }
                 Some(text)
             }
-            Ok(JobOutput::Ran(run)) => match &run.failure {
-                Some(reason) => Some(format!("{name}: {}{next}", plain(reason))),
-                None => self
-                    .slowdown(run)
-                    .map(|ratio| format!("{name}: executed {ratio:.2} times as many instructions as before")),
-            },
+            Ok(JobOutput::Ran(run)) => run.text(&next),
             Err(error) => Some(format!("{name}: error: {}", plain(&format!("{error:#}")))),
         }
-    }
-
-    /// Returns the ratio of the instructions of `run` to those of the original recording, if it exceeds
-    /// [`SLOWDOWN_MAX`].
-    fn slowdown(&self, run: &Recorded) -> Option<f64> {
-        let ratio = run.instructions as f64 / self.instructions as f64;
-        (self.instructions > 0 && ratio > SLOWDOWN_MAX).then_some(ratio)
     }
 
     /// Returns the result as a JSON object with sorted keys.
@@ -307,7 +291,7 @@ impl FinishedJob {
             },
             Err(error) => Details::Failed(ErrorView::new(error, seconds)),
         };
-        let id = if let Ok(JobOutput::Ran(run)) = &self.output { run.recording } else { self.id };
+        let id = if let Ok(JobOutput::Ran(run)) = &self.output { run.recorded.recording } else { self.id };
         Ok(serde_json::to_value(ResultView {
             details,
             judgement: self.judgement.as_ref(),
@@ -341,9 +325,12 @@ impl FinishedJob {
             (Ok(JobOutput::Replayed(_)), divergence) => {
                 judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)
             }
-            (Ok(JobOutput::Ran(run)), _) if run.failure.is_some() => {
-                Outcome::Failed(run.failure.clone().unwrap_or_default(), format!("{}\n{next}", run.console))
+            (Ok(JobOutput::Ran(run)), _) if run.recorded.failure.is_some() => {
+                let details =
+                    format!("{}\n{}\n{next}", run.recorded.console, run.text("").unwrap_or_default());
+                Outcome::Failed(run.recorded.failure.clone().unwrap_or_default(), details)
             }
+            (Ok(JobOutput::Ran(run)), _) => run.text("").map_or(Outcome::Passed, Outcome::PassedWithRemark),
             (Ok(_), _) if self.exit_code() == OK => Outcome::Passed,
             (Ok(_), _) => Outcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next),
             (Err(error), _) => judgement::error_outcome(error, self.judgement.as_ref()),

@@ -3,6 +3,7 @@
 pub mod builtin;
 pub(super) mod delete;
 pub(super) mod label;
+mod local;
 mod on_cluster;
 pub(super) mod qemu;
 mod repeat;

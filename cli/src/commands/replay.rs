@@ -15,6 +15,7 @@ use crate::batch::judgement::{self, ErrorView};
 use crate::batch::junit::{self, Case};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, coded, exit_code};
+use crate::output::divergence::{debug_command, noticed_at};
 use crate::output::{self, counted, grouped, plain};
 use crate::process::write_output_file;
 use crate::recordings::{self, Recording};
@@ -99,9 +100,7 @@ fn test_case(recording: &Recording, result: &Result<Judged>, seconds: f64) -> Ca
     let outcome = match result {
         Ok(Judged { report, judgement }) => {
             let divergence = report.divergence.as_ref();
-            let next = divergence.map(|found| {
-                format!("heddle debug {} --at {}", recording.id().short(), found.last_good.icount)
-            });
+            let next = divergence.map(|found| debug_command(recording.id(), noticed_at(&found.into())));
             judgement::replay_outcome(divergence, Some(judgement), &next.unwrap_or_default())
         }
         Err(error) => judgement::error_outcome(error, judgement::from_error(error).as_ref()),

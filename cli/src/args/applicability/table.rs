@@ -35,6 +35,11 @@ pub(super) const TABLE: &[Entry] = &[
                 DUMP_DTB,
                 "the device tree does not depend on it",
             ),
+            refuse(
+                "--verify --chaos --no-chaos --max-instructions --timeout --success-code",
+                DUMP_DTB,
+                "the guest does not run",
+            ),
         ],
     },
     // --cluster and --tls
@@ -160,9 +165,14 @@ pub(super) const TABLE: &[Entry] = &[
     },
     // Record
     Entry {
+        commands: "rerun",
+        effective: "--fail-on-diff --ignore --max-instructions --success-code --until",
+        rules: &[],
+    },
+    Entry {
         commands: "record",
         effective: "--name --label --until --prompt --on-cluster --keep-last --repeat --fail-on --stall \
-            --snapshot-every",
+            --snapshot-every --verify --chaos --no-chaos --max-instructions --timeout --success-code",
         rules: &[
             warn(
                 "--until-fail --jobs --keep",
@@ -451,6 +461,12 @@ pub(super) const TABLE: &[Entry] = &[
             ),
         ],
     },
+    Entry {
+        commands: "bench soak",
+        effective: "--part --boots --jobs --load --seed --guests --failures --expect",
+        rules: &[],
+    },
+    Entry { commands: "bench verify", effective: "--part --guests --runs", rules: &[] },
     Entry {
         commands: "bench archive",
         effective: "--kernel --initrd --boots --url",

@@ -1,26 +1,21 @@
 //! `heddle record builtin`: runs a guest on the built-in machine in this process and records it.
 
-use super::session::{Summary, instructions, prepare_outbox};
-use super::{on_cluster, repeat};
+use super::local::Guest;
+use super::{on_cluster, session};
 use crate::args::{Format, RecordBuiltin};
 use crate::cluster::Cluster;
-use crate::console::Terminal;
-use crate::exit::{OK, USAGE, coded, from_guest_code};
-use crate::output::{self, counted};
+use crate::exit::{OK, USAGE, coded};
 use crate::process::write_output_file;
 use crate::recordings::parse_labels;
 use anyhow::Result;
 use bytes::Bytes;
-use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, record, store_guest};
-use heddle_node::console::Watermarks;
+use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, store_guest};
 use heddle_node::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::SECTOR;
 use heddle_replay_engine::machine::loader::{self, Images};
-use serde::Serialize;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 /// The number of instructions between two state check events in the log.
 const CHECK_EVERY: u64 = 1_000_000;
@@ -43,54 +38,15 @@ const OPENSBI: [&str; 3] = [
 /// The first bytes of a qcow2 disk image.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
-/// The JSON keys that a recording of the built-in machine adds to the summary of `heddle record`.
-#[derive(Serialize)]
-struct BuiltinKeys {
-    /// The icount at which the recording starts. It is 0 unless `--keep-last` dropped the beginning.
-    begins_at: u64,
-}
-
-/// Records a guest with this terminal as its console, and returns the guest's exit code.
+/// Runs `heddle record builtin`, and returns its exit code.
 pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> Result<u8> {
     let command = with_firmware(command)?;
+    let options = session::run_options(&command.common, command.seed);
     if command.common.on_cluster {
-        if command.netdev.is_some() {
-            return Err(coded(
-                USAGE,
-                "--netdev cannot be used with --on-cluster, because the socket is on this machine",
-            ));
-        }
         let template = store_guest(&cluster.store, request(&command, PathBuf::new())?).await?;
-        return on_cluster::run(cluster, &command.common, template, None, format).await;
+        return on_cluster::run(cluster, &Guest::Builtin(Box::new(command)), template, options, format).await;
     }
-    if command.common.repeat.repeat.is_some() {
-        let name = command.common.name.as_deref().unwrap_or("run");
-        return repeat::run(cluster, &command.common.repeat, name, format).await;
-    }
-    let outbox_dir = prepare_outbox(cluster, &command.common).await?;
-    let request = request(&command, outbox_dir.clone())?;
-    let (terminal, console) = Terminal::open(&command.common, &outbox_dir, format)?;
-    let watermarks = Watermarks::default();
-    let started = Instant::now();
-    let coordinator = Some(cluster.file.coordinator.clone());
-    let recorded =
-        record(&cluster.store, coordinator, request, console, watermarks.clone(), &mut |_| {}).await;
-    terminal.close();
-    let recorded = recorded?;
-    let extra = BuiltinKeys { begins_at: recorded.from.icount };
-    let summary = Summary::new(&recorded, &watermarks, started, extra);
-    match format {
-        Format::Json | Format::Yaml => output::value(format, &summary)?,
-        Format::Name => output::line(recorded.name)?,
-        Format::Table | Format::Wide => eprintln!(
-            "recorded {}: {}, {}, {:.1} s",
-            recorded.name,
-            instructions(recorded.from, recorded.end),
-            counted(output::grouped(recorded.end.event), "event"),
-            summary.seconds
-        ),
-    }
-    Ok(from_guest_code(recorded.exit_code))
+    session::run_here(cluster, Guest::Builtin(Box::new(command)), options, format).await
 }
 
 /// Returns the intervals at which a recording has state checks, digests and snapshots.
@@ -111,7 +67,8 @@ pub fn positions(snapshot_every: u64) -> Positions {
     }
 }
 
-fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest> {
+/// Reads the guest's files, and returns the request to record the guest.
+pub(super) fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest> {
     let file = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
     let (is_bundled, seed) = (is_bundled(command)?, seed(command)?);
     let mut drives = command.drives.iter().map(|path| read_drive(path)).collect::<Result<Vec<_>>>()?;
@@ -149,9 +106,9 @@ fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest
         has_rng: command.rng,
         has_virtio_console: command.virtio_console,
         positions: positions(command.snapshot_every),
+        controls: Default::default(),
         is_preallocated: false,
         keep_last: command.common.keep_last,
-        controls: Default::default(),
         outbox_dir,
         outbox_bytes: command.common.outbox_bytes,
     })

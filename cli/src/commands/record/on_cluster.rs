@@ -1,22 +1,28 @@
 //! `heddle record --on-cluster`: records a guest on one of the cluster's nodes, or repeatedly on many nodes.
 
-use super::session::Summary;
-use crate::args::{Format, RecordCommon, Scheduling};
+use super::local::Guest;
+use super::qemu;
+use super::session::{self, Outcome, Summary};
+use crate::args::{Format, Scheduling};
 use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
 use crate::console::{Terminal, read_piped_input};
-use crate::exit::{UNEXPECTED, USAGE, coded, from_guest_code};
+use crate::exit::{UNEXPECTED, coded};
 use crate::output;
 use anyhow::Result;
 use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
+use heddle_node::backend::JOB;
 use heddle_node::console::Console;
-use heddle_proto::run::{GuestPlan, Keep, Typed};
+use heddle_proto::run::{FailureKind, GuestPlan, Keep, RunDetails, RunOptions, RunPlan, Typed};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{RecordingId, v1};
 use serde::Serialize;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+/// The interval between searches for the recording that a node is making.
+const OPEN_POLL: Duration = Duration::from_millis(200);
 
 /// The JSON keys that `--on-cluster` adds to the summary of `heddle record`.
 #[derive(Serialize)]
@@ -25,107 +31,116 @@ struct ClusterKeys {
     batch: String,
 }
 
-/// Runs and records a guest on the cluster. `template` is a recording without events that holds the guest's
-/// files.
+/// Runs and records a guest on the cluster. `template` is a recording without events that holds the guest's files.
 pub async fn run(
     cluster: &Cluster,
-    common: &RecordCommon,
+    guest: &Guest,
     template: RecordingId,
-    snapshot_every: Option<u64>,
+    options: RunOptions,
     format: Format,
 ) -> Result<u8> {
-    let guest = Recording::from_row(cluster.store.get(template).await?)?;
-    let repeat = &common.repeat;
-    if common.prompt.is_some() && repeat.repeat.is_some() {
-        return Err(coded(USAGE, "--prompt cannot be used with both --repeat and --on-cluster"));
-    }
-    let keep = match repeat.repeat {
-        Some(_) => Keep::from_name(&repeat.keep).unwrap_or_default(),
-        None => Keep::All,
-    };
+    let template = Recording::from_row(cluster.store.get(template).await?)?;
+    let (common, repeat) = (guest.common(), &guest.common().repeat);
+    let is_repeated = repeat.repeat.is_some();
     let name = common.name.clone().unwrap_or_else(|| "run".into());
     let plan = GuestPlan {
         name: Some(name.clone()),
         is_template: true,
-        is_repeated: repeat.repeat.is_some(),
-        fail_on: repeat.fail_on.clone(),
-        stall_seconds: repeat.stall,
-        is_watched: repeat.repeat.is_none(),
-        until: common.until.clone().filter(|_| repeat.repeat.is_some()),
-        snapshot_every,
-        keep,
+        is_repeated,
+        is_watched: !is_repeated,
+        // Without chaos scheduling, the input of a single run comes from the terminal while the guest runs.
+        typed: Typed::Text(if is_repeated || options.chaos_seed.is_some() {
+            read_piped_input(common.prompt.is_some())?
+        } else {
+            vec![]
+        }),
+        snapshot_every: if let Guest::Qemu(command) = guest { Some(command.snapshot_every) } else { None },
+        keep: if is_repeated { Keep::from_name(&repeat.keep).unwrap_or_default() } else { Keep::All },
         ..GuestPlan::default()
     };
+    let plan = RunPlan { prompt: common.prompt.clone(), ..RunPlan::new(plan, options.clone()) };
     let share = Scheduling { slots: repeat.jobs.unwrap_or(0), ..Scheduling::default() };
-    let work = |input| {
-        let spec = JobSpec::Record(Box::new(GuestPlan { typed: Typed::Text(input), ..plan }));
-        Work { max_failures: repeat.until_fail.into(), ..user_work(spec, &share) }
-    };
+    let work =
+        Work { max_failures: repeat.until_fail.into(), ..user_work(JobSpec::Record(Box::new(plan)), &share) };
     let Some(count) = repeat.repeat else {
-        // The batch plan includes no console input, because the input comes from the terminal while the guest
-        // runs.
-        return run_interactive(cluster, common, work(vec![]).batch_plan(name), &guest, format).await;
+        return run_interactive(cluster, guest, work.batch_plan(name), &template, &options, format).await;
     };
-    let plan = work(read_piped_input()?).batch_plan(name);
-    let entries = (0..count).map(|_| Entry::new(&guest, None)).collect();
-    batch::run(
-        cluster,
-        plan,
-        entries,
-        vec![],
-        &WaitOptions { cancels_on_timeout: true, ..WaitOptions::default() },
-        format,
-    )
-    .await
+    let entries = (0..count).map(|_| Entry::new(&template, None)).collect();
+    let waiting = WaitOptions {
+        cancels_on_timeout: true,
+        verifies_passing_runs: common.verify,
+        ..WaitOptions::default()
+    };
+    batch::run(cluster, work.batch_plan(name), entries, vec![], &waiting, format).await
 }
 
-/// Runs the guest once with this terminal as its console, and returns the guest's exit code.
+/// Runs the guest once with this terminal as its console, and returns the command's exit code.
 async fn run_interactive(
     cluster: &Cluster,
-    common: &RecordCommon,
+    guest: &Guest,
     plan: v1::BatchPlan,
-    guest: &Recording,
+    template: &Recording,
+    options: &RunOptions,
     format: Format,
 ) -> Result<u8> {
-    let started = Instant::now();
-    let id = plan.id.clone();
-    let follower = submit(&cluster.coordinator, Request::Batch(plan, vec![Entry::new(guest, None)])).await?;
+    let (started, common) = (Instant::now(), guest.common());
+    let (id, job) = (plan.id.clone(), batches::job_id(&plan.id, 0));
+    let follower =
+        submit(&cluster.coordinator, Request::Batch(plan, vec![Entry::new(template, None)])).await?;
     let (terminal, console) = Terminal::open(common, &cluster.outbox_dir, format)?;
-    let forwarding =
-        tokio::spawn(forward_console(cluster.coordinator.clone(), batches::job_id(&id, 0), console));
-    let job = follower.finish(|_| {}).await;
+    let forwarding = tokio::spawn(forward_console(cluster.coordinator.clone(), job.clone(), console));
+    let finishing = async { Ok(follower.finish(|_| {}).await?) };
+    let (job, _) =
+        session::verify_during(cluster, finishing, common.verify.then(|| opened(cluster, job))).await;
     // The guest's last output may still be in flight.
-    let _drained = tokio::time::timeout(std::time::Duration::from_secs(5), forwarding).await;
+    let _drained = tokio::time::timeout(Duration::from_secs(5), forwarding).await;
     terminal.close();
     let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
-    let Some(TaskResult::Recorded(run)) = run else {
+    let Some(TaskResult::Recorded(mut run)) = run else {
         return Err(coded(UNEXPECTED, format!("{id} ended without making a recording")));
     };
-    let seconds = started.elapsed().as_secs_f64();
-    match format {
-        Format::Json | Format::Yaml => {
-            let summary = Summary {
-                recording: run.name,
-                id: run.recording,
-                instructions: run.instructions,
-                events: run.events,
-                committed_events: run.events,
-                digest: run.digest,
-                exit_code: run.exit_code,
-                seconds,
-                extra: ClusterKeys { batch: id },
-            };
-            output::value(format, &summary)?;
-        }
-        Format::Name => output::line(run.name)?,
-        Format::Table | Format::Wide => eprintln!(
-            "recorded {}: {} instructions, {}, {seconds:.1} s",
-            run.name,
-            output::grouped(run.instructions),
-            output::counted(output::grouped(run.events), "event"),
-        ),
+    let details = RunDetails::take_from(&mut run);
+    if details.is_none() {
+        eprintln!("heddle: {}", batch::runs::OLD_NODE);
     }
-    Ok(from_guest_code(run.exit_code))
+    let kind = details.and_then(|details| details.failure_kind).unwrap_or(FailureKind::ExitCode);
+    let outcome = Outcome::new(run.exit_code, run.failure.map(|reason| (kind, reason)));
+    if let Guest::Qemu(command) = guest {
+        qemu::keep_ending(cluster, command, run.recording, options, &outcome).await;
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    let line = format!(
+        "recorded {}: {} instructions, {}, {seconds:.1} s",
+        run.name,
+        output::grouped(run.instructions),
+        output::counted(output::grouped(run.events), "event"),
+    );
+    let summary = Summary {
+        recording: run.name,
+        id: run.recording,
+        instructions: run.instructions,
+        events: run.events,
+        committed_events: run.events,
+        digest: run.digest,
+        exit_code: run.exit_code,
+        seconds,
+        extra: ClusterKeys { batch: id },
+    };
+    summary.finish(cluster, &line, outcome, options, common.verify, format).await
+}
+
+/// Returns the id of the recording that a job makes, as soon as that recording is open.
+async fn opened(cluster: &Cluster, job: String) -> RecordingId {
+    let request = v1::ListRequest { labels: [(JOB.to_string(), job.clone())].into(), ..Default::default() };
+    loop {
+        let rows = cluster.store.find(request.clone()).await.unwrap_or_default();
+        let mut recordings = rows.into_iter().filter_map(|row| Recording::from_row(row).ok());
+        if let Some(recording) = recordings.find(|recording| recording.manifest.labels.get(JOB) == Some(&job))
+        {
+            return recording.id();
+        }
+        tokio::time::sleep(OPEN_POLL).await;
+    }
 }
 
 /// Forwards input and output between this terminal and the console of the job's guest, through the

@@ -12,7 +12,7 @@ use heddle_node::blocks::put_image;
 use heddle_node::input_file;
 use heddle_node::input_file::kernel;
 use heddle_proto::manifest::Image;
-use heddle_proto::run::{GuestPlan, Keep, Typed, slot_of, slots};
+use heddle_proto::run::{GuestPlan, Keep, RunOptions, RunPlan, Typed, slot_of, slots};
 use heddle_store::StoreClient;
 
 /// Runs `heddle rerun`. Returns exit code 3 if any guest fails.
@@ -28,11 +28,22 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         labels: parse_labels(&command.labels)?,
         with: store_replacements(&cluster.store, &selected, &command.with).await?,
         typed: Typed::AsRecorded,
+        keep: Keep::All,
+        ..GuestPlan::default()
+    };
+    let options = RunOptions {
+        until: command.until.clone(),
         fail_on: command.fail_on.clone(),
         stall_seconds: command.stall,
         timeout_seconds: command.timeout,
-        keep: Keep::All,
-        ..GuestPlan::default()
+        max_instructions: command.max_instructions,
+        success_codes: command.success_codes.clone(),
+        ..RunOptions::default()
+    };
+    let guest = RunPlan {
+        ignore: command.ignore.clone(),
+        fail_on_diff: command.fail_on_diff,
+        ..RunPlan::new(guest, options)
     };
     let selected_by = command.batch.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
     let plan = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling).batch_plan(selected_by);
@@ -66,6 +77,11 @@ async fn store_replacements(
                 );
                 return Err(coded(USAGE, text));
             }
+        }
+        if with.iter().any(|(earlier, _)| earlier == name) {
+            eprintln!(
+                "heddle: warning: --with {name} is given more than once, and only the last file is used"
+            );
         }
         let bytes = input_file::read(path.as_ref())?;
         let is_kernel = |recording: &Recording| {

@@ -1,18 +1,135 @@
-//! The steps that `record builtin` and `record qemu` share: preparing the outbox (the local buffer for
-//! events) and printing a summary.
+//! The steps that all ways of recording share: the end conditions, the outbox (the local buffer for events),
+//! verification, and the summary.
 
-use crate::args::RecordCommon;
+use super::local::{self, Guest, LocalRun};
+use super::repeat;
+use crate::args::{Format, RecordCommon};
 use crate::cluster::Cluster;
-use crate::output;
+use crate::exit::{INTERRUPTED, OK, TIMEOUT, UNEXPECTED, from_guest_code};
+use crate::output::{self, plain};
+use crate::serve::shutdown_signal;
+use crate::verification::{self, Verification, Verified};
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
 use heddle_node::console::Watermarks;
 use heddle_node::delivery::Recorded;
+use heddle_proto::report::Conclusion;
+use heddle_proto::run::{FailureKind, RunOptions};
 use heddle_proto::{Hash, Position, RecordingId};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
+
+/// Returns the end conditions and the chaos seed of the first run. `seed` is the value of `--seed`.
+pub fn run_options(common: &RecordCommon, seed: Option<u64>) -> RunOptions {
+    let has_chaos = common.chaos.is_some() || (common.repeat.repeat.is_some() && !common.no_chaos);
+    // A short seed is easier to copy.
+    let chaos_seed = || common.chaos.flatten().or(seed).unwrap_or_else(|| rand::random::<u32>().into());
+    // Release 0.5.0 accepted an empty text, so it is not an error.
+    let mut texts = common.until.iter().chain(&common.prompt).chain(&common.fail_on);
+    if texts.any(String::is_empty) {
+        eprintln!("heddle: warning: --until, --prompt and --fail-on have no effect with an empty text");
+    }
+    let until = common.until.clone().filter(|text| !text.is_empty());
+    RunOptions {
+        until,
+        fail_on: common.fail_on.clone(),
+        stall_seconds: common.stall,
+        timeout_seconds: common.timeout,
+        max_instructions: common.max_instructions,
+        success_codes: common.success_codes.clone(),
+        chaos_seed: has_chaos.then(chaos_seed),
+        ..RunOptions::default()
+    }
+}
+
+/// Records a guest on this machine, once or repeatedly.
+pub async fn run_here(cluster: &Cluster, guest: Guest, options: RunOptions, format: Format) -> Result<u8> {
+    let count = guest.common().repeat.repeat;
+    let first = LocalRun::new(cluster, guest, options, format).await?;
+    match count {
+        Some(count) => repeat::run(cluster, first, count, format).await,
+        None => local::run(cluster, first, format).await,
+    }
+}
+
+/// Awaits `recording`. Meanwhile starts to verify the recording, once `opened` has yielded its id. Cancels the
+/// verification if the recording fails.
+pub async fn verify_during<T>(
+    cluster: &Cluster,
+    recording: impl Future<Output = Result<T>>,
+    opened: Option<impl Future<Output = RecordingId>>,
+) -> (Result<T>, Option<Verification>) {
+    let mut started = None;
+    let starting = async {
+        if let Some(opened) = opened {
+            // `Summary::finish` submits the job again, and reports the error if it persists.
+            started = verification::start(cluster, opened.await).await.ok();
+        }
+        std::future::pending().await
+    };
+    let recorded = tokio::select! {
+        recorded = recording => recorded,
+        never = starting => never,
+    };
+    if let Some(verification) = started.take_if(|_| recorded.is_err()) {
+        verification.cancel().await;
+    }
+    (recorded, started)
+}
+
+/// The way in which a single run ended.
+pub struct Outcome {
+    /// The exit code of the guest, or the code with which it was stopped.
+    pub guest_code: u16,
+    /// The kind of failure and its explanation, or `None` if the run passed.
+    pub failure: Option<(FailureKind, String)>,
+}
+
+impl Outcome {
+    /// Combines a guest's exit code with the judgement of its run.
+    pub fn new(guest_code: u16, failure: Option<(FailureKind, String)>) -> Outcome {
+        Outcome { guest_code, failure }
+    }
+
+    fn exit_code(&self) -> u8 {
+        match self.failure {
+            None => OK,
+            Some((FailureKind::Limit, _)) => TIMEOUT,
+            Some(_) => from_guest_code(self.guest_code).max(UNEXPECTED),
+        }
+    }
+
+    /// Returns the reason for a failure, unless the exit code explains it.
+    fn message(&self) -> Option<&str> {
+        let (kind, reason) = self.failure.as_ref()?;
+        let is_evident =
+            matches!(kind, FailureKind::ExitCode | FailureKind::Interrupted) && self.guest_code != 0;
+        (!is_evident).then_some(reason)
+    }
+}
+
+/// The JSON output of a single recording.
+#[derive(Serialize)]
+struct Report<'a, Extra> {
+    #[serde(flatten)]
+    summary: &'a Summary<Extra>,
+    /// The reason why the run failed, or `None` if it passed.
+    failure: Option<&'a str>,
+    chaos_seed: Option<u64>,
+    #[serde(flatten)]
+    verification: Option<VerificationKeys<'a>>,
+}
+
+/// The JSON keys that `--verify` adds.
+#[derive(Serialize)]
+struct VerificationKeys<'a> {
+    conclusion: Conclusion,
+    verify_reason: Option<&'a str>,
+    /// The time from the end of the recording to the verdict.
+    verify_seconds: f64,
+}
 
 /// A finished recording, as printed by `-o json`. Each way of recording adds its own keys to these.
 #[derive(Serialize)]
@@ -31,7 +148,70 @@ pub(super) struct Summary<Extra> {
     pub extra: Extra,
 }
 
-impl<Extra> Summary<Extra> {
+impl<Extra: Serialize> Summary<Extra> {
+    /// Prints the summary, of which `line` is the text form, and returns the command's exit code. If `verifies` is
+    /// set, also waits for the verdict on the recording.
+    pub async fn finish(
+        &self,
+        cluster: &Cluster,
+        line: &str,
+        outcome: Outcome,
+        options: &RunOptions,
+        verifies: bool,
+        format: Format,
+    ) -> Result<u8> {
+        if let Some(message) = outcome.message() {
+            eprintln!("heddle: {}", plain(message));
+        }
+        let is_text = !output::is_machine_readable(format);
+        if is_text {
+            eprintln!("{line}{}", crate::series::seed_suffix(options.chaos_seed));
+        }
+        let (ended, mut verified) = (Instant::now(), None);
+        if verifies {
+            let verifying = async { verification::start(cluster, self.id).await?.finish().await };
+            verified = tokio::select! {
+                verified = verifying => Some(verified.unwrap_or_else(|error| Verified::failed(&error))),
+                () = shutdown_signal() => None,
+            };
+        }
+        let verify_seconds = ended.elapsed().as_secs_f64();
+        match &verified {
+            Some(verified) if is_text || verified.exit_code() != OK => {
+                eprintln!(
+                    "{}: {} ({verify_seconds:.1} s after its end)",
+                    plain(&self.recording),
+                    plain(&verified.to_string())
+                );
+            }
+            None if verifies => {
+                eprintln!("heddle: interrupted; the recording is complete, but not verified yet")
+            }
+            _ => {}
+        }
+        let verification = verified.as_ref().map(|verified| VerificationKeys {
+            conclusion: verified.conclusion,
+            verify_reason: verified.reason.as_deref(),
+            verify_seconds,
+        });
+        let failure = outcome.failure.as_ref().map(|(_, reason)| reason.as_str());
+        match format {
+            Format::Json | Format::Yaml => {
+                output::value(
+                    format,
+                    &Report { summary: self, failure, chaos_seed: options.chaos_seed, verification },
+                )?;
+            }
+            Format::Name => output::line(self.recording.clone())?,
+            Format::Table | Format::Wide => {}
+        }
+        Ok(match (outcome.exit_code(), verified) {
+            (OK, Some(verified)) => verified.exit_code(),
+            (OK, None) if verifies => INTERRUPTED,
+            (code, _) => code,
+        })
+    }
+
     /// Summarizes a recording that began at `started`. `extra` holds the keys that only one emulator prints.
     pub fn new(recorded: &Recorded, watermarks: &Watermarks, started: Instant, extra: Extra) -> Self {
         Summary {

@@ -71,9 +71,13 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
         details.function = function_at(&local_replay::open_locally(cluster, &recording, &[]), pc).await;
     }
     match format {
-        Format::Json | Format::Yaml => {
-            output::value(format, &WithJudgement { report: &ReportView { card: &card, details: &details }, judgement: judgement.as_ref() })?
-        }
+        Format::Json | Format::Yaml => output::value(
+            format,
+            &WithJudgement {
+                report: &ReportView { card: &card, details: &details },
+                judgement: judgement.as_ref(),
+            },
+        )?,
         _ => output::line(detailed_text(&card, &details, &command.recording, &override_options(&command)))?,
     }
     if let Some(judgement) = judgement.filter(|judgement| judgement.reason.is_some()) {

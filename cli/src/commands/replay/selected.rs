@@ -44,6 +44,7 @@ pub(super) async fn run(
         timeout: command.timeout,
         cancels_on_timeout: true,
         hides_progress: false,
+        verifies_passing_runs: false,
     };
     let entries = selected.iter().map(|recording| Entry::new(recording, against)).collect();
     batch::run(cluster, plan, entries, selected, &options, format).await
