@@ -13,3 +13,4 @@ mod qemu_virt;
 mod races;
 mod run;
 mod run_input;
+mod runs;

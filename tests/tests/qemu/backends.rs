@@ -84,7 +84,16 @@ async fn check_backend(dir: &Path, record: &str) {
     let ((_typing, input), (_stopping, stop)) = (mpsc::channel(1), mpsc::unbounded_channel());
     let console = Console { input, output: Box::new(|_| {}), stop };
     let scratch = tempfile::tempdir().unwrap();
-    let rerun = Rerun { plan: &GuestPlan::default(), number: 0, job: "conformance", dir: scratch.path() };
+    let rerun = Rerun {
+        plan: &GuestPlan::default(),
+        options: &Default::default(),
+        max_instructions: None,
+        script: None,
+        is_control: false,
+        number: 0,
+        job: "conformance",
+        dir: scratch.path(),
+    };
     let recorded = backend.record(&recording, &rerun, console, Watermarks::default()).await.unwrap();
     let second = Recording::open(&context, recorded.id).await.unwrap();
     assert_eq!(

@@ -1,0 +1,132 @@
+//! Tests how `rerun` repeats a run's input and end, and how it compares the console.
+
+use super::{Bench, EMULATORS, Emulator, json_lines};
+use heddle_tests::{multiboot, until};
+use serde_json::json;
+use std::process::Stdio;
+
+#[test]
+fn changed_console_is_reported_and_fails_on_request() {
+    let bench = Bench::new();
+    // The real-time clock differs in every run.
+    let guest = |crc: &str| {
+        format!(r#"print("t="); number(*(volatile unsigned *)0x101000); print(" crc {crc}\nend\n")"#)
+    };
+    bench.guest("old.elf", &guest("1234"));
+    bench.guest("same.elf", &format!("spin(1); {}", guest("1234")));
+    bench.guest("new.elf", &guest("9999"));
+    for emulator in EMULATORS {
+        let id = bench.record(emulator, "old.elf", "--name g -o json").expect(0).json()["id"].clone();
+        let rerun = |options: &str| bench.heddle(&format!("rerun {} {options}", id.as_str().unwrap()));
+        let result = json_lines(&rerun("--with kernel=same.elf --fail-on-diff -o json").expect(0)).remove(0);
+        assert_eq!(result["console_comparison"], json!({"result": "same"}));
+        let output = rerun("--with kernel=new.elf").expect(0).out;
+        let has_line =
+            |sign, end| output.lines().any(|line| line.trim().starts_with(sign) && line.ends_with(end));
+        assert!(has_line('-', "crc 1234") && has_line('+', "crc 9999"), "{output}");
+        rerun("--with kernel=new.elf --fail-on-diff").expect(3);
+        rerun(r"--with kernel=new.elf --fail-on-diff --ignore crc.\d+").expect(0);
+    }
+    assert_eq!(
+        bench.heddle("get recordings -o name").expect(0).out,
+        "g\n".repeat(10),
+        "control runs are deleted"
+    );
+}
+
+#[test]
+fn input_arrives_at_the_recorded_icounts_and_after_the_same_prompts() {
+    let bench = Bench::new();
+    // Input that arrives before a prompt is discarded, as a real shell would do.
+    let shell = r#"for (int i = 0; i < 2; i++) {
+        while (UART[5] & 1) key();
+        print("\n=> "); if (key() != 'a' + i || key() != '\n') return 1;
+    }"#;
+    bench.guest("old.elf", shell);
+    bench.guest("slow.elf", &format!("spin(3000000); {shell}"));
+    for emulator in EMULATORS {
+        let original =
+            bench.record_with_input(emulator, "old.elf", "--name g --prompt => -o json", b"a\nb\n");
+        let original = original.expect(0).json();
+        let result = json_lines(&bench.heddle("rerun g --fail-on-diff -o json").expect(0)).remove(0);
+        assert!(result["slowdown"].is_null(), "{result}");
+        if let Emulator::Builtin = emulator {
+            assert_eq!(result["instructions"], original["instructions"]);
+        }
+        bench.heddle("rerun g --with kernel=slow.elf --fail-on-diff").expect(0);
+    }
+}
+
+#[test]
+fn slower_guest_is_reported() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"spin(10000); print("done\n"); for (;;)"#);
+    bench.guest("new.elf", r#"spin(20000); print("done\n"); for (;;)"#);
+    for emulator in EMULATORS {
+        bench.record(emulator, "old.elf", "--name g --until done").expect(0);
+        let output = bench.heddle("rerun g --with kernel=new.elf").expect(0).out;
+        assert!(output.contains("executed 2.00 times as many instructions"), "{output}");
+    }
+}
+
+#[test]
+fn rerun_keeps_the_end_conditions() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("PASSED\n"); for (;;)"#);
+    bench.guest("exits.elf", r#"print("oops\n")"#);
+    bench.guest("spins.elf", "for (;;)");
+    bench.record(Emulator::Builtin, "old.elf", "--name g --until PASSED --max-instructions 900M").expect(0);
+    bench.heddle("rerun g").expect(0);
+    let output = bench.heddle("rerun g --with kernel=exits.elf").expect(3).out;
+    assert!(output.contains(r#"ended without printing "PASSED""#), "{output}");
+    let output = bench.heddle("rerun g --with kernel=spins.elf --max-instructions 2M").expect(3).out;
+    assert!(output.contains("still running after 2,000,000 instructions"), "{output}");
+    // The newest recording of that name was cut off, which must not count as the place to stop.
+    bench.heddle("rerun g").expect(3);
+    assert_eq!(
+        bench.heddle("get recordings -o json").expect(0).json()[0]["labels"].get("heddle.run-options"),
+        None
+    );
+}
+
+#[tokio::test]
+async fn interrupted_run_is_repeated_up_to_the_same_output() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("ready\n"); while (key()) print("?")"#);
+    bench.guest("halts.elf", r#"print("stuck\n"); for (;;) asm("wfi")"#);
+    let console = bench.dir.path().join("console");
+    let mut record = bench.embedded.command();
+    record.args(["record", "builtin", "--name", "g", "--kernel"]).arg(bench.dir.path().join("old.elf"));
+    let mut child =
+        record.stdin(Stdio::null()).stdout(std::fs::File::create(&console).unwrap()).spawn().unwrap();
+    until("the guest's output", async || (std::fs::read(&console).unwrap() == b"ready\n").then_some(()))
+        .await;
+    let pid = rustix::process::Pid::from_child(&child);
+    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+    for _ in 0..2 {
+        bench.heddle("rerun g --fail-on-diff").expect(0);
+    }
+    let output = bench.heddle("rerun g --with kernel=halts.elf").expect(3).out;
+    assert!(output.contains("did not print the line at which the original run was stopped"), "{output}");
+}
+
+#[test]
+fn debug_exit_code_of_the_original_run_counts_as_success() {
+    let bench = Bench::new();
+    std::os::unix::fs::symlink("/usr/bin/qemu-system-x86_64", bench.dir.path().join("qemu-system-x86_64"))
+        .unwrap();
+    let kernel = |value: u8| {
+        let source = format!(
+            ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov ${value},%eax\nout %eax,$0xf4\n"
+        );
+        multiboot(bench.dir.path(), &source);
+    };
+    kernel(16);
+    let qemu = "qemu-system-x86_64 -m 16 -nic none -nographic -device isa-debug-exit,iobase=0xf4,iosize=4 -kernel k.elf";
+    bench.heddle(&format!("record qemu --name g -- {qemu}")).expect(33);
+    let output = bench.heddle("rerun g").expect(0).out;
+    assert!(output.contains("exit code 33 counts as success"), "{output}");
+    kernel(17);
+    bench.heddle("rerun g --with kernel=k.elf").expect(3);
+}
