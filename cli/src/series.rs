@@ -34,6 +34,14 @@ pub async fn verify(
 ) -> Vec<RunVerification> {
     let mut verdicts = vec![];
     let verifying = async {
+        // A job would wait minutes for a node to appear. Recording itself needs no node, so a cluster may have none.
+        if !runs.is_empty() && crate::listing::nodes(cluster).await.is_ok_and(|nodes| nodes.is_empty()) {
+            verdicts.resize(
+                runs.len(),
+                Verified::failed(&anyhow!("the cluster has no worker node to replay it")),
+            );
+            return;
+        }
         // Submit all jobs before waiting for any, so that they run in parallel.
         let mut started = vec![];
         for (_, id) in &runs {

@@ -124,6 +124,7 @@ async fn a_guest_is_recorded_until_it_fails() {
     let runs = bad["runs"].as_u64().unwrap();
     assert!((1..=2).contains(&runs) && bad["failed"] == runs, "{bad}");
     assert!(bad["failures"][0]["why"].as_str().unwrap().contains("final sum"), "{bad}");
+    assert_eq!(bad["verifications"][0]["reason"], "the cluster has no worker node to replay it");
     heddle(&["record", "builtin", "--until-fail"]).await.expect(2);
     cluster.stop().await;
 }
