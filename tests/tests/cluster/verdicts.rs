@@ -29,8 +29,14 @@ const FAILING: [u32; 5] = [
     0x0000_006f, // j .
 ];
 
-/// A guest that sleeps for ever.
-const IDLE: [u32; 2] = [
+/// A guest that sleeps until a timer interrupt that is more than a day away.
+const IDLE: [u32; 8] = [
+    0x0800_0293, // li t0, 0x80
+    0x3042_a073, // csrs mie, t0
+    0x0200_42b7, // lui t0, 0x2004
+    0x0010_0313, // li t1, 1
+    0x0283_1313, // slli t1, t1, 40
+    0x0062_b023, // sd t1, 0(t0)
     0x1050_0073, // wfi
     0xffdf_f06f, // j -4
 ];

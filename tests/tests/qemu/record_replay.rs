@@ -492,7 +492,7 @@ async fn real_logs_round_trip_and_match_the_inferred_roles() {
 #[tokio::test(flavor = "multi_thread")]
 async fn imported_recording_cannot_access_host_files() {
     let (p, files) = (Processes::start(1, 10_000).await, Files::new());
-    record(&p, "tick", &["--until", "round 2"], &files.tick(), b"").await.expect(0);
+    record(&p, "tick", &["--until", "tick: done"], &files.tick(), b"").await.expect(0);
     let (row, events) = (p.row("tick").await.unwrap(), events_of(&p, "tick").await);
     let (elsewhere, home) = (Embedded::default(), tempfile::tempdir().unwrap());
     let target = home.path().join("written");
