@@ -74,7 +74,7 @@ impl Guest<'_> {
 
     async fn separately(&self) -> Result<Times> {
         let summary = self.record(&[]).await?;
-        let name = summary["name"].as_str().context("the output of heddle record has no name")?;
+        let name = summary["recording"].as_str().context("the output of heddle record has no name")?;
         let (replay, _) = timed(self.heddle().args(["replay", name]))?;
         Ok(Times { recording: number(&summary, "seconds")?, verdict: replay.wall })
     }
