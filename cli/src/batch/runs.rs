@@ -111,9 +111,7 @@ impl RunTotals {
         format: Format,
     ) -> Option<RunTotals> {
         let plan = batch.plan.as_ref().filter(|plan| plan.kind == JobKind::Record);
-        let Some(plan) = plan.and_then(|plan| serde_json::from_slice::<RunPlan>(&plan.guest).ok()) else {
-            return None;
-        };
+        let plan: RunPlan = serde_json::from_slice(&plan?.guest).ok()?;
         let runs: Vec<&RunResult> = runs(results).collect();
         let details: Vec<&RunDetails> = runs.iter().filter_map(|run| run.details.as_ref()).collect();
         let has_old_node = plan.options.is_some() && details.len() < runs.len();
