@@ -185,6 +185,9 @@ impl Judge {
                 (FailureKind::ExitCode, format!("the guest's exit code is {}", ending.exit_code))
             }
             None if is_over_limit && !has_arrived => (FailureKind::Limit, self.instruction_limit_reason()),
+            None if options.stop_at.is_some() && !has_arrived => {
+                (FailureKind::MissingText, "the guest ended".into())
+            }
             None => {
                 let text = options.until.as_ref().filter(|text| !text.is_empty())?;
                 let reason = format!("the guest ended without printing {text:?}");
@@ -199,11 +202,13 @@ impl Judge {
         self.failure.get_or_insert((failure, self.now));
     }
 
-    /// Adds the text that a hanging guest should have printed to the reason for its failure.
+    /// Adds the text that the guest should have printed to the reason for its failure.
     fn with_missing_text(&self, kind: FailureKind, reason: String) -> String {
         let options = &self.conditions.options;
         match (&options.until, &options.stop_at) {
-            _ if !matches!(kind, FailureKind::Limit | FailureKind::Stuck) => reason,
+            _ if !matches!(kind, FailureKind::Limit | FailureKind::Stuck | FailureKind::MissingText) => {
+                reason
+            }
             (Some(text), _) => format!("{reason}, and did not print {text:?}"),
             (None, Some(Cue { text, .. })) if self.stop_cue_icount.is_none() => format!(
                 "{reason}, and did not print the line at which the original run was stopped (like {:?}); \
@@ -333,6 +338,7 @@ mod tests {
         judge.printed(b"\n=> ", 0);
         assert_eq!(judge.tick(SECOND, 100_000_000, false), None);
         assert_eq!(kind(&judge, 1, Some(Cutoff::InstructionLimit)), Some(FailureKind::Limit));
+        assert_eq!(kind(&judge, 0, None), Some(FailureKind::MissingText));
         judge.printed(b"\n=> ", 100_000_000);
         assert_eq!(judge.tick(SECOND, 140_000_000, false), None);
         assert_eq!(judge.tick(SECOND, 150_000_000, true), None);

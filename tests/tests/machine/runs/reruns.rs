@@ -94,6 +94,7 @@ async fn interrupted_run_is_repeated_up_to_the_same_output() {
     let bench = Bench::new();
     bench.guest("old.elf", r#"print("ready\n"); while (key()) print("?")"#);
     bench.guest("halts.elf", r#"print("stuck\n"); for (;;) asm("wfi")"#);
+    bench.guest("exits.elf", r#"print("oops\n")"#);
     let console = bench.dir.path().join("console");
     let mut record = bench.embedded.command();
     record.args(["record", "builtin", "--name", "g", "--kernel"]).arg(bench.dir.path().join("old.elf"));
@@ -107,8 +108,12 @@ async fn interrupted_run_is_repeated_up_to_the_same_output() {
     for _ in 0..2 {
         bench.heddle("rerun g --fail-on-diff").expect(0);
     }
-    let output = bench.heddle("rerun g --with kernel=halts.elf").expect(3).out;
-    assert!(output.contains("did not print the line at which the original run was stopped"), "{output}");
+    let id = bench.heddle("get recordings -o json").expect(0).json()[0]["id"].clone();
+    for file in ["halts.elf", "exits.elf"] {
+        let output =
+            bench.heddle(&format!("rerun {} --with kernel={file}", id.as_str().unwrap())).expect(3).out;
+        assert!(output.contains("did not print the line at which the original run was stopped"), "{output}");
+    }
 }
 
 #[test]
