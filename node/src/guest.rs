@@ -83,6 +83,12 @@ pub async fn run(
     if !is_kept {
         runner.delete(&run).await?;
     }
+    if plan.fail_on_diff
+        && failure.is_none()
+        && let Some(ConsoleComparison::NotCompared { reason }) = &details.console_comparison
+    {
+        bail!("cannot apply --fail-on-diff, because {reason}");
+    }
     let mut recorded = Recorded {
         recording: run.recorded.id,
         name: run.recorded.name,

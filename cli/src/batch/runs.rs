@@ -57,6 +57,9 @@ impl RunResult {
             Some(ConsoleComparison::NotCompared { reason }) => {
                 Some(format!("the console was not compared, because {}", plain(reason)))
             }
+            Some(ConsoleComparison::Empty) => {
+                Some("the console was not compared, because the guest printed nothing".into())
+            }
             Some(ConsoleComparison::Same) | None => None,
         });
         lines.extend(
@@ -95,7 +98,7 @@ pub struct RunTotals {
     verifications: Vec<RunVerification>,
     #[serde(skip)]
     text: String,
-    /// Whether `--fail-on-diff` was given, but some console output was not compared.
+    /// Whether `--fail-on-diff` was given, but a node that cannot compare consoles ran a guest.
     #[serde(skip)]
     is_unchecked: bool,
 }
@@ -140,8 +143,6 @@ impl RunTotals {
             let changed = count(|console| matches!(console, ConsoleComparison::Changed(_)));
             let unchanged =
                 count(|console| matches!(console, ConsoleComparison::Same | ConsoleComparison::Varies(_)));
-            totals.is_unchecked |= plan.fail_on_diff
-                && changed + unchanged < runs.iter().filter(|run| !run.recorded.console.is_empty()).count();
             totals.consoles_changed = Some(changed);
             totals.text = format!("\nconsole: {unchanged} as before, {changed} changed");
             if changed + unchanged < runs.len() {

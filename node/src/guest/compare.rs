@@ -10,7 +10,7 @@ use super::run::{Run, Runner};
 use super::transcript::Transcript;
 use crate::backend::Recording;
 use crate::input_script::COMPARED_BYTES_MAX;
-use anyhow::Result;
+use anyhow::{Result, bail};
 use heddle_proto::run::{ConsoleComparison, RunDetails, slot_of, slots};
 
 /// The maximum number of control runs.
@@ -60,14 +60,13 @@ pub async fn compare(
         if !has_passed || (changed.is_none() && slowdown(slowest_good).is_none()) {
             break;
         }
-        let control = runner.control_run().await?;
-        let good = read_transcript(runner, original, &control).await;
-        runner.delete(&control).await?;
-        let good = good?;
-        if let Some(failure) = control.supervised.failure {
-            details.notes.push(format!("a control run with the original files failed: {}", failure.reason));
-            break;
-        }
+        let good = match control_transcript(runner, original).await {
+            Ok(good) => good,
+            Err(error) => {
+                details.notes.push(format!("a control run with the original files failed: {error:#}"));
+                break;
+            }
+        };
         let varies = reference.add_good_run(&masks.lines(&good.console));
         slowest_good = slowest_good.max(good.busy_instructions());
         changed = reference.compare(&lines);
@@ -77,14 +76,23 @@ pub async fn compare(
     }
     details.slowdown = slowdown(slowest_good);
     details.console_comparison = Some(match changed {
-        None if original.transcript.console.is_empty() && lines.is_empty() => {
-            ConsoleComparison::NotCompared { reason: "the guest printed nothing".into() }
-        }
+        None if original.transcript.console.is_empty() && lines.is_empty() => ConsoleComparison::Empty,
         None => ConsoleComparison::Same,
         Some(lines) if has_new_files || !has_passed => ConsoleComparison::Changed(lines),
         Some(lines) => ConsoleComparison::Varies(lines),
     });
     Ok(())
+}
+
+/// Runs the guest with its original files, and returns the transcript if that run passes.
+async fn control_transcript(runner: &Runner<'_>, original: &Original) -> Result<Transcript> {
+    let control = runner.control_run().await?;
+    let transcript = read_transcript(runner, original, &control).await;
+    runner.delete(&control).await?;
+    match control.supervised.failure {
+        Some(failure) => bail!(failure.reason),
+        None => transcript,
+    }
 }
 
 async fn read_transcript(runner: &Runner<'_>, original: &Original, run: &Run) -> Result<Transcript> {

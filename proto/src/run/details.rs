@@ -42,6 +42,8 @@ pub enum ConsoleComparison {
     Changed(ChangedLines),
     /// The output differs although the files are identical, so the guest's output varies from run to run.
     Varies(ChangedLines),
+    /// Neither run printed anything.
+    Empty,
     /// The output could not be compared.
     NotCompared {
         /// An explanation for the user.
