@@ -1,6 +1,9 @@
 //! Writes JUnit XML reports that conform to the schema of Jenkins, with one test case for each recording.
 
+use crate::process::write_output_file;
+use anyhow::Result;
 use std::fmt::Write;
+use std::path::Path;
 
 /// A test case.
 pub struct Case {
@@ -31,6 +34,18 @@ pub enum Outcome {
     Error(String),
     /// The test did not run, or its recording is unreplayable. The field is the reason.
     Skipped(Option<String>),
+}
+
+/// Writes a report with a single error, which the command replaces when it has its results. If the command fails or is
+/// killed before then, a CI system must not find the report of an earlier run.
+pub fn write_unfinished(path: &Path) -> Result<()> {
+    // A pipe or a device such as `/dev/stdout` would receive two reports.
+    if path.starts_with("/dev") || (path.exists() && !path.is_file()) {
+        return Ok(());
+    }
+    let outcome = Outcome::Error("heddle ended before it had all results".into());
+    let case = Case { class: "batches".into(), name: "unfinished".into(), seconds: 0.0, outcome };
+    write_output_file(path, report("unfinished", 0.0, &[case]))
 }
 
 /// Returns the XML report of one test suite.

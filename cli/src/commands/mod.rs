@@ -14,6 +14,7 @@ mod replay;
 
 use crate::archive::readable_error;
 use crate::args::{Args, Command, Format, Record};
+use crate::batch::junit;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::{certificates, emulators, serve};
@@ -25,6 +26,7 @@ use heddle_link::tls::Credentials;
 use inspect::{debug, describe, diff, events, get, plot, state};
 use record::{builtin, delete, label, qemu, rerun, run, transfer};
 use replay::{accept, cancel, hunt, index, retry, wait};
+use std::path::Path;
 use tracing::Instrument;
 
 /// The exit code that makes `git bisect run` skip a commit.
@@ -66,6 +68,7 @@ async fn dispatch(args: Args) -> Result<u8> {
     {
         return builtin::dump_dtb(command, to);
     }
+    junit_path(&args.command).map(junit::write_unfinished).transpose()?;
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
     // This tracing span is the root of the command's trace. The spans that servers create for this command
     // are its descendants.
@@ -73,6 +76,16 @@ async fn dispatch(args: Args) -> Result<u8> {
     let result = async { run_with_cluster(&cluster, args.command, format).await }.instrument(span).await;
     cluster.close().await;
     result
+}
+
+/// Returns the path of the JUnit report that the command will write.
+fn junit_path(command: &Command) -> Option<&Path> {
+    match command {
+        Command::Replay(command) if !command.dry_run => command.junit.as_deref(),
+        Command::Rerun(command) if !command.batch.dry_run => command.junit.as_deref(),
+        Command::Wait(command) => command.junit.as_deref(),
+        _ => None,
+    }
 }
 
 /// Returns the name that the command has in traces.

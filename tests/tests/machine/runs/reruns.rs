@@ -135,3 +135,24 @@ fn debug_exit_code_of_the_original_run_counts_as_success() {
     kernel(17);
     bench.heddle("rerun g --with kernel=k.elf").expect(3);
 }
+
+#[tokio::test]
+async fn killed_command_leaves_no_passing_report() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("ok\n")"#);
+    bench.guest("spins.elf", "for (;;)");
+    bench.record(Emulator::Builtin, "old.elf", "--name g").expect(0);
+    let has_error = || std::fs::read_to_string(bench.dir.path().join("r.xml")).unwrap().contains("<error ");
+    bench.heddle("rerun g --junit r.xml").expect(0);
+    assert!(!has_error());
+    bench.heddle("rerun missing --junit r.xml").expect(4);
+    assert!(has_error());
+    bench.heddle("rerun g --junit r.xml").expect(0);
+    let line = "rerun g --junit r.xml --with kernel=spins.elf --max-instructions 1000G";
+    let mut child =
+        bench.embedded.command().current_dir(bench.dir.path()).args(line.split(' ')).spawn().unwrap();
+    until("the report of an unfinished command", async || has_error().then_some(())).await;
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert!(has_error());
+}
