@@ -70,6 +70,25 @@ impl RunResult {
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
 
+    /// Describes the run's failure or changed console. Also returns a text that identifies the problem across batches.
+    pub fn problem(&self) -> Option<(String, String)> {
+        let kind = self.details.as_ref().and_then(|details| details.failure_kind);
+        match (&self.recorded.failure, self.console_comparison()) {
+            // These reasons contain instruction counts and addresses, which change with every build.
+            (Some(reason), _) if matches!(kind, Some(FailureKind::Limit | FailureKind::Stuck)) => {
+                Some((reason.clone(), "hang".into()))
+            }
+            (Some(reason), _) if kind != Some(FailureKind::ConsoleChanged) => {
+                Some((reason.clone(), reason.clone()))
+            }
+            (_, Some(ConsoleComparison::Changed(changed))) => {
+                let reason = format!("the console output has changed: {}", changed.first.join(" "));
+                Some((reason.clone(), reason))
+            }
+            _ => None,
+        }
+    }
+
     fn console_comparison(&self) -> Option<&ConsoleComparison> {
         self.details.as_ref()?.console_comparison.as_ref()
     }

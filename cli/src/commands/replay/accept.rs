@@ -16,7 +16,10 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
     let name = &command.name;
     let count = findings::accept(&cluster.coordinator, name, command.undo).await?;
     if count == 0 {
-        return Err(coded(NOTHING, format!("{name} has no findings")));
+        return Err(coded(
+            NOTHING,
+            format!("{name} has no findings; only a replay that diverges produces one"),
+        ));
     }
     match format {
         Format::Json | Format::Yaml => {

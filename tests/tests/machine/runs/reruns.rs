@@ -156,3 +156,24 @@ async fn killed_command_leaves_no_passing_report() {
     child.wait().unwrap();
     assert!(has_error());
 }
+
+#[test]
+fn batches_of_reruns_are_compared_by_their_problems() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("ok\n")"#);
+    bench.guest("fails.elf", r#"print("ok\n"); return 7"#);
+    bench.guest("differs.elf", r#"print("no\n")"#);
+    bench.record(Emulator::Builtin, "old.elf", "--name g --label run=first").expect(0);
+    let batch = |line: &str, code| {
+        let summary = json_lines(&bench.heddle(&format!("{line} -l run=first -o json")).expect(code)).pop();
+        summary.unwrap()["batch"].as_str().unwrap().to_string()
+    };
+    let rerun = |file: &str, code| batch(&format!("rerun --label run=later --with kernel={file}"), code);
+    let (good, failed, changed) = (rerun("old.elf", 0), rerun("fails.elf", 3), rerun("differs.elf", 0));
+    let diff = |a: &str, b: &str, code| bench.heddle(&format!("diff batch {a} {b}")).expect(code).out;
+    assert_eq!(diff(&good, &failed, 3), "new: g: the guest's exit code is 7\n1 new, 0 gone, 0 in both\n");
+    assert!(diff(&failed, &good, 0).ends_with("0 new, 1 gone, 0 in both\n"));
+    assert_eq!(diff(&failed, &rerun("fails.elf", 3), 0), "0 new, 0 gone, 1 in both\n");
+    assert!(diff(&good, &changed, 3).contains("- ok + no"));
+    diff(&good, &batch("replay", 0), 2);
+}

@@ -2,11 +2,12 @@
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, NOTHING, OK, coded};
+use crate::exit::{DIVERGED, NOTHING, OK, USAGE, coded};
 use crate::{findings, output};
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Error, batches};
 use heddle_proto::finding::Finding;
+use heddle_proto::wire::JobKind;
 use serde::Serialize;
 
 /// The differences between the findings of two batches.
@@ -33,6 +34,16 @@ impl Comparison {
 
 /// Compares the findings of two batches. Exits with code 3 if the second batch has new findings.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
+    match [kind(cluster, a).await?, kind(cluster, b).await?] {
+        [JobKind::Replay, JobKind::Replay] => {}
+        [JobKind::Record, JobKind::Record] => return super::reruns::run(cluster, a, b, format).await,
+        [first, second] => {
+            let message = format!(
+                "cannot compare {first} jobs with {second} jobs; name two batches of replays, or two batches of reruns"
+            );
+            return Err(coded(USAGE, message));
+        }
+    }
     let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
     let Comparison { new, gone, same } = &comparison;
     if output::is_machine_readable(format) {
@@ -46,6 +57,31 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
         output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
     }
     Ok(if new.is_empty() { OK } else { DIVERGED })
+}
+
+/// Returns the kind of a batch's jobs, and warns if the batch lacks results. Fails if it is still running.
+async fn kind(cluster: &Cluster, batch: &str) -> Result<JobKind> {
+    let row = match batches::find(&cluster.coordinator, batch).await {
+        // The findings of a replay outlive their batch.
+        Err(Error::BatchNotFound(_)) => return Ok(JobKind::Replay),
+        row => row?,
+    };
+    let kind = row.plan.as_ref().and_then(|plan| plan.kind.parse().ok()).unwrap_or(JobKind::Replay);
+    let missing = row.jobs.saturating_sub(row.matched + row.diverged);
+    if !batches::is_over(&row) && (missing > row.failed || kind != JobKind::Replay) {
+        return Err(still_running(batch));
+    }
+    if missing > 0 {
+        output::eprint_line(format_args!(
+            "heddle: warning: {batch} has no verdict for {missing} of {}, so the comparison is incomplete",
+            output::counted(row.jobs, "job")
+        ));
+    }
+    Ok(kind)
+}
+
+fn still_running(batch: &str) -> anyhow::Error {
+    coded(NOTHING, format!("{batch} is still running; run `heddle wait {batch}` first"))
 }
 
 /// Returns the findings of a batch that has ended.
@@ -62,7 +98,7 @@ async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> 
     // findings can then still compare batches in which nothing diverged.
     stored?;
     if !batches::is_over(&row) {
-        return Err(coded(NOTHING, format!("{batch} is still running; run `heddle wait {batch}` first")));
+        return Err(still_running(batch));
     }
     // The batch has no stored findings, so ask the coordinator to compute them. This happens if the findings
     // were too large to store, or if the batch ended under release 0.5.0 while no client was waiting for it.
