@@ -2,7 +2,7 @@
 
 use crate::console::Cutoff;
 use crate::input_script::TextCounter;
-use heddle_proto::run::{Cue, FailureKind, RunOptions};
+use heddle_proto::run::{Cue, FAILURES, FailureKind, RunOptions};
 use std::time::Duration;
 
 /// After a failure message, the guest runs until it has been silent for this long, so that it can finish its report.
@@ -34,6 +34,17 @@ pub struct Conditions {
     /// The run fails if the guest is idle for this long. Unlike `stall_seconds`, this limit never affects a guest
     /// that is only slow.
     pub idle_timeout: Option<Duration>,
+}
+
+impl Conditions {
+    /// Returns the conditions of a run that no user watches. Unless `options` names other messages, Linux's failure
+    /// messages fail such a run.
+    pub fn unattended(mut options: RunOptions) -> Conditions {
+        if options.fail_on.is_empty() {
+            options.fail_on = FAILURES.map(Into::into).to_vec();
+        }
+        Conditions { options, idle_timeout: None }
+    }
 }
 
 /// The way in which the emulator ended.

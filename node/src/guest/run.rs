@@ -12,7 +12,7 @@ use crate::delivery::Recorded;
 use crate::input_script::SharedScript;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_proto::run::{FAILURES, RunOptions, RunPlan, Typed};
+use heddle_proto::run::{RunOptions, RunPlan, Typed};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -107,14 +107,12 @@ impl Runner<'_> {
     }
 
     fn conditions(&self) -> Conditions {
-        let mut options = self.options.clone();
-        if let Some(original) = self.original {
-            return original.conditions(options);
+        let options = self.options.clone();
+        match self.original {
+            Some(original) => original.conditions(options),
+            None if self.plan.guest.is_watched => Conditions { options, idle_timeout: None },
+            None => Conditions::unattended(options),
         }
-        if options.fail_on.is_empty() && !self.plan.guest.is_watched {
-            options.fail_on = FAILURES.map(Into::into).to_vec();
-        }
-        Conditions { options, idle_timeout: None }
     }
 
     fn typing(&self) -> Option<Typing> {

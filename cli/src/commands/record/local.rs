@@ -200,7 +200,8 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         session::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
     terminal.close();
     let (recorded, Supervised { failure, .. }) = recorded?;
-    let outcome = Outcome::new(recorded.exit_code, failure.map(|failure| (failure.kind, failure.reason)));
+    let failure = failure.map(|failure| (failure.kind, failure.reason));
+    let outcome = Outcome { guest_code: recorded.exit_code, failure };
 
     let qemu = if let Guest::Qemu(command) = &run.guest { Some(command) } else { None };
     let is_kept = qemu.is_none_or(|command| command.keep_if == "always")

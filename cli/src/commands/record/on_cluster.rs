@@ -104,7 +104,7 @@ async fn run_interactive(
         eprintln!("heddle: {}", batch::runs::OLD_NODE);
     }
     let kind = details.and_then(|details| details.failure_kind).unwrap_or(FailureKind::ExitCode);
-    let outcome = Outcome::new(run.exit_code, run.failure.map(|reason| (kind, reason)));
+    let outcome = Outcome { guest_code: run.exit_code, failure: run.failure.map(|reason| (kind, reason)) };
     if let Guest::Qemu(command) = guest {
         qemu::keep_ending(cluster, command, run.recording, options, &outcome).await;
     }

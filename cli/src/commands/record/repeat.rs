@@ -152,11 +152,7 @@ fn concurrency(guest: &Guest) -> usize {
 }
 
 async fn record(run: &LocalRun, input: &[u8], stop: mpsc::UnboundedReceiver<u16>) -> Result<Finished> {
-    let mut options = run.options.clone();
-    if options.fail_on.is_empty() {
-        options.fail_on = FAILURES.map(Into::into).to_vec();
-    }
-    let supervision = (Conditions { options, idle_timeout: None }, Some(run.typing(input)));
+    let supervision = (Conditions::unattended(run.options.clone()), Some(run.typing(input)));
     let console = Console { input: mpsc::channel(1).1, output: Box::new(|_| {}), stop };
     let (recorded, supervised) =
         run.record(run.prepare().await?, supervision, console, Watermarks::default()).await?;

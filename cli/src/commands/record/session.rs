@@ -88,11 +88,6 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Combines a guest's exit code with the judgement of its run.
-    pub fn new(guest_code: u16, failure: Option<(FailureKind, String)>) -> Outcome {
-        Outcome { guest_code, failure }
-    }
-
     fn exit_code(&self) -> u8 {
         match self.failure {
             None => OK,
