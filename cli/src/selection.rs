@@ -111,7 +111,7 @@ impl Selectable for ArchiveView {
     const NOUN: &str = "archive";
 }
 
-/// What a command does with the selected resources, which decides how strictly its selector is checked.
+/// The use that a command makes of the selected resources. It decides how strictly its selector is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// The command deletes nothing.

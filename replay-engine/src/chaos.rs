@@ -93,7 +93,7 @@ struct Watch {
     remaining: u64,
     /// The addresses of the instructions that were already considered. A loop counts only once.
     considered: Vec<u64>,
-    /// What the hart's latest instructions did, oldest first.
+    /// The effects of the hart's latest instructions, oldest first.
     recent: VecDeque<Option<Communication>>,
 }
 

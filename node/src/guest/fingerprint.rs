@@ -1,4 +1,4 @@
-//! Tells whether two runs of a guest executed differently.
+//! Detects whether two runs of a guest executed differently.
 
 use super::supervisor::Supervised;
 use super::transcript::{End, Transcript};

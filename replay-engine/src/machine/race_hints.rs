@@ -32,7 +32,7 @@ pub(crate) enum Communication {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewCode {
     pub(crate) instructions: usize,
-    /// What the first instruction did.
+    /// The effect of the first instruction.
     pub(crate) first: Option<Communication>,
 }
 

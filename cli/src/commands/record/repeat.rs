@@ -18,7 +18,7 @@ use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, fingerprint};
 use heddle_proto::RecordingId;
-use heddle_proto::run::{FAILURES, FailureKind, Keep, SERIES};
+use heddle_proto::run::{FailureKind, Keep, SERIES};
 use serde::Serialize;
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -66,7 +66,7 @@ impl Stopwatch {
     }
 }
 
-/// What the threads of a process group are doing. If they differ, the greatest value counts.
+/// The state of a process group's threads. If their states differ, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
     Asleep,

@@ -101,7 +101,7 @@ fn find_slot(manifest: &Manifest, name: &str) -> Option<Slot> {
     slots.into_iter().find(|slot| slot.id == id)
 }
 
-/// Says what to do about files that are identical to the recorded ones. The usual cause is a `heddle rerun`
+/// Returns advice about files that are identical to the recorded ones. The usual cause is a `heddle rerun`
 /// with these files, after which the name means the new recording.
 async fn advice(
     store: &StoreClient,
