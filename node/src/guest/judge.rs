@@ -34,6 +34,9 @@ pub struct Conditions {
     /// The run fails if the guest is idle for this long. Unlike `stall_seconds`, this limit never affects a guest
     /// that is only slow.
     pub idle_timeout: Option<Duration>,
+    /// The number of lines that the original run printed. A rerun that prints more has passed the stop cue, even if the
+    /// text of that cue differs from run to run.
+    pub original_lines: usize,
 }
 
 impl Conditions {
@@ -43,7 +46,7 @@ impl Conditions {
         if options.fail_on.is_empty() {
             options.fail_on = FAILURES.map(Into::into).to_vec();
         }
-        Conditions { options, idle_timeout: None }
+        Conditions { options, ..Conditions::default() }
     }
 }
 
@@ -74,6 +77,7 @@ pub struct Judge {
     /// The code with which a user or the cluster asked to stop the guest.
     interrupt_code: Option<u16>,
     has_printed_until: bool,
+    printed_lines: usize,
     /// The icount at which the text of the stop cue was complete.
     stop_cue_icount: Option<u64>,
     /// The first failure and its time.
@@ -94,6 +98,7 @@ impl Judge {
             busy_time: Duration::ZERO,
             interrupt_code: None,
             has_printed_until: false,
+            printed_lines: 0,
             stop_cue_icount: stop_at.as_ref().is_some_and(|cue| cue.count == 0).then_some(0),
             failure: None,
             conditions,
@@ -114,6 +119,7 @@ impl Judge {
                 let reason = format!("the guest printed {:?}", self.conditions.options.fail_on[index]);
                 self.fail(FailureKind::Message, reason);
             }
+            self.printed_lines += usize::from(*byte == b'\n');
             self.has_printed_until = self.until.push(*byte) > 0;
             let count = self.stop_cue.push(*byte);
             if self.conditions.options.stop_at.as_ref().is_some_and(|cue| count >= cue.count) {
@@ -182,6 +188,7 @@ impl Judge {
         }
         let options = &self.conditions.options;
         let has_arrived = self.stop_cue_icount.is_some();
+        let has_printed_more = self.printed_lines > self.conditions.original_lines;
         let is_over_limit = options.max_instructions.is_some_and(|limit| ending.icount > limit);
         let (kind, reason) = match &ending.cutoff {
             // A guest may halt or spin after its last output, before the request to stop reaches it.
@@ -196,7 +203,7 @@ impl Judge {
                 (FailureKind::ExitCode, format!("the guest's exit code is {}", ending.exit_code))
             }
             None if is_over_limit && !has_arrived => (FailureKind::Limit, self.instruction_limit_reason()),
-            None if options.stop_at.is_some() && !has_arrived => {
+            None if options.stop_at.is_some() && !has_arrived && !has_printed_more => {
                 (FailureKind::MissingText, "the guest ended".into())
             }
             None => {
@@ -272,7 +279,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn judge(options: RunOptions) -> Judge {
-        Judge::new(Conditions { options, idle_timeout: Some(30 * SECOND) })
+        Judge::new(Conditions { options, idle_timeout: Some(30 * SECOND), original_lines: 2 })
     }
 
     fn until(text: &str) -> RunOptions {
@@ -340,6 +347,16 @@ mod tests {
         let limited = |limit| judge(RunOptions { max_instructions: Some(limit), ..RunOptions::default() });
         assert_eq!(kind(&limited(99), 0, None), Some(FailureKind::Limit));
         assert_eq!(kind(&limited(100), 0, None), None);
+    }
+
+    #[test]
+    fn guest_that_exits_beyond_the_original_stop_needs_no_cue() {
+        let stop_at = Some(Cue { text: "sum beef".into(), count: 1, offset: 0 });
+        let mut judge = judge(RunOptions { stop_at, ..RunOptions::default() });
+        judge.printed(b"start\nsum cafe\n", 0);
+        assert_eq!(kind(&judge, 0, None), Some(FailureKind::MissingText));
+        judge.printed(b"end\n", 0);
+        assert_eq!(kind(&judge, 0, None), None);
     }
 
     #[test]

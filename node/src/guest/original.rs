@@ -84,7 +84,8 @@ impl Original {
         }
         let has_time_limit = options.stall_seconds.or(options.timeout_seconds).is_some();
         let idle_timeout = (!has_time_limit).then(|| IDLE_TIMEOUT_MIN + 2 * self.transcript.duration);
-        Conditions { options, idle_timeout }
+        let original_lines = self.transcript.console.iter().filter(|byte| **byte == b'\n').count();
+        Conditions { options, idle_timeout, original_lines }
     }
 
     /// Returns the script that repeats the original input.

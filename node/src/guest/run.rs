@@ -110,7 +110,7 @@ impl Runner<'_> {
         let options = self.options.clone();
         match self.original {
             Some(original) => original.conditions(options),
-            None if self.plan.guest.is_watched => Conditions { options, idle_timeout: None },
+            None if self.plan.guest.is_watched => Conditions { options, ..Conditions::default() },
             None => Conditions::unattended(options),
         }
     }

@@ -192,7 +192,7 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         .map(|input| run.typing(&input));
     let (terminal, console) = Terminal::open(common, &run.outbox_dir, format)?;
     let (watermarks, started) = (Watermarks::default(), Instant::now());
-    let conditions = Conditions { options: run.options.clone(), idle_timeout: None };
+    let conditions = Conditions { options: run.options.clone(), ..Conditions::default() };
     let recording = run.record(prepared, (conditions, typing), console, watermarks.clone());
     // With `--keep-last`, the recording that remains is known only at the end.
     let follows = common.verify && common.keep_last.is_none();
