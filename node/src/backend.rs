@@ -9,7 +9,7 @@ mod qemu;
 mod rerun;
 
 pub use context::{Emulators, TaskContext};
-pub use rerun::{JOB, Rerun};
+pub use rerun::{CHANGED_FROM, JOB, Rerun};
 
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};

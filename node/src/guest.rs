@@ -18,7 +18,7 @@ pub use masks::{InvalidPattern, Masks};
 pub use screen::{GuestConsole, GuestConsoles};
 pub use supervisor::{Supervised, Supervisor, Typing};
 
-use crate::backend::{JOB, Recording};
+use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
@@ -58,10 +58,8 @@ pub async fn run(
         0 => None,
         _ => Some(Original::load(source, &stored, &mut options, &control).await?),
     };
-    if plan.fail_on_diff
-        && let Some(reason) = original.as_ref().and_then(|original| original.missing_console.as_ref())
-    {
-        bail!("cannot apply --fail-on-diff, because {reason}");
+    if plan.fail_on_diff {
+        ensure_comparable(source, original.as_ref()).context("cannot apply --fail-on-diff")?;
     }
 
     let job = &task.job;
@@ -82,6 +80,12 @@ pub async fn run(
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {
         runner.delete(&run).await?;
+    }
+    if is_kept && details.failure_kind == Some(FailureKind::ConsoleChanged) {
+        let set = [(CHANGED_FROM.into(), source.manifest.id.short())].into();
+        let request =
+            v1::LabelRequest { recording: run.recorded.id.to_vec().into(), set, ..Default::default() };
+        store.label(request).await.context("cannot label the rerun whose console has changed")?;
     }
     if plan.fail_on_diff
         && failure.is_none()
@@ -107,6 +111,26 @@ pub async fn run(
     Ok(recorded)
 }
 
+/// Fails unless the console output of `source` is available, and is known to be good.
+fn ensure_comparable(source: &Recording, original: Option<&Original>) -> Result<()> {
+    let id = source.manifest.id.short();
+    let Some(original) = original else {
+        bail!(
+            "recording {id} has no events, because it was interrupted; select an earlier recording by its id"
+        );
+    };
+    if let Some(reason) = &original.missing_console {
+        bail!("{reason}");
+    }
+    if let Some(good) = source.manifest.labels.get(CHANGED_FROM) {
+        bail!(
+            "recording {id} is a rerun that failed that check itself; rerun {good} instead, or accept the change \
+             with `heddle label {id} {CHANGED_FROM}-`"
+        );
+    }
+    Ok(())
+}
+
 /// Returns the reason why a run failed, if it did, and the details of its result. An error only leaves out details,
 /// because a failed run may be impossible to record again.
 async fn conclude(runner: &Runner<'_>, masks: &Masks, run: &Run) -> (Option<Failure>, RunDetails) {
@@ -127,7 +151,7 @@ async fn conclude(runner: &Runner<'_>, masks: &Masks, run: &Run) -> (Option<Fail
         let options = &runner.options;
         if failure.is_none() && options.stop_at.is_some() && options.until.is_none() {
             details.notes.push(
-                "the original run was stopped from outside, so the rerun only had to get as far".into(),
+                "a user stopped the original run, so the rerun passes once it reaches the same point".into(),
             );
         }
         if failure.is_none() && options.success_codes.is_empty() && options.original_code.is_some() {

@@ -25,6 +25,8 @@ const OUTBOX_BYTES: u64 = 1 << 30;
 
 /// The label whose value is the id of the job that made a recording.
 pub const JOB: &str = "job";
+/// The label of a rerun that failed because its console output changed. Its value is the id of the original recording.
+pub const CHANGED_FROM: &str = "changed-from";
 
 /// One run of a stored guest, and how it differs from the recorded run.
 pub struct Rerun<'a> {
@@ -66,6 +68,7 @@ impl Rerun<'_> {
         }
         labels.insert(JOB.into(), self.job.into());
         labels.remove(TEMPLATE);
+        labels.remove(CHANGED_FROM);
         labels
     }
 

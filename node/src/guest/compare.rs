@@ -8,7 +8,7 @@ use super::masks::Masks;
 use super::original::{Original, replay_console};
 use super::run::{Run, Runner};
 use super::transcript::Transcript;
-use crate::backend::Recording;
+use crate::backend::{JOB, Recording};
 use crate::input_script::COMPARED_BYTES_MAX;
 use anyhow::{Result, bail};
 use heddle_proto::run::{ConsoleComparison, RunDetails, slot_of, slots};
@@ -44,9 +44,14 @@ pub async fn compare(
     let lines = masks.lines(&transcript.console);
     let has_new_files = has_new_files(runner);
     if !has_new_files && !runner.plan.guest.with.is_empty() {
-        let note = "the files of --with are identical to the recorded ones; after an earlier rerun, select the original \
-                    recording by its id";
-        details.notes.push(note.into());
+        let mut note = "the files of --with are identical to the recorded ones".to_string();
+        if runner.source.manifest.labels.contains_key(JOB) {
+            note += "; if this recording is an earlier rerun, select the original by its id";
+        }
+        details.notes.push(note);
+    }
+    if lines.is_empty() && !transcript.console.trim_ascii().is_empty() {
+        details.notes.push("all of the console output is masked or ignored, so nothing was compared".into());
     }
     // The length of a run that is stopped from outside says nothing about its speed.
     let is_timed = has_new_files && has_passed && !is_stopped;

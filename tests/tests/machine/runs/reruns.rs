@@ -177,3 +177,18 @@ fn batches_of_reruns_are_compared_by_their_problems() {
     assert!(diff(&good, &changed, 3).contains("- ok + no"));
     diff(&good, &batch("replay", 0), 2);
 }
+
+#[test]
+fn retry_does_not_compare_with_a_failed_rerun() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("ok\n")"#);
+    bench.guest("new.elf", r#"print("no\n")"#);
+    bench.record(Emulator::Builtin, "old.elf", "--name g").expect(0);
+    let rerun =
+        |options: &str| bench.heddle(&format!("rerun g --with kernel=new.elf --fail-on-diff {options}"));
+    rerun("").expect(3);
+    let refused = rerun("").expect(1);
+    assert!((refused.out + &refused.err).contains("failed that check itself"));
+    bench.heddle("label g changed-from-").expect(0);
+    assert!(rerun("--ignore .*").expect(0).out.contains("nothing was compared"));
+}
