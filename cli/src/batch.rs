@@ -243,11 +243,19 @@ async fn report_results(
         false => vec![],
     };
     results.iter_mut().for_each(|job| job.apply_findings(&findings));
+    // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
+    // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
+    // cancelled.
+    let is_cancelled = (batch.state == BatchState::Cancelled
+        || (batch.state == BatchState::Running && has_cancelled_job))
+        && batch.plan.as_ref().is_some_and(|plan| plan.failures == 0);
     if let Some(path) = &options.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
         let mut test_cases = test_cases(&order, &recordings, &results);
         if has_timed_out {
-            mark_timed_out(&mut test_cases, id);
+            mark_unfinished(&mut test_cases, id, &format!("timed out waiting for {id}"));
+        } else if is_cancelled {
+            mark_unfinished(&mut test_cases, id, &format!("{id} was cancelled"));
         }
         write_output_file(path, junit::report(&selected_by, started.elapsed().as_secs_f64(), &test_cases))?;
     }
@@ -262,12 +270,6 @@ async fn report_results(
         (OK, Some(runs)) => runs.exit_code(),
         (code, _) => code,
     };
-    // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
-    // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
-    // cancelled.
-    let is_cancelled = (batch.state == BatchState::Cancelled
-        || (batch.state == BatchState::Running && has_cancelled_job))
-        && batch.plan.as_ref().is_some_and(|plan| plan.failures == 0);
     if is_cancelled {
         output::eprint_line(format_args!(
             "heddle: {id} was cancelled after {} of {}",
@@ -379,9 +381,9 @@ fn combined_exit_code(results: &[FinishedJob]) -> u8 {
     results.iter().map(FinishedJob::exit_code).max_by_key(seriousness).unwrap_or(OK)
 }
 
-/// Turns the test cases that have no result into errors, so that the report of a batch that timed out does not pass.
+/// Turns the test cases that have no result into errors, so that the report of an unfinished batch does not pass.
 /// Adds a case for the batch itself if the report lists only finished jobs.
-fn mark_timed_out(cases: &mut Vec<Case>, batch: &str) {
+fn mark_unfinished(cases: &mut Vec<Case>, batch: &str, reason: &str) {
     let is_unfinished = |case: &Case| matches!(case.outcome, Outcome::Skipped(None));
     if !cases.iter().any(is_unfinished) {
         cases.push(Case {
@@ -392,7 +394,7 @@ fn mark_timed_out(cases: &mut Vec<Case>, batch: &str) {
         });
     }
     for case in cases.iter_mut().filter(|case| is_unfinished(case)) {
-        case.outcome = Outcome::Error(format!("{}: timed out waiting for {batch}", Conclusion::Inconclusive));
+        case.outcome = Outcome::Error(format!("{}: {reason}", Conclusion::Inconclusive));
     }
 }
 
