@@ -37,10 +37,9 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
     match [kind(cluster, a).await?, kind(cluster, b).await?] {
         [JobKind::Replay, JobKind::Replay] => {}
         [JobKind::Record, JobKind::Record] => return super::reruns::run(cluster, a, b, format).await,
-        [first, second] => {
-            let message = format!(
-                "cannot compare {first} jobs with {second} jobs; name two batches of replays, or two batches of reruns"
-            );
+        _ => {
+            let message =
+                format!("cannot compare {a} with {b}; name two batches of replays, or two batches of reruns");
             return Err(coded(USAGE, message));
         }
     }
@@ -63,7 +62,11 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
 async fn kind(cluster: &Cluster, batch: &str) -> Result<JobKind> {
     let row = match batches::find(&cluster.coordinator, batch).await {
         // The findings of a replay outlive their batch.
-        Err(Error::BatchNotFound(_)) => return Ok(JobKind::Replay),
+        Err(Error::BatchNotFound(_))
+            if findings::stored(&cluster.coordinator, batch).await.is_ok_and(|stored| stored.is_some()) =>
+        {
+            return Ok(JobKind::Replay);
+        }
         row => row?,
     };
     let kind = row.plan.as_ref().and_then(|plan| plan.kind.parse().ok()).unwrap_or(JobKind::Replay);

@@ -3,10 +3,12 @@
 use crate::args::Format;
 use crate::batch::result::{FinishedJob, JobOutput};
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, OK};
+use crate::exit::{DIVERGED, OK, UNEXPECTED};
 use crate::output::{self, plain};
+use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_coordinator_client::Follower;
+use heddle_proto::wire::BatchState;
 use serde::Serialize;
 use std::collections::HashSet;
 
@@ -28,16 +30,69 @@ struct Comparison {
     same: usize,
 }
 
+/// The outcome of one batch.
+#[derive(Default)]
+struct Results {
+    problems: Vec<Problem>,
+    /// The names of the guests that ran to their end.
+    finished: HashSet<String>,
+    is_cancelled: bool,
+}
+
+impl Results {
+    async fn fetch(cluster: &Cluster, batch: &str) -> Result<Results> {
+        let (mut follower, mut results) = (Follower::batch(&cluster.coordinator, batch), Results::default());
+        while let Some(update) = follower.next().await? {
+            results.is_cancelled |= update.batch.is_some_and(|row| row.state == BatchState::Cancelled);
+            for job in update.ended.iter().map(|job| FinishedJob::new(job, None)) {
+                let problem = match &job.output {
+                    _ if job.is_cancelled() => None,
+                    Ok(JobOutput::Ran(run)) => {
+                        results.finished.insert(job.name.clone());
+                        run.problem().map(|(reason, identity)| Problem {
+                            recording: job.name,
+                            reason,
+                            identity,
+                        })
+                    }
+                    Ok(_) => None,
+                    Err(error) => {
+                        let row = cluster.store.get(job.id).await.ok();
+                        let source = row.and_then(|row| Recording::from_row(row).ok());
+                        let recording = source.map_or(job.name, |source| source.manifest.name);
+                        Some(Problem {
+                            recording,
+                            reason: format!("could not be run: {error:#}"),
+                            identity: String::new(),
+                        })
+                    }
+                };
+                results.problems.extend(problem);
+            }
+        }
+        results.problems.sort_by(|a, b| a.recording.cmp(&b.recording));
+        Ok(results)
+    }
+
+    /// Returns the problems that `other` does not have.
+    fn without(&self, other: &Results) -> Vec<Problem> {
+        let others: HashSet<_> =
+            other.problems.iter().map(|other| (&other.recording, &other.identity)).collect();
+        let is_shared = |problem: &&Problem| others.contains(&(&problem.recording, &problem.identity));
+        self.problems.iter().filter(|problem| !is_shared(problem)).cloned().collect()
+    }
+}
+
 /// Compares two batches that have ended. Exits with code 3 if the second batch has new problems.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
-    let (before, after) = (problems(cluster, a).await?, problems(cluster, b).await?);
-    let only_in = |problems: &[Problem], others: &[Problem]| -> Vec<Problem> {
-        let others: HashSet<_> = others.iter().map(|other| (&other.recording, &other.identity)).collect();
-        let is_shared = |problem: &&Problem| others.contains(&(&problem.recording, &problem.identity));
-        problems.iter().filter(|problem| !is_shared(problem)).cloned().collect()
-    };
-    let new = only_in(&after, &before);
-    let comparison = Comparison { same: after.len() - new.len(), new, gone: only_in(&before, &after) };
+    let (before, after) = (Results::fetch(cluster, a).await?, Results::fetch(cluster, b).await?);
+    let new = after.without(&before);
+    let (gone, untested): (Vec<_>, Vec<_>) =
+        before.without(&after).into_iter().partition(|problem| after.finished.contains(&problem.recording));
+    for Problem { recording, .. } in untested {
+        eprintln!("heddle: warning: {} had a problem in {a}, and has no result in {b}", plain(&recording));
+    }
+    let comparison = Comparison { same: after.problems.len() - new.len(), new, gone };
     let Comparison { new, gone, same } = &comparison;
     if output::is_machine_readable(format) {
         output::value(format, &comparison)?;
@@ -49,25 +104,9 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
         }
         output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
     }
-    Ok(if new.is_empty() { OK } else { DIVERGED })
-}
-
-async fn problems(cluster: &Cluster, batch: &str) -> Result<Vec<Problem>> {
-    let (mut follower, mut problems) = (Follower::batch(&cluster.coordinator, batch), vec![]);
-    while let Some(update) = follower.next().await? {
-        for job in update.ended.iter().map(|job| FinishedJob::new(job, None)) {
-            let problem = match &job.output {
-                Ok(JobOutput::Ran(run)) => run.problem(),
-                Ok(_) => None,
-                Err(error) => Some((format!("could not be run: {error:#}"), String::new())),
-            };
-            problems.extend(problem.map(|(reason, identity)| Problem {
-                recording: job.name,
-                reason,
-                identity,
-            }));
-        }
-    }
-    problems.sort_by(|a, b| a.recording.cmp(&b.recording));
-    Ok(problems)
+    Ok(match () {
+        () if !new.is_empty() => DIVERGED,
+        () if after.is_cancelled => UNEXPECTED,
+        () => OK,
+    })
 }
