@@ -4,44 +4,34 @@ mod driver;
 mod flatten;
 mod initial_state;
 mod input;
+mod manifest;
+mod planned;
 mod trap_loop;
 
+pub(super) use manifest::prepare;
+pub use manifest::store_guest;
+pub use planned::{Planned, plan};
 pub use trap_loop::TrapLoopDetector;
 
-use crate::blocks::put_image;
 use crate::console::{AbortOnDrop, Console, Watermarks};
+use crate::delivery::Recorded;
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
-use crate::delivery::{Recorded, store_empty};
-use crate::input_file;
-use crate::qemu::doctor::ensure_supported;
-use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::firmware;
-use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::sandbox::SandboxPolicy;
-use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
-use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::input::{InputProgress, forward_input};
-use crate::qemu::snapshot::qcow2::Qcow2;
+use crate::qemu::record::manifest::{create_scratch, prepare_request};
 use crate::qemu::span::PROLOGUE_EVENTS;
 use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
 use heddle_link::boxed;
-use heddle_link::clock::unix_ms;
-use heddle_link::temporary::Temporary;
-use heddle_proto::manifest::{Image, MANIFEST_VERSION};
-use heddle_proto::qemu::{QemuDisk, QemuSpec};
-use heddle_proto::run::TEMPLATE;
-use heddle_proto::{EmulatorSpec, Manifest, Position, RecordingId};
-use heddle_qemu::allowlist;
-use heddle_qemu::command::{self, Plan, PlanMode, StateSource, Target};
+use heddle_proto::qemu::QemuSpec;
+use heddle_proto::{EmulatorSpec, Position};
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -69,175 +59,6 @@ pub struct QemuRequest {
     pub outbox_bytes: u64,
     /// Whether the guest belongs to another user, so that QEMU must run in a sandbox.
     pub is_foreign: bool,
-}
-
-/// A parsed and validated command line, together with the QEMU build that it runs.
-pub struct Planned {
-    /// The QEMU build.
-    pub build: QemuBuild,
-    /// The parsed command line.
-    pub plan: Plan,
-    /// The temporary directory that holds any flattened disks and the extracted initial state.
-    pub temp_dir: Option<Temporary>,
-}
-
-/// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
-/// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
-pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Result<Planned> {
-    let (program, arguments) = command.split_first().context("the command line is empty")?;
-    let build = QemuBuild::probe(Path::new(program))?;
-    ensure_supported(&build.name, "record")?;
-    ensure!(
-        build.is_tapped || infer_roles,
-        "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
-         musl or set-uid QEMU, pass --roles infer to infer them from the log",
-        build.program.display()
-    );
-    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
-    let mut plan = command::plan(arguments, target)?;
-    for (number, path) in plan.files.iter().enumerate() {
-        let placeholder = format!("{{file:{number}}}");
-        input_file::validate(path)?;
-        if plan
-            .arguments
-            .windows(2)
-            .any(|pair| pair == ["-kernel", &placeholder] || pair == ["-bios", &placeholder])
-        {
-            input_file::validate_program(path)?;
-        }
-    }
-    let state = initial_state::load(&plan, plan_mode)?;
-    let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {
-        StateSource::Snapshot(name) => Some(name.as_str()),
-        StateSource::File(_) | StateSource::Command(_) => None,
-    });
-    let mut made = flatten(&mut plan.disks, snapshot)?;
-    if let Some(state) = state {
-        let dir = match &mut made {
-            Some(dir) => dir,
-            None => made.insert(
-                Temporary::new("heddle-state-")
-                    .context("cannot create a directory for the initial VM state")?,
-            ),
-        };
-        let path = dir.path().join("state");
-        std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
-        plan.start_state = Some(StateSource::File(path));
-    }
-    Ok(Planned { build, plan, temp_dir: made })
-}
-
-/// Uploads the files that the command line refers to, and returns the recording's manifest.
-pub(super) async fn prepare(
-    store: &StoreClient,
-    planned: &Planned,
-    name: Option<String>,
-    labels: BTreeMap<String, String>,
-) -> Result<Manifest> {
-    let Planned { build, plan, .. } = planned;
-    let id = RecordingId(rand::random());
-    let mut files = vec![];
-    for path in &plan.files {
-        files.push(store_file(store, id, path).await?.0);
-    }
-    let mut disks = vec![];
-    for disk in &plan.disks {
-        let (image, bytes) = store_file(store, id, &disk.path).await?;
-        let is_qcow2 = bytes.starts_with(b"QFI\xfb");
-        let format = disk.format.clone().unwrap_or_else(|| if is_qcow2 { "qcow2" } else { "raw" }.into());
-        let guest_bytes = match format.as_str() {
-            "raw" => bytes.len() as u64 / 512 * 512,
-            "qcow2" => {
-                let file = std::fs::File::open(&disk.path)?;
-                let image =
-                    Qcow2::open(&file).with_context(|| format!("cannot read {}", disk.path.display()))?;
-                ensure!(
-                    !image.has_backing,
-                    "disk {} has a backing file; flatten it with `qemu-img convert`",
-                    disk.path.display()
-                );
-                image.guest_bytes
-            }
-            other => {
-                bail!("disk {} has the unsupported format {other}; use raw or qcow2", disk.path.display())
-            }
-        };
-        disks.push(QemuDisk { image, format, guest_bytes });
-    }
-    let state = match &plan.start_state {
-        Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
-        _ => None,
-    };
-    let mut spec = QemuSpec {
-        version: build.version.clone(),
-        program: build.binary_name.clone(),
-        machine_type: build.machine_type(&plan.machine)?,
-        arguments: plan.arguments.clone(),
-        files,
-        firmware: vec![],
-        disks,
-        state,
-        icount: with_zeroed_slack(&plan.icount),
-        roles: build.roles(),
-        memory_bytes: plan.memory_bytes,
-    };
-    // Apply the same allowlist as a replay does, so that any node can replay the recording.
-    allowlist::check(&spec.arguments)?;
-    let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
-    let find_firmware =
-        move || firmware::find_loaded(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
-    for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
-        spec.firmware.push(put_image(store, id, &name, &bytes).await?);
-    }
-    let manifest = Manifest {
-        version: MANIFEST_VERSION,
-        id,
-        name: name.unwrap_or_else(|| format!("qemu-{}", id.short())),
-        labels,
-        created_unix_ms: unix_ms(),
-        build: build.name.clone(),
-        emulator: EmulatorSpec::Qemu(spec),
-        is_tail: false,
-    };
-    Ok(Manifest::decode(&manifest.encode())?)
-}
-
-async fn prepare_request(store: &StoreClient, request: &QemuRequest) -> Result<Manifest> {
-    prepare(store, &request.planned, request.name.clone(), request.labels.clone()).await
-}
-
-/// Stores a guest's command line and files as a template, which is a recording without events. A worker node
-/// can then record the guest from it.
-#[boxed]
-pub async fn store_guest(store: &StoreClient, request: &QemuRequest) -> Result<RecordingId> {
-    let mut manifest = prepare_request(store, request).await?;
-    manifest.labels.insert(TEMPLATE.into(), "true".into());
-    store_empty(store, &manifest).await?;
-    Ok(manifest.id)
-}
-
-/// Creates a scratch directory that links to the user's files.
-fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
-    let bases = plan.disks.iter().map(|disk| std::path::absolute(&disk.path));
-    let files = plan.files.iter().map(std::path::absolute);
-    let bases =
-        bases.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a disk")?;
-    let files =
-        files.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a guest file")?;
-    let state = match &plan.start_state {
-        Some(StateSource::File(path)) => {
-            Some(std::fs::read(path).context("cannot read the initial VM state")?)
-        }
-        _ => None,
-    };
-    Scratch::for_recording(spec, files, bases, state.as_deref())
-}
-
-async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
-    let owned_path = path.to_path_buf();
-    let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&owned_path)).await??);
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok((put_image(store, id, &name, &bytes).await?, bytes))
 }
 
 /// Records a guest until it exits or is stopped, and then seals the recording.

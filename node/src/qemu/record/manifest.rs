@@ -1,0 +1,136 @@
+//! Stores the files of a QEMU guest, and builds the manifest of its recording.
+
+use crate::blocks::put_image;
+use crate::delivery::store_empty;
+use crate::input_file;
+use crate::qemu::install::firmware;
+use crate::qemu::process::heap::with_zeroed_slack;
+use crate::qemu::process::scratch::Scratch;
+use crate::qemu::record::{Planned, QemuRequest};
+use crate::qemu::snapshot::qcow2::Qcow2;
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use heddle_link::boxed;
+use heddle_link::clock::unix_ms;
+use heddle_proto::manifest::{Image, MANIFEST_VERSION};
+use heddle_proto::qemu::{QemuDisk, QemuSpec};
+use heddle_proto::run::TEMPLATE;
+use heddle_proto::{EmulatorSpec, Manifest, RecordingId};
+use heddle_qemu::allowlist;
+use heddle_qemu::command::{Plan, StateSource};
+use heddle_store::StoreClient;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Uploads the files that the command line refers to, and returns the recording's manifest.
+pub(crate) async fn prepare(
+    store: &StoreClient,
+    planned: &Planned,
+    name: Option<String>,
+    labels: BTreeMap<String, String>,
+) -> Result<Manifest> {
+    let Planned { build, plan, .. } = planned;
+    let id = RecordingId(rand::random());
+    let mut files = vec![];
+    for path in &plan.files {
+        files.push(store_file(store, id, path).await?.0);
+    }
+    let mut disks = vec![];
+    for disk in &plan.disks {
+        let (image, bytes) = store_file(store, id, &disk.path).await?;
+        let is_qcow2 = bytes.starts_with(b"QFI\xfb");
+        let format = disk.format.clone().unwrap_or_else(|| if is_qcow2 { "qcow2" } else { "raw" }.into());
+        let guest_bytes = match format.as_str() {
+            "raw" => bytes.len() as u64 / 512 * 512,
+            "qcow2" => {
+                let file = std::fs::File::open(&disk.path)?;
+                let image =
+                    Qcow2::open(&file).with_context(|| format!("cannot read {}", disk.path.display()))?;
+                ensure!(
+                    !image.has_backing,
+                    "disk {} has a backing file; flatten it with `qemu-img convert`",
+                    disk.path.display()
+                );
+                image.guest_bytes
+            }
+            other => {
+                bail!("disk {} has the unsupported format {other}; use raw or qcow2", disk.path.display())
+            }
+        };
+        disks.push(QemuDisk { image, format, guest_bytes });
+    }
+    let state = match &plan.start_state {
+        Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
+        _ => None,
+    };
+    let mut spec = QemuSpec {
+        version: build.version.clone(),
+        program: build.binary_name.clone(),
+        machine_type: build.machine_type(&plan.machine)?,
+        arguments: plan.arguments.clone(),
+        files,
+        firmware: vec![],
+        disks,
+        state,
+        icount: with_zeroed_slack(&plan.icount),
+        roles: build.roles(),
+        memory_bytes: plan.memory_bytes,
+    };
+    // Apply the same allowlist as a replay does, so that any node can replay the recording.
+    allowlist::check(&spec.arguments)?;
+    let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
+    let find_firmware =
+        move || firmware::find_loaded(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
+    for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
+        spec.firmware.push(put_image(store, id, &name, &bytes).await?);
+    }
+    let manifest = Manifest {
+        version: MANIFEST_VERSION,
+        id,
+        name: name.unwrap_or_else(|| format!("qemu-{}", id.short())),
+        labels,
+        created_unix_ms: unix_ms(),
+        build: build.name.clone(),
+        emulator: EmulatorSpec::Qemu(spec),
+        is_tail: false,
+    };
+    Ok(Manifest::decode(&manifest.encode())?)
+}
+
+pub(super) async fn prepare_request(store: &StoreClient, request: &QemuRequest) -> Result<Manifest> {
+    prepare(store, &request.planned, request.name.clone(), request.labels.clone()).await
+}
+
+/// Stores a guest's command line and files as a template, which is a recording without events. A worker node
+/// can then record the guest from it.
+#[boxed]
+pub async fn store_guest(store: &StoreClient, request: &QemuRequest) -> Result<RecordingId> {
+    let mut manifest = prepare_request(store, request).await?;
+    manifest.labels.insert(TEMPLATE.into(), "true".into());
+    store_empty(store, &manifest).await?;
+    Ok(manifest.id)
+}
+
+/// Creates a scratch directory that links to the user's files.
+pub(super) fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
+    let bases = plan.disks.iter().map(|disk| std::path::absolute(&disk.path));
+    let files = plan.files.iter().map(std::path::absolute);
+    let bases =
+        bases.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a disk")?;
+    let files =
+        files.collect::<Result<Vec<_>, _>>().context("cannot determine the absolute path of a guest file")?;
+    let state = match &plan.start_state {
+        Some(StateSource::File(path)) => {
+            Some(std::fs::read(path).context("cannot read the initial VM state")?)
+        }
+        _ => None,
+    };
+    Scratch::for_recording(spec, files, bases, state.as_deref())
+}
+
+async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
+    let owned_path = path.to_path_buf();
+    let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&owned_path)).await??);
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok((put_image(store, id, &name, &bytes).await?, bytes))
+}

@@ -1,0 +1,67 @@
+//! Checks a QEMU command line and the files that it names, before the guest runs or anything is stored.
+
+use crate::input_file;
+use crate::qemu::doctor::ensure_supported;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::record::flatten::flatten;
+use crate::qemu::record::initial_state;
+use anyhow::{Context, Result, ensure};
+use heddle_link::temporary::Temporary;
+use heddle_qemu::command::{self, Plan, PlanMode, StateSource, Target};
+use std::path::Path;
+
+/// A parsed and validated command line, together with the QEMU build that it runs.
+pub struct Planned {
+    /// The QEMU build.
+    pub build: QemuBuild,
+    /// The parsed command line.
+    pub plan: Plan,
+    /// The temporary directory that holds any flattened disks and the extracted initial state.
+    pub temp_dir: Option<Temporary>,
+}
+
+/// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
+/// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
+pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Result<Planned> {
+    let (program, arguments) = command.split_first().context("the command line is empty")?;
+    let build = QemuBuild::probe(Path::new(program))?;
+    ensure_supported(&build.name, "record")?;
+    ensure!(
+        build.is_tapped || infer_roles,
+        "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
+         musl or set-uid QEMU, pass --roles infer to infer them from the log",
+        build.program.display()
+    );
+    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
+    let mut plan = command::plan(arguments, target)?;
+    for (number, path) in plan.files.iter().enumerate() {
+        let placeholder = format!("{{file:{number}}}");
+        input_file::validate(path)?;
+        if plan
+            .arguments
+            .windows(2)
+            .any(|pair| pair == ["-kernel", &placeholder] || pair == ["-bios", &placeholder])
+        {
+            input_file::validate_program(path)?;
+        }
+    }
+    let state = initial_state::load(&plan, plan_mode)?;
+    let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {
+        StateSource::Snapshot(name) => Some(name.as_str()),
+        StateSource::File(_) | StateSource::Command(_) => None,
+    });
+    let mut made = flatten(&mut plan.disks, snapshot)?;
+    if let Some(state) = state {
+        let dir = match &mut made {
+            Some(dir) => dir,
+            None => made.insert(
+                Temporary::new("heddle-state-")
+                    .context("cannot create a directory for the initial VM state")?,
+            ),
+        };
+        let path = dir.path().join("state");
+        std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
+        plan.start_state = Some(StateSource::File(path));
+    }
+    Ok(Planned { build, plan, temp_dir: made })
+}
