@@ -98,6 +98,20 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// The host-only arguments, such as forwarded ports. They apply while recording, but not in a replay.
     pub live: Vec<HostArgument>,
+    /// The use that the user's command line makes of standard input.
+    pub stdin: StdinUse,
+}
+
+/// The way in which QEMU uses its standard input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StdinUse {
+    /// QEMU neither reads it nor changes the terminal's settings.
+    #[default]
+    Unused,
+    /// QEMU reads it key by key, but Ctrl-C on a terminal still sends SIGINT.
+    WithSignals,
+    /// QEMU reads it key by key, including Ctrl-C.
+    WithoutSignals,
 }
 
 /// An argument that applies while recording but is not stored in the recording.
@@ -142,6 +156,9 @@ pub enum PlanMode {
     /// Replace or drop such options, and add a note for the user.
     #[default]
     Adaptive,
+    /// Like `Adaptive`, but for a stand-in that a test harness takes for QEMU. Standard input and output then belong to
+    /// whatever the command line connects to them, and QEMU's escape keys work.
+    StandIn,
     /// Reject such options.
     Strict,
     /// QEMU has already recorded a log with this command line, so the machine must stay exactly as it is.

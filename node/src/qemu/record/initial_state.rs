@@ -24,7 +24,9 @@ pub(crate) fn load(plan: &Plan, mode: PlanMode) -> Result<Option<Vec<u8>>, Refus
         // The log that QEMU has already written starts at the icount in this state, so do not reset that
         // icount.
         PlanMode::ExistingLog => Ok(state),
-        PlanMode::Adaptive | PlanMode::Strict => Ok(reset_icount(state, fixed_shift(&plan.icount))?),
+        PlanMode::Adaptive | PlanMode::StandIn | PlanMode::Strict => {
+            Ok(reset_icount(state, fixed_shift(&plan.icount))?)
+        }
     });
     state.map(Some).map_err(|error| Refused { option: what, reason: format!("{error:#}") }.into())
 }
