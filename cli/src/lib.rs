@@ -57,7 +57,7 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     run: impl FnOnce(args::Args) -> F,
     prints_warnings: impl FnOnce(&args::Command) -> bool,
 ) -> ExitCode {
-    process::prepare();
+    heddle_node::user_settings::apply_own();
     let (args, warnings) =
         args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
     if prints_warnings(&args.command) {

@@ -34,6 +34,7 @@ pub mod recovery;
 mod replaced_file;
 pub mod slots;
 pub mod transfer;
+pub mod user_settings;
 pub mod verify;
 pub mod worker;
 pub mod xdg;

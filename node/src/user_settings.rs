@@ -1,0 +1,58 @@
+//! The umask and the limit on open files. Heddle changes both for itself, but the programs that it starts for a user get
+//! the user's own values.
+
+use parking_lot::Mutex;
+use rustix::fs::Mode;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit, umask};
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+use std::sync::OnceLock;
+
+/// The settings that the process was started with.
+static USER: OnceLock<(Mode, Rlimit)> = OnceLock::new();
+
+/// Makes new files private and raises the limit on open files. Call this once, before anything else runs.
+pub fn apply_own() {
+    // Journals, logs and temporary files contain guest memory and keyboard input, so only the owner may read them.
+    let mask = umask(Mode::RWXG | Mode::RWXO);
+    // A replica keeps all of its data files open. The usual soft limit of 1,024 only protects programs that use
+    // `select`. If the kernel refuses, the old limit stays in force.
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+    let _is_first = USER.set((mask, limit));
+}
+
+/// Returns the user's umask, or `None` if it is still in force.
+pub fn user_umask() -> Option<u32> {
+    USER.get().map(|(mask, _)| mask.as_raw_mode())
+}
+
+/// Calls `create` with the user's umask in force. The umask applies to all threads, so `create` must not block.
+pub fn with_user_umask<T>(create: impl FnOnce() -> T) -> T {
+    static CHANGING: Mutex<()> = Mutex::new(());
+    let Some((mask, _)) = USER.get() else { return create() };
+    let _guard = CHANGING.lock();
+    let own = umask(*mask);
+    let created = create();
+    umask(own);
+    created
+}
+
+/// Starts a program with the user's settings.
+pub fn spawn(command: &mut Command) -> io::Result<Child> {
+    let child = with_user_umask(|| command.spawn())?;
+    if let Some((_, limit)) = USER.get() {
+        // This fails only if the program has exited or is set-uid.
+        let _ = prlimit(Some(Pid::from_child(&child)), Resource::Nofile, *limit);
+    }
+    Ok(child)
+}
+
+/// Replaces this process with a program that has the user's settings. Returns only if that fails.
+pub fn exec(command: &mut Command) -> io::Error {
+    if let Some((_, limit)) = USER.get() {
+        let _ = setrlimit(Resource::Nofile, *limit);
+    }
+    with_user_umask(|| command.exec())
+}
