@@ -8,10 +8,12 @@
 mod console;
 mod devices;
 mod disks;
+mod lifecycle;
 mod machine;
 mod network;
 
 pub use console::is_console_on_stdio;
+pub use lifecycle::Lifecycle;
 
 use super::allowlist::refusals;
 use super::log::Dialect;
@@ -86,6 +88,8 @@ pub struct Plan {
     pub disks: Vec<Disk>,
     /// The saved state to start from, or `None` to start at power-on.
     pub start_state: Option<StateSource>,
+    /// The way in which the QEMU process starts and ends.
+    pub lifecycle: Lifecycle,
     /// The options of `-icount`, without `rr`, `rrfile` and `rrsnapshot`.
     pub icount: String,
     /// The machine type as given, or an empty string for QEMU's default.
@@ -232,7 +236,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             "it contains {file:, {disk: or {scratch}, which heddle reserves as placeholders",
         )?);
     }
-    let mut refused = vec![];
+    let (mut refused, has_monitor) = (vec![], lifecycle::has_monitor(arguments));
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
@@ -249,6 +253,9 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
                 )
                 .err(),
             );
+            continue;
+        }
+        if planner.lifecycle_option(name, has_monitor, || arguments.next()) {
             continue;
         }
         if FLAGS.contains(&name) {

@@ -8,6 +8,7 @@ pub mod command;
 pub mod feed;
 pub mod log;
 mod options;
+pub mod query;
 pub mod recorded;
 pub mod roles;
 pub mod saved_state;

@@ -39,8 +39,8 @@ pub(super) const DROPPED: [(&str, &str); 4] = [
 pub(super) const HOST_ONLY: [&str; 8] = ["d", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
 pub(super) const REFUSED: [(&str, bool, &str); 17] = [
-    ("daemonize", false, "heddle manages the QEMU process; remove this option"),
-    ("S", false, "heddle starts the guest as soon as recording begins; remove this option"),
+    ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),
+    ("S", false, "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait"),
     ("s", false, "use heddle debug to attach a debugger to a replay"),
     ("gdb", true, "use heddle debug to attach a debugger to a replay"),
     ("blockdev", true, "specify the disk with -drive file=FILE,if=none,id=ID"),
