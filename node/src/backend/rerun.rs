@@ -6,7 +6,7 @@ use crate::builtin::record::{NamedFile, RecordRequest};
 use crate::chaos;
 use crate::input_script::SharedScript;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::record::{Planned, QemuRequest};
+use crate::qemu::record::{Caller, Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::Manifest;
@@ -217,6 +217,7 @@ pub(super) async fn qemu(
         outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
         is_foreign: true,
+        caller: Caller::default(),
     })
 }
 

@@ -43,7 +43,7 @@ pub struct Recorded {
     pub snapshots: u64,
     /// The user and system CPU time of the QEMU process. Always 0 for the built-in machine.
     pub qemu_cpu_seconds: f64,
-    /// The standard error output of the QEMU process. Always empty for the built-in machine.
+    /// The end of QEMU's standard error, unless the caller received it. Always empty for the built-in machine.
     pub stderr: String,
 }
 

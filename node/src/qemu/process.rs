@@ -16,6 +16,7 @@ use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
+use crate::user_settings;
 use anyhow::{Context, Result, bail};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
@@ -23,8 +24,9 @@ use rustix::process::{Pid, Resource, Rlimit, Signal};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -91,6 +93,8 @@ pub struct Launch<'a> {
     pub stdin: Stdio,
     /// QEMU's standard output, which receives the guest's console output.
     pub stdout: Stdio,
+    /// QEMU's standard error. With `None`, it goes to a file for [`Process::read_stderr`].
+    pub stderr: Option<Stdio>,
     /// Whether to pin QEMU to one free core. This suits a replay, because its two threads never run at the
     /// same time.
     pub is_pinned: bool,
@@ -163,9 +167,11 @@ impl Process {
             }
             _ => Command::new(launch.program),
         };
+        let is_own = launch.sandbox.is_none();
+        let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
         if launch.is_tapped {
             command
-                .env("LD_PRELOAD", &tap)
+                .env("LD_PRELOAD", with_inherited("LD_PRELOAD", tap.as_os_str(), is_own))
                 .env("HEDDLE_TAP_RING", &launch.ring)
                 .env("HEDDLE_TAP_LOG", &launch.log)
                 .envs(launch.holds.map(|holds| ("HEDDLE_TAP_HOLDS", holds)));
@@ -177,7 +183,10 @@ impl Process {
             // glibc does not zero allocations that come from its per-thread caches, so disable those caches.
             // Otherwise, the unused part of a device's FIFO would hold uninitialized bytes, and snapshots
             // would include them.
-            .env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0")
+            .env(
+                "GLIBC_TUNABLES",
+                with_inherited("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0".as_ref(), is_own),
+            )
             // QEMU saves VM states to the first drive. Flushing is disabled because the scratch directory is
             // deleted after the run.
             .arg("-drive")
@@ -196,7 +205,7 @@ impl Process {
             .args(launch.loads_vm_state.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
             .stdin(launch.stdin)
             .stdout(launch.stdout)
-            .stderr(File::create(&stderr).context("cannot create the file for QEMU's standard error")?)
+            .stderr(launch.stderr.unwrap_or_else(|| captured.into()))
             .current_dir(launch.scratch)
             .process_group(0);
         let context = || format!("cannot start {}", launch.program.display());
@@ -205,7 +214,7 @@ impl Process {
                 let (child, starter) = sandbox::start(command, policy).with_context(context)?;
                 (child, Some(starter))
             }
-            None => (command.spawn().with_context(context)?, None),
+            None => (user_settings::spawn(&mut command).with_context(context)?, None),
         };
         if !launch.is_tapped {
             ring.set_inferred_roles()?;
@@ -376,10 +385,12 @@ impl Process {
         Ok(())
     }
 
-    /// Returns QEMU's standard error output, limited to the first 64 KiB.
+    /// Returns the last 64 KiB of QEMU's standard error, unless that goes elsewhere.
     pub fn read_stderr(&self) -> String {
         let mut text = vec![];
-        if let Ok(file) = File::open(&self.stderr) {
+        if let Ok(mut file) = File::open(&self.stderr) {
+            // Seeking fails if the file is shorter.
+            let _ = file.seek(SeekFrom::End(-(STDERR_BYTES_MAX as i64)));
             let _ = file.take(STDERR_BYTES_MAX).read_to_end(&mut text);
         }
         String::from_utf8_lossy(&text).trim().to_string()
@@ -507,11 +518,27 @@ impl Process {
         self.wait(EXIT_TIMEOUT)
     }
 
+    /// Sends a signal to QEMU, unless it has exited.
+    pub fn signal(&mut self, signal: Signal) {
+        if matches!(self.child.try_wait(), Ok(None)) {
+            let _ = rustix::process::kill_process_group(self.pid(), signal);
+        }
+    }
+
     /// Kills QEMU's whole process group and reaps QEMU.
     pub fn kill(&mut self) {
         self.is_replaying = false;
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
+    }
+}
+
+/// Returns the value of a variable that holds a colon-separated list: this process's own entries if `inherits` is set,
+/// followed by `entry`.
+fn with_inherited(variable: &str, entry: &OsStr, inherits: bool) -> OsString {
+    match std::env::var_os(variable).filter(|value| inherits && !value.is_empty()) {
+        Some(value) => [&value, entry].join(OsStr::new(":")),
+        None => entry.into(),
     }
 }
 

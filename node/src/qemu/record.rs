@@ -1,5 +1,6 @@
 //! Records a guest by running the user's QEMU command line and streaming its log to the store.
 
+mod caller;
 mod driver;
 mod flatten;
 mod initial_state;
@@ -8,6 +9,7 @@ mod manifest;
 mod planned;
 mod trap_loop;
 
+pub use caller::{Caller, QemuExit};
 pub(super) use manifest::prepare;
 pub use manifest::store_guest;
 pub use planned::{Planned, plan};
@@ -59,6 +61,8 @@ pub struct QemuRequest {
     pub outbox_bytes: u64,
     /// Whether the guest belongs to another user, so that QEMU must run in a sandbox.
     pub is_foreign: bool,
+    /// The parts of the QEMU process that the caller takes over.
+    pub caller: Caller,
 }
 
 /// Records a guest until it exits or is stopped, and then seals the recording.
@@ -117,7 +121,16 @@ pub async fn record(
         roles: request.planned.build.roles(),
         input_progress: InputProgress::default(),
         trap_loop: Mutex::default(),
+        signal: request.caller.signal,
+        outlives_guest: request.planned.plan.lifecycle.outlives_guest,
+        fails_on_panic: request
+            .planned
+            .plan
+            .arguments
+            .iter()
+            .any(|argument| argument.contains("panic=exit-failure")),
     };
+    let Caller { stderr, on_ready, on_exit, .. } = request.caller;
     let ring = request.outbox_dir.join(format!("{id}.ring"));
     let ring_path = ring.clone();
     let Planned { build, plan, temp_dir: made } = request.planned;
@@ -142,8 +155,11 @@ pub async fn record(
             sandbox: policy,
             stdin: Stdio::piped(),
             stdout: Stdio::piped(),
+            stderr,
+            is_stopped: plan.lifecycle.starts_paused,
             ..build.launch_for_recording(&live, &scratch)?
-        })?;
+        })
+        .context(StartError::Launch)?;
         if is_tail {
             // With `--keep-last`, unlink the ring file so that crash recovery cannot read events from it. The
             // ring counts events from the guest's start, but the recordings that `--keep-last` rotates
@@ -167,15 +183,18 @@ pub async fn record(
             })
         });
         driver.watermarks.is_running.store(true, Ordering::Relaxed);
-        let done = driver.run(&mut process, &scratch);
+        let ran = driver.run(&mut process, &scratch, || on_ready.into_iter().for_each(|call| call()));
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
         driver.input_progress.has_ended.store(true, Ordering::Relaxed);
-        let stderr = process.read_stderr();
-        drop(process);
+        process.kill();
         if let Some(printer) = printer {
             let _ = printer.join();
         }
-        done.map(|done| (done, stderr))
+        if let Some(on_exit) = on_exit {
+            on_exit(driver.describe_exit(&ran));
+        }
+        let (session, status) = ran?;
+        Ok((driver.finish(session, &mut process, status)?, process.read_stderr()))
     });
     let done = tokio::select! {
         done = &mut guest => done?,

@@ -358,6 +358,7 @@ impl QemuSpan {
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::piped(),
             stdout: Stdio::from(console.try_clone().context("cannot open the console's file")?),
+            stderr: None,
             is_pinned: run.is_pinned,
             is_stopped: run.is_stopped,
             holds: Some(holds_path),

@@ -225,9 +225,6 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     } else if let Some(command) = qemu.filter(|_| !recorded.is_truncated) {
         qemu::keep_ending(cluster, command, recorded.id, &run.options, &outcome).await;
     }
-    if !recorded.stderr.is_empty() {
-        eprintln!("{}", recorded.stderr);
-    }
     let mut line = format!(
         "recorded {}: {}, {}, ",
         recorded.name,

@@ -9,12 +9,13 @@ use crate::exit::{USAGE, coded, qemu_plan_error};
 use crate::output;
 use crate::recordings::parse_labels;
 use anyhow::Result;
-use heddle_node::qemu::record::{QemuRequest, store_guest};
+use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
 use heddle_proto::run::{FailureKind, RunOptions};
 use heddle_proto::{RecordingId, v1};
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::process::Stdio;
 
 /// Runs `heddle record qemu`, and returns its exit code.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
@@ -80,6 +81,8 @@ pub(super) async fn request(
         outbox_dir,
         outbox_bytes: command.common.outbox_bytes,
         is_foreign: false,
+        // The runs of a series would mix their messages, so those are kept and shown only for a failed run.
+        caller: Caller { stderr: common.repeat.repeat.is_none().then(Stdio::inherit), ..Caller::default() },
     })
 }
 

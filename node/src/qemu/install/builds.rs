@@ -98,6 +98,7 @@ impl QemuBuild {
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::null(),
             stdout: Stdio::null(),
+            stderr: None,
             is_pinned: false,
             is_stopped: false,
             holds: None,

@@ -12,6 +12,7 @@ use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
+use crate::qemu::record::caller::QemuExit;
 use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::trap_loop::TrapLoopDetector;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
@@ -20,10 +21,11 @@ use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, CheckpointKind, Event, Hash, Position};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -37,6 +39,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 /// The time allowed for QEMU to exit after `quit`. Killing QEMU after that loses no events, because its log
 /// is already in the ring buffer.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
+const TRAP_LOOP: &str = "the guest traps for ever, because its trap handler itself causes a trap";
 /// The value of the stop code while no stop has been requested.
 pub(super) const NO_STOP: u16 = u16::MAX;
 
@@ -62,6 +65,12 @@ pub(super) struct Driver {
     pub(super) roles: RoleSource,
     pub(super) input_progress: InputProgress,
     pub(super) trap_loop: Mutex<TrapLoopDetector>,
+    /// The signal with which to end QEMU, if the request to stop came from one.
+    pub(super) signal: Arc<OnceLock<Signal>>,
+    /// Whether to keep recording after the guest has powered off, until QEMU is told to quit.
+    pub(super) outlives_guest: bool,
+    /// Whether a guest panic makes QEMU exit with 1 (`-action panic=exit-failure`).
+    pub(super) fails_on_panic: bool,
 }
 
 /// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
@@ -73,7 +82,9 @@ struct Capturing {
 /// The reasons why a recording can fail before the guest has run.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StartError {
-    #[error("QEMU exited before starting the guest ({0}): {1}")]
+    #[error("cannot start QEMU")]
+    Launch,
+    #[error("QEMU exited before starting the guest ({0}){separator}{1}", separator = if .1.is_empty() { "" } else { ": " })]
     Ended(ExitStatus, String),
     /// Periodic snapshots were requested, but QEMU cannot save this machine's state.
     #[error("cannot use --snapshot-every because QEMU cannot save this machine's state: {0}")]
@@ -81,7 +92,7 @@ pub(super) enum StartError {
 }
 
 /// The mutable state of a recording in progress.
-struct Session {
+pub(super) struct Session {
     reader: EventReader,
     /// The page tracker, or `None` while the capture thread owns it.
     tracker: Option<Tracker>,
@@ -98,11 +109,17 @@ struct Session {
     status_checked_at: Instant,
     /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
     is_unsavable: bool,
+    has_panicked: bool,
 }
 
 impl Driver {
-    /// Records until QEMU exits or a stop is requested.
-    pub(super) fn run(&self, process: &mut Process, scratch: &Scratch) -> Result<Finished> {
+    /// Records until QEMU has exited. Calls `on_ready` when QEMU's monitor first answers.
+    pub(super) fn run(
+        &self,
+        process: &mut Process,
+        scratch: &Scratch,
+        on_ready: impl FnOnce(),
+    ) -> Result<(Session, ExitStatus)> {
         let decoder = Decoder::new(process.ring.dialect()?, HEADER_BYTES, 0);
         let mut session = Session {
             reader: EventReader::new(decoder, HEADER_BYTES, Position::default(), self.roles),
@@ -118,9 +135,13 @@ impl Driver {
             cpu_seconds: 0.0,
             status_checked_at: Instant::now(),
             is_unsavable: false,
+            has_panicked: false,
         };
         let status = match self.connect(&mut session, process)? {
-            Ok(mut qmp) => self.follow(&mut session, &mut qmp, process, scratch)?,
+            Ok(mut qmp) => {
+                on_ready();
+                self.follow(&mut session, &mut qmp, process, scratch)?
+            }
             Err(ended) => {
                 self.drain(&mut session, process)?;
                 let has_run = session.reader.position().icount > 0 || session.stop_code.is_some();
@@ -131,7 +152,36 @@ impl Driver {
                 ended
             }
         };
-        self.finish(session, process, status)
+        // QEMU applies the panic action only if it exits by itself, but here it pauses first.
+        let status =
+            if session.has_panicked && self.fails_on_panic { ExitStatus::from_raw(1 << 8) } else { status };
+        Ok((session, status))
+    }
+
+    /// Describes the end of QEMU for the caller.
+    pub(super) fn describe_exit(&self, ran: &Result<(Session, ExitStatus)>) -> QemuExit {
+        match ran {
+            Err(error) => match error.downcast_ref() {
+                Some(StartError::Ended(status, _)) => QemuExit::NotStarted(*status),
+                _ => QemuExit::Failed(format!("{error:#}")),
+            },
+            Ok(_) if self.trap_loop.lock().has_found_loop() => QemuExit::Failed(TRAP_LOOP.into()),
+            Ok((session, _)) if session.stop_code.is_some() && self.signal.get().is_none() => {
+                QemuExit::Failed(
+                    "the guest was stopped, because the cluster no longer accepts its recording".into(),
+                )
+            }
+            Ok((_, status)) => QemuExit::Status(*status),
+        }
+    }
+
+    /// Makes QEMU exit.
+    fn quit(&self, qmp: &mut Qmp, process: &mut Process) {
+        match self.signal.get() {
+            Some(signal) => process.signal(*signal),
+            // QEMU may exit before it answers.
+            None => drop(qmp.command("quit", serde_json::json!({}))),
+        }
     }
 
     /// Checks whether snapshots are possible. `reasons` lists why QEMU cannot save the machine's state. If
@@ -160,8 +210,14 @@ impl Driver {
         let mut stop_requested_at = None;
         loop {
             self.read_events(&mut session.reader, process, false)?;
-            if self.stop.load(Ordering::Relaxed) != NO_STOP {
-                stop_requested_at.get_or_insert_with(Instant::now);
+            let requested_code = self.stop.load(Ordering::Relaxed);
+            if requested_code != NO_STOP && stop_requested_at.is_none() {
+                stop_requested_at = Some(Instant::now());
+                // QEMU may be waiting for a client on one of its sockets, and then never answers.
+                if let Some(signal) = self.signal.get() {
+                    session.stop_code = Some(requested_code);
+                    process.signal(*signal);
+                }
             }
             if connecting.as_ref().is_some_and(JoinHandle::is_finished)
                 && let Some(connected) = connecting.take()
@@ -238,9 +294,8 @@ impl Driver {
         }
         if session.capturing.as_ref().is_some_and(|capturing| capturing.thread.is_finished()) {
             if self.roles == RoleSource::ByRule {
-                // Make QEMU exit now. Without the tap library, QEMU buffers the end of its log until it
+                // Wait for QEMU to exit. Without the tap library, QEMU buffers the end of its log until it
                 // exits, and that part of the log is needed to determine the snapshot's event index.
-                let _ = qmp.command("quit", serde_json::json!({}));
                 let status =
                     process.wait(QUIT_TIMEOUT)?.context("QEMU did not exit after the quit command")?;
                 return Ok(Some(status));
@@ -252,7 +307,6 @@ impl Driver {
                 session.tracker = Some(Tracker::default());
             }
             if session.is_ending {
-                let _ = qmp.command("quit", serde_json::json!({}));
                 let status =
                     process.wait(QUIT_TIMEOUT)?.context("QEMU did not exit after the quit command")?;
                 return Ok(Some(status));
@@ -274,7 +328,9 @@ impl Driver {
             // responding.
             let status = qmp.poll_status()?;
             session.status_checked_at = Instant::now();
-            status.is_some_and(|status| !matches!(status.as_str(), "running" | "paused" | "suspended"))
+            session.has_panicked |= qmp.events.drain(..).any(|(event, _)| event == "GUEST_PANICKED");
+            let is_alive = |status: &str| matches!(status, "prelaunch" | "running" | "paused" | "suspended");
+            !self.outlives_guest && status.is_some_and(|status| !is_alive(&status))
         };
         let wants_final = has_stopped || requested_code != NO_STOP;
         let is_due =
@@ -313,7 +369,7 @@ impl Driver {
             // queued that will never be processed.
             session.is_ending = true;
             session.digest = None;
-            let _ = qmp.command("quit", serde_json::json!({}));
+            self.quit(qmp, process);
             return Ok(());
         }
         if !is_off && (!is_final || !is_saved) {
@@ -342,6 +398,10 @@ impl Driver {
             (tracker, captured)
         });
         session.capturing = Some(Capturing { thread });
+        if is_final {
+            // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.
+            self.quit(qmp, process);
+        }
         Ok(())
     }
 
@@ -352,7 +412,13 @@ impl Driver {
         }
     }
 
-    fn finish(&self, mut session: Session, process: &mut Process, status: ExitStatus) -> Result<Finished> {
+    /// Stores the remaining events and the final snapshot after QEMU has exited.
+    pub(super) fn finish(
+        &self,
+        mut session: Session,
+        process: &mut Process,
+        status: ExitStatus,
+    ) -> Result<Finished> {
         self.drain(&mut session, process)?;
         if session.capturing.is_some() {
             // QEMU may have been killed while it was saving the snapshot.
@@ -372,11 +438,7 @@ impl Driver {
             digest: session.digest.filter(|_| session.is_ending),
             exit_code: session.stop_code.unwrap_or(exit_code),
             is_truncated: process.ring.stage()? != Stage::Closed,
-            cutoff: self.trap_loop.lock().has_found_loop().then(|| {
-                Cutoff::TrapLoop(
-                    "the guest traps for ever, because its trap handler itself causes a trap".into(),
-                )
-            }),
+            cutoff: self.trap_loop.lock().has_found_loop().then(|| Cutoff::TrapLoop(TRAP_LOOP.into())),
             snapshots: session.snapshots,
             cpu_seconds: session.cpu_seconds,
         })
