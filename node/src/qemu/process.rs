@@ -521,7 +521,9 @@ impl Process {
     /// Sends a signal to QEMU, unless it has exited.
     pub fn signal(&mut self, signal: Signal) {
         if matches!(self.child.try_wait(), Ok(None)) {
-            let _ = rustix::process::kill_process_group(self.pid(), signal);
+            // A wrapper script would die of the signal, and take QEMU with it before the log is closed.
+            let qemu = self.ring.qemu_pid().ok().and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+            let _ = rustix::process::kill_process(qemu.unwrap_or(self.pid()), signal);
         }
     }
 

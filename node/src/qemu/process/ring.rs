@@ -28,6 +28,7 @@ const MARKS: u64 = 1 << 20;
 // The byte offsets of the header's fields.
 const MODE: u64 = 8;
 const STAGE: u64 = 12;
+const QEMU_PID: u64 = 16;
 const BYTE_CAPACITY_FIELD: u64 = 24;
 const MARK_CAPACITY_FIELD: u64 = 32;
 const NODE_PID: u64 = 40;
@@ -280,6 +281,11 @@ impl Ring {
     /// Tells the tap to zero the slack of QEMU's heap allocations.
     pub fn zero_slack(&self) -> Result<()> {
         self.set(ZEROES_SLACK, 1)
+    }
+
+    /// Returns the id of the last process that loaded the tap, or 0 if none has.
+    pub fn qemu_pid(&self) -> Result<u64> {
+        self.read_u64(QEMU_PID)
     }
 
     /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,

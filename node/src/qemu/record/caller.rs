@@ -12,9 +12,9 @@ pub struct Caller {
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
     /// Called when QEMU has created the machine and its sockets.
-    pub on_ready: Option<Box<dyn FnOnce() + Send>>,
+    pub on_ready: Option<Box<dyn FnOnce() + Send + Sync>>,
     /// Called when QEMU has exited and all of its output has been passed on. The recording is not sealed yet.
-    pub on_exit: Option<Box<dyn FnOnce(QemuExit) + Send>>,
+    pub on_exit: Option<Box<dyn FnOnce(QemuExit) + Send + Sync>>,
 }
 
 /// The way in which QEMU ended.
