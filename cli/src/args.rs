@@ -11,6 +11,7 @@ mod archive;
 mod batch;
 mod bench;
 mod cluster;
+mod exec;
 mod help;
 mod inspect;
 mod number_errors;
@@ -25,11 +26,12 @@ mod values;
 pub use archive::{Apply, Archive, ArchiveTargets, Audit, Backup, Restore, Set};
 pub use batch::{Accept, BatchSelection, Cancel, Rerun, Retry, Scheduling, WaitFor};
 pub use bench::{
-    Bench, BenchArchive, BenchFleet, BenchMachine, BenchQemu, BenchSoak, BenchStore, BenchVerify,
+    Bench, BenchArchive, BenchExec, BenchFleet, BenchMachine, BenchQemu, BenchSoak, BenchStore, BenchVerify,
 };
 pub use cluster::{
     AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Up,
 };
+pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label};
@@ -135,6 +137,16 @@ pub enum Command {
     /// another machine. The command exits with the guest's exit code.
     #[command(subcommand)]
     Record(Record),
+    /// Run a command, and record every QEMU guest that it starts.
+    ///
+    /// The command runs unchanged, with a stand-in for every qemu-system-* first on its PATH. A stand-in behaves like
+    /// QEMU with one CPU and without KVM. At the end, Heddle lists the recordings and exits as the command did.
+    Exec(Exec),
+    /// Write stand-ins that record the guests of QEMU programs.
+    ///
+    /// Use them with a test harness that starts QEMU by its path, such as $QEMU. Under `heddle exec`, their guests
+    /// belong to that run.
+    Shim(Shim),
     /// Run a bare-metal RISC-V program without recording it.
     ///
     /// The program runs on the built-in machine and needs no cluster. Every hart starts at the ELF entry point in
@@ -291,4 +303,15 @@ pub enum Command {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
+}
+
+impl Command {
+    /// Returns whether the user has asked for no messages apart from errors.
+    pub fn is_quiet(&self) -> bool {
+        match self {
+            Command::Record(Record::Builtin(command)) => command.common.quiet,
+            Command::Record(Record::Qemu(command)) => command.common.quiet,
+            _ => false,
+        }
+    }
 }

@@ -332,7 +332,8 @@ fn spawn_successor() -> std::io::Result<()> {
     command.spawn().map(drop)
 }
 
-fn is_url(text: &str) -> bool {
+/// Returns whether the value of `--cluster` is a URL instead of a directory.
+pub fn is_url(text: &str) -> bool {
     ["http://", "https://", "unix:"].iter().any(|scheme| text.starts_with(scheme))
 }
 

@@ -40,11 +40,11 @@ impl Terminal {
             is_quiet: output::is_machine_readable(format),
             is_mid_line: Arc::default(),
         };
-        let raw = Arc::new(std::io::stdin().is_terminal().then(RawTerminal::enter).flatten());
-        if raw.is_some() && !watcher.is_quiet {
+        let raw = Arc::new(RawTerminal::enter(false));
+        if raw.is_some() && !watcher.is_quiet && !options.quiet {
             eprintln!("heddle: {KEY_HELP}");
         }
-        let is_mid_line = watcher.is_mid_line.clone();
+        let is_mid_line = if options.quiet { Arc::default() } else { watcher.is_mid_line.clone() };
         let (interrupt_sender, interrupted) = mpsc::unbounded_channel();
         std::thread::Builder::new()
             .name("console".into())
@@ -67,7 +67,7 @@ impl Terminal {
         }
         // Make the next message start on a new line.
         if self.is_mid_line.load(Ordering::Relaxed) {
-            eprintln!();
+            output::eprint_line("");
         }
     }
 }
@@ -99,8 +99,11 @@ async fn stop_on_interrupt(
     outbox: String,
     raw: Arc<Option<RawTerminal>>,
 ) {
+    let mut hangup = std::pin::pin!(crate::signals::unless_ignored(rustix::process::Signal::HUP));
     for is_second in [false, true] {
         tokio::select! {
+            // A closed terminal may send SIGHUP several times.
+            () = &mut hangup, if !is_second => {}
             () = crate::serve::shutdown_signal() => {}
             Some(()) = keys.recv() => {}
         }
@@ -196,14 +199,19 @@ fn read_console(
 
 /// Keeps the terminal in raw mode, in which it passes on each key immediately. Restores the saved settings
 /// when dropped.
-struct RawTerminal(rustix::termios::Termios);
+pub struct RawTerminal(rustix::termios::Termios);
 
 impl RawTerminal {
-    fn enter() -> Option<RawTerminal> {
+    /// Switches standard input to raw mode, or returns `None` if it is not a terminal. With `keeps_signals`, Ctrl-C
+    /// still sends SIGINT.
+    pub fn enter(keeps_signals: bool) -> Option<RawTerminal> {
         let before = rustix::termios::tcgetattr(std::io::stdin()).ok()?;
         let mut raw = before.clone();
         raw.make_raw();
         raw.output_modes = before.output_modes;
+        if keeps_signals {
+            raw.local_modes |= before.local_modes & rustix::termios::LocalModes::ISIG;
+        }
         rustix::termios::tcsetattr(std::io::stdin(), rustix::termios::OptionalActions::Now, &raw).ok()?;
         Some(RawTerminal(before))
     }

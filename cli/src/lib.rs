@@ -23,11 +23,14 @@ mod periodic;
 mod picture;
 mod process;
 pub mod progress;
+mod qemu_ending;
 pub mod recordings;
 mod replacement;
 mod selection;
 mod series;
 pub mod serve;
+mod signals;
+mod stand_in;
 pub mod verification;
 
 use heddle_node::qemu::process::namespace;
@@ -36,7 +39,15 @@ use std::process::ExitCode;
 /// Runs the command on the process's command line and returns its exit code.
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|first| first == namespace::ENTER) {
+    let first = arguments.next().unwrap_or_default();
+    if first == stand_in::script::ENTER {
+        return stand_in::front::main(arguments).into();
+    }
+    if first == stand_in::recorder::ENTER {
+        heddle_node::user_settings::apply_own();
+        return block_on(stand_in::recorder::run(arguments.collect()));
+    }
+    if first == namespace::ENTER {
         // Enter the sandbox before any other thread starts, because Linux changes namespaces and capabilities
         // only for the calling thread.
         let Err(error) = namespace::enter(&arguments.collect::<Vec<_>>());
@@ -63,6 +74,19 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     if prints_warnings(&args.command) {
         warnings.iter().for_each(|warning| output::eprint_line(format_args!("heddle: warning: {warning}")));
     }
+    if args.command.is_quiet() && std::env::var_os("RUST_LOG").is_none() && !is_tracing_configured() {
+        // The first subscriber wins, so this one silences the warnings of the log.
+        let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
+    }
+    block_on(async { run(args).await })
+}
+
+fn is_tracing_configured() -> bool {
+    std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_EXPORTER_"))
+}
+
+/// Runs a command on a new async runtime, prints its error, and returns the exit code.
+fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -72,7 +96,7 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     };
     let code = runtime.block_on(async {
         let telemetry = heddle_link::telemetry::start();
-        let code = match run(args).await {
+        let code = match command.await {
             Ok(code) => code,
             Err(error) => {
                 let code = exit::exit_code(&error);

@@ -8,6 +8,7 @@
 pub mod archive;
 mod boot;
 mod cost;
+mod exec;
 pub mod fleet;
 mod growth;
 pub mod machine;
@@ -41,6 +42,7 @@ pub async fn run(args: Args) -> Result<u8> {
         Command::Bench(Bench::Archive(command)) => archive::archive(command, args.output).await,
         Command::Bench(Bench::Fleet(command)) => fleet::fleet(command, args.output).await,
         Command::Bench(Bench::Soak(command)) => soak::soak(command, args.output).await,
+        Command::Bench(Bench::Exec(command)) => exec::exec(&command, args.output),
         Command::Bench(Bench::Verify(command)) => verify::verify(command, args.output).await,
         _ => Err(coded(USAGE, "heddle-bench runs only `heddle bench`; use heddle for other commands")),
     }

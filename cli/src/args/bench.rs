@@ -25,6 +25,8 @@ pub enum Bench {
     Soak(BenchSoak),
     /// Compare verification during a recording with a separate replay.
     Verify(BenchVerify),
+    /// Compare the stand-ins of `heddle exec` with plain QEMU.
+    Exec(BenchExec),
 }
 
 /// The arguments of `heddle bench machine`.
@@ -221,5 +223,13 @@ pub struct BenchVerify {
     pub guests: PathBuf,
     /// Number of pairs of runs. The median is reported.
     #[arg(long, default_value_t = 5, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
+}
+
+/// The arguments of `heddle bench exec`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchExec {
+    /// Number of pairs of runs. The median is reported.
+    #[arg(long, default_value_t = 11, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }

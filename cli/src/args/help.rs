@@ -7,7 +7,7 @@ pub const GLOBAL: &str = "Global options";
 
 /// The groups of `heddle --help`, each with its commands in display order.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Record", &["record", "rerun", "run", "import", "export", "label", "delete"]),
+    ("Record", &["exec", "record", "shim", "rerun", "run", "import", "export", "label", "delete"]),
     ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
     ("Inspect", &["get", "describe", "debug", "state", "events", "diff", "plot"]),
     ("Archive and back up", &["archive", "audit", "backup", "restore"]),
@@ -29,7 +29,7 @@ const EXIT_CODES: &str = "  \
   7    The coordinator or a majority of the storage replicas is unreachable
   8    Timed out
   130  Interrupted by Ctrl-C
-  Otherwise, `record` and `run` exit with the guest's exit code.";
+  Otherwise, `record` and `run` exit with the guest's exit code, and `exec` with its command's.";
 
 /// Adds the command groups and exit codes to the root command, and examples to every command.
 pub fn extend(root: Command) -> Command {

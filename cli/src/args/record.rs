@@ -63,6 +63,9 @@ pub struct RecordCommon {
     /// recording cannot be replayed.
     #[arg(long)]
     pub verify: bool,
+    /// Print nothing of Heddle's own on standard error, except for errors.
+    #[arg(long, short)]
+    pub quiet: bool,
     /// End the recording with exit code 0 when the console prints this text. The run fails if the guest ends without
     /// printing it.
     #[arg(long, value_name = "TEXT", help_heading = END)]

@@ -17,6 +17,7 @@ use crate::args::{Args, Command, Format, Record};
 use crate::batch::junit;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
+use crate::stand_in::script::Settings;
 use crate::{certificates, emulators, serve};
 use anyhow::Result;
 use archive::{audit, backup};
@@ -24,7 +25,7 @@ use clap::CommandFactory;
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
 use inspect::{debug, describe, diff, events, get, plot, state};
-use record::{builtin, delete, label, qemu, rerun, run, transfer};
+use record::{builtin, delete, exec, label, qemu, rerun, run, shim, transfer};
 use replay::{accept, cancel, hunt, index, retry, wait};
 use std::path::Path;
 use tracing::Instrument;
@@ -47,7 +48,10 @@ async fn dispatch(args: Args) -> Result<u8> {
     if let Some(dir) = &args.tls {
         Credentials::load(dir).map_err(|error| coded(USAGE, format!("--tls: {error}")))?.adopt();
     }
+    let settings = || Settings::for_cluster(args.cluster.as_deref(), args.tls.as_deref());
     match args.command {
+        Command::Exec(command) => return exec::run(command, settings()?, format).await,
+        Command::Shim(command) => return shim::run(&command, settings()?),
         Command::Demo(command) => return demo::run(command, format).await,
         Command::Up(command) => return up::run(command, format).await,
         Command::Serve(command) => return serve::run(command).await.map(|()| OK),
@@ -62,6 +66,11 @@ async fn dispatch(args: Args) -> Result<u8> {
             return Ok(OK);
         }
         _ => {}
+    }
+    if let Command::Record(Record::Qemu(command)) = &args.command
+        && let Some(code) = qemu::answer_query(command)?
+    {
+        return Ok(code);
     }
     if let Command::Record(Record::Builtin(command)) = &args.command
         && let Some(to) = &command.dump_dtb
@@ -147,6 +156,8 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Export(command) => transfer::export(cluster, command, format).await,
         Command::Import(command) => transfer::import(cluster, command, format).await,
         Command::Demo(_)
+        | Command::Exec(_)
+        | Command::Shim(_)
         | Command::Up(_)
         | Command::Serve(_)
         | Command::Doctor(_)

@@ -2,6 +2,7 @@
 
 pub mod builtin;
 pub(super) mod delete;
+pub(super) mod exec;
 pub(super) mod label;
 mod local;
 mod on_cluster;
@@ -10,4 +11,5 @@ mod repeat;
 pub(super) mod rerun;
 pub(super) mod run;
 mod session;
+pub(super) mod shim;
 pub(super) mod transfer;

@@ -49,7 +49,10 @@ pub fn list<V: Row>(format: Format, views: &[V]) -> Result<()> {
 }
 
 /// Aligns the headers and cells in columns, without borders or trailing spaces.
-fn render(headers: impl Iterator<Item = &'static str>, rows: impl Iterator<Item = Vec<String>>) -> String {
+pub fn render(
+    headers: impl Iterator<Item = &'static str>,
+    rows: impl Iterator<Item = Vec<String>>,
+) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(headers).add_rows(rows);
     table.lines().map(|text| text.trim_end().to_string()).collect::<Vec<_>>().join("\n")

@@ -4,4 +4,5 @@ pub mod builds;
 mod discovery;
 pub mod firmware;
 mod modules;
+pub mod stand_in;
 pub mod uploaded;

@@ -45,6 +45,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("restore backup", OPERATORS, 0),
     ("record builtin --until round --label team=a --name of-{user}", RECORDERS, 0),
     ("record builtin --until round --label team=a --on-cluster --repeat 1", RECORDERS, 0),
+    ("exec --label team=a -- true", EVERYONE, 0),
     ("import {user}.heddle", RECORDERS, 0),
     ("label guest by={user}", RECORDERS, 0),
     ("label held legal-hold=case", RECORDERS, 0),
@@ -72,7 +73,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 ];
 
 /// The commands that do not call an existing cluster with a user's credentials.
-const LOCAL_COMMANDS: &str = "demo up serve run doctor bench certificate token take-over completions";
+const LOCAL_COMMANDS: &str = "demo up serve shim run doctor bench certificate token take-over completions";
 
 #[test]
 fn the_table_has_every_command() {

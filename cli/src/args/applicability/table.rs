@@ -44,7 +44,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     // --cluster and --tls
     Entry {
-        commands: "record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
+        commands: "exec, shim, record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
             cancel, accept, get, describe, debug, state, events, diff, plot, archive, audit, \
             backup, restore, replica, scrub",
         effective: "--cluster",
@@ -165,6 +165,16 @@ pub(super) const TABLE: &[Entry] = &[
     },
     // Record
     Entry {
+        commands: "exec",
+        effective: "--label --strict --keep --verify",
+        rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
+    },
+    Entry {
+        commands: "shim",
+        effective: "--label --strict --qemu",
+        rules: &[refuse("--output", ALWAYS, "it has no result to format")],
+    },
+    Entry {
         commands: "rerun",
         effective: "--fail-on-diff --ignore --max-instructions --success-code --until",
         rules: &[],
@@ -179,6 +189,7 @@ pub(super) const TABLE: &[Entry] = &[
                 mode("without --repeat", "!--repeat"),
                 "there is only one run",
             ),
+            refuse("--quiet", mode("with --repeat", "--repeat"), "the messages are the only result"),
             warn("--outbox --outbox-bytes", ON_CLUSTER, "the node uses its own outbox"),
         ],
     },
@@ -466,6 +477,7 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--part --boots --jobs --load --seed --guests --failures --expect",
         rules: &[],
     },
+    Entry { commands: "bench exec", effective: "--runs", rules: &[] },
     Entry { commands: "bench verify", effective: "--part --guests --runs", rules: &[] },
     Entry {
         commands: "bench archive",

@@ -240,7 +240,9 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     } else if recorded.is_truncated {
         line += "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)";
     }
-    summary.finish(cluster, &line, outcome, &run.options, common.verify && is_kept, format).await
+    summary
+        .finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format)
+        .await
 }
 
 /// Returns the id of a recording as soon as the recording is open.

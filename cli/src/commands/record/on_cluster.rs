@@ -126,7 +126,7 @@ async fn run_interactive(
         seconds,
         extra: ClusterKeys { batch: id },
     };
-    summary.finish(cluster, &line, outcome, options, common.verify, format).await
+    summary.finish(cluster, &line, outcome, options, (common.verify, common.quiet), format).await
 }
 
 /// Returns the id of the recording that a job makes, as soon as that recording is open.

@@ -5,17 +5,20 @@ use super::on_cluster;
 use super::session::{self, Outcome};
 use crate::args::{Format, RecordQemu};
 use crate::cluster::Cluster;
-use crate::exit::{USAGE, coded, qemu_plan_error};
-use crate::output;
+use crate::exit::{INCOMPATIBLE, UNEXPECTED, USAGE, coded, qemu_plan_error};
+use crate::qemu_ending::{self, Ending};
 use crate::recordings::parse_labels;
+use crate::{output, stand_in};
 use anyhow::Result;
+use heddle_node::qemu::install::builds;
 use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
+use heddle_node::user_settings;
+use heddle_proto::RecordingId;
 use heddle_proto::run::{FailureKind, RunOptions};
-use heddle_proto::{RecordingId, v1};
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
-use std::collections::BTreeMap;
+use heddle_qemu::query::is_query;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 /// Runs `heddle record qemu`, and returns its exit code.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
@@ -41,6 +44,7 @@ pub(super) async fn request(
     is_first: bool,
     format: Format,
 ) -> Result<QemuRequest> {
+    let is_first = is_first && !command.common.quiet;
     let prints_notes = is_first && !output::is_machine_readable(format);
     let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
@@ -86,8 +90,7 @@ pub(super) async fn request(
     })
 }
 
-/// Stores the facts about a run's end that a rerun needs and that QEMU's log lacks: whether a user stopped the run, and
-/// the exit code that the guest gave to `isa-debug-exit`. That device reports only odd codes.
+/// Stores how a run ended, for a rerun.
 pub(super) async fn keep_ending(
     cluster: &Cluster,
     command: &RecordQemu,
@@ -95,23 +98,26 @@ pub(super) async fn keep_ending(
     options: &RunOptions,
     outcome: &Outcome,
 ) {
-    let has_device = command.command.iter().any(|argument| argument.contains("isa-debug-exit"));
-    // QEMU also exits with 1 after an error of its own.
-    let is_device_code = outcome.guest_code % 2 == 1 && outcome.guest_code != 1;
-    let has_exited = matches!(outcome.failure, Some((FailureKind::ExitCode, _)));
-    let expects_code = has_device && is_device_code && has_exited && options.success_codes.is_empty();
+    let kind = outcome.failure.as_ref().map(|(kind, _)| *kind);
     // Without options, a user is the only possible reason for a stop.
     let is_ambiguous = command.common.on_cluster || *options != RunOptions::default();
-    let was_interrupted = is_ambiguous && matches!(outcome.failure, Some((FailureKind::Interrupted, _)));
-    if !expects_code && !was_interrupted {
-        return;
+    let ending = Ending {
+        failure_code: (kind == Some(FailureKind::ExitCode)).then_some(outcome.guest_code),
+        was_interrupted: is_ambiguous && kind == Some(FailureKind::Interrupted),
+    };
+    qemu_ending::store(cluster, &command.command, recording, options, ending).await;
+}
+
+/// Handles a command line that runs no guest, and returns the exit code. A query replaces this process with the real
+/// QEMU. Returns `None` for any other command line.
+pub fn answer_query(command: &RecordQemu) -> Result<Option<u8>> {
+    if stand_in::answer_probe() {
+        return Ok(Some(UNEXPECTED));
     }
-    let (original_code, mut labels) = (expects_code.then_some(outcome.guest_code), BTreeMap::new());
-    RunOptions { original_code, was_interrupted, ..options.clone() }.write_to(&mut labels);
-    let (recording, set) = (recording.to_vec().into(), labels.into_iter().collect());
-    if let Err(error) = cluster.store.label(v1::LabelRequest { recording, set, ..Default::default() }).await {
-        eprintln!(
-            "heddle: cannot store how the run ended, so a rerun may need --success-code or --until: {error}"
-        );
-    }
+    let Some((program, arguments)) = command.command.split_first().filter(|(_, rest)| is_query(rest)) else {
+        return Ok(None);
+    };
+    let program = builds::find(program.as_ref()).map_err(|error| qemu_plan_error(&error))?;
+    let error = user_settings::exec(Command::new(&program).args(arguments));
+    Err(coded(INCOMPATIBLE, format!("cannot start {}: {error}", program.display())))
 }

@@ -152,15 +152,15 @@ impl<Extra: Serialize> Summary<Extra> {
         line: &str,
         outcome: Outcome,
         options: &RunOptions,
-        verifies: bool,
+        (verifies, is_quiet): (bool, bool),
         format: Format,
     ) -> Result<u8> {
         if let Some(message) = outcome.message() {
             eprintln!("heddle: {}", plain(message));
         }
-        let is_text = !output::is_machine_readable(format);
+        let is_text = !output::is_machine_readable(format) && !is_quiet;
         if is_text {
-            eprintln!("{line}{}", crate::series::seed_suffix(options.chaos_seed));
+            output::eprint_line(format_args!("{line}{}", crate::series::seed_suffix(options.chaos_seed)));
         }
         let (ended, mut verified) = (Instant::now(), None);
         if verifies {
@@ -241,7 +241,9 @@ pub async fn prepare_outbox(cluster: &Cluster, common: &RecordCommon) -> Result<
     let dir =
         std::path::absolute(&dir).with_context(|| format!("cannot resolve the path {}", dir.display()))?;
     for message in heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &dir).await {
-        eprintln!("heddle: {message}");
+        if !common.quiet {
+            eprintln!("heddle: {message}");
+        }
     }
     Ok(dir)
 }

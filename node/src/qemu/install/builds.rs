@@ -294,7 +294,8 @@ pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<
     listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
 }
 
-fn find(program: &Path) -> Result<PathBuf> {
+/// Returns the path of a QEMU program.
+pub fn find(program: &Path) -> Result<PathBuf> {
     if program.components().count() > 1 {
         return std::fs::canonicalize(program).with_context(|| format!("cannot find {}", program.display()));
     }

@@ -1,0 +1,193 @@
+//! `heddle exec`: runs a command with stand-ins for QEMU on its `PATH`, and so records every guest that it starts.
+
+mod summary;
+
+use crate::args::{Exec, Format, KeepRecordings};
+use crate::cluster::Cluster;
+use crate::exit::{INCOMPATIBLE, OK, coded};
+use crate::recordings::parse_labels;
+use crate::series::{self, RunVerification};
+use crate::serve::shutdown_signal;
+use crate::signals::unless_ignored;
+use crate::stand_in;
+use crate::stand_in::report::{self, Report, State};
+use crate::stand_in::script::{RUN_VARIABLE, Script, Settings, installed_qemus, is_qemu};
+use anyhow::{Context, Result};
+use heddle_link::private::private_dir;
+use heddle_link::temporary::Temporary;
+use heddle_node::xdg::{BaseDir, heddle_dir};
+use heddle_node::{recovery, user_settings};
+use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+use summary::Summary;
+
+/// The label whose value identifies the run.
+const RUN_LABEL: &str = "exec";
+/// The time after the command's end for which a running guest is expected to end too. The command may have signalled it
+/// without waiting.
+const END_GRACE: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(10);
+
+/// Runs `heddle exec`, and exits as the command did. `settings` names the cluster.
+pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Result<u8> {
+    (settings.labels, settings.is_strict) =
+        (parse_labels(&command.stand_ins.labels)?, command.stand_ins.strict);
+    let run = settings
+        .labels
+        .entry(RUN_LABEL.into())
+        .or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
+    let selector = format!("{RUN_LABEL}={run}");
+    settings.environment = recorder_environment();
+    let dir = Temporary::new("heddle-exec-").context("cannot create a directory for the stand-ins")?;
+    settings.save(dir.path())?;
+    let child = with_stand_ins(&command, dir.path())?;
+    let cluster = Cluster::open(settings.cluster.as_deref()).await?;
+    let ended = run_and_report(&cluster, &command, (child, dir.path()), selector, format).await;
+    cluster.close().await;
+    drop(dir);
+    let (status, own_code) = ended?;
+    Ok(if status.success() { own_code } else { stand_in::exit_like(status) })
+}
+
+/// Runs the command and prints the summary. Returns the command's status, and the exit code to use if it has passed.
+async fn run_and_report(
+    cluster: &Cluster,
+    command: &Exec,
+    (child, dir): (Command, &Path),
+    selector: String,
+    format: Format,
+) -> Result<(ExitStatus, u8)> {
+    private_dir(&cluster.outbox_dir, true)?;
+    let status = run_to_end(child).await?;
+    let reports = collect_reports(dir).await;
+    for message in recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await {
+        eprintln!("heddle: {message}");
+    }
+    let recorded = reports.iter().filter(|report| report.guest.state == State::Recorded);
+    let recorded: Vec<_> = recorded.filter_map(|report| Some((report.guest.id?, report))).collect();
+    let is_kept = command.keep == KeepRecordings::All || !status.success();
+    if !is_kept {
+        for (id, report) in &recorded {
+            if let Err(error) = cluster.store.delete_as(*id, &report.token).await {
+                eprintln!("heddle: cannot delete the recording {}: {error}", id.short());
+            }
+        }
+    }
+    let mut summary = Summary {
+        selector,
+        exit_code: status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or_default(),
+        kept: is_kept,
+        guests: reports.iter().map(|report| report.guest.clone()).collect(),
+        verifications: vec![],
+    };
+    summary.print_text(&std::fs::read_to_string(dir.join(report::LOG)).unwrap_or_default(), format);
+    if command.verify && is_kept {
+        let runs = recorded.iter().map(|(id, report)| (report.guest.recording.clone(), *id));
+        summary.verifications = series::verify(cluster, runs.collect(), format).await;
+    }
+    summary.print_result(format)?;
+    let lacks_recording =
+        summary.guests.iter().any(|guest| matches!(guest.state, State::Refused | State::Failed));
+    let unverified = summary.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
+    let strict_code = (command.stand_ins.strict && lacks_recording).then_some(INCOMPATIBLE);
+    Ok((status, unverified.or(strict_code).unwrap_or(OK)))
+}
+
+/// Returns the variables with which a recorder finds the same files and credentials as this process.
+fn recorder_environment() -> BTreeMap<String, String> {
+    let dirs = [
+        ("XDG_DATA_HOME", BaseDir::Data),
+        ("XDG_STATE_HOME", BaseDir::State),
+        ("XDG_CACHE_HOME", BaseDir::Cache),
+    ];
+    let dirs = dirs.into_iter().filter_map(|(variable, base)| {
+        Some((variable.into(), std::path::absolute(heddle_dir(base)?.parent()?).ok()?.to_str()?.into()))
+    });
+    let own =
+        ["HEDDLE_TOKEN", "TMPDIR"].map(|variable| Some((variable.into(), std::env::var(variable).ok()?)));
+    dirs.chain(own.into_iter().flatten()).collect()
+}
+
+/// Writes the stand-ins into the run's directory, and returns the user's command with them first on its `PATH`.
+fn with_stand_ins(command: &Exec, run_dir: &Path) -> Result<Command> {
+    let write = |dir: &str, qemu: PathBuf| {
+        let dir = run_dir.join(dir);
+        std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        Script { qemu, run_dir: Some(run_dir.into()), settings: Settings::default() }.write(&dir)
+    };
+    for qemu in installed_qemus() {
+        write("bin", qemu)?;
+    }
+    let mut program = PathBuf::from(&command.command[0]);
+    if program.components().count() > 1 && is_qemu(&program) {
+        program = write("command", std::path::absolute(program)?)?;
+    }
+    let others = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let search_path = [run_dir.join("bin").as_os_str(), &others].join(std::ffi::OsStr::new(":"));
+    let mut child = Command::new(program);
+    child.args(&command.command[1..]).env("PATH", search_path).env(RUN_VARIABLE, run_dir);
+    Ok(child)
+}
+
+/// Runs the command, and passes on the signals that this process receives.
+async fn run_to_end(mut command: Command) -> Result<ExitStatus> {
+    let signals = [Signal::TERM, Signal::HUP, Signal::INT, Signal::QUIT];
+    // Install the handlers first, so that no signal leaves the command running alone.
+    let handlers = signals.map(unless_ignored);
+    let mut child = user_settings::spawn(&mut command).map_err(|error| {
+        // Shells use the same exit codes.
+        let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
+        coded(code, format!("cannot run {}: {error}", command.get_program().display()))
+    })?;
+    let (pid, mut forwarding) = (Pid::from_child(&child), tokio::task::JoinSet::new());
+    for (signal, first) in signals.into_iter().zip(handlers) {
+        forwarding.spawn(async move {
+            first.await;
+            loop {
+                // The terminal sends the signals of Ctrl-C and Ctrl-\ to the command itself.
+                if !(matches!(signal, Signal::INT | Signal::QUIT) && is_in_foreground()) {
+                    let _ = kill_process(pid, signal);
+                }
+                unless_ignored(signal).await;
+            }
+        });
+    }
+    tokio::task::spawn_blocking(move || child.wait()).await?.context("cannot wait for the command")
+}
+
+fn is_in_foreground() -> bool {
+    let terminal = std::fs::File::open("/dev/tty");
+    terminal.is_ok_and(|terminal| rustix::termios::tcgetpgrp(terminal).is_ok_and(|group| group == getpgrp()))
+}
+
+/// Waits until the recordings of the guests that have ended are sealed, and returns the report of every guest.
+async fn collect_reports(run_dir: &Path) -> Vec<Report> {
+    let ended = Instant::now();
+    let sealing = async {
+        for path in report::list(run_dir) {
+            while let (report, true) = report::read(&path)
+                && (report.guest.state != State::Running || ended.elapsed() < END_GRACE)
+            {
+                tokio::time::sleep(POLL).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = sealing => {}
+        () = shutdown_signal() => {}
+    }
+    let reports = report::list(run_dir).into_iter().map(|path| {
+        let (mut report, is_alive) = report::read(&path);
+        if !is_alive && matches!(report.guest.state, State::Running | State::Ending) {
+            report.guest.state = State::Failed;
+            report.guest.problems.push("its recorder was killed".into());
+        }
+        report
+    });
+    reports.filter(|report| report.guest.state != State::Invalid).collect()
+}

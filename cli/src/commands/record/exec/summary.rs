@@ -1,0 +1,118 @@
+//! The summary that `heddle exec` prints after its command has ended.
+
+use crate::args::Format;
+use crate::output::{self, counted, eprint_line, grouped, plain, table};
+use crate::series::RunVerification;
+use crate::stand_in::report::{Guest, State};
+use anyhow::Result;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The outcome of one `heddle exec`.
+#[derive(Serialize)]
+pub struct Summary {
+    /// The selector of the run's recordings.
+    pub selector: String,
+    /// The exit code of the command.
+    pub exit_code: i32,
+    /// False if `--keep fail` deleted the recordings.
+    pub kept: bool,
+    pub guests: Vec<Guest>,
+    pub verifications: Vec<RunVerification>,
+}
+
+impl Summary {
+    /// Prints the recordings and the notes to standard error. `log` holds the warnings of the recorders. If `format` is
+    /// meant for programs, prints only the problems.
+    pub fn print_text(&self, log: &str, format: Format) {
+        if !output::is_machine_readable(format) {
+            eprint_line(self.recordings());
+            self.print_grouped(|guest| guest.notes.clone());
+        }
+        self.print_grouped(|guest| {
+            let prefix = match guest.state {
+                State::Running | State::Ending => {
+                    let note = "still running; the recording is sealed when the guest ends".to_string();
+                    return [vec![note], guest.problems.clone()].concat();
+                }
+                State::Unrecorded => "not recorded, and left to plain QEMU",
+                State::Refused => "not run, because of --strict",
+                State::Failed => "the recording failed",
+                State::Recorded | State::Invalid => "warning",
+            };
+            guest
+                .problems
+                .iter()
+                .map(|problem| format!("{prefix}: {}", problem.replace('\n', "; ")))
+                .collect()
+        });
+        // A line of the log starts with its time, which would make every line different.
+        let mut warnings: Vec<&str> =
+            log.lines().map(|line| line.split_once(" WARN ").map_or(line, |(_, text)| text)).collect();
+        warnings.sort_unstable();
+        warnings.dedup();
+        for warning in warnings {
+            eprint_line(format_args!("heddle: {}", plain(warning.trim_start_matches("heddle: "))));
+        }
+    }
+
+    /// Prints the summary to standard output, if `format` is meant for programs.
+    pub fn print_result(&self, format: Format) -> Result<()> {
+        match format {
+            Format::Json | Format::Yaml => output::value(format, self),
+            Format::Name => self
+                .recorded()
+                .filter(|_| self.kept)
+                .try_for_each(|guest| output::line(guest.recording.clone())),
+            Format::Table | Format::Wide => Ok(()),
+        }
+    }
+
+    fn recorded(&self) -> impl Iterator<Item = &Guest> {
+        self.guests.iter().filter(|guest| guest.state == State::Recorded)
+    }
+
+    fn recordings(&self) -> String {
+        let count = self.recorded().count();
+        if self.guests.is_empty() {
+            return "heddle: the command started no guest through a stand-in; if it starts QEMU by its path, see \
+                    `heddle shim --help`"
+                .into();
+        }
+        let headline = format!("heddle: recorded {count} of {}", counted(self.guests.len(), "guest"));
+        if count == 0 {
+            return headline;
+        }
+        if !self.kept {
+            return headline + ", and deleted the recordings because the command passed (--keep fail)";
+        }
+        let rows = self.recorded().map(|guest| {
+            let (id, code) = (guest.id.unwrap_or_default().short(), guest.exit_code.unwrap_or_default());
+            vec![
+                plain(&guest.recording),
+                code.to_string(),
+                grouped(guest.instructions),
+                format!("heddle debug {id} --at end"),
+            ]
+        });
+        let table = table::render(["NAME", "EXIT CODE", "INSTRUCTIONS", "TO DEBUG"].into_iter(), rows);
+        format!("{headline}, with the label {}\n{table}", plain(&self.selector))
+    }
+
+    /// Prints each distinct message once, with the guests to which it applies.
+    fn print_grouped(&self, messages: impl Fn(&Guest) -> Vec<String>) {
+        let mut guests_by_message: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for guest in &self.guests {
+            for message in messages(guest) {
+                guests_by_message.entry(message).or_default().push(&guest.recording);
+            }
+        }
+        for (message, names) in guests_by_message {
+            let subject = match &names[..] {
+                [first, _, _, _, ..] => format!("{first} and {} other guests", names.len() - 1),
+                _ => names.join(", "),
+            };
+            eprint_line(format_args!("heddle: {}: {}", plain(&subject), plain(&message)));
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! `heddle shim`: writes stand-ins for a harness that starts QEMU by its path.
+
+use crate::args::Shim;
+use crate::exit::{INCOMPATIBLE, OK, USAGE, coded};
+use crate::output::counted;
+use crate::recordings::parse_labels;
+use crate::stand_in::script::{Script, Settings, installed_qemus};
+use anyhow::{Context, Result};
+use heddle_node::qemu::install::builds;
+use heddle_node::user_settings::with_user_umask;
+
+/// Writes the stand-ins. `settings` names the cluster that they record to.
+pub fn run(command: &Shim, mut settings: Settings) -> Result<u8> {
+    (settings.labels, settings.is_strict) =
+        (parse_labels(&command.stand_ins.labels)?, command.stand_ins.strict);
+    let find = |program: &std::path::PathBuf| {
+        builds::find(program).map_err(|error| coded(USAGE, format!("--qemu: {error:#}")))
+    };
+    let qemus = if command.qemu.is_empty() {
+        installed_qemus()
+    } else {
+        command.qemu.iter().map(find).collect::<Result<_>>()?
+    };
+    if qemus.is_empty() {
+        return Err(coded(INCOMPATIBLE, "no qemu-system-* program is on the PATH; name one with --qemu"));
+    }
+    let dir = &command.dir;
+    let scripts: Vec<Script> =
+        qemus.into_iter().map(|qemu| Script { qemu, run_dir: None, settings: settings.clone() }).collect();
+    // Check every name first, so that a refusal changes nothing.
+    scripts.iter().try_for_each(|script| script.path_in(dir).map(drop))?;
+    with_user_umask(|| std::fs::create_dir_all(dir))
+        .with_context(|| format!("cannot create {}", dir.display()))?;
+    scripts.iter().try_for_each(|script| script.write(dir).map(drop))?;
+    eprintln!("wrote {} to {}", counted(scripts.len(), "stand-in"), dir.display());
+    Ok(OK)
+}

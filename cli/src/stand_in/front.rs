@@ -1,0 +1,173 @@
+//! The process that a harness takes for QEMU. It relays signals and the standard streams, and exits as QEMU does.
+
+use super::channel::Message;
+use super::script::Script;
+use super::{exit_like, recorder, report};
+use crate::console::RawTerminal;
+use crate::exit::UNEXPECTED;
+use crate::output::eprint_line;
+use crate::signals::Signals;
+use anyhow::{Context, Result};
+use heddle_node::user_settings;
+use heddle_qemu::command::StdinUse;
+use heddle_qemu::query::is_query;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+use std::ffi::OsString;
+use std::io::{BufReader, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// The amount of output that waits for a slow reader before the guest is held up.
+const BUFFER_BYTES_MAX: usize = 256 << 20;
+/// The memory that a buffered write needs in addition to its bytes.
+const WRITE_OVERHEAD_BYTES: usize = 64;
+/// The time that a reader gets to take the remaining output after a signal has ended QEMU.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the stand-in. `arguments` are the script's path followed by QEMU's arguments.
+pub fn main(mut arguments: impl Iterator<Item = OsString>) -> u8 {
+    if super::answer_probe() {
+        return UNEXPECTED;
+    }
+    let path = arguments.next().unwrap_or_default();
+    run(path.as_ref(), &arguments.collect::<Vec<_>>()).unwrap_or_else(|error| {
+        eprint_line(format_args!("heddle: {error:#}"));
+        UNEXPECTED
+    })
+}
+
+fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
+    let script = Script::load(path)?;
+    // If the real QEMU is a wrapper that searches the `PATH`, it must not find this stand-in again.
+    let search_path = std::env::var_os("PATH").and_then(|dirs| {
+        let others = std::env::split_paths(&dirs).filter(|dir| Some(dir.as_path()) != path.parent());
+        Some(("PATH", std::env::join_paths(others).ok()?))
+    });
+    let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
+    if !is_query(&texts) {
+        let (socket, recorder_end) = UnixStream::pair().context("cannot create a socket")?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let signals = runtime.block_on(async { Signals::catch() })?;
+        // The command is a temporary, so that this process does not keep the recorder's end of the socket open.
+        let recorder = Command::new("/proc/self/exe")
+            .arg0("heddle")
+            .args([recorder::ENTER.as_ref(), path.as_os_str()])
+            .args(arguments)
+            .envs(search_path.clone())
+            .envs(&script.settings.environment)
+            .stdin(OwnedFd::from(recorder_end))
+            .stdout(Stdio::null())
+            .stderr(report::open_log(script.run_dir.as_deref()).map_or_else(Stdio::null, Stdio::from))
+            .process_group(0)
+            .spawn()
+            .context("cannot start the recorder")?;
+        if let Some(status) = runtime.block_on(relay(socket, Pid::from_child(&recorder), signals))? {
+            return Ok(exit_like(status));
+        }
+    }
+    let error = user_settings::exec(Command::new(&script.qemu).args(arguments).envs(search_path));
+    Err(error).with_context(|| format!("cannot start {}", script.qemu.display()))
+}
+
+/// Relays signals and streams until QEMU has ended, and returns its status. Returns `None` if the guest must run on
+/// plain QEMU.
+async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Result<Option<ExitStatus>> {
+    let socket = Arc::new(socket);
+    let (mut messages, mut flushed) = receive(socket.clone());
+    let (mut _terminal, mut signal) = (None, None::<Signal>);
+    let by_signal = |signal: Signal| ExitStatus::from_raw(signal.as_raw());
+    let status = loop {
+        tokio::select! {
+            received = signals.next() => {
+                signal = Some(received);
+                // The recorder may have exited already.
+                let _ = kill_process(recorder, received);
+            }
+            message = messages.recv() => match message {
+                Some(Message::RunPlain) => return Ok(signal.map(by_signal)),
+                Some(Message::Exit(status)) => break status,
+                Some(Message::Started(used)) if used != StdinUse::Unused => {
+                    _terminal = RawTerminal::enter(used == StdinUse::WithSignals);
+                    let socket = socket.clone();
+                    std::thread::spawn(move || forward_stdin(&socket));
+                }
+                Some(_) => {}
+                None => break signal.map(by_signal).context("the process that records QEMU has died")?,
+            },
+        }
+    };
+    if signal.is_none() {
+        tokio::select! {
+            _ = &mut flushed => return Ok(Some(status)),
+            _ = signals.next() => {}
+        }
+    }
+    let _is_flushed = tokio::time::timeout(FLUSH_TIMEOUT, flushed).await;
+    Ok(Some(status))
+}
+
+/// Receives the recorder's messages, and writes QEMU's output. Returns the other messages, and a channel that closes
+/// when all output has been written.
+fn receive(socket: Arc<UnixStream>) -> (mpsc::UnboundedReceiver<Message>, oneshot::Receiver<()>) {
+    let ((control, messages), (is_writing, flushed)) = (mpsc::unbounded_channel(), oneshot::channel());
+    let (writes, pending) = std::sync::mpsc::channel::<(bool, Vec<u8>)>();
+    let buffered = Arc::new(AtomicUsize::new(0));
+    let unwritten = buffered.clone();
+    std::thread::spawn(move || {
+        let (_is_writing, stdout, stderr) = (is_writing, std::io::stdout(), std::io::stderr());
+        for (is_stdout, bytes) in pending {
+            write_all(if is_stdout { stdout.as_fd() } else { stderr.as_fd() }, &bytes);
+            unwritten.fetch_sub(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
+        }
+    });
+    std::thread::spawn(move || {
+        let mut socket = BufReader::new(&*socket);
+        while let Ok(message) = Message::read(&mut socket) {
+            let is_stdout = matches!(message, Message::Stdout(_));
+            match message {
+                Message::Stdout(bytes) | Message::Stderr(bytes) => {
+                    buffered.fetch_add(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
+                    let _ = writes.send((is_stdout, bytes));
+                    while buffered.load(Ordering::Relaxed) > BUFFER_BYTES_MAX {
+                        std::thread::sleep(Duration::from_millis(10));
+                    }
+                }
+                Message::Started(_) => drop(control.send(message)),
+                Message::RunPlain | Message::Exit(_) => return drop(control.send(message)),
+            }
+        }
+    });
+    (messages, flushed)
+}
+
+/// Writes to a stream that may be non-blocking. Like QEMU, ignores a reader that has gone.
+fn write_all(stream: BorrowedFd, mut bytes: &[u8]) {
+    while !bytes.is_empty() {
+        match rustix::io::write(stream, bytes) {
+            Ok(written) => bytes = &bytes[written..],
+            Err(Errno::AGAIN | Errno::INTR) => drop(poll(&mut [PollFd::new(&stream, PollFlags::OUT)], None)),
+            Err(_) => return,
+        }
+    }
+}
+
+/// Sends standard input, which may be non-blocking, to the recorder until it ends.
+fn forward_stdin(mut socket: &UnixStream) {
+    let (stdin, mut buffer) = (std::io::stdin(), [0; 4096]);
+    loop {
+        match rustix::io::read(&stdin, &mut buffer) {
+            Ok(count @ 1..) if socket.write_all(&buffer[..count]).is_ok() => {}
+            Err(Errno::AGAIN | Errno::INTR) => drop(poll(&mut [PollFd::new(&stdin, PollFlags::IN)], None)),
+            _ => return,
+        }
+    }
+}

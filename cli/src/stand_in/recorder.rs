@@ -1,0 +1,310 @@
+//! The process that records a stand-in's guest. Its standard input is a socket to the front, and its standard error is
+//! a log.
+
+use super::channel::Message;
+use super::link::Link;
+use super::naming;
+use super::pid_file::PidFile;
+use super::report::{Reporter, State};
+use super::script::Script;
+use crate::cluster::Cluster;
+use crate::exit::OK;
+use crate::qemu_ending::{self, Ending};
+use crate::signals::Signals;
+use anyhow::{Context, Result, ensure};
+use heddle_link::private::private_dir;
+use heddle_link::tls::Credentials;
+use heddle_node::console::{Console, Watermarks};
+use heddle_node::delivery::Recorded;
+use heddle_node::input_file::BadFile;
+use heddle_node::qemu::record::{self, Caller, Planned, QemuExit, QemuRequest};
+use heddle_proto::run::RunOptions;
+use heddle_qemu::command::{PlanMode, StdinUse};
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The first argument with which the front starts the recorder.
+pub const ENTER: &str = "stand-in-recorder";
+/// The label that holds the changes that Heddle made to the command line.
+const NOTES_LABEL: &str = "notes";
+/// The maximum size of the outbox, as for `heddle record`.
+const OUTBOX_BYTES: u64 = 256 << 20;
+/// The time after which a QEMU that neither is ready nor has failed counts as started. It may be waiting for a client.
+const START_GRACE: Duration = Duration::from_millis(300);
+const POLL: Duration = Duration::from_millis(10);
+
+/// The state of one stand-in's recorder.
+struct Recorder {
+    script: Script,
+    link: Arc<Link>,
+    reporter: Reporter,
+    /// The signal that ends the guest, once one has arrived.
+    signal: Arc<OnceLock<Signal>>,
+    pid_file: Mutex<Option<PidFile>>,
+    /// The thread that passes on QEMU's standard error.
+    stderr: Mutex<Option<JoinHandle<String>>>,
+    /// The end of QEMU, until it has been passed on to the front.
+    exit: Mutex<Option<QemuExit>>,
+}
+
+/// Records the guest. `arguments` are the script's path followed by QEMU's arguments.
+pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
+    let (path, arguments) = arguments.split_first().context("the path of the stand-in is missing")?;
+    let (script, mut signals) = (Script::load(path.as_ref())?, Signals::catch()?);
+    // If the harness kills the front, stop the guest cleanly.
+    let front = getppid();
+    set_parent_process_death_signal(Some(Signal::TERM))?;
+    ensure!(getppid() == front, "the stand-in was killed before it could start its guest");
+    let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
+    let recorder = Arc::new(Recorder {
+        reporter: Reporter::new(script.run_dir.as_deref(), naming::guest_name(&texts)),
+        link: Link::open()?,
+        signal: Arc::default(),
+        pid_file: Mutex::default(),
+        stderr: Mutex::default(),
+        exit: Mutex::default(),
+        script,
+    });
+    let mut cluster = None;
+    let recorded = async {
+        ensure!(
+            arguments.iter().all(|argument| argument.to_str().is_some()),
+            "the command line is not valid UTF-8"
+        );
+        let planned = tokio::select! {
+            planned = recorder.plan(&texts) => planned?,
+            signal = signals.next() => return recorder.abort(signal),
+        };
+        let cluster = cluster.insert(recorder.connect().await?);
+        recorder.record(cluster, planned, &texts, &mut signals).await
+    };
+    match recorded.await {
+        Ok(()) => recorder.pass_on_exit(),
+        Err(error) => recorder.handle_failure(&error),
+    }
+    if let Some(cluster) = cluster {
+        cluster.close().await;
+    }
+    Ok(OK)
+}
+
+impl Recorder {
+    async fn plan(&self, arguments: &[String]) -> Result<Planned> {
+        let command = [&[self.script.qemu.display().to_string()], arguments].concat();
+        let planned =
+            tokio::task::spawn_blocking(move || record::plan(&command, true, PlanMode::StandIn)).await??;
+        let plan = &planned.plan;
+        ensure!(
+            !plan.lifecycle.is_daemon || plan.stdin == StdinUse::Unused,
+            "-daemonize cannot be used with stdio"
+        );
+        Ok(planned)
+    }
+
+    async fn connect(&self) -> Result<Cluster> {
+        if let Some(dir) = &self.script.settings.tls {
+            Credentials::load(dir)?.adopt();
+        }
+        let cluster = Cluster::open(self.script.settings.cluster.as_deref()).await?;
+        private_dir(&cluster.outbox_dir, true)?;
+        Ok(cluster)
+    }
+
+    /// Ends the stand-in because a signal has arrived before the guest could start.
+    fn abort(&self, signal: Signal) -> Result<()> {
+        self.link.give_up();
+        self.reporter.update(|report| report.guest.state = State::Invalid);
+        let status = ExitStatus::from_raw(signal.as_raw());
+        *self.exit.lock() = Some(QemuExit::Status(status));
+        Ok(())
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        planned: Planned,
+        arguments: &[String],
+        signals: &mut Signals,
+    ) -> Result<()> {
+        let (stdin, (stop_sender, stop)) = (planned.plan.stdin, mpsc::unbounded_channel());
+        let (request, link) = (self.request(cluster, planned, arguments)?, self.link.clone());
+        let output = Box::new(move |bytes: &[u8]| {
+            link.start(stdin);
+            link.send(Message::Stdout(bytes.into()));
+        });
+        let (console, watermarks) =
+            (Console { input: self.link.input(), output, stop }, Watermarks::default());
+        let coordinator = Some(cluster.file.coordinator.clone());
+        let mut recording = record::record(&cluster.store, coordinator, request, console, watermarks.clone());
+        let starting = async {
+            while !watermarks.is_running.load(Ordering::Relaxed) {
+                tokio::time::sleep(POLL).await;
+            }
+            self.reporter.update(|report| report.guest.id = watermarks.recording.get().copied());
+            tokio::time::sleep(START_GRACE).await;
+            self.link.start(stdin);
+            std::future::pending::<()>().await;
+        };
+        let mut starting = std::pin::pin!(starting);
+        let recorded = loop {
+            tokio::select! {
+                recorded = &mut recording => break recorded?,
+                () = &mut starting => {}
+                // Storing a large disk takes long, and must not delay the end.
+                signal = signals.next() => match watermarks.recording.get() {
+                    None => return self.abort(signal),
+                    Some(_) if self.signal.set(signal).is_ok() => {
+                        self.reporter.update(|report| report.guest.state = State::Ending);
+                        let _ = stop_sender.send(128 + signal.as_raw() as u16);
+                    }
+                    Some(_) => {}
+                },
+            }
+        };
+        self.conclude(cluster, &recorded, arguments).await;
+        Ok(())
+    }
+
+    fn request(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        planned: Planned,
+        arguments: &[String],
+    ) -> Result<QemuRequest> {
+        let (plan, mut name) = (&planned.plan, naming::guest_name(arguments));
+        let (stdin, is_daemon) = (plan.stdin, plan.lifecycle.is_daemon);
+        if let Some(path) = &plan.lifecycle.pid_file {
+            let pid = if is_daemon { Some(getpid()) } else { getppid() };
+            *self.pid_file.lock() = Some(PidFile::create(path, Pid::as_raw(pid))?);
+        }
+        if let Some(dir) = &self.script.run_dir {
+            name = naming::numbered(dir, &name);
+        }
+        self.reporter.update(|report| {
+            (report.guest.recording, report.guest.notes) = (name.clone(), plan.notes.clone());
+            report.guest.problems.clone_from(&plan.warnings);
+        });
+        let mut labels = self.script.settings.labels.clone();
+        let notes = [&plan.notes[..], &plan.warnings].concat().join("; ");
+        labels.extend((!notes.is_empty()).then(|| (NOTES_LABEL.into(), notes)));
+        if is_daemon {
+            set_parent_process_death_signal(None)?;
+        }
+
+        let (stderr_reader, stderr) = std::io::pipe().context("cannot create a pipe")?;
+        *self.stderr.lock() = Some(self.link.forward_stderr(stderr_reader));
+        let (link, recorder) = (self.link.clone(), self.clone());
+        let on_ready = move || {
+            link.start(stdin);
+            if is_daemon {
+                link.send(Message::exit(0));
+            }
+        };
+        let on_exit = move |exit: QemuExit| {
+            if matches!(exit, QemuExit::NotStarted(_)) && recorder.link.give_up() {
+                return;
+            }
+            recorder.link.start(stdin);
+            recorder.finish_stderr();
+            recorder.reporter.update(|report| report.guest.state = State::Ending);
+            *recorder.exit.lock() = Some(exit);
+            // Only `heddle exec` waits for the recording to be sealed. Any other user may want it at once.
+            if recorder.script.run_dir.is_some() {
+                recorder.pass_on_exit();
+            }
+        };
+        Ok(QemuRequest {
+            name: Some(name),
+            labels,
+            planned,
+            snapshot_every: 0,
+            last_snapshot: true,
+            keep_last: None,
+            outbox_dir: cluster.outbox_dir.clone(),
+            outbox_bytes: OUTBOX_BYTES,
+            is_foreign: false,
+            caller: Caller {
+                stderr: Some(stderr.into()),
+                signal: self.signal.clone(),
+                on_ready: Some(Box::new(on_ready)),
+                on_exit: Some(Box::new(on_exit)),
+            },
+        })
+    }
+
+    /// Waits until QEMU's standard error has been passed on, and returns the part that was held back.
+    fn finish_stderr(&self) -> String {
+        self.stderr.lock().take().and_then(|thread| thread.join().ok()).unwrap_or_default()
+    }
+
+    /// Makes the front exit as QEMU did, if that has not happened yet.
+    fn pass_on_exit(&self) {
+        self.pid_file.lock().take();
+        match self.exit.lock().take() {
+            Some(QemuExit::Status(status) | QemuExit::NotStarted(status)) => {
+                self.link.send(Message::Exit(status))
+            }
+            Some(QemuExit::Failed(reason)) => {
+                self.link.fail(&reason);
+                self.reporter.update(|report| report.guest.problems.push(reason));
+            }
+            None => {}
+        }
+    }
+
+    async fn conclude(&self, cluster: &Cluster, recorded: &Recorded, arguments: &[String]) {
+        if !recorded.is_truncated {
+            let has_exited = self.signal.get().is_none() && recorded.cutoff.is_none();
+            let ending =
+                Ending { failure_code: has_exited.then_some(recorded.exit_code), was_interrupted: false };
+            qemu_ending::store(cluster, arguments, recorded.id, &RunOptions::default(), ending).await;
+        }
+        self.reporter.update(|report| {
+            let guest = &mut report.guest;
+            (guest.state, guest.id, report.token) = (State::Recorded, Some(recorded.id), recorded.token);
+            (guest.exit_code, guest.instructions) = (Some(recorded.exit_code), recorded.end.icount);
+            if recorded.is_truncated {
+                guest.problems.push("QEMU did not exit cleanly, so the recording is truncated".into());
+            }
+        });
+    }
+
+    /// Lets the guest run on plain QEMU if it has not started yet. Otherwise ends the stand-in.
+    fn handle_failure(&self, error: &anyhow::Error) {
+        let has_started = !self.link.give_up();
+        let parts = [format!("{error:#}").trim_end_matches([':', ' ']).into(), self.finish_stderr()];
+        let reason = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
+        let report = |state| {
+            self.reporter.update(|report| {
+                report.guest.state = state;
+                report.guest.notes.retain(|_| has_started);
+                if state != State::Invalid {
+                    report.guest.problems.push(reason.clone());
+                }
+            });
+        };
+        if has_started {
+            report(State::Failed);
+            self.pass_on_exit();
+            // The front reads only the first message that ends it.
+            return self.link.fail(&reason);
+        }
+        self.pid_file.lock().take();
+        // Plain QEMU cannot run a guest either if a file is missing, and harnesses expect its message.
+        let is_invalid = error.downcast_ref::<BadFile>().is_some_and(BadFile::is_missing);
+        if self.script.settings.is_strict && !is_invalid {
+            report(State::Refused);
+            return self.link.fail(&reason);
+        }
+        report(if is_invalid { State::Invalid } else { State::Unrecorded });
+        self.link.send(Message::RunPlain);
+    }
+}

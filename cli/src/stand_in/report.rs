@@ -1,0 +1,136 @@
+//! Tells `heddle exec` what happened to each guest, because a stand-in must print nothing of its own.
+//!
+//! Each recorder locks one file in the run's directory for as long as it lives, and appends a line of JSON whenever
+//! its guest's state changes.
+
+use heddle_node::xdg::{BaseDir, heddle_dir};
+use heddle_proto::RecordingId;
+use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+const EXTENSION: &str = "guest";
+/// The file that receives the warnings of recorders.
+pub const LOG: &str = "stand-ins.log";
+/// The size at which the log of the stand-ins that run without `heddle exec` starts again.
+const LOG_BYTES_MAX: u64 = 1 << 20;
+
+/// The progress of a guest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// The guest is about to start, or is running.
+    #[default]
+    Running,
+    /// The guest has ended or has been told to, but its recording is not sealed yet.
+    Ending,
+    /// The recording is sealed.
+    Recorded,
+    /// The guest could not be recorded, and ran on plain QEMU.
+    Unrecorded,
+    /// The guest could not be recorded, and `--strict` kept it from running.
+    Refused,
+    /// The recording failed after the guest had started.
+    Failed,
+    /// QEMU rejected the command line, so there was no guest.
+    Invalid,
+}
+
+/// The facts about one guest, as `heddle exec -o json` prints them.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Guest {
+    /// The name of the recording.
+    pub recording: String,
+    pub id: Option<RecordingId>,
+    pub state: State,
+    /// QEMU's exit code, or 128 plus the number of the signal that stopped it.
+    pub exit_code: Option<u16>,
+    pub instructions: u64,
+    /// The changes that Heddle made to the command line.
+    pub notes: Vec<String>,
+    /// The reasons why the guest was not recorded, or why its recording may not replay.
+    pub problems: Vec<String>,
+}
+
+/// A line of a report.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Report {
+    pub guest: Guest,
+    /// The token that authorizes deleting the recording.
+    pub token: [u8; 16],
+}
+
+/// The writing end of one guest's report.
+pub struct Reporter(Mutex<(Option<File>, Report)>);
+
+impl Reporter {
+    /// Starts the report in the directory of a run. Without a run, problems go to the log instead.
+    pub fn new(run_dir: Option<&Path>, name: String) -> Reporter {
+        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let file = run_dir.and_then(|dir| {
+            let file =
+                File::create_new(dir.join(format!("{started:020}-{}.{EXTENSION}", std::process::id())))
+                    .ok()?;
+            flock(&file, FlockOperation::LockExclusive).ok().map(|()| file)
+        });
+        let reporter = Reporter(Mutex::new((file, Report::default())));
+        reporter.update(|report| report.guest.recording = name);
+        reporter
+    }
+
+    /// Changes the report, and publishes it.
+    pub fn update(&self, change: impl FnOnce(&mut Report)) {
+        let (file, report) = &mut *self.0.lock();
+        let known = report.guest.problems.len();
+        change(report);
+        match (file, serde_json::to_string(report)) {
+            // If the write fails, `heddle exec` reports the guest in its previous state.
+            (Some(file), Ok(json)) => drop(file.write_all((json + "\n").as_bytes())),
+            _ => {
+                for problem in report.guest.problems.iter().skip(known) {
+                    tracing::warn!("{}: {problem}", report.guest.recording);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the paths of all reports of a run, in the order in which the guests started.
+pub fn list(run_dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(run_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    // The file that counts the guests of one name may have any extension.
+    let is_report = |path: &PathBuf| {
+        path.extension().is_some_and(|found| found == EXTENSION)
+            && path.file_name().is_some_and(|name| name.as_encoded_bytes()[0].is_ascii_digit())
+    };
+    let mut paths: Vec<PathBuf> = paths.filter(is_report).collect();
+    paths.sort();
+    paths
+}
+
+/// Returns the newest state in a report, and whether its recorder is still alive.
+pub fn read(path: &Path) -> (Report, bool) {
+    let is_alive =
+        File::open(path).is_ok_and(|file| flock(file, FlockOperation::NonBlockingLockShared).is_err());
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    match text.lines().rev().find_map(|line| serde_json::from_str(line).ok()) {
+        Some(report) => (report, is_alive),
+        // The recorder has only just created the file.
+        None => (Report::default(), true),
+    }
+}
+
+/// Opens the log of a run, or the one in the user's state directory.
+pub fn open_log(run_dir: Option<&Path>) -> Option<File> {
+    let dir = run_dir.map(PathBuf::from).or_else(|| heddle_dir(BaseDir::State))?;
+    heddle_link::private::private_dir(&dir, false).ok()?;
+    let file = File::options().create(true).append(true).open(dir.join(LOG)).ok()?;
+    if file.metadata().ok()?.len() > LOG_BYTES_MAX {
+        file.set_len(0).ok()?;
+    }
+    Some(file)
+}

@@ -1,0 +1,136 @@
+//! Writes and reads stand-in scripts. The third line of a script is a comment that holds its settings as JSON.
+
+use crate::exit::{USAGE, coded};
+use crate::output::quoted;
+use anyhow::{Context, Result};
+use heddle_node::qemu::install::stand_in::{HEADER, is_stand_in};
+use rustix::fs::Access;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// The first argument with which a script starts Heddle.
+pub const ENTER: &str = "stand-in";
+/// The variable through which `heddle exec` names its directory to the stand-ins of `heddle shim`.
+pub const RUN_VARIABLE: &str = "HEDDLE_EXEC";
+/// The file in that directory that holds the [`Settings`] of the run.
+const SETTINGS_FILE: &str = "settings.json";
+
+/// The contents of a script.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Script {
+    /// The real QEMU.
+    pub qemu: PathBuf,
+    /// The directory of the `heddle exec` that wrote the script.
+    pub run_dir: Option<PathBuf>,
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// The options with which a stand-in records.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    pub cluster: Option<String>,
+    pub tls: Option<PathBuf>,
+    pub labels: BTreeMap<String, String>,
+    /// Whether to fail instead of running a guest that cannot be recorded.
+    pub is_strict: bool,
+    /// The variables that the recorder needs, even if the harness changes or clears the environment.
+    pub environment: BTreeMap<String, String>,
+}
+
+impl Settings {
+    /// Returns the settings for a cluster, with paths that are valid in any working directory.
+    pub fn for_cluster(cluster: Option<&str>, tls: Option<&Path>) -> Result<Settings> {
+        let absolute = |path: &Path| {
+            std::path::absolute(path).with_context(|| format!("cannot resolve {}", path.display()))
+        };
+        let cluster = match cluster {
+            Some(dir) if !crate::cluster::is_url(dir) => Some(absolute(dir.as_ref())?.display().to_string()),
+            other => other.map(String::from),
+        };
+        Ok(Settings { cluster, tls: tls.map(absolute).transpose()?, ..Settings::default() })
+    }
+
+    /// Saves the settings for all stand-ins of one `heddle exec`.
+    pub fn save(&self, run_dir: &Path) -> Result<()> {
+        let path = run_dir.join(SETTINGS_FILE);
+        std::fs::write(&path, serde_json::to_vec(self)?)
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+impl Script {
+    /// Writes the script into `dir`, under the name of its QEMU, and returns its path. Replaces only another stand-in.
+    pub fn write(&self, dir: &Path) -> Result<PathBuf> {
+        let path = self.path_in(dir)?;
+        let heddle = std::env::current_exe().context("cannot find the path of the heddle program")?;
+        let (json, heddle) = (serde_json::to_string(self)?, quoted(&heddle.to_string_lossy()));
+        let text = format!("{HEADER}# {json}\nexec {heddle} {ENTER} \"$0\" \"$@\"\n");
+        // Renaming keeps a running stand-in intact, and does not follow a link.
+        let new = dir.join(format!(".heddle-{}", rand::random::<u64>()));
+        let mode = 0o777 & !heddle_node::user_settings::user_umask().unwrap_or(0o077);
+        let written = std::fs::write(&new, text)
+            .and_then(|()| std::fs::set_permissions(&new, Permissions::from_mode(mode)))
+            .and_then(|()| std::fs::rename(&new, &path));
+        written.with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(path)
+    }
+
+    /// Returns the path of the script in `dir`. Fails if a file that is not a stand-in has that path.
+    pub fn path_in(&self, dir: &Path) -> Result<PathBuf> {
+        let path = dir.join(self.qemu.file_name().unwrap_or_default());
+        if path.symlink_metadata().is_ok() && !is_stand_in(&path) {
+            let message =
+                format!("{} exists and is not a stand-in; choose another directory", path.display());
+            return Err(coded(USAGE, message));
+        }
+        Ok(path)
+    }
+
+    /// Reads a script. If it runs under `heddle exec`, adds the settings of that command.
+    pub fn load(path: &Path) -> Result<Script> {
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let json = text.lines().nth(2).and_then(|line| line.strip_prefix("# ")).unwrap_or_default();
+        let mut script: Script = serde_json::from_str(json)
+            .with_context(|| format!("{} is damaged; write it again with `heddle shim`", path.display()))?;
+        let run_dir = script.run_dir.take().or_else(|| std::env::var_os(RUN_VARIABLE).map(PathBuf::from));
+        let saved = run_dir.as_ref().and_then(|dir| std::fs::read(dir.join(SETTINGS_FILE)).ok());
+        if let Some(run) = saved.and_then(|json| serde_json::from_slice(&json).ok()) {
+            let own = std::mem::replace(&mut script.settings, run);
+            script.settings.is_strict |= own.is_strict;
+            for (key, value) in own.labels {
+                script.settings.labels.entry(key).or_insert(value);
+            }
+            script.run_dir = run_dir;
+        }
+        Ok(script)
+    }
+}
+
+/// Returns the first `qemu-system-*` program of each name on the `PATH` that is not a stand-in.
+pub fn installed_qemus() -> Vec<PathBuf> {
+    let mut found = BTreeMap::new();
+    let dirs: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
+    for entry in dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten() {
+        let path = entry.path();
+        if is_qemu(&path)
+            && let Ok(path) = std::path::absolute(path)
+        {
+            found.entry(entry.file_name()).or_insert(path);
+        }
+    }
+    found.into_values().collect()
+}
+
+/// Returns whether `path` is an executable with the name of a QEMU, and not a stand-in.
+pub fn is_qemu(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"qemu-system-"))
+        && path.is_file()
+        && rustix::fs::access(path, Access::EXEC_OK).is_ok()
+        && !is_stand_in(path)
+}

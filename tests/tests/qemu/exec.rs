@@ -1,0 +1,216 @@
+//! Tests `heddle exec` and `heddle shim` with small shell scripts that use QEMU as test harnesses do.
+
+use heddle_tests::{CommandOutput, Embedded, multiboot, run, until};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+
+/// The command line that every harness starts with, as `$QEMU`.
+const QEMU: &str =
+    "qemu-system-x86_64 -m 16 -nic none -display none -device isa-debug-exit,iobase=0xf4,iosize=4";
+/// Prints "ready".
+const READY: &str = ".long 0x1badb002,0,-0x1badb002; .globl _start; text: .asciz \"ready\\n\"
+    _start: mov $text,%esi; mov $0x3f8,%dx; 1: lodsb; test %al,%al; jz 2f; out %al,%dx; jmp 1b; 2:\n";
+/// The guests, by their code after [`READY`]. `key` exits with twice the value of the first key, plus one.
+const GUESTS: [(&str, &str); 4] = [
+    ("exits", "mov $16,%eax; out %eax,$0xf4"),
+    ("halts", "3: hlt; jmp 3b"),
+    ("key", "mov $0x3fd,%dx; 3: in %dx,%al; test $1,%al; jz 3b; mov $0x3f8,%dx; in %dx,%al; out %al,$0xf4"),
+    ("floods", "mov $300000,%ecx; mov $46,%al; 3: out %al,%dx; loop 3b; mov $16,%eax; out %eax,$0xf4"),
+];
+
+/// An embedded cluster and a directory of guests.
+struct Suite {
+    embedded: Embedded,
+    dir: TempDir,
+}
+
+impl Suite {
+    fn new() -> Suite {
+        let dir = TempDir::new().unwrap();
+        for (name, code) in GUESTS {
+            multiboot(dir.path(), &format!("{READY}{code}\n"));
+            std::fs::rename(dir.path().join("k.elf"), dir.path().join(format!("{name}.elf"))).unwrap();
+        }
+        Suite { embedded: Embedded::default(), dir }
+    }
+
+    fn heddle(&self, line: &str) -> Command {
+        let mut command = self.embedded.command();
+        command.current_dir(self.dir.path()).env("QEMU", QEMU).args(line.split_whitespace());
+        command
+    }
+
+    /// Returns the command that runs a shell script under `heddle exec`.
+    fn harness(&self, options: &str, script: &str) -> Command {
+        let mut command = self.heddle(&format!("exec {options} -- sh -c"));
+        command.arg(script);
+        command
+    }
+
+    fn exec(&self, options: &str, script: &str) -> CommandOutput {
+        run(&mut self.harness(options, script), b"")
+    }
+
+    fn read(&self, file: &str) -> String {
+        std::fs::read_to_string(self.dir.path().join(file)).unwrap_or_default()
+    }
+
+    /// Returns the name and state of every recording, sorted.
+    fn recordings(&self) -> Vec<String> {
+        let listed = run(&mut self.heddle("get recordings -o json"), b"").expect(0).json();
+        let describe =
+            |row: &Value| format!("{} {}", row["name"].as_str().unwrap(), row["state"].as_str().unwrap());
+        let mut recordings: Vec<String> = listed.as_array().unwrap().iter().map(describe).collect();
+        recordings.sort();
+        recordings
+    }
+}
+
+#[test]
+fn parallel_guests_are_recorded_and_the_harness_sees_only_qemu() {
+    let suite = Suite::new();
+    let script = r#"umask > umask; for n in 1 2 3; do
+        (env -i PATH="$PATH" $QEMU -serial stdio -kernel exits.elf > out$n 2>&1; echo $? >> out$n) &
+    done; wait; exit 7"#;
+    let output = suite.exec("--label team=a --verify", script).expect(7);
+    for n in 1..=3 {
+        assert_eq!(suite.read(&format!("out{n}")), "ready\n33\n");
+    }
+    assert_eq!(suite.read("umask"), run(Command::new("sh").args(["-c", "umask"]), b"").out);
+    assert_eq!(output.err.matches("heddle debug ").count(), 3, "{}", output.err);
+    assert!(output.err.contains("verified 3 recordings"), "{}", output.err);
+    let listed = run(&mut suite.heddle("get recordings -l team=a,exec,verified -o name"), b"").expect(0).out;
+    let mut names: Vec<&str> = listed.lines().collect();
+    names.sort_unstable();
+    assert_eq!(names, ["exits", "exits-2", "exits-3"]);
+}
+
+#[test]
+fn queries_and_mistakes_get_the_answers_of_qemu() {
+    let suite = Suite::new();
+    let script = r#"for options in --version '-machine help' '-device ?' '-kernel missing' -bogus '-device bogus' '-m 1X'; do
+        $QEMU $options 2>&1; echo "exit $?"
+    done
+    echo '{"execute":"qmp_capabilities"} {"execute":"quit"}' | qemu-system-x86_64 -M none -display none -qmp stdio | head -1"#;
+    let plain =
+        run(Command::new("sh").args(["-c", script]).env("QEMU", QEMU).current_dir(suite.dir.path()), b"");
+    assert_eq!(suite.exec("", script).expect(0).out, plain.out);
+    assert_eq!(suite.recordings(), [""; 0]);
+}
+
+#[test]
+fn unrecordable_guest_runs_on_plain_qemu_unless_strict() {
+    let suite = Suite::new();
+    let script = "$QEMU -serial stdio -kernel exits.elf -gdb none; echo $?";
+    let output = suite.exec("", script).expect(0);
+    assert_eq!(output.out, "ready\n33\n");
+    assert!(output.err.contains("exits: not recorded, and left to plain QEMU: -gdb"), "{}", output.err);
+    assert_eq!(suite.exec("--strict", script).expect(6).out, "1\n");
+}
+
+#[test]
+fn recordings_of_a_passing_command_are_deleted_on_request() {
+    let suite = Suite::new();
+    let summary = suite.exec("--keep fail -o json", "$QEMU -kernel exits.elf; true").expect(0).json();
+    assert_eq!((&summary["kept"], &summary["guests"][0]["exit_code"]), (&false.into(), &33.into()));
+    assert_eq!(suite.recordings(), [""; 0]);
+    suite.exec("--keep fail", "$QEMU -kernel exits.elf").expect(33);
+    assert_eq!(suite.recordings(), ["exits sealed"]);
+}
+
+#[test]
+fn recording_is_sealed_however_the_harness_ends_the_guest() {
+    let suite = Suite::new();
+    let script = "mkfifo console; for signal in TERM HUP KILL; do
+        $QEMU -serial stdio -kernel halts.elf -name $signal -pidfile pid > console 2>> err &
+        read line < console; [ $(cat pid) = $! ] || exit 9
+        kill -$signal $!; wait $!; echo $?
+    done";
+    assert_eq!(suite.exec("--verify", script).expect(0).out, "0\n0\n137\n");
+    assert!(suite.read("err").starts_with("qemu-system-x86_64: terminating on signal 15"));
+    assert_eq!(suite.recordings(), ["HUP sealed", "KILL sealed", "TERM sealed"]);
+}
+
+#[test]
+fn signal_for_exec_reaches_the_command() {
+    let suite = Suite::new();
+    let mut command = suite.harness(
+        "",
+        "$QEMU -serial stdio -kernel halts.elf & trap 'kill $!; trap - TERM; kill $$' TERM; wait",
+    );
+    let mut exec = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    exec.stdout.take().unwrap().read_exact(&mut [0; 6]).unwrap();
+    kill_process(Pid::from_child(&exec), Signal::TERM).unwrap();
+    assert_eq!(exec.wait().unwrap().signal(), Some(15));
+    assert_eq!(suite.recordings(), ["halts sealed"]);
+}
+
+#[test]
+fn control_c_on_a_terminal_reaches_the_guest() {
+    let suite = Suite::new();
+    let script = r#"script -qec "$QEMU -nographic -kernel key.elf" /dev/null"#;
+    let mut exec =
+        suite.harness("--verify", script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut keys, mut screen) =
+        (exec.stdin.take().unwrap(), BufReader::new(exec.stdout.take().unwrap()).lines());
+    assert!(screen.any(|line| line.unwrap().contains("ready")));
+    keys.write_all(b"\x03").unwrap();
+    assert_eq!(exec.wait().unwrap().code(), Some(7));
+}
+
+#[tokio::test]
+async fn paused_daemon_outlives_exec_and_is_started_through_qmp() {
+    let suite = Suite::new();
+    let script = "$QEMU -S -daemonize -pidfile pid -qmp unix:qmp,server=on,wait=off -serial file:out -kernel halts.elf";
+    assert!(suite.exec("", script).expect(0).err.contains("halts: still running"));
+    assert_eq!(suite.read("out"), "");
+    let mut qmp = UnixStream::connect(suite.dir.path().join("qmp")).unwrap();
+    qmp.write_all(br#"{"execute":"qmp_capabilities"} {"execute":"cont"}"#).unwrap();
+    until("the guest's output", async || (suite.read("out") == "ready\n").then_some(())).await;
+    kill_process(Pid::from_raw(suite.read("pid").trim().parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+    until("the seal", async || (suite.recordings() == ["halts sealed"]).then_some(())).await;
+    assert!(!suite.dir.path().join("pid").exists());
+    run(&mut suite.heddle("replay halts"), b"").expect(0);
+}
+
+#[tokio::test]
+async fn output_waits_for_a_harness_that_reads_late() {
+    let suite = Suite::new();
+    let mut command = suite.harness("", "$QEMU -serial stdio -kernel floods.elf");
+    let exec = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    until("the seal", async || (suite.recordings() == ["floods sealed"]).then_some(())).await;
+    assert_eq!(exec.wait_with_output().unwrap().stdout.len(), 300_006);
+}
+
+#[test]
+fn shim_records_alone_and_under_exec_and_replaces_no_other_file() {
+    let suite = Suite::new();
+    run(&mut suite.heddle("shim bin --qemu qemu-system-x86_64"), b"").expect(0);
+    let script = "bin/$QEMU -kernel exits.elf; heddle=$0; $heddle replay exits";
+    let mut alone = Command::new("sh");
+    alone.args(["-c", script]).arg(heddle_tests::program()).current_dir(suite.dir.path()).env("QEMU", QEMU);
+    run(alone.env("XDG_DATA_HOME", suite.embedded.path().parent().unwrap()), b"").expect(0);
+    assert_eq!(suite.exec("-o name", "bin/$QEMU -kernel exits.elf").expect(33).out, "exits\n");
+
+    std::fs::write(suite.dir.path().join("qemu-system-x86_64"), "mine").unwrap();
+    run(&mut suite.heddle("shim ."), b"").expect(2);
+    assert_eq!(suite.read("qemu-system-x86_64"), "mine");
+    assert!(!suite.dir.path().join("qemu-system-arm").exists());
+}
+
+#[test]
+fn record_passes_on_queries_and_all_of_standard_error() {
+    let suite = Suite::new();
+    let record =
+        |options: &str| run(&mut suite.heddle(&format!("record qemu --quiet -- {QEMU} {options}")), b"");
+    assert!(record("--version").expect(0).out.starts_with("QEMU emulator version"));
+    let output = record("-serial stdio -kernel exits.elf").expect(33);
+    assert_eq!((output.out.as_str(), output.err.as_str()), ("ready\n", ""));
+    let log = record("-kernel exits.elf -d in_asm").expect(33).err;
+    assert!(log.len() > 64 << 10 && log.lines().rev().take(9).any(|line| line.contains("0xf4")));
+}
