@@ -432,7 +432,7 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         if HOST_ONLY.contains(&name) {
-            let is_path = ["D", "pidfile"].contains(&name);
+            let is_path = ["D", "L", "pidfile"].contains(&name);
             let value = if is_path { absolute(value) } else { console::with_absolute_paths(value) };
             self.plan.live.push(HostArgument::Append(name.into(), value));
             return Ok(());

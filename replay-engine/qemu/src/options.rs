@@ -36,9 +36,9 @@ pub(super) const DROPPED: [(&str, &str); 4] = [
     ("no-kvm", "not needed, because recordings never use KVM"),
 ];
 /// Host-only options, which apply while recording but not in a replay.
-pub(super) const HOST_ONLY: [&str; 8] = ["d", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
+pub(super) const HOST_ONLY: [&str; 9] = ["L", "d", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
-pub(super) const REFUSED: [(&str, bool, &str); 17] = [
+pub(super) const REFUSED: [(&str, bool, &str); 16] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),
     ("S", false, "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait"),
     ("s", false, "use heddle debug to attach a debugger to a replay"),
@@ -58,7 +58,6 @@ pub(super) const REFUSED: [(&str, bool, &str); 17] = [
     ("sandbox", true, "heddle always sets this option; remove it"),
     ("runas", true, "run heddle itself as the desired user instead"),
     ("chroot", true, "run heddle itself inside the chroot instead"),
-    ("L", true, "specify the firmware with -bios, so that it is stored with the recording"),
     ("smbios", true, "heddle cannot store SMBIOS files with a recording yet"),
 ];
 /// Devices that cannot be recorded, each as a name prefix and the reason shown to the user.
