@@ -1,6 +1,7 @@
 //! The coordinator's gRPC service. It keeps its state in the store, and writes the jobs and results that a
 //! request changes before it replies.
 
+mod build_finder;
 mod commits;
 mod console;
 pub mod ended;
@@ -21,6 +22,7 @@ use crate::schedule::{Scheduler, SurplusRun};
 use crate::work::batch::{self, Batch};
 use crate::work::job::Job;
 use anyhow::{Context, Result};
+use build_finder::BuildFinder;
 use commits::Commits;
 use heddle_link::boxed;
 use heddle_link::caller::Caller;
@@ -38,8 +40,8 @@ use metrics::METRICS;
 use parking_lot::{Mutex, MutexGuard};
 use recorders::Recorders;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use submissions::Submissions;
 use tokio::sync::watch;
@@ -103,6 +105,7 @@ pub struct Coordinator {
     commits: Commits,
     idle_nodes: IdleNodes,
     submissions: Submissions,
+    build_finder: Arc<OnceLock<BuildFinder>>,
     /// The W3C trace context of each traced job or batch, by id.
     traces: Arc<Mutex<HashMap<String, String>>>,
     /// The reason why this coordinator must stop, or `None` while it is running.
@@ -147,6 +150,7 @@ impl Coordinator {
             recorders: Arc::default(),
             idle_nodes: IdleNodes::default(),
             submissions: Submissions::default(),
+            build_finder: Arc::default(),
             traces: Arc::default(),
             stopping,
         };

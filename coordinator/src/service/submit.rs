@@ -1,6 +1,7 @@
 //! Starts single jobs and batches: reads their recordings, calls the planner and hands the result to the scheduler.
 
 use super::Coordinator;
+use super::build_finder::waiting_builds;
 use crate::work::batch::{self, Batch};
 use crate::work::job::{Job, Target, is_faulty_qemu};
 use crate::work::plan::{self, Limits};
@@ -129,7 +130,7 @@ impl Coordinator {
             ensure_replayable(&row)?;
         }
         let (files, build) = (files_key(&manifest), manifest.build);
-        self.ensure_offered(&build, &build)?;
+        self.ensure_offered(&build, &build).await?;
         if instructions.is_none() && !self.scheduler().is_offered(&[FOLLOWER, &build]) {
             return Err(Status::failed_precondition(
                 "the recording has not ended yet, and the nodes are too old to follow it",
@@ -157,19 +158,20 @@ impl Coordinator {
         ensure_replayable(&row)?;
         let tasks = plan::tasks(&submission.spec, &row, &manifest, Limits::SINGLE_JOB).map_err(invalid)?;
         let against = if against.is_empty() { manifest.build.clone() } else { against };
-        self.ensure_offered(&manifest.build, &against)?;
+        self.ensure_offered(&manifest.build, &against).await?;
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
         Ok(Job::new(id, submission, target, tasks, unix_ms()))
     }
 
     /// Fails unless at least one node offers both emulator builds, `build` and `against`.
-    fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
+    async fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
+        self.find_builds([build.into(), against.into()].into()).await?;
         let scheduler = self.scheduler();
         if scheduler.is_offered(&[build, against]) {
             return Ok(());
         }
         // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
-        if self.is_starting_up() && !is_faulty_qemu(against) {
+        if self.expects_more_builds() && !is_faulty_qemu(against) {
             return Err(Status::unavailable("no node that offers the build has registered yet"));
         }
         Err(Status::unimplemented(scheduler.explain_unoffered(build, against)))
@@ -216,8 +218,9 @@ impl Coordinator {
         // coordinator of an older release takes over, it then keeps too many runs instead of too few.
         requests[0].plan = Some(batch.plan().clone());
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
+        self.find_builds(waiting_builds(&batch)).await?;
         let unoffered = self.scheduler().unoffered(&batch);
-        if self.is_starting_up() && !unoffered.is_empty() {
+        if self.expects_more_builds() && !unoffered.is_empty() {
             return Err(Status::unavailable("the batch needs a build that no registered node offers yet"));
         }
         let planned = self.plan_entries(&mut batch, &unoffered).await?;
