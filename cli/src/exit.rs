@@ -5,6 +5,7 @@ use heddle_link::channel::{self, is_certificate_error};
 use heddle_node::builtin::record::BadRequest;
 use heddle_node::error::{Inconclusive, QueryError};
 use heddle_node::input_file::BadFile;
+use heddle_node::qemu::record::MissingFile;
 use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
 use heddle_proto::report::Judgement;
@@ -110,7 +111,8 @@ pub fn coordinator_error(status: tonic::Status) -> anyhow::Error {
 
 /// Adds an exit code to an error that explains why a QEMU command line cannot be recorded.
 pub fn qemu_plan_error(error: &anyhow::Error) -> anyhow::Error {
-    let code = if error.is::<Refusals>() || error.is::<BadFile>() { USAGE } else { INCOMPATIBLE };
+    let is_usage = error.is::<Refusals>() || error.is::<BadFile>() || error.is::<MissingFile>();
+    let code = if is_usage { USAGE } else { INCOMPATIBLE };
     coded(code, format!("{error:#}"))
 }
 

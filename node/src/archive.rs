@@ -28,8 +28,8 @@ pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> R
             let archive = catalog.archive().await?;
             let row = store.get(id).await?;
             let manifest = Manifest::decode(&row.manifest)?;
-            let lacks_emulator =
-                !push_emulator(catalog, &context.installed_qemu().await, &archive, &manifest).await?;
+            let build = context.installed_qemu(&manifest.build).await;
+            let lacks_emulator = !push_emulator(catalog, build.as_slice(), &archive, &manifest).await?;
             pack_loose_blocks(store, &context.blocks, &row, manifest).await?;
             Ok(Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? })
         }

@@ -3,6 +3,8 @@
 use crate::blocks::BlockCache;
 use crate::qemu::doctor::{Unsupported, ensure_supported};
 use crate::qemu::install::builds::{self, QemuBuild};
+use crate::qemu::install::discovery;
+use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use anyhow::{Result, ensure};
 use heddle_archive::Catalog;
@@ -34,7 +36,7 @@ pub enum Emulators {
     /// emulators.
     Node {
         /// The installed QEMU builds that the node offers.
-        qemu: Vec<QemuBuild>,
+        qemu: QemuOffer,
         /// The QEMU builds that users have uploaded.
         uploaded: UploadedEmulators,
         /// Whether the built-in machine may run with an injected fault.
@@ -75,26 +77,29 @@ impl TaskContext {
         Ok(build)
     }
 
-    /// Returns the QEMU builds on this host that tasks may run.
-    ///
-    /// A local command searches for QEMU programs in this call rather than at startup. The search starts each
-    /// QEMU, which is unnecessary for a recording of the built-in machine.
-    pub(crate) async fn installed_qemu(&self) -> Vec<QemuBuild> {
+    /// Returns the QEMU build with this name, if it is on this host and tasks may run it.
+    pub(crate) async fn installed_qemu(&self, name: &str) -> Option<QemuBuild> {
         let programs = match &*self.emulators {
-            Emulators::Node { qemu, .. } => return qemu.clone(),
+            Emulators::Node { qemu, .. } => return qemu.find(name).await,
             Emulators::Local { qemu_programs } => qemu_programs.clone(),
         };
-        let (builds, warnings) =
-            tokio::task::spawn_blocking(move || builds::offered(&programs)).await.unwrap_or_default();
-        for warning in warnings {
-            tracing::warn!("{warning}");
-        }
-        builds
+        let name = name.to_string();
+        let search = move || {
+            if programs.is_empty() {
+                return discovery::named(&name);
+            }
+            let (builds, warnings) = builds::offered(&programs);
+            for warning in warnings {
+                tracing::warn!("{warning}");
+            }
+            builds.into_iter().find(|build| build.has_name(&name))
+        };
+        tokio::task::spawn_blocking(search).await.ok()?
     }
 
     /// Returns the QEMU build with this name. A node fetches the build from the store if it is not installed.
     pub(crate) async fn qemu_build(&self, name: &str) -> Result<QemuBuild> {
-        if let Some(build) = self.installed_qemu().await.into_iter().find(|build| build.has_name(name)) {
+        if let Some(build) = self.installed_qemu(name).await {
             return Ok(build);
         }
         let Emulators::Node { uploaded, .. } = &*self.emulators else {

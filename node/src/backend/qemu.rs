@@ -35,7 +35,7 @@ impl Backend for QemuBackend {
     ) -> Result<Recorded> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
-        let build = template.context.installed_qemu().await.into_iter().find(|build| build.has_name(name));
+        let build = template.context.installed_qemu(name).await;
         let build = build.with_context(|| format!("this node does not offer {name}"))?;
         let request = rerun::qemu(blocks, &template.manifest, spec(template)?, &build, rerun).await?;
         record::record(store, Some(coordinator_address.clone()), request, console, watermarks).await

@@ -14,7 +14,7 @@ use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::run::{GuestPlan, RunOptions, TEMPLATE, slot_of};
 use heddle_qemu::allowlist;
-use heddle_qemu::command::{Disk, Plan, StateSource};
+use heddle_qemu::command::{Disk, HostArgument, Plan, StateSource};
 use heddle_replay_engine::Build;
 use heddle_replay_engine::io::RecordControls;
 use std::collections::BTreeMap;
@@ -204,6 +204,16 @@ pub(super) async fn qemu(
         let path = write_file(format!("drive{number}"), &disk.image).await?;
         plan.disks.push(Disk { path, format: Some(disk.format.clone()) });
     }
+    // The guest runs with its recorded firmware, which may have come from a directory given with `-L`.
+    let firmware_dir = std::path::absolute(rerun.dir.join("firmware"))?;
+    std::fs::create_dir(&firmware_dir)
+        .with_context(|| format!("cannot create {}", firmware_dir.display()))?;
+    for image in &spec.firmware {
+        let path = firmware_dir.join(Path::new(&image.name).file_name().unwrap_or("file".as_ref()));
+        std::fs::write(&path, blocks.image(image).await?)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    plan.live.push(HostArgument::Append("L".into(), firmware_dir.display().to_string()));
     if let Some(seed) = rerun.speed_seed() {
         chaos::vary_qemu_speed(&mut plan, seed);
     }

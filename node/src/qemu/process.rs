@@ -110,6 +110,18 @@ pub struct Launch<'a> {
     pub is_tapped: bool,
 }
 
+/// The error for a QEMU that exited before it opened its log.
+#[derive(Debug, thiserror::Error)]
+#[error("{} exited during startup ({status}): {stderr}", program.display())]
+pub struct ExitedEarly {
+    /// The program that was started.
+    pub program: PathBuf,
+    /// QEMU's exit status.
+    pub status: ExitStatus,
+    /// QEMU's standard error.
+    pub stderr: String,
+}
+
 /// Follows the log file that a QEMU without the tap writes.
 struct Tail {
     path: PathBuf,
@@ -337,7 +349,7 @@ impl Process {
                 if self.ring.stage()? >= Stage::Open {
                     return Ok(());
                 }
-                bail!("{} exited during startup ({status}): {}", program.display(), self.read_stderr());
+                bail!(ExitedEarly { program: program.into(), status, stderr: self.read_stderr() });
             }
             if stopwatch.elapsed()? > STARTUP_TIMEOUT {
                 let stage = self.ring.stage()?;

@@ -12,7 +12,7 @@ mod trap_loop;
 pub use caller::{Caller, QemuExit};
 pub(super) use manifest::prepare;
 pub use manifest::store_guest;
-pub use planned::{Planned, plan};
+pub use planned::{MissingFile, Planned, plan};
 pub use trap_loop::TrapLoopDetector;
 
 use crate::console::{AbortOnDrop, Console, Watermarks};

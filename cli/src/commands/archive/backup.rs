@@ -17,7 +17,7 @@ use heddle_archive::sweep::Options;
 use heddle_archive::{Archive, Catalog, Settings, location};
 use heddle_node::archive::{pack_loose_blocks, store_emulator};
 use heddle_node::blocks::BlockCache;
-use heddle_node::qemu::install::builds::offered;
+use heddle_node::qemu::install::discovery;
 use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::wire::notes::ENDED;
@@ -143,14 +143,14 @@ async fn check_new_location(archive: &Archive, was_ours: bool, takes_over: bool)
 /// Before that, this function uploads to the cluster each QEMU binary that made one of these recordings and
 /// is installed on this machine. The backup then includes those binaries.
 async fn ended_recordings(cluster: &Cluster) -> Result<Vec<v1::RecordingRow>> {
-    let (mut known, mut builds) = (BTreeSet::new(), None);
+    let mut known = BTreeSet::new();
     for row in cluster.store.list().await? {
         // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
         let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
         let is_emulator = manifest.labels.contains_key(heddle_node::qemu::install::uploaded::EMULATOR);
         if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
-            let builds = builds.get_or_insert_with(|| offered(&[]).0);
-            if let Err(error) = store_emulator(&cluster.store, builds, &manifest).await {
+            let builds = Vec::from_iter(discovery::named(&manifest.build));
+            if let Err(error) = store_emulator(&cluster.store, &builds, &manifest).await {
                 output::eprint_line(format_args!(
                     "heddle: {} is not in the backup: {error:#}",
                     manifest.build

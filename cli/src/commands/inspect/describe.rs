@@ -24,7 +24,10 @@ pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result
             }
         }
         Kind::Batches => output::value(format, &find(listing::batches(cluster).await?, name)?),
-        Kind::Nodes => output::value(format, &find(listing::nodes(cluster).await?, name)?),
+        Kind::Nodes => {
+            cluster.probe_all_emulators().await?;
+            output::value(format, &find(listing::nodes(cluster).await?, name)?)
+        }
         Kind::Replicas => output::value(format, &find(listing::replicas(cluster).await?, name)?),
         Kind::Shards => output::value(format, &find(listing::shards(cluster).await?, name)?),
         Kind::Archives => output::value(format, &find(listing::archives(cluster).await?, name)?),

@@ -39,7 +39,10 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
             printer.run(fetch).await
         }
         Kind::Batches => printer.run(async || Ok((query, listing::batches(cluster).await?))).await,
-        Kind::Nodes => printer.run(async || Ok((query, listing::nodes(cluster).await?))).await,
+        Kind::Nodes => {
+            cluster.probe_all_emulators().await?;
+            printer.run(async || Ok((query, listing::nodes(cluster).await?))).await
+        }
         Kind::Replicas => printer.run(async || Ok((query, listing::replicas(cluster).await?))).await,
         Kind::Shards => printer.run(async || Ok((query, listing::shards(cluster).await?))).await,
         Kind::Archives => printer.run(async || Ok((query, listing::archives(cluster).await?))).await,

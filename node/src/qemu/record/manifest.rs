@@ -79,8 +79,14 @@ pub(crate) async fn prepare(
     // Apply the same allowlist as a replay does, so that any node can replay the recording.
     allowlist::check(&spec.arguments)?;
     let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
-    let find_firmware =
-        move || firmware::find_loaded(&probe_build, &probe_spec, create_scratch(&probe_spec, &probe_plan)?);
+    let find_firmware = move || {
+        firmware::find_loaded(
+            &probe_build,
+            &probe_spec,
+            &probe_plan,
+            create_scratch(&probe_spec, &probe_plan)?,
+        )
+    };
     for (name, bytes) in tokio::task::spawn_blocking(find_firmware).await?? {
         spec.firmware.push(put_image(store, id, &name, &bytes).await?);
     }
