@@ -12,7 +12,6 @@ pub use jobs::user_work;
 use crate::cold;
 use crate::exit::{NO_QUORUM, USAGE, coded};
 use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
-use crate::serve::find_qemu_builds;
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
@@ -21,10 +20,12 @@ use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certifi
 use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
 use heddle_link::tls::Credentials;
+use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::worker::{NodeConfig, Worker};
 use heddle_node::xdg::{self, BaseDir};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
+use heddle_proto::v1::node_client::NodeClient;
 use heddle_storage::{Replica, ReplicaConfig};
 use heddle_store::StoreClient;
 use rustix::fs::{FlockOperation, flock};
@@ -115,6 +116,17 @@ impl Cluster {
     /// Returns whether this is an embedded cluster, which stops when the last process that uses it exits.
     pub fn is_embedded(&self) -> bool {
         self.file.coordinator.starts_with("unix:")
+    }
+
+    /// Makes the node of an embedded cluster probe every QEMU, so that the coordinator's list of its builds is
+    /// complete. That node otherwise probes a QEMU only when a job needs it.
+    pub async fn probe_all_emulators(&self) -> Result<()> {
+        if self.is_embedded() {
+            // If the call fails, for example during a takeover, the list has only the builds found so far.
+            let _status =
+                NodeClient::new(connect(&self.file.coordinator)?).status(v1::NodeStatusRequest {}).await;
+        }
+        Ok(())
     }
 
     /// Connects to the cluster that `heddle up` runs in `dir`.
@@ -246,15 +258,22 @@ impl Cluster {
             coordinator: address.clone(),
             address,
             offers_planted: true,
-            qemu: find_qemu_builds(&[]).await,
+            qemu: QemuOffer::on_demand(),
             emulators: None,
             memory_mib: None,
         })?;
+        let finder = worker.clone();
+        coordinator.set_build_finder(move |names| {
+            let worker = finder.clone();
+            async move { worker.find_builds(&names).await }
+        });
         let routes = worker.add_to(coordinator.add_to(replica.add_to(Routes::default())));
         tokio::spawn(serve(Listener::Unix(listener), routes));
         let running = worker.clone();
         tokio::spawn(async move { running.run().await });
         wait_ready(&file, 1, Duration::from_secs(20)).await?;
+        let resuming = coordinator.clone();
+        tokio::spawn(async move { resuming.find_builds_of_unfinished_work().await });
         let cluster = Cluster::new(
             file,
             outbox_dir,
@@ -339,8 +358,9 @@ pub fn is_url(text: &str) -> bool {
 
 /// Returns Heddle's directory in the user's XDG data directory.
 fn data_dir() -> Result<PathBuf> {
-    xdg::heddle_dir(BaseDir::Data)
-        .context("cannot find a data directory, because neither XDG_DATA_HOME nor HOME is set")
+    xdg::heddle_dir(BaseDir::Data).context(
+        "cannot find a data directory, because this user has no home directory; set XDG_DATA_HOME or HOME",
+    )
 }
 
 /// Waits until the coordinator answers and reports at least `nodes` ready nodes.

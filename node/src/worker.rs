@@ -10,7 +10,7 @@ use crate::backend::{Emulators, TaskContext};
 use crate::control::Control;
 use crate::guest::GuestConsoles;
 use crate::qemu::doctor::Unsupported;
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::slots::Slots;
 use anyhow::{Context, Result};
@@ -66,7 +66,7 @@ pub struct NodeConfig {
     /// Whether the node offers builds with an injected fault. They are only for tests and demos.
     pub offers_planted: bool,
     /// The installed QEMU builds that the node offers.
-    pub qemu: Vec<QemuBuild>,
+    pub qemu: QemuOffer,
     /// Selects, by label, the uploaded emulators that the node runs. With `None`, it runs no uploaded emulator.
     pub emulators: Option<Selector>,
     /// The memory that all tasks together may use, in MiB. `None` means the host's memory.
@@ -82,7 +82,7 @@ impl NodeConfig {
         let uploaded = self.emulators.as_ref().map(|_| BROUGHT.to_string());
         machines()
             .chain(faulty)
-            .chain(self.qemu.iter().map(|build| build.name.clone()))
+            .chain(self.qemu.names())
             .chain(uploaded)
             .chain([ARCHIVER.to_string()])
             .collect()
@@ -91,8 +91,7 @@ impl NodeConfig {
     /// Returns the names that the node offers but `heddle get nodes` does not list: those that release 0.4.0 may have
     /// given to the node's QEMU builds, and [`FOLLOWER`].
     fn former_builds(&self) -> Vec<String> {
-        let former = self.qemu.iter().flat_map(|build| build.former_names.iter().cloned());
-        former.chain([FOLLOWER.to_string()]).collect()
+        self.qemu.former_names().into_iter().chain([FOLLOWER.to_string()]).collect()
     }
 }
 
@@ -118,6 +117,8 @@ pub struct Worker {
     is_leaving: Arc<AtomicBool>,
     /// The progress of the replays that the shutdown interrupted.
     handed_off: Arc<Mutex<Vec<v1::GivenBack>>>,
+    /// Held during a heartbeat, so that an older list of builds cannot overtake a newer one.
+    heartbeat_lock: Arc<tokio::sync::Mutex<()>>,
     ready: watch::Sender<Ready>,
 }
 
@@ -144,6 +145,7 @@ impl Worker {
             followers: Arc::new(Semaphore::new(config.slots.max(1) as usize)),
             is_leaving: Arc::default(),
             handed_off: Arc::default(),
+            heartbeat_lock: Arc::default(),
             ready: watch::channel(Err("the node has just started".into())).0,
             config: Arc::new(config),
         })
@@ -163,12 +165,31 @@ impl Worker {
     #[boxed]
     pub async fn run(&self) {
         let mut loops = JoinSet::new();
-        for _ in 0..self.config.slots.max(1) {
-            loops.spawn(self.clone().lease_loop());
+        let slots = self.config.slots.max(1);
+        for _ in 0..slots {
             loops.spawn(self.clone().lease_ahead_loop());
         }
         loops.spawn(self.clone().heartbeat_loop());
-        while loops.join_next().await.is_some() {}
+        // A waiting lease request cannot get a task for a build that was found after it was sent, and
+        // cancelling the request could lose a task. So each change of the offer starts new loops, and the old
+        // ones end by themselves.
+        let mut offer = self.config.qemu.subscribe();
+        loop {
+            for _ in 0..slots {
+                let offer = offer.clone();
+                loops.spawn(self.clone().lease_loop(move || offer.has_changed().unwrap_or(true)));
+            }
+            offer.changed().await.expect("the node's configuration holds the sender");
+            while loops.try_join_next().is_some() {}
+        }
+    }
+
+    /// Looks for the QEMU builds with these names, and tells the coordinator what the node now offers.
+    pub async fn find_builds(&self, names: &[String]) -> Result<(), Status> {
+        for name in names {
+            self.config.qemu.find(name).await;
+        }
+        self.announce().await
     }
 }
 
@@ -185,6 +206,9 @@ impl Node for Worker {
     }
 
     async fn status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatus>, Status> {
+        if self.config.qemu.find_all().await {
+            self.announce().await?;
+        }
         Ok(Response::new(v1::NodeStatus {
             name: self.config.name.clone(),
             builds: self.config.builds(),

@@ -14,11 +14,17 @@ pub enum BaseDir {
     Cache,
 }
 
-/// Returns the directory `heddle` in `base`, or `None` if neither its variable nor `HOME` is set.
+/// Returns the directory `heddle` in `base`, or `None` if its variable is not set and the user has no home
+/// directory.
 ///
 /// An empty variable counts as unset, as the XDG specification requires.
 pub fn heddle_dir(base: BaseDir) -> Option<PathBuf> {
-    resolve(base, |name| std::env::var_os(name))
+    resolve(base, |name| if name == "HOME" { home_dir().map(Into::into) } else { std::env::var_os(name) })
+}
+
+/// Returns `$HOME`, or the user's home directory from the password database if that variable is not set.
+pub fn home_dir() -> Option<PathBuf> {
+    std::env::home_dir().filter(|dir| !dir.as_os_str().is_empty())
 }
 
 fn resolve(base: BaseDir, environment: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {

@@ -5,6 +5,7 @@ use crate::exit::{USAGE, coded};
 use anyhow::{Result, bail};
 use heddle_link::serve::serve_when_ready;
 use heddle_link::tls;
+use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::worker::{NodeConfig, Worker};
 use heddle_proto::selector::Selector;
 use heddle_proto::v1::node_server;
@@ -55,7 +56,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         coordinator,
         address,
         offers_planted: offer_planted,
-        qemu: find_qemu_builds(&qemu).await,
+        qemu: QemuOffer::fixed(find_qemu_builds(&qemu).await),
         emulators,
         memory_mib: memory,
     })?;

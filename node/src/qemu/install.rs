@@ -1,8 +1,12 @@
 //! Finds and identifies QEMU programs: those installed on this host and those that users upload.
 
 pub mod builds;
-mod discovery;
+mod cache;
+pub mod discovery;
 pub mod firmware;
 mod modules;
+pub mod offer;
+mod probe;
+mod search;
 pub mod stand_in;
 pub mod uploaded;

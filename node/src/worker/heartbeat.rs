@@ -13,26 +13,39 @@ const HANDOFF_POLL: Duration = Duration::from_millis(5);
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Worker {
-    /// Sends heartbeats forever, and cancels the tasks that the coordinator lists in its replies.
+    /// Sends heartbeats forever.
     pub(super) async fn heartbeat_loop(self) {
-        let mut coordinator = self.context.coordinator.clone();
         loop {
-            let reply = coordinator.heartbeat(self.heartbeat()).await;
+            let reply = self.send_heartbeat().await;
             let not_ready =
                 |status: &Status| format!("the node waits for a coordinator: {}", status.message());
             self.ready.send_modify(|ready| *ready = reply.as_ref().map(drop).map_err(not_ready));
             let mut interval = RETRY_DELAY;
             if let Ok(reply) = reply {
-                let reply = reply.into_inner();
-                for key in reply.cancelled {
-                    if let Some(control) = self.running.lock().get(&key) {
-                        control.cancel.store(true, Ordering::Relaxed);
-                    }
-                }
                 interval = Duration::from_millis((reply.lease_ms / 4).clamp(20, 5000));
             }
             tokio::time::sleep(interval).await;
         }
+    }
+
+    /// Tells the coordinator which builds the node offers, without waiting for the next periodic heartbeat.
+    pub(super) async fn announce(&self) -> Result<(), Status> {
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return Err(Status::unavailable("the node is shutting down"));
+        }
+        self.send_heartbeat().await.map(drop)
+    }
+
+    /// Sends one heartbeat, and cancels the tasks that the coordinator lists in its reply.
+    async fn send_heartbeat(&self) -> Result<v1::HeartbeatReply, Status> {
+        let _guard = self.heartbeat_lock.lock().await;
+        let reply = self.context.coordinator.clone().heartbeat(self.heartbeat()).await?.into_inner();
+        for key in &reply.cancelled {
+            if let Some(control) = self.running.lock().get(key) {
+                control.cancel.store(true, Ordering::Relaxed);
+            }
+        }
+        Ok(reply)
     }
 
     /// Stops leasing tasks and returns the running ones to the coordinator. Call this before the node shuts down.

@@ -25,11 +25,11 @@ const TASKS_PER_LEASE_MAX: u32 = 64;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Worker {
-    /// Leases and runs tasks forever. The worker runs one such loop for each slot.
-    pub(super) async fn lease_loop(self) {
+    /// Leases and runs tasks until `is_replaced` returns true. The worker runs one such loop for each slot.
+    pub(super) async fn lease_loop(self, is_replaced: impl Fn() -> bool) {
         let mut pending_report = None;
         let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY);
-        loop {
+        while !is_replaced() {
             if self.lease_and_run(LEASE_WAIT, &mut pending_report).await.is_err() {
                 backoff.wait().await;
             }

@@ -1,28 +1,27 @@
 //! Identifies QEMU builds. Each build is named after its architecture, its version and the hash of its
 //! executable.
 
-use crate::qemu::install::discovery;
-use crate::qemu::install::firmware;
+use crate::qemu::install::{cache, discovery, firmware, probe, search};
 use crate::qemu::process::Launch;
-use crate::qemu::process::ring::{Mode, Ring, write_tap};
+use crate::qemu::process::ring::Mode;
 use crate::qemu::process::scratch::Scratch;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use heddle_proto::Hash;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fs::{File, Metadata};
-use std::io::Read;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 /// The file extensions that release 0.4.0 treated as firmware.
 const FIRMWARE: [&str; 4] = ["bin", "rom", "elf", "img"];
 /// The size of the largest file that release 0.4.0 treated as firmware.
 const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
 pub use heddle_proto::qemu::BUILD_PREFIX as PREFIX;
+pub use search::{PROBE_VARIABLE, STAND_IN_ANSWER, find};
 
 /// A QEMU build that can run on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,10 +29,13 @@ pub struct QemuBuild {
     /// The name, `qemu-ARCH-VERSION-HASH`, which is the same on every host with this executable. It does not
     /// depend on the firmware, because recordings include their firmware.
     pub name: String,
-    /// The names that recordings made by release 0.4.0 may use for this build.
+    /// The names that recordings made by release 0.4.0 may use for this build. Computing them reads
+    /// all firmware, so the list is empty until a command needs it.
     pub former_names: Vec<String>,
     /// The hash of the executable.
-    hash: Hash,
+    pub(super) hash: Hash,
+    /// The versioned name of each machine type and alias. The empty key stands for the default machine type.
+    pub(super) machine_types: BTreeMap<String, String>,
     /// The directories in which QEMU searches for firmware.
     pub firmware: Vec<PathBuf>,
     /// The paths that this QEMU needs to read, in addition to the system's programs and libraries.
@@ -65,6 +67,7 @@ impl QemuBuild {
             name: name.into(),
             former_names: vec![],
             hash: Hash::ZERO,
+            machine_types: BTreeMap::new(),
             firmware: vec![],
             readable: vec![],
             program,
@@ -107,71 +110,31 @@ impl QemuBuild {
         })
     }
 
-    /// Identifies a QEMU by running it with `--version`. The run also reveals which executable a wrapper
-    /// script starts.
+    /// Identifies the QEMU that `program` refers to; see [`find`]. The result is cached until the QEMU or its
+    /// firmware changes.
     pub fn probe(program: &Path) -> Result<QemuBuild> {
-        let program = find(program)?;
-        let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
-        let ring_path = dir.path().join("ring");
-        let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
-        let output = Command::new(&program)
-            .arg("--version")
-            .env("LD_PRELOAD", write_tap(dir.path())?)
-            .env("HEDDLE_TAP_RING", &ring_path)
-            .stdin(Stdio::null())
-            .output()
-            .with_context(|| format!("cannot start {}", program.display()))?;
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = stdout
-            .lines()
-            .next()
-            .and_then(|line| line.strip_prefix("QEMU emulator version "))
-            .and_then(|rest| rest.split_whitespace().next())
-            .with_context(|| {
-                format!("`{} --version` did not print a QEMU version: {stdout:?}", program.display())
-            })?;
-        let mut binary = ring.program()?;
-        let is_tapped = !binary.as_os_str().is_empty();
-        if !is_tapped {
-            let mut magic = [0; 4];
-            let read = File::open(&program).and_then(|mut file| file.read_exact(&mut magic));
-            ensure!(
-                read.is_ok() && magic == *b"\x7fELF",
-                "{} is not an ELF executable, and the QEMU that it starts does not load Heddle's tap library; specify that QEMU's executable directly",
-                program.display()
-            );
-            binary = program.clone();
-        }
-        let binary_name = binary.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // Take the architecture from the real executable's name, because a wrapper script can have any name.
-        let arch = binary_name.strip_prefix("qemu-system-").unwrap_or("unknown").to_string();
-        let bytes = std::fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?;
-        let firmware = firmware::directories(&program)?;
-        let mut build = QemuBuild {
-            name: String::new(),
-            former_names: vec![],
-            hash: Hash::of(&bytes),
-            readable: readable(&program, &binary, &firmware),
-            firmware,
-            program,
-            binary,
-            binary_name,
-            arch,
-            version: version.to_string(),
-            is_tapped,
-            is_uploaded: false,
-        };
-        build.name = build.name_with_hash(build.hash);
-        Ok(build)
+        probe::first_real(search::candidates(program)?, probe::verified)
+            .unwrap_or_else(|| Err(search::not_found(program)))
     }
 
-    fn name_with_hash(&self, hash: Hash) -> String {
+    /// Returns whether `program` is a wrapper that starts another executable.
+    pub(super) fn is_wrapped(&self) -> bool {
+        self.program != self.binary
+    }
+
+    pub(super) fn name_with_hash(&self, hash: Hash) -> String {
         format!("{PREFIX}{}-{}-{}", self.arch, self.version, &hash.to_string()[..12])
     }
 
     /// Fills in the names that release 0.4.0 may have used for this build.
     pub(crate) fn with_former_names(mut self) -> Result<QemuBuild> {
-        self.former_names = former_names(&self)?;
+        if self.former_names.is_empty() {
+            let stamps = cache::stamps(&self);
+            self.former_names = former_names(&self)?;
+            if cache::get(&self.program).is_some_and(|cached| cached.name == self.name) {
+                cache::put(&self, stamps);
+            }
+        }
         Ok(self)
     }
 
@@ -192,21 +155,18 @@ impl QemuBuild {
     }
 
     /// Resolves a machine type alias to its versioned name. An empty `name` selects the default machine type.
-    pub fn machine_type(&self, name: &str) -> Result<String> {
-        let output = Command::new(&self.program)
-            .args(["-machine", "help"])
-            .stdin(Stdio::null())
-            .output()
-            .with_context(|| format!("cannot start {}", self.binary.display()))?;
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let found = stdout.lines().find_map(|line| {
-            let first = line.split_whitespace().next()?;
-            let is_wanted = if name.is_empty() { line.contains("(default)") } else { first == name };
-            let alias = line.split_once("(alias of ").and_then(|(_, rest)| rest.split(')').next());
-            is_wanted.then(|| alias.unwrap_or(first).to_string())
-        });
-        found.with_context(|| format!("{} has no machine type {name:?}", self.binary_name))
+    pub fn machine_type(&self, name: &str) -> Result<String, UnknownMachine> {
+        let unknown = || UnknownMachine { program: self.binary_name.clone(), name: name.into() };
+        self.machine_types.get(name).cloned().ok_or_else(unknown)
     }
+}
+
+/// The error for a machine type that QEMU does not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{program} has no machine type {name:?}")]
+pub struct UnknownMachine {
+    program: String,
+    name: String,
 }
 
 /// Returns the log format of a QEMU version.
@@ -253,60 +213,8 @@ fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
     Ok(times.iter().map(name).collect())
 }
 
-/// Returns the paths that a sandboxed QEMU must be able to read: its executable, libraries and firmware,
-/// including the targets of symbolic links.
-fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf> {
-    let mut readable = vec![program.to_path_buf(), binary.to_path_buf()];
-    // A QEMU that was unpacked from an archive has `bin`, `lib` and possibly a wrapper script in one
-    // directory. Let QEMU read that directory, unless it is or contains a general-purpose directory such as
-    // the user's home.
-    let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
-    let shared =
-        [std::env::var_os("HOME").map(PathBuf::from), Some(std::env::temp_dir()), Some("/usr/bin".into())];
-    let is_dedicated = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
-    let nearby = [program.parent(), binary.parent(), prefix].into_iter().flatten().filter(is_dedicated);
-    readable.extend(nearby.map(Path::to_path_buf));
-    readable.extend(firmware.iter().cloned());
-    readable.extend(libraries(binary));
-    readable.extend(firmware::files_in(firmware).iter().filter_map(|path| std::fs::canonicalize(path).ok()));
-    readable
-}
-
-/// Returns the directories of the shared libraries that `binary` links to.
-fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
-    let paths = loaded_by(binary, &BTreeSet::new());
-    paths
-        .iter()
-        .filter_map(|path| std::fs::canonicalize(path).ok()?.parent().map(Path::to_path_buf))
-        .collect()
-}
-
-/// Returns the paths of the dynamic loader and of the shared libraries that `binary` and `modules` need, as
-/// listed by the loader.
-pub(crate) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-    let mut command = Command::new(binary);
-    // Preload the modules, so that the loader also lists the libraries that they need. The loader then looks
-    // for those libraries in the search path of `binary`.
-    command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
-    let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null()).output();
-    let listing =
-        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
-}
-
-/// Returns the path of a QEMU program.
-pub fn find(program: &Path) -> Result<PathBuf> {
-    if program.components().count() > 1 {
-        return std::fs::canonicalize(program).with_context(|| format!("cannot find {}", program.display()));
-    }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file()).with_context(|| {
-        format!("{} is not on the PATH; on Debian: apt install qemu-system", program.display())
-    })
-}
-
 /// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
-/// is empty, offers all installed builds.
+/// is empty, offers all builds on the `PATH`.
 pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
     let (mut builds, mut warnings) = (vec![], vec![]);
     for program in named {
@@ -316,7 +224,7 @@ pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
         }
     }
     if named.is_empty() {
-        builds = discovery::installed();
+        builds = discovery::on_path(QemuBuild::with_former_names);
     }
     (builds, warnings)
 }

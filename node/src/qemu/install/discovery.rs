@@ -1,98 +1,86 @@
-//! Finds the QEMU programs on the `PATH`. Probing a program requires running it, so the result is cached
-//! until the program or its firmware changes.
+//! Finds the QEMU builds on this host: those on the `PATH`, and those that an earlier command was given by
+//! path.
 
-use crate::qemu::install::builds::QemuBuild;
-use crate::xdg::{BaseDir, heddle_dir};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use crate::qemu::install::builds::{PREFIX, QemuBuild};
+use crate::qemu::install::search::{self, file_name, is_elf};
+use crate::qemu::install::{cache, probe};
+use anyhow::Result;
+use std::collections::BTreeSet;
+use std::iter::once_with;
+use std::path::PathBuf;
 
 const PROGRAM: &str = "qemu-system-";
 /// The number of programs that are probed in parallel.
 const PARALLEL_PROBES: usize = 4;
 
-/// The cached result of probing a program.
-#[derive(Serialize, Deserialize)]
-struct CacheEntry {
-    /// The metadata of the program's files at the time of the probe.
-    stamps: Vec<String>,
-    build: QemuBuild,
+/// Returns the build that has `name` as its current or former name. Probes only programs that could be this
+/// build, and stops at the first that is.
+pub fn named(name: &str) -> Option<QemuBuild> {
+    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
+    let usual_name = format!("{PROGRAM}{arch}");
+    let remembered = once_with(|| {
+        let mut builds = cache::remembered();
+        builds.retain(|build| name.starts_with(&format!("{PREFIX}{}-", build.arch)));
+        builds.sort_by_key(|build| (!build.has_name(name), build.is_wrapped()));
+        builds.into_iter().map(|build| build.program)
+    });
+    // A link or a wrapper can have a name that does not match the architecture of its QEMU.
+    let may_match = |path: &PathBuf| {
+        let name = file_name(path);
+        !is_elf(path) || !name.starts_with(PROGRAM) || name.starts_with(&usual_name)
+    };
+    let others = once_with(|| program_names().into_iter().flat_map(|name| search::on_path(name.into())));
+    let mut tried = BTreeSet::new();
+    search::on_path(usual_name.clone().into())
+        .chain(remembered.flatten())
+        .chain(others.flatten().filter(may_match))
+        .filter(|program| tried.insert(program.clone()))
+        .filter_map(|program| probe::cached(&program).ok())
+        .find_map(|build| with_name(build, name))
 }
 
-/// Returns all working QEMU programs on the `PATH`, sorted by file name.
-pub(crate) fn installed() -> Vec<QemuBuild> {
-    let programs: Vec<PathBuf> = programs().into_values().collect();
+/// Returns `build` if `name` is one of its names. A former name differs from the current one only in its hash.
+fn with_name(build: QemuBuild, name: &str) -> Option<QemuBuild> {
+    if build.has_name(name) {
+        return Some(build);
+    }
+    if build.name.rsplit_once('-')?.0 != name.rsplit_once('-')?.0 {
+        return None;
+    }
+    build.with_former_names().ok().filter(|build| build.has_name(name))
+}
+
+/// Returns the builds on the `PATH`, followed by the other builds that earlier commands have used.
+pub(super) fn all() -> Vec<QemuBuild> {
+    let mut builds = on_path(Ok);
+    for remembered in cache::remembered() {
+        let build = probe::cached(&remembered.program).ok();
+        let new = build.filter(|build| builds.iter().all(|known| known.name != build.name));
+        builds.extend(new);
+    }
+    builds
+}
+
+/// Probes the first real QEMU of each name on the `PATH`, and applies `complete` to its build. Returns the
+/// working builds, sorted by file name.
+pub(super) fn on_path(complete: fn(QemuBuild) -> Result<QemuBuild>) -> Vec<QemuBuild> {
+    let probe_first = |name: &String| {
+        probe::first_real(search::on_path(name.into()), probe::cached)?.and_then(complete).ok()
+    };
     let mut builds = vec![];
-    for batch in programs.chunks(PARALLEL_PROBES) {
+    for batch in Vec::from_iter(program_names()).chunks(PARALLEL_PROBES) {
         std::thread::scope(|scope| {
-            let threads: Vec<_> = batch.iter().map(|program| scope.spawn(|| probe_cached(program))).collect();
+            let threads: Vec<_> = batch.iter().map(|name| scope.spawn(|| probe_first(name))).collect();
             builds.extend(threads.into_iter().filter_map(|handle| handle.join().ok().flatten()));
         });
     }
     builds
 }
 
-/// Returns the first QEMU program of each name on the `PATH`, as a shell would find it.
-fn programs() -> BTreeMap<String, PathBuf> {
-    let mut found = BTreeMap::new();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    for entry in
-        std::env::split_paths(&path).filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten()
-    {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // Skip variants such as `qemu-system-x86_64-microvm`, which is an x86_64 QEMU with fewer boards.
-        let is_target = name.strip_prefix(PROGRAM).is_some_and(|target| !target.contains('-'));
-        if is_target && entry.path().is_file() {
-            found.entry(name).or_insert_with(|| entry.path());
-        }
-    }
-    found
-}
-
-fn probe_cached(program: &Path) -> Option<QemuBuild> {
-    let cache_path = program.file_name().and_then(|name| Some(cache()?.join(name)));
-    let entry = cache_path
-        .as_ref()
-        .and_then(|cache_path| serde_json::from_slice::<CacheEntry>(&std::fs::read(cache_path).ok()?).ok());
-    if let Some(entry) =
-        entry.filter(|entry| entry.build.program == program && entry.stamps == stamps(&entry.build))
-    {
-        return Some(entry.build);
-    }
-    let build = QemuBuild::probe(program).and_then(QemuBuild::with_former_names).ok()?;
-    if let Some(cache_path) = cache_path {
-        let entry = CacheEntry { stamps: stamps(&build), build };
-        // If the cache cannot be written, the program is simply probed again next time.
-        let _ = write(&cache_path, &entry);
-        return Some(entry.build);
-    }
-    Some(build)
-}
-
-fn write(to: &Path, entry: &CacheEntry) -> std::io::Result<()> {
-    let dir = to.parent().unwrap_or(Path::new("."));
-    std::fs::create_dir_all(dir)?;
-    let new = tempfile::NamedTempFile::new_in(dir)?;
-    serde_json::to_writer(&new, entry)?;
-    new.persist(to)?;
-    Ok(())
-}
-
-/// Returns values that change whenever one of the build's files changes. They include Heddle's version,
-/// because another version may probe for more details.
-fn stamps(build: &QemuBuild) -> Vec<String> {
-    let stamp = |path: &Path| match std::fs::metadata(path) {
-        Ok(metadata) => {
-            format!("{} {} {} {}", metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec())
-        }
-        Err(_) => String::new(),
-    };
-    let files = [&build.program, &build.binary].into_iter().chain(&build.firmware).chain(&build.readable);
-    [env!("CARGO_PKG_VERSION").into()].into_iter().chain(files.map(|path| stamp(path))).collect()
-}
-
-/// Returns the directory that caches the results of probing QEMU programs.
-fn cache() -> Option<PathBuf> {
-    Some(heddle_dir(BaseDir::Cache)?.join("qemu"))
+/// Returns the file names of the QEMU programs on the `PATH`.
+fn program_names() -> BTreeSet<String> {
+    let directories = search::path_directories().into_iter().filter_map(|dir| std::fs::read_dir(dir).ok());
+    let names = directories.flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    // Skip variants such as `qemu-system-x86_64-microvm`, which is an x86_64 QEMU with fewer boards.
+    names.filter(|name| name.strip_prefix(PROGRAM).is_some_and(|target| !target.contains('-'))).collect()
 }

@@ -1,33 +1,105 @@
 //! Determines which firmware files QEMU loads implicitly, so that they can be stored with the recording.
 //!
-//! The set depends on the whole command line, so this module starts QEMU and observes which files it opens.
-//! Other files in the firmware directories cannot affect the guest.
+//! The set depends on the whole command line, so QEMU creates the machine once in a trial run. The names of
+//! the files are then cached for similar command lines. Their contents are read again for every recording.
 
+mod similar;
+mod trial;
+
+pub use trial::MachineError;
+
+use crate::input_file;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::search::probe_command;
 use crate::qemu::process::scratch::Scratch;
-use crate::qemu::process::{Launch, Process};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
-use rustix::fs::inotify::{CreateFlags, Reader, WatchFlags, add_watch, init};
-use rustix::io::Errno;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::mem::MaybeUninit;
+use heddle_qemu::command::{HostArgument, Plan};
+use rustix::fs::{Access, access};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
-/// The size of the buffer for inotify events.
-const EVENTS_BYTES: usize = 16 << 10;
-/// The maximum size of a firmware file that QEMU loads without being told to. Larger files in the firmware
-/// directories are flash images, which QEMU loads only if the command line names them.
-const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
+/// The directories in which QEMU searches for firmware during one run.
+pub struct SearchPath {
+    /// The directories that the run adds with `-L`.
+    added: Vec<PathBuf>,
+    /// All directories, in search order.
+    all: Vec<PathBuf>,
+}
 
-/// Returns the directories in which `program` searches for firmware, in search order.
-pub fn directories(program: &Path) -> Result<Vec<PathBuf>> {
-    let output = Command::new(program)
+impl SearchPath {
+    /// Returns the search path of `build` when it runs `plan`.
+    pub fn new(build: &QemuBuild, plan: &Plan) -> Result<SearchPath> {
+        let added = plan.live.iter().filter_map(|argument| match argument {
+            HostArgument::Append(option, dir) if option == "L" => Some(PathBuf::from(dir)),
+            _ => None,
+        });
+        let added: Vec<PathBuf> = added.collect();
+        // A wrapper may put its own directories first.
+        let all = match build.is_wrapped() && !added.is_empty() {
+            true => directories(&build.program, &added)?,
+            false => [&added[..], &build.firmware].concat(),
+        };
+        Ok(SearchPath { added, all })
+    }
+
+    /// Returns the file that QEMU loads when it looks for the firmware `name`.
+    pub fn find(&self, name: &Path) -> Option<PathBuf> {
+        let mut paths = self.all.iter().map(|dir| dir.join(name));
+        paths.find(|path| access(path, Access::READ_OK).is_ok())
+    }
+
+    /// Returns the `-L` options that give QEMU this search path.
+    fn arguments(&self) -> Vec<String> {
+        self.added.iter().flat_map(|dir| ["-L".into(), dir.display().to_string()]).collect()
+    }
+
+    /// Returns the files in the directories, except for the working directory, which mostly has other files.
+    fn firmware_files(&self) -> Vec<PathBuf> {
+        let working_dir = std::env::current_dir().ok();
+        files_in(self.all.iter().filter(|dir| Some(*dir) != working_dir.as_ref()))
+    }
+}
+
+/// Returns the name and contents of each firmware file that `build` loads while creating the machine in
+/// `spec`, which was made from `plan`. `scratch` must hold the machine's files. The guest is not started.
+///
+/// Fails with [`MachineError`] if QEMU rejects the machine. A machine that differs from an earlier one only in
+/// the contents of its files is not tried again, so QEMU may still reject it when the recording starts.
+pub fn find_loaded(
+    build: &QemuBuild,
+    spec: &QemuSpec,
+    plan: &Plan,
+    scratch: Scratch,
+) -> Result<Vec<(String, Bytes)>> {
+    let search_path = SearchPath::new(build, plan)?;
+    let key = similar::key(build, spec, plan, &search_path);
+    let names = match key.and_then(similar::get) {
+        Some(names) if names.iter().all(|name| search_path.find(name.as_ref()).is_some()) => names,
+        _ => {
+            let mut names = trial::loaded_names(build, spec, &search_path, scratch)?;
+            // Newer QEMUs look for device trees in a subdirectory, which a recording cannot represent.
+            names.retain(|name| !name.contains('/') && search_path.find(name.as_ref()).is_some());
+            if let Some(key) = key {
+                similar::put(key, &names);
+            }
+            names
+        }
+    };
+    let read = |name: String| {
+        let path =
+            search_path.find(name.as_ref()).with_context(|| format!("cannot find the firmware {name}"))?;
+        Ok((name, input_file::read(&path)?.into()))
+    };
+    names.into_iter().map(read).collect()
+}
+
+/// Returns the directories in which `program` searches for firmware if it is given `added` with `-L`, in
+/// search order.
+pub(super) fn directories(program: &Path, added: &[PathBuf]) -> Result<Vec<PathBuf>> {
+    let output = probe_command(program)
+        .args(added.iter().flat_map(|dir| [Path::new("-L"), dir]))
         .args(["-L", "help"])
-        .stdin(Stdio::null())
         .output()
         .with_context(|| format!("cannot start {}", program.display()))?;
     ensure!(output.status.success(), "cannot find QEMU's firmware: `{} -L help` failed", program.display());
@@ -36,7 +108,7 @@ pub fn directories(program: &Path) -> Result<Vec<PathBuf>> {
 
 /// Returns the files in `directories`, sorted by name within each directory. Symbolic links to files are
 /// included.
-pub fn files_in(directories: &[PathBuf]) -> Vec<PathBuf> {
+pub(super) fn files_in<'a>(directories: impl IntoIterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
     let mut files = vec![];
     for directory in directories {
         let Ok(entries) = std::fs::read_dir(directory) else { continue };
@@ -45,60 +117,4 @@ pub fn files_in(directories: &[PathBuf]) -> Vec<PathBuf> {
         files.extend(paths.into_iter().filter(|path| path.is_file()));
     }
     files
-}
-
-/// Returns the name and contents of each firmware file that `build` opens while creating the machine in
-/// `spec`. `scratch` must hold the machine's files. The guest is not started.
-pub fn find_loaded(build: &QemuBuild, spec: &QemuSpec, mut scratch: Scratch) -> Result<Vec<(String, Bytes)>> {
-    // Watch private copies of the files, because other QEMU processes on this host may open the originals.
-    let mut files: BTreeMap<String, Bytes> = BTreeMap::new();
-    for path in files_in(&build.firmware) {
-        let bytes = std::fs::metadata(&path).map_or(u64::MAX, |metadata| metadata.len());
-        if let (Some(name), true) = (path.file_name().and_then(OsStr::to_str), bytes <= FIRMWARE_BYTES_MAX)
-            && !files.contains_key(name)
-        {
-            let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            files.insert(name.into(), content.into());
-        }
-    }
-    let files: Vec<(String, Bytes)> = files.into_iter().collect();
-    let dir = scratch.put_firmware(&files)?;
-    let watch = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).context("cannot watch the firmware")?;
-    add_watch(&watch, &dir, WatchFlags::OPEN).context("cannot watch the firmware")?;
-    let make_machine = |program, ring| {
-        let ring = scratch.path().join(ring);
-        let mut process = Process::start(Launch {
-            program,
-            ring,
-            is_stopped: true,
-            ..build.launch_for_recording(spec, &scratch)?
-        })?;
-        // QEMU answers from its main loop, which starts only after the machine has been created.
-        let Err(error) = process.qmp().and_then(|mut qmp| qmp.status()) else { return Ok(()) };
-        match (process.wait_after_monitor_failure()?, process.read_stderr()) {
-            (None, _) => Err(error),
-            (_, stderr) if stderr.contains("for 'smp'") => {
-                bail!("this board has several CPUs, but QEMU can record only one; choose another board")
-            }
-            (Some(status), stderr) => bail!("QEMU cannot create this machine ({status}): {stderr}"),
-        }
-    };
-    make_machine(&build.program, "ring")?;
-    if build.program != build.binary {
-        // A wrapper script may make QEMU search its own firmware directories before the watched directory,
-        // and then no file access is observed. Therefore also run the real executable. Ignore a failure,
-        // because the executable may not work without the wrapper.
-        let _ran = make_machine(&build.binary, "second-ring");
-    }
-    let mut opened = BTreeSet::new();
-    let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];
-    let mut events = Reader::new(&watch, &mut buffer);
-    loop {
-        match events.next() {
-            Ok(event) => opened.extend(event.file_name().map(|name| name.to_string_lossy().into_owned())),
-            Err(Errno::AGAIN) => break,
-            Err(error) => return Err(error).context("cannot watch the firmware"),
-        }
-    }
-    Ok(files.into_iter().filter(|(name, _)| opened.contains(name)).collect())
 }

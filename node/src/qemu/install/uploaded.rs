@@ -13,8 +13,9 @@
 
 use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
-use crate::qemu::install::builds::{QemuBuild, loaded_by};
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::modules;
+use crate::qemu::install::probe::loaded_by;
 use crate::qemu::process::namespace::write_launch_script;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;

@@ -3,12 +3,14 @@
 use crate::input_file;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::initial_state;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_qemu::command::{self, Plan, PlanMode, StateSource, Target};
-use std::path::Path;
+use heddle_qemu::command::{self, HostArgument, Plan, PlanMode, StateSource, Target};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 /// A parsed and validated command line, together with the QEMU build that it runs.
 pub struct Planned {
@@ -18,6 +20,15 @@ pub struct Planned {
     pub plan: Plan,
     /// The temporary directory that holds any flattened disks and the extracted initial state.
     pub temp_dir: Option<Temporary>,
+}
+
+/// The error for a file or disk image on the command line that does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {}: {reason}", path.display())]
+pub struct MissingFile {
+    /// The path as the command line gives it.
+    pub path: PathBuf,
+    reason: std::io::Error,
 }
 
 /// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
@@ -34,6 +45,7 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     );
     let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
     let mut plan = command::plan(arguments, target)?;
+    resolve_files(&build, &mut plan)?;
     for (number, path) in plan.files.iter().enumerate() {
         let placeholder = format!("{{file:{number}}}");
         input_file::validate(path)?;
@@ -64,4 +76,43 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
         plan.start_state = Some(StateSource::File(path));
     }
     Ok(Planned { build, plan, temp_dir: made })
+}
+
+/// Finds the files of `plan` where QEMU would find them. Fails with [`MissingFile`] if one does not exist.
+fn resolve_files(build: &QemuBuild, plan: &mut Plan) -> Result<()> {
+    // QEMU looks for firmware in its working directory first, but Heddle runs it in a scratch directory.
+    if let Some(dir) = std::env::current_dir().ok().and_then(|dir| dir.into_os_string().into_string().ok()) {
+        plan.live.insert(0, HostArgument::Append("L".into(), dir));
+    }
+    for number in 0..plan.files.len() {
+        let path = &plan.files[number];
+        if !path.exists()
+            && is_firmware(&plan.arguments, number)
+            && let Some(found) = SearchPath::new(build, plan)?.find(path)
+        {
+            plan.files[number] = found;
+        }
+    }
+    // The path of a `fat:` disk names a directory, in a syntax of its own.
+    let disks =
+        plan.disks.iter().map(|disk| &disk.path).filter(|path| !path.to_string_lossy().starts_with("fat:"));
+    for path in plan.files.iter().chain(disks) {
+        if let Err(reason) = path.metadata()
+            && reason.kind() == ErrorKind::NotFound
+        {
+            return Err(MissingFile { path: path.clone(), reason }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether QEMU searches its firmware directories for the file with this number.
+fn is_firmware(arguments: &[String], number: usize) -> bool {
+    let placeholder = format!("{{file:{number}}}");
+    arguments.windows(2).any(|pair| match pair[0].as_str() {
+        "-bios" | "-dtb" | "-option-rom" => pair[1].contains(&placeholder),
+        _ => ["romfile", "firmware", "dtb", "splash"]
+            .iter()
+            .any(|key| pair[1].contains(&format!("{key}={placeholder}"))),
+    })
 }

@@ -1,0 +1,85 @@
+//! The installed QEMU builds that a worker node offers.
+
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::{cache, discovery};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+/// The installed QEMU builds that a node offers. Clones share the list.
+#[derive(Clone, Debug)]
+pub struct QemuOffer {
+    builds: watch::Sender<Vec<QemuBuild>>,
+    is_on_demand: bool,
+}
+
+impl QemuOffer {
+    /// Offers exactly these builds.
+    pub fn fixed(builds: Vec<QemuBuild>) -> QemuOffer {
+        QemuOffer { builds: watch::Sender::new(builds), is_on_demand: false }
+    }
+
+    /// Offers any build on this host, but probes a build only when it is asked for.
+    pub fn on_demand() -> QemuOffer {
+        QemuOffer { builds: watch::Sender::new(vec![]), is_on_demand: true }
+    }
+
+    /// Returns the current names of the builds that have been found.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.builds.borrow().iter().map(|build| build.name.clone()).collect()
+    }
+
+    /// Returns the names that release 0.4.0 may have given to the builds that have been found.
+    pub(crate) fn former_names(&self) -> Vec<String> {
+        self.builds.borrow().iter().flat_map(|build| build.former_names.clone()).collect()
+    }
+
+    /// Returns a receiver that is notified when the offer gains a name.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Vec<QemuBuild>> {
+        self.builds.subscribe()
+    }
+
+    /// Returns the build that has `name` as its current or former name. An on-demand offer searches the host
+    /// if necessary, and adds the build that it finds.
+    pub(crate) async fn find(&self, name: &str) -> Option<QemuBuild> {
+        let known = self.builds.borrow().iter().find(|build| build.has_name(name)).cloned();
+        if !self.is_on_demand {
+            return known;
+        }
+        let name = name.to_string();
+        // The user may have rebuilt or removed the program since it was found.
+        let is_current =
+            |build: &QemuBuild| cache::get(&build.program).is_some_and(|now| now.name == build.name);
+        let search = move || known.filter(is_current).or_else(|| discovery::named(&name));
+        let build = spawn_blocking(search).await.ok()??;
+        self.add(build.clone());
+        Some(build)
+    }
+
+    /// Adds every build on this host to an on-demand offer. Returns false if the offer is fixed.
+    pub(crate) async fn find_all(&self) -> bool {
+        if self.is_on_demand {
+            spawn_blocking(discovery::all)
+                .await
+                .unwrap_or_default()
+                .into_iter()
+                .for_each(|build| self.add(build));
+        }
+        self.is_on_demand
+    }
+
+    fn add(&self, mut build: QemuBuild) {
+        self.builds.send_if_modified(|builds| {
+            let Some(known) = builds.iter_mut().find(|known| known.name == build.name) else {
+                builds.push(build);
+                return true;
+            };
+            // Keep every former name, because a waiting job may need it.
+            let mut former_names = std::mem::take(&mut known.former_names);
+            build.former_names.retain(|name| !former_names.contains(name));
+            let has_new_name = !build.former_names.is_empty();
+            former_names.append(&mut build.former_names);
+            *known = QemuBuild { former_names, ..build };
+            has_new_name
+        });
+    }
+}

@@ -1,0 +1,180 @@
+//! Runs a QEMU program to learn its version, its executable, its firmware directories and its machine types.
+
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::search::{is_elf, is_stand_in_answer, probe_command};
+use crate::qemu::install::{cache, firmware};
+use crate::qemu::process::ring::{Mode, Ring, write_tap};
+use crate::xdg;
+use anyhow::{Context, Result, bail, ensure};
+use heddle_proto::Hash;
+use heddle_qemu::log::Dialect;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// The error for a program that calls `heddle record qemu` instead of running QEMU.
+#[derive(Debug, thiserror::Error)]
+#[error("the program is a stand-in for QEMU")]
+struct StandIn;
+
+/// Applies `probe` to `programs` in order, and returns the result for the first that is not a stand-in.
+pub(super) fn first_real(
+    programs: impl Iterator<Item = PathBuf>,
+    probe: fn(&Path) -> Result<QemuBuild>,
+) -> Option<Result<QemuBuild>> {
+    programs
+        .map(|path| probe(&path))
+        .find(|result| !result.as_ref().is_err_and(|error| error.is::<StandIn>()))
+}
+
+/// Returns the build of `program`. Runs the program only if the cache has no valid entry.
+pub(super) fn cached(program: &Path) -> Result<QemuBuild> {
+    if let Some(build) = cache::get(program) {
+        return Ok(build);
+    }
+    // Many recorders may start at once, and only one needs to probe. A script gets no lock, because it might
+    // call Heddle, which would then wait for the same lock.
+    let _lock = is_elf(program).then(|| cache::lock(program));
+    cache::get(program).map_or_else(|| run(program), Ok)
+}
+
+/// Like [`cached`], but checks that a wrapper still starts the same QEMU with the same firmware directories.
+/// A wrapper can choose both from its environment, which the cache does not track.
+pub(super) fn verified(program: &Path) -> Result<QemuBuild> {
+    let Some(build) = cache::get(program).filter(QemuBuild::is_wrapped) else { return cached(program) };
+    let (listing, binary) = run_with_tap(program, &["-L", "help"])?;
+    let is_same =
+        binary.as_ref() == Some(&build.binary) && listing.lines().map(Path::new).eq(&build.firmware);
+    if is_same { Ok(build) } else { run(program) }
+}
+
+/// Probes `program`, and caches the result.
+fn run(program: &Path) -> Result<QemuBuild> {
+    let (stdout, tapped) = run_with_tap(program, &["--version"])?;
+    let version = stdout
+        .lines()
+        .next()
+        .and_then(|line| line.strip_prefix("QEMU emulator version "))
+        .and_then(|rest| rest.split_whitespace().next())
+        .with_context(|| {
+            format!("`{} --version` did not print a QEMU version: {stdout:?}", program.display())
+        })?;
+    let is_tapped = tapped.is_some();
+    ensure!(
+        is_tapped || is_elf(program),
+        "{} is not an ELF executable, and the QEMU that it starts does not load Heddle's tap library; specify that QEMU's executable directly",
+        program.display()
+    );
+    let binary = tapped.unwrap_or_else(|| program.into());
+    let binary_name = binary.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    std::thread::scope(|scope| {
+        let machines = scope.spawn(|| probe_command(program).args(["-machine", "help"]).output());
+        let firmware = firmware::directories(program, &[])?;
+        let mut build = QemuBuild {
+            name: String::new(),
+            former_names: vec![],
+            hash: Hash::ZERO,
+            machine_types: BTreeMap::new(),
+            readable: readable(program, &binary, &firmware),
+            firmware,
+            program: program.into(),
+            binary,
+            // Take the architecture from the real executable's name, because a wrapper can have any name.
+            arch: binary_name.strip_prefix("qemu-system-").unwrap_or("unknown").into(),
+            binary_name,
+            version: version.into(),
+            is_tapped,
+            is_uploaded: false,
+        };
+        let stamps = cache::stamps(&build);
+        let bytes = std::fs::read(&build.binary)
+            .with_context(|| format!("cannot read {}", build.binary.display()))?;
+        build.hash = Hash::of(&bytes);
+        build.name = build.name_with_hash(build.hash);
+        let machines = machines.join().expect("running a command does not panic");
+        let machines = machines.with_context(|| format!("cannot start {}", program.display()))?;
+        ensure!(
+            machines.status.success(),
+            "`{} -machine help` failed ({})",
+            program.display(),
+            machines.status
+        );
+        build.machine_types = parse_machine_types(&String::from_utf8_lossy(&machines.stdout));
+        cache::put(&build, stamps);
+        Ok(build)
+    })
+}
+
+/// Runs `program` with the tap preloaded. Returns its standard output and, if the tap was loaded, the path of
+/// the executable that a wrapper finally started.
+fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<PathBuf>)> {
+    let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
+    let ring_path = dir.path().join("ring");
+    let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
+    let output = probe_command(program)
+        .args(arguments)
+        .env("LD_PRELOAD", write_tap(dir.path())?)
+        .env("HEDDLE_TAP_RING", &ring_path)
+        .output()
+        .with_context(|| format!("cannot start {}", program.display()))?;
+    if is_stand_in_answer(&output.stdout) {
+        bail!(StandIn);
+    }
+    let binary = Some(ring.program()?).filter(|binary| !binary.as_os_str().is_empty());
+    Ok((String::from_utf8_lossy(&output.stdout).into_owned(), binary))
+}
+
+/// Parses the output of `-machine help` into the versioned name of each machine type. The empty key stands
+/// for the default.
+fn parse_machine_types(listing: &str) -> BTreeMap<String, String> {
+    let mut types = BTreeMap::new();
+    for line in listing.lines().filter(|line| !line.starts_with("Supported machines")) {
+        let Some(name) = line.split_whitespace().next() else { continue };
+        let alias = line.split_once("(alias of ").and_then(|(_, rest)| rest.split(')').next());
+        for key in [Some(name), line.contains("(default)").then_some("")].into_iter().flatten() {
+            types.entry(key.into()).or_insert_with(|| alias.unwrap_or(name).into());
+        }
+    }
+    types
+}
+
+/// Returns the paths that a sandboxed QEMU must be able to read: its executable, libraries and firmware,
+/// including the targets of symbolic links.
+fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf> {
+    let mut readable = vec![program.to_path_buf(), binary.to_path_buf()];
+    // A QEMU that was unpacked from an archive has `bin`, `lib` and possibly a wrapper script in one
+    // directory. Let QEMU read that directory, unless it is or contains a general-purpose directory such as
+    // the user's home.
+    let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
+    let shared = [xdg::home_dir(), Some(std::env::temp_dir()), Some("/usr/bin".into())];
+    let is_dedicated = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
+    let nearby = [program.parent(), binary.parent(), prefix].into_iter().flatten().filter(is_dedicated);
+    readable.extend(nearby.map(Path::to_path_buf));
+    readable.extend(firmware.iter().cloned());
+    readable.extend(libraries(binary));
+    readable.extend(firmware::files_in(firmware).iter().filter_map(|path| std::fs::canonicalize(path).ok()));
+    readable
+}
+
+/// Returns the directories of the shared libraries that `binary` links to.
+fn libraries(binary: &Path) -> BTreeSet<PathBuf> {
+    let paths = loaded_by(binary, &BTreeSet::new());
+    paths
+        .iter()
+        .filter_map(|path| std::fs::canonicalize(path).ok()?.parent().map(Path::to_path_buf))
+        .collect()
+}
+
+/// Returns the paths of the dynamic loader and of the shared libraries that `binary` and `modules` need, as
+/// listed by the loader.
+pub(super) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
+    let mut command = probe_command(binary);
+    // A static executable has no loader, and would start a guest without this argument.
+    command.arg("--version");
+    // Preload the modules, so that the loader also lists the libraries that they need. The loader then looks
+    // for those libraries in the search path of `binary`.
+    command.env("LD_PRELOAD", std::env::join_paths(modules).unwrap_or_default());
+    let output = command.env("LD_TRACE_LOADED_OBJECTS", "1").output();
+    let listing =
+        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
+}
