@@ -12,7 +12,7 @@ const RAM: u64 = 0x8000_0000;
 const RISCV: &str = "qemu-system-riscv64";
 const POWER_OFF: &str = "li t0, 0x100000\n li t1, 0x5555\n sw t1, 0(t0)\n 9: j 9b\n";
 
-/// An embedded cluster that sees only one QEMU, because it starts every QEMU that it sees.
+/// An embedded cluster with at most one QEMU on its `PATH`.
 struct Site {
     cluster: Embedded,
     tools: Assembler,

@@ -12,4 +12,5 @@ mod hunt;
 mod keep_last;
 mod late_timers;
 mod record_replay;
+mod startup;
 mod unreplayable_devices;
