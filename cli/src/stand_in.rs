@@ -18,18 +18,16 @@ pub mod recorder;
 pub mod report;
 pub mod script;
 
+use heddle_node::qemu::install::builds::{PROBE_VARIABLE, STAND_IN_ANSWER};
 use heddle_node::user_settings;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
-
-/// The variable that Heddle sets when it runs a program to find out whether that program is a real QEMU.
-const PROBE_VARIABLE: &str = "HEDDLE_PROBE";
 
 /// Answers a probe, and returns whether there was one. A wrapper that calls Heddle must not be taken for a real QEMU.
 pub fn answer_probe() -> bool {
     let is_probe = std::env::var_os(PROBE_VARIABLE).is_some();
     if is_probe {
-        println!("heddle stand-in");
+        println!("{STAND_IN_ANSWER}");
     }
     is_probe
 }

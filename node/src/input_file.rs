@@ -16,13 +16,6 @@ pub struct BadFile {
     reason: String,
 }
 
-impl BadFile {
-    /// Returns whether the file does not exist.
-    pub fn is_missing(&self) -> bool {
-        !self.path.exists()
-    }
-}
-
 fn file_error(path: &Path, reason: impl ToString) -> BadFile {
     BadFile { path: path.into(), reason: reason.to_string() }
 }

@@ -16,8 +16,8 @@ use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
-use heddle_node::input_file::BadFile;
-use heddle_node::qemu::record::{self, Caller, Planned, QemuExit, QemuRequest};
+use heddle_node::qemu::install::builds::UnknownMachine;
+use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest};
 use heddle_proto::run::RunOptions;
 use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
@@ -298,8 +298,7 @@ impl Recorder {
             return self.link.fail(&reason);
         }
         self.pid_file.lock().take();
-        // Plain QEMU cannot run a guest either if a file is missing, and harnesses expect its message.
-        let is_invalid = error.downcast_ref::<BadFile>().is_some_and(BadFile::is_missing);
+        let is_invalid = fails_on_plain_qemu(error);
         if self.script.settings.is_strict && !is_invalid {
             report(State::Refused);
             return self.link.fail(&reason);
@@ -307,4 +306,12 @@ impl Recorder {
         report(if is_invalid { State::Invalid } else { State::Unrecorded });
         self.link.send(Message::RunPlain);
     }
+}
+
+/// Returns whether plain QEMU is certain to reject the command line too. Harnesses provoke such errors on purpose, and
+/// expect QEMU's message.
+fn fails_on_plain_qemu(error: &anyhow::Error) -> bool {
+    // With these characters, a name may be a URL or a list that only QEMU understands.
+    let is_plain_path = |file: &MissingFile| !file.path.to_string_lossy().contains([':', ',', ' ']);
+    error.is::<UnknownMachine>() || error.downcast_ref().is_some_and(is_plain_path)
 }
