@@ -238,10 +238,11 @@ impl Emulator {
         self.has_ended = true;
     }
 
-    /// Ends the replay with the error `reason` instead of a verdict.
+    /// Ends the execution with the error `reason`. A replay has no verdict, and a recording logs no more events.
     pub fn abort(&mut self, reason: &str) {
-        if let Log::Replayer(replayer) = &mut self.log {
-            replayer.finish(ReplayEnd::Failed(reason.into()));
+        match &mut self.log {
+            Log::Recorder(recorder) => drop(recorder.failure.get_or_insert_with(|| reason.into())),
+            Log::Replayer(replayer) => replayer.finish(ReplayEnd::Failed(reason.into())),
         }
         self.has_ended = true;
     }
@@ -318,7 +319,9 @@ impl Emulator {
                 Body::Qemu(body) => self.machine.receive(body),
                 _ => false,
             };
-            if has_run {
+            if let Some(error) = self.machine.disk_error() {
+                return self.abort(&error);
+            } else if has_run {
                 self.add_to_checks(&event);
                 self.feed_entropy(world);
             } else {

@@ -31,7 +31,11 @@ pub fn disk() -> Vec<u8> {
 
 /// Returns the default guest's kernel and disk images.
 pub fn images() -> Images {
-    Images { kernel: Some(Bytes::from(LOOM_ELF)), drives: vec![Bytes::from(disk())], ..Images::default() }
+    Images {
+        kernel: Some(Bytes::from(LOOM_ELF)),
+        drives: vec![Bytes::from(disk()).into()],
+        ..Images::default()
+    }
 }
 
 /// Returns the default guest's machine configuration. It identifies each image by name and hash only, and

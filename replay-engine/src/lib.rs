@@ -25,6 +25,7 @@ pub mod replay;
 pub mod replayer;
 pub mod role;
 pub mod schedule;
+mod sparse_tree;
 pub mod standalone;
 pub mod state;
 pub mod stored;

@@ -212,7 +212,7 @@ impl PageTree {
 }
 
 /// Parses a node's block, which must contain exactly `count` hashes.
-fn parse_node(block: &[u8], count: usize) -> Result<Vec<Hash>, String> {
+pub(crate) fn parse_node(block: &[u8], count: usize) -> Result<Vec<Hash>, String> {
     if block.len() != count * 32 {
         return Err(format!("a page tree node has {} bytes, expected {}", block.len(), count * 32));
     }

@@ -34,6 +34,12 @@ impl Emulator {
         recorder.cutoff
     }
 
+    /// Returns the error that ended the recording, if there was one.
+    pub fn failure(&self) -> Option<&str> {
+        let Log::Recorder(recorder) = &self.log else { return None };
+        recorder.failure.as_deref()
+    }
+
     /// Runs one iteration of the vCPU thread's loop. The guest executes up to `instructions` instructions,
     /// plus any that it needs to finish the current basic block.
     pub fn record_vcpu(&mut self, world: &mut dyn World, instructions: u64) -> Step {

@@ -18,19 +18,31 @@ pub struct Recorder {
     pub(crate) director: Option<Director>,
     /// The reason to end the guest. Once it is set, the guest executes no more instructions.
     pub(crate) cutoff: Option<Cutoff>,
+    /// The error that ended the recording. Later events are dropped, because no replay could reproduce them.
+    pub(crate) failure: Option<String>,
 }
 
 impl Recorder {
     /// Creates a recorder at the beginning of a log.
     pub fn new(queue: AsyncQueue) -> Recorder {
-        Recorder { events: vec![], count: 0, queue, supervisor: None, director: None, cutoff: None }
+        Recorder {
+            events: vec![],
+            count: 0,
+            queue,
+            supervisor: None,
+            director: None,
+            cutoff: None,
+            failure: None,
+        }
     }
 
     /// Appends an event that is tagged with the current thread role (vCPU or iothread), and returns a copy of
     /// the event.
     pub fn event(&mut self, icount: u64, body: Body) -> Event {
         let event = Event { icount, role: role::current(), body };
-        self.events.push(event.clone());
+        if self.failure.is_none() {
+            self.events.push(event.clone());
+        }
         self.count += 1;
         event
     }

@@ -14,6 +14,7 @@ use crate::machine::ram::{PAGE, Ram};
 use crate::page_hash::hashes_in;
 use crate::page_patch::{self, GROUP};
 use crate::page_tree::{BlockSource, PageTree};
+use crate::sparse_tree::SparseTree;
 use crate::stored::stored;
 use crate::warp::Warp;
 use bytes::Bytes;
@@ -49,14 +50,15 @@ pub struct StateTree {
     /// The current block of patches for each group of pages. It is kept because usually only a few pages of a
     /// group change, so the other pages' patches can be reused.
     patch_blocks: BTreeMap<u32, Bytes>,
-    disks: Vec<PageTree>,
+    disks: Vec<SparseTree>,
     /// The allocator for the compressed pages of snapshots.
     memory: Slabs,
 }
 
-/// The maximum number of pages in RAM or a disk (4 GiB). This bounds the work that an untrusted snapshot root
-/// can cause.
+/// The maximum number of pages in RAM (4 GiB). This bounds the work that an untrusted snapshot root can cause.
 const PAGES_MAX: u64 = 1 << 20;
+/// The maximum number of pages in a disk (4 TiB).
+const DISK_PAGES_MAX: u64 = 1 << 30;
 /// The maximum number of disks, the same as in a manifest.
 const DISKS_MAX: usize = 8;
 
@@ -147,10 +149,11 @@ pub fn snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<H
     }
     let mut blocks = vec![root];
     let patches = (groups(snapshot.ram_pages.min(PAGES_MAX) as usize) as u64, snapshot.patches);
-    let trees = [(snapshot.ram_pages, snapshot.ram), patches].into_iter().chain(snapshot.disks);
-    for (pages, tree) in trees {
-        if pages > PAGES_MAX {
-            return Err(format!("the snapshot specifies {pages} pages, but the limit is {PAGES_MAX}"));
+    let ram = [(snapshot.ram_pages, snapshot.ram), patches].map(|tree| (tree, PAGES_MAX));
+    let disks = snapshot.disks.into_iter().map(|tree| (tree, DISK_PAGES_MAX));
+    for ((pages, tree), limit) in ram.into_iter().chain(disks) {
+        if pages > limit {
+            return Err(format!("the snapshot specifies {pages} pages, but the limit is {limit}"));
         }
         blocks.extend(PageTree::blocks(pages as usize, tree, source)?);
     }
@@ -177,7 +180,7 @@ impl StateTree {
         ram.update(hashes_in(machine.ram.pages(), machine.ram.used_pages()));
         machine.take_dirty();
         ram.clear_changed();
-        let disks = machine.drives.iter().map(|d| PageTree::new(d.disk.blocks())).collect();
+        let disks = machine.drives.iter().map(|d| SparseTree::new(d.disk.blocks())).collect();
         let (stored, patches) = (PageTree::new(pages), PageTree::new(groups(pages)));
         let loaded = Arc::new(ram.clone());
         StateTree {
@@ -389,7 +392,7 @@ impl StateTree {
         machine.ram.take_stale_code();
         let mut disks = vec![];
         for ((blocks, root), drive) in snapshot.disks.iter().zip(&mut machine.drives) {
-            disks.push(PageTree::restore(*blocks as usize, *root, source, |block, bytes| {
+            disks.push(SparseTree::restore(*blocks as usize, *root, source, |block, bytes| {
                 let bytes =
                     bytes.try_into().map_err(|_| "a disk block in the snapshot has the wrong size")?;
                 drive.disk.restore_block(block, bytes);
@@ -444,14 +447,11 @@ impl StateTree {
         controls: [&ControlState; 2],
     ) -> Vec<String> {
         let mut out = vec![];
-        let pages = |a: &PageTree, b: &PageTree, count: usize| -> Vec<u32> {
-            (0..count as u32).filter(|page| a.page(*page) != b.page(*page)).collect()
-        };
         for page in self.differing_pages(other, machines[0].ram.len() / PAGE) {
             out.push(format!("page {:#x}", crate::machine::RAM_BASE + u64::from(page) * PAGE as u64));
         }
         for (i, (a, b)) in self.disks.iter().zip(&other.disks).enumerate() {
-            for block in pages(a, b, machines[0].drives[i].disk.blocks()) {
+            for block in a.differing_pages(b) {
                 out.push(format!("disk {i} block {block}"));
             }
         }

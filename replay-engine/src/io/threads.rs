@@ -261,6 +261,9 @@ pub fn record(
     let vcpu = spawn(Role::Vcpu, shared.clone(), record_vcpu)?;
     join([vcpu, iothread])?;
     let mut state = shared.lock();
+    if let Some(failure) = state.emulator.failure() {
+        return Err(failure.into());
+    }
     let (position, digest) = (state.emulator.position(), state.emulator.digest());
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
     let cutoff = state.emulator.cutoff();

@@ -31,7 +31,7 @@ use devices::{
 use interpreter::{bitmanip, code_cache, op, operations, pairs, run, threaded};
 pub use interpreter::{decode, disasm};
 
-pub use disk::{Disk, SECTOR};
+pub use disk::{BaseImage, Disk, ReadImage, SECTOR};
 pub use memory_view::MemoryView;
 pub(crate) use race_hints::Communication;
 pub use trap_loop::TrapLoop;

@@ -3,36 +3,85 @@
 use crate::machine::ram::PAGE;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::{fmt, io};
 
 /// The size of a sector in bytes.
 pub const SECTOR: u64 = 512;
 
+/// Supplies the contents of a [`BaseImage`] on demand.
+pub trait ReadImage: Send + Sync {
+    /// Fills `out` with the bytes at offset `at`. The range is within the image.
+    fn read_at(&self, at: u64, out: &mut [u8]) -> io::Result<()>;
+}
+
+impl ReadImage for Bytes {
+    fn read_at(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        out.copy_from_slice(&self[at as usize..][..out.len()]);
+        Ok(())
+    }
+}
+
+/// The initial contents of a disk, which never change.
+#[derive(Clone)]
+pub struct BaseImage {
+    bytes: u64,
+    contents: Arc<dyn ReadImage>,
+}
+
+impl BaseImage {
+    /// Creates an image of `bytes` bytes.
+    pub fn new(bytes: u64, contents: impl ReadImage + 'static) -> BaseImage {
+        BaseImage { bytes, contents: Arc::new(contents) }
+    }
+}
+
+impl From<Bytes> for BaseImage {
+    fn from(contents: Bytes) -> BaseImage {
+        BaseImage::new(contents.len() as u64, contents)
+    }
+}
+
+impl fmt::Debug for BaseImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BaseImage").field("bytes", &self.bytes).finish_non_exhaustive()
+    }
+}
+
 /// A read-only base image and the page-sized blocks that the guest has overwritten.
 #[derive(Clone, Debug)]
 pub struct Disk {
-    base: Bytes,
+    base: BaseImage,
     overlay: BTreeMap<u32, Box<[u8; PAGE]>>,
     dirty: BTreeSet<u32>,
+    /// The first error that occurred while reading `base`.
+    error: Option<Arc<io::Error>>,
 }
 
 impl Disk {
     /// Creates an unmodified disk with `base` as its contents.
-    pub fn new(base: Bytes) -> Disk {
-        Disk { base, overlay: BTreeMap::new(), dirty: BTreeSet::new() }
+    pub fn new(base: impl Into<BaseImage>) -> Disk {
+        Disk { base: base.into(), overlay: BTreeMap::new(), dirty: BTreeSet::new(), error: None }
+    }
+
+    /// Returns the error if the base image could not be read. The guest has then received wrong data, so the
+    /// execution must end. Reporting an I/O error to the guest instead would make a replay diverge.
+    pub fn error(&self) -> Option<&io::Error> {
+        self.error.as_deref()
     }
 
     /// Returns the capacity in sectors. A partial sector at the end of the image is not counted.
     pub fn sectors(&self) -> u64 {
-        self.base.len() as u64 / SECTOR
+        self.base.bytes / SECTOR
     }
 
     /// Returns the maximum number of overlay blocks, which is the image size in pages, rounded up.
     pub fn blocks(&self) -> usize {
-        self.base.len().div_ceil(PAGE)
+        self.base.bytes.div_ceil(PAGE as u64) as usize
     }
 
     /// Reads from byte offset `at`. Bytes past the end of the disk read as zero.
-    pub fn read(&self, at: u64, out: &mut [u8]) {
+    pub fn read(&mut self, at: u64, out: &mut [u8]) {
         let mut done = 0;
         while done < out.len() {
             let from = at as usize + done;
@@ -43,9 +92,11 @@ impl Disk {
                 Some(bytes) => to.copy_from_slice(&bytes[offset..offset + len]),
                 None => {
                     to.fill(0);
-                    if let Some(rest) = self.base.get(from..) {
-                        let available = rest.len().min(len);
-                        to[..available].copy_from_slice(&rest[..available]);
+                    let available = self.base.bytes.saturating_sub(from as u64).min(len as u64) as usize;
+                    if available > 0
+                        && let Err(error) = self.base.contents.read_at(from as u64, &mut to[..available])
+                    {
+                        self.error.get_or_insert(Arc::new(error));
                     }
                 }
             }
@@ -62,7 +113,9 @@ impl Disk {
             let len = (PAGE - offset).min(bytes.len() - done);
             if !self.overlay.contains_key(&block) {
                 let mut fresh = Box::new([0; PAGE]);
-                self.read(u64::from(block) * PAGE as u64, &mut fresh[..]);
+                if len < PAGE {
+                    self.read(u64::from(block) * PAGE as u64, &mut fresh[..]);
+                }
                 self.overlay.insert(block, fresh);
             }
             let page =

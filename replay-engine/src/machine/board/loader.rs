@@ -12,7 +12,7 @@ use crate::machine::MachineVersion;
 use crate::machine::hart::{Hart, envcfg};
 use crate::machine::ram::Ram;
 use crate::machine::rom::{ROM, Rom};
-use crate::machine::{Disk, Machine, RAM_BASE, fdt};
+use crate::machine::{BaseImage, Disk, Machine, RAM_BASE, fdt};
 use bytes::Bytes;
 use elf::section::SectionHeader;
 use elf::segment::ProgramHeader;
@@ -33,7 +33,7 @@ pub struct Images {
     pub kernel: Option<Bytes>,
     pub initrd: Option<Bytes>,
     pub dtb: Option<Bytes>,
-    pub drives: Vec<Bytes>,
+    pub drives: Vec<BaseImage>,
 }
 
 /// An error that prevents building a machine.

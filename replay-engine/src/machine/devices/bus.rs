@@ -306,6 +306,13 @@ impl Machine {
         true
     }
 
+    /// Describes the failure if the base image of a disk could not be read.
+    pub(crate) fn disk_error(&self) -> Option<String> {
+        self.drives.iter().enumerate().find_map(|(number, drive)| {
+            Some(format!("cannot read the image of disk {number}: {}", drive.disk.error()?))
+        })
+    }
+
     /// Runs the expired timers of the virtual clock. Called on the vCPU thread.
     pub fn run_virtual_timers(&mut self) {
         let now = self.virtual_now();

@@ -50,7 +50,7 @@ fn linux_boots_on_four_harts_with_chaos() {
         kernel: Some(file("Image")),
         initrd: Some(file("initrd")),
         dtb: None,
-        drives: vec![file("disk.img")],
+        drives: vec![file("disk.img").into()],
     };
     let append = "console=ttyS0 quiet cryptomgr.notests".into();
     let spec = MachineSpec { harts: 4, memory_bytes: 256 << 20, seed: Some(1), append, ..guest::spec() };
