@@ -4,6 +4,7 @@
 mod archive;
 mod blocks;
 mod chunks;
+pub mod claim;
 pub mod cluster;
 mod leaders;
 mod packs;

@@ -8,5 +8,6 @@ pub mod placement;
 pub mod replica_id;
 pub mod wire;
 
+pub use client::claim::Claim;
 pub use client::cluster::Replaced;
 pub use client::{FULL_PATIENCE, Route, StoreClient, StoreError};

@@ -34,7 +34,7 @@ impl StoreClient {
     }
 
     #[boxed]
-    async fn put_all(
+    pub(super) async fn put_all(
         &self,
         owner: RecordingId,
         blocks: Arc<[(Hash, Block)]>,

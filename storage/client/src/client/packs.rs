@@ -64,20 +64,48 @@ impl StoreClient {
         let unique: Vec<usize> = (0..blocks.len()).filter(|at| known.insert(blocks[*at].0)).collect();
         let plain_bytes = unique.iter().map(|at| blocks[*at].1.plain_bytes()).sum();
         let every = hint_every(plain_bytes, unique.len());
-        let mut missing = vec![];
-        for part in unique.chunks(FIND_MAX) {
-            let hashes: Vec<u8> = part.iter().flat_map(|at| blocks[*at].0.0).collect();
-            let Some(found) = self.find_blocks(owner, hashes.into(), every).await? else { return Ok(None) };
+        let hashes: Vec<Hash> = unique.iter().map(|at| blocks[*at].0).collect();
+        let Some(is_missing) = self.claim_packed(owner, shards, &hashes, every).await? else {
+            return Ok(None);
+        };
+        let missing = unique.into_iter().zip(is_missing).filter(|(_, is_missing)| *is_missing);
+        self.put_packs(owner, shards, blocks, missing.map(|(at, _)| at).collect()).await.map(Some)
+    }
+
+    /// Makes the recording refer to existing packs that contain these blocks. Returns whether each block is
+    /// missing, or `None` if the store does not support packs.
+    pub(super) async fn claim_packed(
+        &self,
+        owner: RecordingId,
+        shards: u32,
+        hashes: &[Hash],
+        hint_every: u32,
+    ) -> Result<Option<Vec<bool>>, StoreError> {
+        let mut is_missing = Vec::with_capacity(hashes.len());
+        for part in hashes.chunks(FIND_MAX) {
+            let hashes: Vec<u8> = part.iter().flat_map(|hash| hash.0).collect();
+            let Some(found) = self.find_blocks(owner, hashes.into(), hint_every).await? else {
+                return Ok(None);
+            };
             let gone = self.refer(owner, shards, &found.packs).await?;
-            let is_missing = |place: u32| place == 0 || gone.contains(&place);
-            let places = part.iter().zip(found.places);
-            missing.extend(places.filter(|(_, place)| is_missing(*place)).map(|(at, _)| *at));
+            is_missing.extend(found.places.iter().map(|place| *place == 0 || gone.contains(place)));
         }
-        let uploads = batches(blocks, missing).into_iter().map(|indices| {
+        Ok(Some(is_missing))
+    }
+
+    /// Uploads the blocks with these indices in new packs. Returns the number of blocks and bytes sent.
+    pub(super) async fn put_packs(
+        &self,
+        owner: RecordingId,
+        shards: u32,
+        blocks: &Arc<[(Hash, Block)]>,
+        indices: Vec<usize>,
+    ) -> Result<(u64, u64), StoreError> {
+        let uploads = batches(blocks, indices).into_iter().map(|indices| {
             let (client, blocks) = (self.clone(), blocks.clone());
             async move { client.put_pack(owner, shards, &blocks, indices).await }
         });
-        self.upload(uploads).await.map(Some)
+        self.upload(uploads).await
     }
 
     /// Looks up which packs contain these blocks. Returns `None` if the store does not support packs.
