@@ -1,8 +1,9 @@
 //! Stores guest files (images) as content-addressed blocks, and reads blocks through an in-memory cache.
 //!
 //! An image is a tree of three levels: a top index lists the hashes of index blocks, which list the hashes of
-//! the data blocks.
+//! the data blocks. The functions here hold a whole file in memory; [`crate::disk_image`] streams disks.
 
+use crate::disk_image::DISK_BYTES_MAX;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -17,11 +18,13 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 /// The size of an image's data blocks.
-const IMAGE_BLOCK_BYTES: usize = 64 << 10;
+pub(crate) const IMAGE_BLOCK_BYTES: usize = 64 << 10;
 /// The maximum number of hashes in one index block.
-const INDEX_HASHES: usize = 8192;
-/// The maximum size of an image.
+pub(crate) const INDEX_HASHES: usize = 8192;
+/// The maximum size of a guest file other than a disk. Releases up to 0.5.0 refuse any larger image.
 pub const IMAGE_BYTES_MAX: u64 = 4 << 30;
+/// The number of blocks that [`put_missing`] looks up at a time.
+const CLAIM_BLOCKS: usize = 8192;
 /// The size limit of the block cache and, separately, of the image cache. A cache that exceeds the limit is
 /// cleared.
 const CACHE_BYTES_MAX: usize = 512 << 20;
@@ -36,6 +39,13 @@ pub async fn put_image(store: &StoreClient, owner: RecordingId, name: &str, byte
         "{name} has {} bytes; at most {IMAGE_BYTES_MAX} can be stored",
         bytes.len()
     );
+    let (index, blocks) = file_blocks(bytes);
+    store.put_blocks(owner, blocks).await.with_context(|| format!("cannot store {name}"))?;
+    Ok(Image { hash: Hash::of(bytes), bytes: bytes.len() as u64, index, name: name.into() })
+}
+
+/// Splits a file into blocks. Returns the hash of the top index, and all blocks of the tree.
+pub(crate) fn file_blocks(bytes: &Bytes) -> (Hash, Vec<(Hash, Bytes)>) {
     let blocks: Vec<(Hash, Bytes)> = (0..bytes.len())
         .step_by(IMAGE_BLOCK_BYTES)
         .map(|at| {
@@ -55,8 +65,29 @@ pub async fn put_image(store: &StoreClient, owner: RecordingId, name: &str, byte
     let mut all = blocks;
     all.extend(indexes);
     all.push((index, top));
-    store.put_blocks(owner, all).await.with_context(|| format!("cannot store {name}"))?;
-    Ok(Image { hash: Hash::of(bytes), bytes: bytes.len() as u64, index, name: name.into() })
+    (index, all)
+}
+
+/// Makes the recording `owner` own the blocks `hashes`. Calls `read` for the blocks that the store lacks, with
+/// at most `batch` hashes at a time, and uploads each batch while it reads the next one.
+pub(crate) async fn put_missing<F: Future<Output = Result<Vec<Bytes>>>>(
+    store: &StoreClient,
+    owner: RecordingId,
+    hashes: &[Hash],
+    batch: usize,
+    mut read: impl FnMut(Vec<Hash>) -> F,
+) -> Result<()> {
+    for part in hashes.chunks(CLAIM_BLOCKS) {
+        let claim = store.claim_blocks(owner, part).await?;
+        let mut ready = vec![];
+        for missing in claim.missing().chunks(batch) {
+            let (blocks, uploaded) = tokio::join!(read(missing.to_vec()), store.put_claimed(&claim, ready));
+            uploaded?;
+            ready = missing.iter().copied().zip(blocks?).collect();
+        }
+        store.put_claimed(&claim, ready).await?;
+    }
+    Ok(())
 }
 
 fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
@@ -68,28 +99,42 @@ fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
     Ok(bytes.chunks_exact(32).map(|hash| Hash(hash.try_into().expect("chunks of 32"))).collect())
 }
 
-/// Returns the hashes of all blocks of an image, including its index blocks.
-pub fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+fn counted_hashes(image: &Image, block: &[u8], expected: u64) -> Result<Vec<Hash>> {
+    let entries = hashes(block)?;
+    let found = entries.len() as u64;
+    ensure!(found == expected, "the index of {} lists {found} blocks instead of {expected}", image.name);
+    Ok(entries)
+}
+
+/// Returns the hashes of the index blocks that `top`, the top index of `image`, lists.
+pub(crate) fn top_entries(image: &Image, top: &[u8]) -> Result<Vec<Hash>> {
     ensure!(
-        image.bytes <= IMAGE_BYTES_MAX,
-        "{} is too large: the limit is {IMAGE_BYTES_MAX} bytes",
+        image.bytes <= DISK_BYTES_MAX,
+        "{} is too large: the limit is {DISK_BYTES_MAX} bytes",
         image.name
     );
-    let data_blocks = image.bytes.div_ceil(IMAGE_BLOCK_BYTES as u64);
-    let mut blocks = vec![image.index];
-    let mut level = vec![image.index];
-    // Check the number of hashes at each level of the tree before reading the next level, because a corrupt
-    // index could list one block many times and exhaust memory.
-    for expected in [data_blocks.div_ceil(INDEX_HASHES as u64), data_blocks] {
-        let mut below = vec![];
-        for block in source.blocks(&level).map_err(|error| anyhow!(error))? {
-            below.extend(hashes(&block)?);
+    counted_hashes(image, top, image.bytes.div_ceil((IMAGE_BLOCK_BYTES * INDEX_HASHES) as u64))
+}
+
+/// Returns the hashes of the data blocks that `block`, the index block `number` of `image`, lists.
+pub(crate) fn index_entries(image: &Image, number: usize, block: &[u8]) -> Result<Vec<Hash>> {
+    let left = image.bytes.div_ceil(IMAGE_BLOCK_BYTES as u64) - (number * INDEX_HASHES) as u64;
+    counted_hashes(image, block, left.min(INDEX_HASHES as u64))
+}
+
+/// Returns the hashes of all blocks of an image, including its index blocks, without duplicates.
+pub fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+    let mut read = |hash: Hash| source.blocks(&[hash]).map(|blocks| blocks.concat()).map_err(|e| anyhow!(e));
+    let indexes = top_entries(image, &read(image.index)?)?;
+    let (mut blocks, mut seen, mut expanded) = (vec![], HashSet::new(), HashSet::new());
+    for (number, index) in indexes.iter().enumerate() {
+        // Read a repeated index block only once, because most index blocks of a sparse disk are equal.
+        if expanded.insert(*index) || number == indexes.len() - 1 {
+            let entries = index_entries(image, number, &read(*index)?)?;
+            blocks.extend(entries.into_iter().filter(|hash| seen.insert(*hash)));
         }
-        let found = below.len() as u64;
-        ensure!(found == expected, "the index of {} lists {found} blocks instead of {expected}", image.name);
-        blocks.extend(&below);
-        level = below;
     }
+    blocks.extend(indexes.into_iter().chain([image.index]).filter(|hash| seen.insert(*hash)));
     Ok(blocks)
 }
 
@@ -130,6 +175,11 @@ impl BlockCache {
     /// with each request, so that the store finds the blocks without searching.
     pub fn reading(&self, id: RecordingId) -> BlockCache {
         BlockCache { store: self.store.reading(id), ..self.clone() }
+    }
+
+    /// Returns the client through which the cache reads.
+    pub(crate) fn store(&self) -> &StoreClient {
+        &self.store
     }
 
     /// Creates a cache that already contains `blocks`.
@@ -226,7 +276,7 @@ impl BlockCache {
             }
         }
         for drive in &spec.drives {
-            images.drives.push(self.image(drive).await?);
+            images.drives.push(self.disk(drive).await?.into());
         }
         Ok(images)
     }

@@ -251,9 +251,12 @@ impl Container {
         Ok(buffer)
     }
 
-    /// Returns the hashes of all blocks in the file.
+    /// Returns the hashes of all blocks in the file, in the file's order. That order keeps the blocks of an
+    /// image together, so that later recordings can share their packs.
     pub fn block_hashes(&self) -> Vec<Hash> {
-        self.blocks.keys().copied().collect()
+        let mut hashes: Vec<Hash> = self.blocks.keys().copied().collect();
+        hashes.sort_by_cached_key(|hash| self.blocks[hash]);
+        hashes
     }
 
     /// Returns the chunks, relinked into a chain that starts from [`Hash::ZERO`].

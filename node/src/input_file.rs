@@ -1,6 +1,7 @@
 //! Validates the files that users supply for a guest before loading them into memory.
 
 pub mod kernel;
+pub mod replacement;
 
 use crate::blocks::IMAGE_BYTES_MAX;
 use std::fs::{File, Metadata};
@@ -16,7 +17,7 @@ pub struct BadFile {
     reason: String,
 }
 
-fn file_error(path: &Path, reason: impl ToString) -> BadFile {
+pub(crate) fn file_error(path: &Path, reason: impl ToString) -> BadFile {
     BadFile { path: path.into(), reason: reason.to_string() }
 }
 

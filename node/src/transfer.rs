@@ -1,6 +1,6 @@
 //! Exports a recording from a store to a file, and imports such a file into any store.
 
-use crate::blocks::BlockCache;
+use crate::blocks::{BlockCache, put_missing};
 use crate::container::{Container, Summary, Writer, blocks_of};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
@@ -111,12 +111,11 @@ pub async fn import(
     }
     let token = container.hash.0[..16].to_vec();
     let mut writer = ImportWriter::open(store, coordinator, id, &token, &container.manifest).await?;
-    for part in hashes.chunks(BLOCKS_PER_REQUEST) {
-        let blocks = container.blocks(part).map_err(|error| anyhow::anyhow!(error))?;
-        let blocks: Vec<(Hash, Bytes)> =
-            part.iter().copied().zip(blocks.into_iter().map(Bytes::from)).collect();
-        store.put_blocks(id, blocks).await?;
-    }
+    let read = |part: Vec<Hash>| {
+        let blocks = container.blocks(&part).map_err(|error| anyhow::anyhow!(error));
+        std::future::ready(blocks.map(|blocks| blocks.into_iter().map(Bytes::from).collect::<Vec<_>>()))
+    };
+    put_missing(store, id, &hashes, BLOCKS_PER_REQUEST, read).await?;
     for chunk in container.chunks() {
         writer.add(chunk?).await?;
     }

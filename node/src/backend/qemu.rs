@@ -37,7 +37,8 @@ impl Backend for QemuBackend {
         let name = &template.manifest.build;
         let build = template.context.installed_qemu(name).await;
         let build = build.with_context(|| format!("this node does not offer {name}"))?;
-        let request = rerun::qemu(blocks, &template.manifest, spec(template)?, &build, rerun).await?;
+        let (request, _disks) =
+            rerun::qemu(blocks, &template.manifest, spec(template)?, &build, rerun).await?;
         record::record(store, Some(coordinator_address.clone()), request, console, watermarks).await
     }
 

@@ -4,11 +4,11 @@ use crate::blocks::BlockCache;
 use crate::builtin::network::Netdev;
 use crate::builtin::record::{NamedFile, RecordRequest};
 use crate::chaos;
+use crate::disk_image::DiskImage;
 use crate::input_script::SharedScript;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::record::{Caller, Planned, QemuRequest};
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
@@ -77,19 +77,11 @@ impl Rerun<'_> {
         self.options.chaos_seed.filter(|_| self.plan.is_template)
     }
 
-    /// Returns the contents of the guest file in `slot`: the plan's replacement if there is one, otherwise
-    /// `image`.
-    async fn file(
-        &self,
-        blocks: &BlockCache,
-        manifest: &Manifest,
-        slot: &str,
-        image: &Image,
-    ) -> Result<Bytes> {
+    /// Returns the guest file in `slot`: the plan's replacement if there is one, otherwise `image`.
+    fn image<'i>(&'i self, manifest: &Manifest, slot: &str, image: &'i Image) -> &'i Image {
         let matches_slot = |(name, _): &&(String, Image)| slot_of(manifest, name).as_deref() == Some(slot);
         let replacement = self.plan.with.iter().rfind(matches_slot).filter(|_| !self.is_control);
-        let image = replacement.map_or(image, |(_, image)| image);
-        blocks.image(image).await
+        replacement.map_or(image, |(_, image)| image)
     }
 }
 
@@ -117,11 +109,12 @@ pub(super) async fn builtin(
     let blocks = &blocks.reading(manifest.id);
     let file = async |slot: &str, image: &Option<Image>| -> Result<Option<NamedFile>> {
         let Some(image) = image else { return Ok(None) };
-        Ok(Some((image.name.clone(), rerun.file(blocks, manifest, slot, image).await?)))
+        Ok(Some((image.name.clone(), blocks.image(rerun.image(manifest, slot, image)).await?)))
     };
     let mut drives = vec![];
     for (number, drive) in spec.drives.iter().enumerate() {
-        drives.extend(file(&format!("drive{number}"), &Some(drive.clone())).await?);
+        let image = rerun.image(manifest, &format!("drive{number}"), drive);
+        drives.push((drive.name.clone(), blocks.disk(image).await?));
     }
     let mut positions = positions.clone();
     if let Some(every) = rerun.plan.snapshot_every {
@@ -165,25 +158,29 @@ pub(super) async fn builtin(
     })
 }
 
-/// Builds the request to record a guest on QEMU, and writes the guest's files to the run's directory.
+/// Builds the request to record a guest on QEMU, and writes the guest's files to the run's directory. Also
+/// returns the disk images that the request links to, which the caller must keep until the run has ended.
 pub(super) async fn qemu(
     blocks: &BlockCache,
     manifest: &Manifest,
     spec: &QemuSpec,
     build: &QemuBuild,
     rerun: &Rerun<'_>,
-) -> Result<QemuRequest> {
+) -> Result<(QemuRequest, Vec<DiskImage>)> {
     // The manifest is untrusted input, so check its QEMU arguments against the allowlist.
     allowlist::check(&spec.arguments)?;
     allowlist::check_icount(&spec.icount)?;
     let blocks = &blocks.reading(manifest.id);
-    let write_file = async |slot: String, image: &Image| -> Result<PathBuf> {
-        let dir = rerun.dir.join(&slot);
+    let path_for = |slot: &str, image: &Image| -> Result<PathBuf> {
+        let dir = rerun.dir.join(slot);
         std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         // The image name is an untrusted display name, so use only its last path component.
         let name = Path::new(&image.name).file_name().unwrap_or("file".as_ref());
-        let path = dir.join(name);
-        let bytes = rerun.file(blocks, manifest, &slot, image).await?;
+        Ok(dir.join(name))
+    };
+    let write_file = async |slot: String, image: &Image| -> Result<PathBuf> {
+        let path = path_for(&slot, image)?;
+        let bytes = blocks.image(rerun.image(manifest, &slot, image)).await?;
         std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
@@ -200,8 +197,15 @@ pub(super) async fn qemu(
     if let Some(state) = &spec.state {
         plan.start_state = Some(StateSource::File(write_file("state".into(), state).await?));
     }
+    let (mut build, mut images) = (build.clone(), vec![]);
     for (number, disk) in spec.disks.iter().enumerate() {
-        let path = write_file(format!("drive{number}"), &disk.image).await?;
+        let slot = format!("drive{number}");
+        let image = blocks.disk_file(rerun.image(manifest, &slot, &disk.image)).await?;
+        let path = path_for(&slot, &disk.image)?;
+        image.link_at(&path)?;
+        // Other tasks share the image, so QEMU's sandbox may only read it.
+        build.readable.extend(image.path().map(Path::to_path_buf));
+        images.push(image);
         plan.disks.push(Disk { path, format: Some(disk.format.clone()) });
     }
     // The guest runs with its recorded firmware, which may have come from a directory given with `-L`.
@@ -217,18 +221,20 @@ pub(super) async fn qemu(
     if let Some(seed) = rerun.speed_seed() {
         chaos::vary_qemu_speed(&mut plan, seed);
     }
-    Ok(QemuRequest {
+    let snapshot_every = rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0);
+    let request = QemuRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
-        planned: Planned { build: build.clone(), plan, temp_dir: None },
-        snapshot_every: rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0),
+        planned: Planned { build, plan, temp_dir: None },
+        snapshot_every,
         last_snapshot: true,
         keep_last: None,
         outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
         is_foreign: true,
         caller: Caller::default(),
-    })
+    };
+    Ok((request, images))
 }
 
 #[cfg(test)]

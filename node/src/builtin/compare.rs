@@ -46,18 +46,21 @@ pub(crate) async fn with_overrides(mut span: Span, overrides: &Overrides) -> Res
     let blocks = span.blocks();
     let images = &mut span.images;
     let files = [&mut images.bios, &mut images.kernel, &mut images.initrd, &mut images.dtb];
-    let files: Vec<_> = files.into_iter().flatten().collect();
-    let disks: Vec<_> = images.drives.iter_mut().collect();
-    for (kind, mut recorded, replacements) in
-        [("file", files, &overrides.files), ("disk", disks, &overrides.disks)]
-    {
-        for (number, image) in replacements {
-            let recorded = recorded.get_mut(*number);
-            let recorded = recorded.with_context(|| format!("the recording has no {kind} {number}"))?;
-            let replacement = blocks.image(image).await?;
-            span.replaced.push(replaced_file::describe(&image.name, recorded, &replacement));
-            **recorded = replacement;
-        }
+    let mut files: Vec<_> = files.into_iter().flatten().collect();
+    for (number, image) in &overrides.files {
+        let recorded =
+            files.get_mut(*number).with_context(|| format!("the recording has no file {number}"))?;
+        let replacement = blocks.image(image).await?;
+        span.replaced.push(replaced_file::describe(&image.name, recorded, &replacement));
+        **recorded = replacement;
+    }
+    for (number, image) in &overrides.disks {
+        let recorded = span.manifest().builtin().and_then(|(machine, _)| machine.drives.get(*number));
+        let recorded = recorded.with_context(|| format!("the recording has no disk {number}"))?;
+        let (recorded, replacement) = (blocks.disk(recorded).await?, blocks.disk(image).await?);
+        span.images.drives[*number] = replacement.clone().into();
+        let compare = move || replaced_file::compare_disks(&recorded, &replacement, |_, _| {});
+        span.replaced.push(tokio::task::spawn_blocking(compare).await??.describe(&image.name));
     }
     Ok(span)
 }

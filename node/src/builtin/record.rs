@@ -6,6 +6,7 @@ use crate::console::{AbortOnDrop, Console, Cutoff, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{Recorded, store_empty};
+use crate::disk_image::DiskImage;
 use crate::metrics::METRICS;
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use heddle_proto::run::TEMPLATE;
 use heddle_proto::{AsyncEvent, EmulatorSpec, Event, Hash, Position, RecordingId};
 use heddle_replay_engine::io::{self, RecordControls, RecordSink};
 use heddle_replay_engine::machine::loader::{self, Images, LoadError};
-use heddle_replay_engine::machine::{Machine, MachineVersion};
+use heddle_replay_engine::machine::{BaseImage, Machine, MachineVersion};
 use heddle_replay_engine::{AsyncQueue, Emulator, Snapshot};
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
@@ -63,8 +64,8 @@ pub struct RecordRequest {
     pub seed: Option<u64>,
     /// The kernel command line.
     pub append: String,
-    /// The disk images.
-    pub drives: Vec<NamedFile>,
+    /// The name and image of each disk.
+    pub drives: Vec<(String, DiskImage)>,
     /// The version of the built-in machine.
     pub machine: MachineVersion,
     /// The sockets of the network device, if the guest has one.
@@ -172,8 +173,12 @@ pub async fn record(
 ) -> Result<Recorded> {
     let id = RecordingId(rand::random());
     let mut spec = machine_spec(&request);
+    let mut drives = vec![];
+    for (_, image) in &request.drives {
+        drives.push(image.for_recording(store, id).await?);
+    }
     // Build the machine before storing anything, so that an invalid request leaves no data in the store.
-    let machine = power_on(&request, id, &spec)?;
+    let machine = power_on(&request, id, &spec, drives)?;
     if request.is_preallocated {
         machine.preallocate();
     }
@@ -284,7 +289,7 @@ pub async fn record(
 pub async fn store_guest(store: &StoreClient, request: RecordRequest) -> Result<RecordingId> {
     let id = RecordingId(rand::random());
     let mut spec = machine_spec(&request);
-    power_on(&request, id, &spec)?;
+    power_on(&request, id, &spec, vec![])?;
     store_images(store, id, &request, &mut spec).await?;
     let mut manifest = build_manifest(&request, id, spec);
     manifest.labels.insert(TEMPLATE.into(), "true".into());
@@ -295,9 +300,10 @@ pub async fn store_guest(store: &StoreClient, request: RecordRequest) -> Result<
 /// Returns the machine specification for `request`. The images are not stored yet, so their hashes are zero.
 /// The loader ignores those hashes.
 fn machine_spec(request: &RecordRequest) -> MachineSpec {
-    fn unstored((name, bytes): &NamedFile) -> Image {
-        Image { hash: Hash::ZERO, bytes: bytes.len() as u64, index: Hash::ZERO, name: name.clone() }
+    fn image(name: &str, bytes: u64) -> Image {
+        Image { hash: Hash::ZERO, bytes, index: Hash::ZERO, name: name.into() }
     }
+    let unstored = |(name, bytes): &NamedFile| image(name, bytes.len() as u64);
     MachineSpec {
         harts: request.harts,
         memory_bytes: request.memory_bytes,
@@ -309,18 +315,23 @@ fn machine_spec(request: &RecordRequest) -> MachineSpec {
         dtb: request.dtb.as_ref().map(unstored),
         seed: request.seed,
         append: request.append.clone(),
-        drives: request.drives.iter().map(unstored).collect(),
+        drives: request.drives.iter().map(|(name, drive)| image(name, drive.bytes())).collect(),
         devices: devices(request),
     }
 }
 
 /// Validates the request and builds the machine in its power-on state.
-fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Result<Machine, BadRequest> {
+fn power_on(
+    request: &RecordRequest,
+    id: RecordingId,
+    spec: &MachineSpec,
+    drives: Vec<BaseImage>,
+) -> Result<Machine, BadRequest> {
     fn bytes((_, bytes): &NamedFile) -> Bytes {
         bytes.clone()
     }
-    let files = [&spec.bios, &spec.kernel, &spec.initrd, &spec.dtb].into_iter().flatten();
-    if let Some(image) = files.chain(&spec.drives).find(|image| image.bytes > IMAGE_BYTES_MAX) {
+    let mut files = [&spec.bios, &spec.kernel, &spec.initrd, &spec.dtb].into_iter().flatten();
+    if let Some(image) = files.find(|image| image.bytes > IMAGE_BYTES_MAX) {
         return Err(BadRequest::Large { name: image.name.clone(), bytes: image.bytes });
     }
     if request.controls.chaos_seed.is_some() && !request.machine.has_chaos() {
@@ -333,7 +344,7 @@ fn power_on(request: &RecordRequest, id: RecordingId, spec: &MachineSpec) -> Res
         kernel: request.kernel.as_ref().map(bytes),
         initrd: request.initrd.as_ref().map(bytes),
         dtb: request.dtb.as_ref().map(bytes),
-        drives: request.drives.iter().map(bytes).collect(),
+        drives,
     };
     Ok(loader::build(request.machine, spec, &images)?)
 }
@@ -356,8 +367,8 @@ async fn store_images(
             *image = Some(put_image(store, id, name, bytes).await?);
         }
     }
-    for (image, (name, bytes)) in spec.drives.iter_mut().zip(&request.drives) {
-        *image = put_image(store, id, name, bytes).await?;
+    for (image, (name, drive)) in spec.drives.iter_mut().zip(&request.drives) {
+        *image = drive.store(store, id, name).await?;
     }
     Ok(())
 }
@@ -536,7 +547,7 @@ mod tests {
     }
 
     fn validation_error(request: &RecordRequest) -> Option<String> {
-        let built = power_on(request, RecordingId([7; 16]), &machine_spec(request));
+        let built = power_on(request, RecordingId([7; 16]), &machine_spec(request), vec![]);
         built.err().map(|error| error.to_string())
     }
 
@@ -559,7 +570,11 @@ mod tests {
             ),
             (RecordRequest { harts: 9, ..request() }, "--harts is 9; expected from 1 to 8"),
             (
-                RecordRequest { drives: vec![file(512); 8], has_rng: true, ..request() },
+                RecordRequest {
+                    drives: vec![("disk".into(), file(512).1.into()); 8],
+                    has_rng: true,
+                    ..request()
+                },
                 "--virtio-console) is 9; expected ",
             ),
             (RecordRequest { seed: Some(7), dtb: Some(file(64)), ..request() }, "--seed is 7; expected no"),
@@ -574,9 +589,9 @@ mod tests {
             let message = validation_error(&request).unwrap();
             assert!(message.contains(expected), "{message}");
         }
-        let mut spec = machine_spec(&RecordRequest { drives: vec![file(512)], ..request() });
-        spec.drives[0].bytes = IMAGE_BYTES_MAX + 1;
-        let message = power_on(&request(), RecordingId([7; 16]), &spec).err().unwrap().to_string();
+        let mut spec = machine_spec(&request());
+        spec.bios.as_mut().unwrap().bytes = IMAGE_BYTES_MAX + 1;
+        let message = power_on(&request(), RecordingId([7; 16]), &spec, vec![]).err().unwrap().to_string();
         assert_eq!(message, "file has 4294967297 bytes; at most 4294967296 can be stored");
         let message = BadRequest::from(LoadError::OutOfMemory(4 << 30)).to_string();
         assert!(

@@ -10,6 +10,7 @@ use crate::recordings::parse_labels;
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, store_guest};
+use heddle_node::disk_image::DiskImage;
 use heddle_node::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
 use heddle_replay_engine::guest;
@@ -71,9 +72,9 @@ pub fn positions(snapshot_every: u64) -> Positions {
 pub(super) fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest> {
     let file = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
     let (is_bundled, seed) = (is_bundled(command)?, seed(command)?);
-    let mut drives = command.drives.iter().map(|path| read_drive(path)).collect::<Result<Vec<_>>>()?;
+    let mut drives = command.drives.iter().map(|path| open_drive(path)).collect::<Result<Vec<_>>>()?;
     let kernel = if is_bundled {
-        drives.insert(0, ("loom.disk".into(), Bytes::from(guest::disk())));
+        drives.insert(0, ("loom.disk".into(), Bytes::from(guest::disk()).into()));
         Some(("loom.elf".into(), Bytes::from_static(guest::LOOM_ELF)))
     } else {
         read_kernel(command)?
@@ -211,50 +212,47 @@ pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
     Ok(OK)
 }
 
-/// Reads a raw disk image. Rejects qcow2, because the guest would see the qcow2 file itself as the disk's
+/// Opens a raw disk image. Rejects qcow2, because the guest would see the qcow2 file itself as the disk's
 /// contents.
-fn read_drive(path: &Path) -> Result<NamedFile> {
-    let (name, mut bytes) = read_file(path)?;
-    if bytes.starts_with(QCOW2_MAGIC) {
+fn open_drive(path: &Path) -> Result<(String, DiskImage)> {
+    // Pad the image with zeros to a whole number of sectors, as QEMU does.
+    let image = DiskImage::open_padded(path, SECTOR)?;
+    if image.head()?.starts_with(QCOW2_MAGIC) {
         let text = format!(
             "{} is a qcow2 image, but --drive needs a raw image; convert it with `qemu-img convert -O raw`",
             path.display()
         );
         return Err(coded(USAGE, text));
     }
-    // Pad the image with zeros to a whole number of sectors, as QEMU does.
-    let padded_len = bytes.len().next_multiple_of(SECTOR as usize);
-    if bytes.len() < padded_len {
-        let mut padded = Vec::from(bytes);
-        padded.resize(padded_len, 0);
-        bytes = padded.into();
-    }
-    Ok((name, bytes))
+    Ok((file_name(path), image))
 }
 
 fn read_file(path: &Path) -> Result<NamedFile> {
-    let bytes = input_file::read(path)?;
-    let name = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
-    Ok((name, Bytes::from(bytes)))
+    Ok((file_name(path), Bytes::from(input_file::read(path)?)))
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::exit::exit_code;
-    use heddle_node::blocks::IMAGE_BYTES_MAX;
+    use heddle_node::disk_image::DISK_BYTES_MAX;
 
     #[test]
     fn drive_must_be_a_raw_image() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("disk");
+        let read_drive = |path: &Path| -> Result<Vec<u8>> { Ok(open_drive(path)?.1.head()?) };
         std::fs::write(&path, b"QFI raw")?;
         // A short file is padded to one sector.
-        let (_, drive) = read_drive(&path)?;
+        let drive = read_drive(&path)?;
         assert_eq!((drive.len() as u64, &drive[..7]), (SECTOR, &b"QFI raw"[..]));
         assert!(drive[7..].iter().all(|byte| *byte == 0));
         std::fs::write(&path, [7; 1024])?;
-        assert_eq!(read_drive(&path)?.1, [7; 1024][..]);
+        assert_eq!(read_drive(&path)?, [7; 1024]);
         std::fs::write(&path, b"QFI\xfb\0\0\0\x03")?;
         let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
         let text = format!(
@@ -263,9 +261,9 @@ mod tests {
         );
         assert_eq!(error, Err((USAGE, text)));
         // The file is sparse, so it uses no disk space.
-        std::fs::File::create(&path)?.set_len(IMAGE_BYTES_MAX + 1)?;
+        std::fs::File::create(&path)?.set_len(DISK_BYTES_MAX + 1)?;
         let error = read_drive(&path).map_err(|error| (exit_code(&error), error.to_string()));
-        let text = format!("cannot read {}: a guest file may be at most 4 GiB", path.display());
+        let text = format!("cannot read {}: a disk image may be at most 4 TiB", path.display());
         assert_eq!(error, Err((USAGE, text)));
         Ok(())
     }

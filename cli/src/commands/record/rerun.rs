@@ -8,9 +8,7 @@ use crate::output::plain;
 use crate::recordings::{self, Recording, parse_labels};
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec};
-use heddle_node::blocks::put_image;
-use heddle_node::input_file;
-use heddle_node::input_file::kernel;
+use heddle_node::input_file::replacement::ReplacementFile;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, RunOptions, RunPlan, Typed, slot_of, slots};
 use heddle_store::StoreClient;
@@ -83,21 +81,14 @@ async fn store_replacements(
                 "heddle: warning: --with {name} is given more than once, and only the last file is used"
             );
         }
-        let bytes = input_file::read(path.as_ref())?;
-        let is_kernel = |recording: &Recording| {
-            recording.manifest.builtin().is_some()
-                && slot_of(&recording.manifest, name).as_deref() == Some("kernel")
-        };
-        let mut bytes: bytes::Bytes = bytes.into();
-        if selected.iter().any(is_kernel) {
-            bytes = kernel::unpack(path, bytes)?;
-        }
+        let manifests: Vec<_> = selected.iter().map(|recording| &recording.manifest).collect();
+        let contents = ReplacementFile::open(path, name, &manifests)?;
         let file = std::path::Path::new(path).file_name().unwrap_or_default().to_string_lossy();
         // Store the file once under each selected recording, because a node that runs a job reads only the
         // files of that job's recording.
         let mut image = None;
         for recording in selected {
-            image = Some(put_image(store, recording.id(), &file, &bytes).await?);
+            image = Some(contents.store(store, recording.id(), &file).await?);
         }
         with.extend(image.map(|image| (name.to_string(), image)));
     }

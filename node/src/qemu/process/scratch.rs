@@ -1,5 +1,6 @@
 //! The scratch directory of a QEMU run, which holds the files that its command line refers to.
 
+use crate::disk_image::DiskImage;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
 use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
 use anyhow::{Context, Result, bail, ensure};
@@ -19,6 +20,8 @@ pub struct Scratch {
     dir: Temporary,
     files: Vec<PathBuf>,
     bases: Vec<PathBuf>,
+    /// The disk images that a replay's `bases` link to. Other replays share them.
+    shared: Vec<DiskImage>,
     /// Whether the directory contains the recording's firmware.
     has_firmware: bool,
     /// The paths of the disks' qcow2 overlays, in the manifest's order.
@@ -31,7 +34,7 @@ pub struct Contents {
     /// The files that QEMU only reads, such as the kernel.
     pub files: Vec<Bytes>,
     /// The initial contents of the disks.
-    pub disks: Vec<Bytes>,
+    pub disks: Vec<DiskImage>,
     /// The name and contents of each firmware file.
     pub firmware: Vec<(String, Bytes)>,
     /// The saved VM state from which the guest starts, if it does not start at power-on.
@@ -60,6 +63,7 @@ impl Scratch {
         Ok(Scratch {
             files: (0..spec.files.len()).map(|number| path("file", number)).collect(),
             bases: disks.clone().map(|number| path("base", number)).collect(),
+            shared: vec![],
             has_firmware: false,
             overlays: disks.map(|number| path("disk", number)).collect(),
             dir,
@@ -96,9 +100,10 @@ impl Scratch {
         for (path, bytes) in scratch.files.iter().zip(&contents.files) {
             write(path, bytes)?;
         }
-        for (path, bytes) in scratch.bases.iter().zip(&contents.disks) {
-            write(path, bytes)?;
+        for (path, image) in scratch.bases.iter().zip(&contents.disks) {
+            image.link_at(path)?;
         }
+        scratch.shared.clone_from(&contents.disks);
         if !contents.firmware.is_empty() {
             scratch.put_firmware(&contents.firmware)?;
         }
@@ -112,6 +117,20 @@ impl Scratch {
             }
         }
         Ok(scratch)
+    }
+
+    /// Returns the disk images outside this directory that a replay reads. QEMU must not be allowed to write them.
+    pub fn shared_images(&self) -> impl Iterator<Item = PathBuf> {
+        self.shared.iter().filter_map(|image| Some(image.path()?.to_path_buf()))
+    }
+
+    /// Replaces the links to shared disk images with sparse copies, for a QEMU that sees only this directory.
+    pub fn copy_shared_images(&mut self) -> Result<()> {
+        for (path, image) in self.bases.iter().zip(std::mem::take(&mut self.shared)) {
+            std::fs::remove_file(path).with_context(|| format!("cannot replace {}", path.display()))?;
+            image.copy_to(path)?;
+        }
+        Ok(())
     }
 
     /// Writes firmware files, which QEMU then prefers to the installed ones. Returns their directory.

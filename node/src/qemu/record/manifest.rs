@@ -2,6 +2,7 @@
 
 use crate::blocks::put_image;
 use crate::delivery::store_empty;
+use crate::disk_image::DiskImage;
 use crate::input_file;
 use crate::qemu::install::firmware;
 use crate::qemu::process::heap::with_zeroed_slack;
@@ -33,15 +34,15 @@ pub(crate) async fn prepare(
     let id = RecordingId(rand::random());
     let mut files = vec![];
     for path in &plan.files {
-        files.push(store_file(store, id, path).await?.0);
+        files.push(store_file(store, id, path).await?);
     }
     let mut disks = vec![];
     for disk in &plan.disks {
-        let (image, bytes) = store_file(store, id, &disk.path).await?;
-        let is_qcow2 = bytes.starts_with(b"QFI\xfb");
+        let contents = DiskImage::open(&disk.path)?;
+        let is_qcow2 = contents.head()?.starts_with(b"QFI\xfb");
         let format = disk.format.clone().unwrap_or_else(|| if is_qcow2 { "qcow2" } else { "raw" }.into());
         let guest_bytes = match format.as_str() {
-            "raw" => bytes.len() as u64 / 512 * 512,
+            "raw" => contents.bytes() / 512 * 512,
             "qcow2" => {
                 let file = std::fs::File::open(&disk.path)?;
                 let image =
@@ -57,10 +58,12 @@ pub(crate) async fn prepare(
                 bail!("disk {} has the unsupported format {other}; use raw or qcow2", disk.path.display())
             }
         };
+        let image =
+            contents.store(store, id, &disk.path.file_name().unwrap_or_default().to_string_lossy()).await?;
         disks.push(QemuDisk { image, format, guest_bytes });
     }
     let state = match &plan.start_state {
-        Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?.0)),
+        Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?)),
         _ => None,
     };
     let mut spec = QemuSpec {
@@ -134,9 +137,9 @@ pub(super) fn create_scratch(spec: &QemuSpec, plan: &Plan) -> Result<Scratch> {
     Scratch::for_recording(spec, files, bases, state.as_deref())
 }
 
-async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<(Image, Bytes)> {
+async fn store_file(store: &StoreClient, id: RecordingId, path: &Path) -> Result<Image> {
     let owned_path = path.to_path_buf();
     let bytes = Bytes::from(tokio::task::spawn_blocking(move || input_file::read(&owned_path)).await??);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok((put_image(store, id, &name, &bytes).await?, bytes))
+    put_image(store, id, &name, &bytes).await
 }
