@@ -112,5 +112,6 @@ fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
     // Do not wait for blocking tasks, because a thread that is reading from the terminal would prevent the
     // exit.
     runtime.shutdown_background();
+    heddle_node::disk_image::remove_copies();
     ExitCode::from(code)
 }

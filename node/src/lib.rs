@@ -22,6 +22,7 @@ pub mod console;
 pub mod container;
 pub mod control;
 pub mod delivery;
+pub mod disk_image;
 pub mod error;
 pub mod gdb_server;
 pub mod guest;

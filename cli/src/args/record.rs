@@ -205,7 +205,7 @@ pub struct RecordBuiltin {
     #[arg(long, default_value_t = 1, value_name = "COUNT", help_heading = MACHINE)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
     pub harts: u32,
-    /// Add a virtio disk from a raw image of up to 4 GiB (repeatable).
+    /// Add a virtio disk from a raw image of up to 4 TiB (repeatable).
     ///
     /// Writes go to an overlay, so the file never changes. The machine has at most 8 virtio devices, including disks.
     #[arg(long = "drive", value_name = "FILE", help_heading = MACHINE)]

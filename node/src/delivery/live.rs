@@ -1,6 +1,6 @@
 //! Uploads a recording to the store while the guest runs. The built-in machine and QEMU both use this module.
 
-use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, referenced_blocks};
+use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, put_missing, referenced_blocks};
 use crate::console::Watermarks;
 use crate::delivery::chunker::Chunker;
 use crate::delivery::heartbeat::Heartbeat;
@@ -81,11 +81,11 @@ impl TailOrigin {
         })
         .await??;
         let hashes: Vec<Hash> = hashes.into_iter().filter(|hash| *hash != own_root).collect();
-        for part in hashes.chunks(COPY_BATCH_BLOCKS) {
-            let blocks = other.get_blocks(part).await?;
-            store.put_blocks(id, part.iter().copied().zip(blocks)).await?;
-        }
-        Ok(())
+        let read = |part: Vec<Hash>| {
+            let other = other.clone();
+            async move { anyhow::Ok(other.get_blocks(&part).await?) }
+        };
+        put_missing(store, id, &hashes, COPY_BATCH_BLOCKS, read).await
     }
 }
 

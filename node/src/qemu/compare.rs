@@ -57,10 +57,14 @@ impl Inputs {
     fn new(a: &Side, b: &Side) -> Result<Inputs> {
         let mut inputs = Inputs { lines: vec![], is_replaced: vec![false; 1 << 16], fields: BTreeSet::new() };
         let (x, y) = (&a.span.contents, &b.span.contents);
-        let contents = x.files.iter().zip(&y.files).chain(x.disks.iter().zip(&y.disks));
-        for (slot, (x, y)) in slots(&a.span.manifest).iter().zip(contents).filter(|(_, (x, y))| x != y) {
+        let slots = slots(&a.span.manifest);
+        for (slot, (x, y)) in slots.iter().zip(x.files.iter().zip(&y.files)).filter(|(_, (x, y))| x != y) {
             inputs.lines.push(replaced_file::describe(&slot.image.name, x, y));
             inputs.add_replacements(x, y);
+        }
+        for (slot, (x, y)) in slots.iter().skip(x.files.len()).zip(x.disks.iter().zip(&y.disks)) {
+            let change = replaced_file::compare_disks(x, y, |x, y| inputs.add_replacements(x, y))?;
+            inputs.lines.extend((change.bytes > 0).then(|| change.describe(&slot.image.name)));
         }
         if !inputs.lines.is_empty() {
             inputs.add_loaded_state(a, b)?;

@@ -157,7 +157,7 @@ impl QemuSpan {
             contents.state = Some(blocks.image(state).await?);
         }
         for disk in &spec.disks {
-            contents.disks.push(blocks.image(&disk.image).await?);
+            contents.disks.push(blocks.disk_file(&disk.image).await?);
         }
         QemuSpan::from_parts(manifest.clone(), contents, &[], None, None, blocks)
     }
@@ -246,7 +246,7 @@ impl QemuSpan {
         for (number, image) in &overrides.disks {
             let disk = self.contents.disks.get_mut(*number);
             let disk = disk.with_context(|| format!("the recording has no disk {number}"))?;
-            *disk = self.blocks.image(image).await?;
+            *disk = self.blocks.disk_file(image).await?;
             if let heddle_proto::EmulatorSpec::Qemu(spec) = &mut self.manifest.emulator {
                 let recorded = &mut spec.disks[*number];
                 recorded.guest_bytes = crate::replaced_file::disk_bytes(&recorded.format, &image.name, disk)?;
@@ -331,7 +331,10 @@ impl QemuSpan {
         let spec = self.spec()?;
         let mut source = self.blocks.clone();
         let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));
-        let scratch = Scratch::for_replay(spec, &self.contents, root)?;
+        let mut scratch = Scratch::for_replay(spec, &self.contents, root)?;
+        if build.is_uploaded {
+            scratch.copy_shared_images()?;
+        }
         let log = scratch.path().join("log");
         self.write_log(&log, &feed)?;
         let holds_path = scratch.path().join("holds");
@@ -363,7 +366,7 @@ impl QemuSpan {
             is_stopped: run.is_stopped,
             holds: Some(holds_path),
             sandbox: Some(SandboxPolicy {
-                readable: build.readable.clone(),
+                readable: build.readable.iter().cloned().chain(scratch.shared_images()).collect(),
                 writable: vec![],
                 scratch: scratch.path().to_path_buf(),
                 has_own_files: build.is_uploaded,

@@ -1,6 +1,6 @@
 //! Limits the total memory that a node's tasks use.
 //!
-//! A task loads all files and disks of its recording into memory, so it waits until enough memory is free. A
+//! A task loads all files of its recording, except the disks, into memory, so it waits until enough memory is free. A
 //! task whose files alone exceed the limit is rejected. If it ran, the kernel's OOM killer would end this
 //! node, and then each node that retries the task.
 
@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 /// The memory that a task needs while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryDemand {
-    /// The total size of the guest's files in bytes. They are always fully loaded.
+    /// The total size of the guest's files in bytes, without its disks. They are always fully loaded.
     files: u64,
     /// The size of the guest's RAM in bytes. The guest may touch only a small fraction of it.
     ram: u64,
@@ -30,11 +30,12 @@ impl MemoryDemand {
         match &manifest.emulator {
             EmulatorSpec::Builtin { machine, .. } => {
                 let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
-                let files = sum(&mut files.into_iter().flatten().chain(&machine.drives));
+                let files = sum(&mut files.into_iter().flatten());
                 MemoryDemand { files, ram: machine.memory_bytes }
             }
             EmulatorSpec::Qemu(spec) => {
-                MemoryDemand { files: sum(&mut spec.images()), ram: spec.memory_bytes }
+                let files = sum(&mut spec.files.iter().chain(&spec.firmware).chain(spec.state.as_deref()));
+                MemoryDemand { files, ram: spec.memory_bytes }
             }
         }
     }

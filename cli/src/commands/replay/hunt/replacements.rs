@@ -6,10 +6,8 @@ use crate::exit::{USAGE, coded};
 use crate::output::{self, plain};
 use crate::recordings::{Recording, name_and_id};
 use anyhow::Result;
-use bytes::Bytes;
 use heddle_coordinator_client::recordings::Listing;
-use heddle_node::blocks::put_image;
-use heddle_node::input_file::{self, kernel};
+use heddle_node::input_file::replacement::ReplacementFile;
 use heddle_proto::run::{Slot, slot_of, slots};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Hash, Manifest};
@@ -21,7 +19,7 @@ struct Replacement<'a> {
     path: &'a str,
     /// The recorded file that it replaces.
     slot: Slot,
-    contents: Bytes,
+    contents: ReplacementFile,
     hash: Hash,
 }
 
@@ -37,7 +35,7 @@ impl Replacement<'_> {
 pub(super) async fn store(store: &StoreClient, recording: &Recording, command: &Hunt) -> Result<Overrides> {
     let mut replacements: Vec<Replacement> = vec![];
     for argument in &command.with {
-        let replacement = read(recording, argument)?;
+        let replacement = read(recording, argument).await?;
         // As in `heddle rerun`, the last replacement of a file wins.
         replacements.retain(|earlier| earlier.slot.id != replacement.slot.id);
         replacements.push(replacement);
@@ -60,7 +58,7 @@ pub(super) async fn store(store: &StoreClient, recording: &Recording, command: &
     let (disks, files): (Vec<_>, Vec<_>) =
         slots(&recording.manifest).into_iter().partition(|slot| slot.id.starts_with("drive"));
     for Replacement { slot, contents, .. } in changed {
-        let image = put_image(store, recording.id(), &slot.image.name, &contents).await?;
+        let image = contents.store(store, recording.id(), &slot.image.name).await?;
         let numbered = |slots: &[Slot]| Some((slots.iter().position(|other| *other == slot)?, image.clone()));
         overrides.files.extend(numbered(&files));
         overrides.disks.extend(numbered(&disks));
@@ -69,7 +67,7 @@ pub(super) async fn store(store: &StoreClient, recording: &Recording, command: &
 }
 
 /// Reads the file of one `--with` argument.
-fn read<'a>(recording: &Recording, argument: &'a str) -> Result<Replacement<'a>> {
+async fn read<'a>(recording: &Recording, argument: &'a str) -> Result<Replacement<'a>> {
     let manifest = &recording.manifest;
     let (name, path) = argument
         .split_once('=')
@@ -85,11 +83,8 @@ fn read<'a>(recording: &Recording, argument: &'a str) -> Result<Replacement<'a>>
             format!("--with {argument}: the recording has no such file; its files are {names}"),
         ));
     };
-    let mut contents = Bytes::from(input_file::read(path.as_ref())?);
-    if manifest.builtin().is_some() && slot.id == "kernel" {
-        contents = kernel::unpack(path, contents)?;
-    }
-    Ok(Replacement { name, path, slot, hash: Hash::of(&contents), contents })
+    let contents = ReplacementFile::open(path, &slot.id, &[manifest])?;
+    Ok(Replacement { name, path, slot, hash: contents.hash().await?, contents })
 }
 
 /// Returns the recorded file that `name` means.
