@@ -67,7 +67,8 @@ struct ImageFile {
 impl DiskImage {
     /// Opens a regular file or a block device. The contents of a pipe are copied to a temporary file.
     pub fn open(path: &Path) -> Result<DiskImage, BadFile> {
-        DiskImage::open_padded(path, 1)
+        // A rerun opens a link to the node's copy, whose description may be known from an earlier run.
+        copies::find_file(path).map_or_else(|| DiskImage::open_padded(path, 1), Ok)
     }
 
     /// Like [`DiskImage::open`], but pads the image with zeros to a multiple of `unit` bytes.

@@ -67,6 +67,13 @@ pub fn remove_copies() {
     }
 }
 
+/// Returns the fetched image that `path` links to, if there is one.
+pub(super) fn find_file(path: &Path) -> Option<DiskImage> {
+    let target = fs::read_link(path).ok()?;
+    let copies = COPIES.lock();
+    copies.iter().filter_map(|copy| copy.image.get()).find(|image| image.path() == Some(&target)).cloned()
+}
+
 fn is_in_use(copy: &Arc<LocalCopy>) -> bool {
     Arc::strong_count(copy) > 1 || copy.image.get().is_some_and(|image| Arc::strong_count(&image.0) > 1)
 }
