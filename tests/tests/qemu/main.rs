@@ -5,6 +5,7 @@ mod architectures;
 mod backends;
 mod command_lines;
 mod devices;
+mod disk_images;
 mod exec;
 mod follow;
 mod heap;
