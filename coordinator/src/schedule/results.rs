@@ -89,7 +89,7 @@ impl Scheduler {
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
         let against = base_build(&job.against).to_string();
         let is_following = job.is_following();
-        let needs_snapshot_check = job.needs_snapshot_check();
+        let (is_qemu, needs_snapshot_check) = (job.is_qemu(), job.needs_snapshot_check());
         let batch = self.entries.get(&report.job).and_then(|entry| self.batches.get(&entry.batch));
         let keeps_passing_run = batch.is_none_or(Batch::keeps_next_passing_run);
         let Some(task) = job.tasks.get_mut(report.index as usize) else { return false };
@@ -112,6 +112,9 @@ impl Scheduler {
         let is_other_attempt = (&report.node, report.attempt) != (&task.node, task.attempt);
         if task.work == Work::Record && task.attempt > 0 && is_other_attempt {
             return false;
+        }
+        if is_qemu && let Ok(TaskResult::Replay(verdict)) = &result {
+            task.note_start(verdict);
         }
         match result {
             Ok(TaskResult::Replay(verdict))

@@ -68,7 +68,7 @@ fn task_row(index: usize, task: &Task) -> v1::TaskRow {
         verdict: task.result.as_ref().and_then(|r| serde_json::to_vec(r).ok()).unwrap_or_default().into(),
         elapsed_us: task.elapsed_us,
         what: task.phase.into(),
-        snapshot_fault: task.snapshot_fault().map(ToString::to_string).unwrap_or_default(),
+        snapshot_fault: task.snapshot_fault().unwrap_or_default(),
     }
 }
 

@@ -160,6 +160,9 @@ pub struct Task {
     /// requeued to replay from power-on.
     #[serde(default, rename = "doubted", skip_serializing_if = "Option::is_none")]
     pub snapshot_attempt: Option<Box<SnapshotAttempt>>,
+    /// Whether the node replayed from power-on, because QEMU could not start from the planned snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_broken_snapshot: bool,
     /// The error message of the last failed attempt.
     pub error: String,
     /// Whether the last attempt failed because none of the node's builds can run the task.
@@ -344,6 +347,7 @@ impl Task {
             result: None,
             handed_off: None,
             snapshot_attempt: None,
+            has_broken_snapshot: false,
             error: String::new(),
             is_incompatible: false,
             is_disputed: false,

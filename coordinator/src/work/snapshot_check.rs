@@ -2,12 +2,12 @@
 //!
 //! Some of QEMU's devices do not save all of their state, so a replay from a snapshot can stall although the
 //! recording is fine. A span that diverges after a snapshot is therefore replayed from power-on before the
-//! divergence is reported.
+//! divergence is reported. If QEMU cannot even load the snapshot, the node replays from power-on by itself.
 
 use crate::work::confirm;
 use crate::work::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::qemu::BUILD_PREFIX;
-use heddle_proto::verdict::{Divergence, TaskResult, Verdict};
+use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 use serde::{Deserialize, Serialize};
 
@@ -53,11 +53,25 @@ impl Task {
         true
     }
 
-    /// Returns the divergence that a faulty snapshot caused. That is the case if the task diverged when it
+    /// Extends the span to power-on if `verdict` shows that the node had to start there, because QEMU crashed when it
+    /// started from the span's snapshot.
+    pub fn note_start(&mut self, verdict: &Verdict) {
+        if verdict.from.icount < self.span.from_icount && self.span.from_icount <= verdict.to.icount {
+            self.span = self.span.extended_to_power_on();
+            self.has_broken_snapshot = true;
+        }
+    }
+
+    /// Describes the failure that a faulty snapshot caused. That is the case if the task failed when it
     /// started from the snapshot, but matched when it started from power-on.
-    pub fn snapshot_fault(&self) -> Option<&Divergence> {
-        let matches = matches!(&self.result, Some(TaskResult::Replay(second)) if second.is_match());
-        self.snapshot_attempt.as_ref().filter(|_| matches)?.verdict.divergence()
+    pub fn snapshot_fault(&self) -> Option<String> {
+        if self.is_match() != Some(true) {
+            return None;
+        }
+        if self.has_broken_snapshot {
+            return Some("QEMU exited when it was started from the snapshot".into());
+        }
+        self.snapshot_attempt.as_ref()?.verdict.divergence().map(ToString::to_string)
     }
 
     /// Returns whether the task diverged at the same position from its snapshot and from power-on.

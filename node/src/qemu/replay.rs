@@ -17,9 +17,9 @@ use crate::qemu::replay::watch::{End, Watch};
 use crate::qemu::snapshot::{Captured, Tracker, capture};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use crate::qemu::stepper::parse_pc;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow};
 use heddle_proto::verdict::{Proof, Side, TaskResult};
-use heddle_proto::{Divergence, DivergenceKind, Outcome, Position, Verdict};
+use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
 use heddle_qemu::vmstate::COVERAGE;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -64,11 +64,11 @@ pub(crate) fn conclude(
     mut watch: Watch,
     end: End,
 ) -> Result<Replayed> {
-    let mut captured = None;
+    let mut digest = None;
     let outcome = match end {
         End::WrongRole(divergence) => Outcome::Diverged(divergence),
         End::Stuck(icount) => {
-            let pc = stuck_pc(&mut started.process, &mut watch)?;
+            let pc = stuck_pc(span, &mut started.process, &mut watch)?;
             let what = "stuck, waiting for it".to_string();
             let found = Side { what, role: None, icount };
             Outcome::Diverged(tracer.divergence(DivergenceKind::Stall, found, pc))
@@ -79,7 +79,7 @@ pub(crate) fn conclude(
                 output if output.contains("in the replay log") || output.contains("event kind") => {
                     DivergenceKind::WrongKind
                 }
-                output => bail!("QEMU exited during the replay: {output}"),
+                output => return Err(span.blame_snapshot(anyhow!("QEMU exited during the replay: {output}"))),
             };
             let icount = tracer.next_event().map_or(span.to.icount, |(_, event)| event.icount);
             let found = Side { what: output, role: None, icount };
@@ -89,8 +89,8 @@ pub(crate) fn conclude(
             started.process.unpin();
             let qmp = watch.monitor(&mut started.process);
             let verified = qmp.and_then(|qmp| verify_parked(qmp, span, &tracer, &started.scratch));
-            let (outcome, state) = verified.map_err(|error| explain(&mut started.process, error))?;
-            captured = state;
+            let (outcome, found) = verified.map_err(|error| explain(span, &mut started.process, error))?;
+            digest = found;
             outcome
         }
     };
@@ -128,7 +128,7 @@ pub(crate) fn conclude(
         role_checked: tracer.role_checked,
         role_mismatches: tracer.role_mismatches,
         checkpoints: tracer.checkpoints,
-        digest: captured.as_ref().map(|state: &Captured| state.digest()),
+        digest,
         coverage,
         proof: if span.from == Position::default() && span.is_last { Proof::Whole } else { Proof::Spans },
     };
@@ -142,12 +142,16 @@ pub(crate) fn conclude(
 }
 
 /// Returns the error to report after a monitor command has failed with `error`. The command may have failed only
-/// because the host killed QEMU.
-fn explain(process: &mut Process, error: anyhow::Error) -> anyhow::Error {
+/// because QEMU crashed, or because the host killed it.
+pub(crate) fn explain(span: &QemuSpan, process: &mut Process, error: anyhow::Error) -> anyhow::Error {
     if error.is::<Inconclusive>() {
         return error;
     }
-    process.wait_after_monitor_failure().err().unwrap_or(error)
+    match process.wait_after_monitor_failure() {
+        Ok(Some(_)) => span.blame_snapshot(error),
+        Ok(None) => error,
+        Err(killed) => killed,
+    }
 }
 
 /// Verifies the icount and then the state digest of a replay that has handled all its events. Computing the
@@ -158,7 +162,7 @@ fn verify_parked(
     span: &QemuSpan,
     tracer: &Tracer,
     scratch: &Scratch,
-) -> Result<(Outcome, Option<Captured>)> {
+) -> Result<(Outcome, Option<Hash>)> {
     qmp.command("stop", serde_json::json!({}))?;
     tracing::debug!("stopped");
     let icount = qmp.icount()?;
@@ -171,13 +175,14 @@ fn verify_parked(
     let Some(digest) = span.digest else { return Ok((Outcome::Match, None)) };
     let captured = save(qmp, scratch)?;
     if digest == captured.digest() {
-        return Ok((Outcome::Match, Some(captured)));
+        return Ok((Outcome::Match, Some(digest)));
     }
     let differs = span.differs_from_end(&captured).unwrap_or_else(|error| vec![format!("{error:#}")]);
     if differs.is_empty() {
-        // The digests differ, but a direct comparison of the two states finds no difference. An older release
-        // of Heddle must have computed the recorded digest in another way, so report a match.
-        return Ok((Outcome::Match, Some(captured)));
+        // The digests differ, but a direct comparison of the two states finds no difference. Either QEMU has
+        // rewritten its flash, or an older release of Heddle computed the recorded digest in another way.
+        let digest = if span.flash_disks().is_empty() { captured.digest() } else { digest };
+        return Ok((Outcome::Match, Some(digest)));
     }
     let expected = Side { what: format!("digest {}", digest.short()), role: None, icount };
     let what = format!("digest {}, differs in {}", captured.digest().short(), differs.join(", "));
@@ -191,7 +196,7 @@ fn verify_parked(
         pc: 0,
         hart: None,
     };
-    Ok((Outcome::Diverged(Box::new(divergence)), Some(captured)))
+    Ok((Outcome::Diverged(Box::new(divergence)), Some(captured.digest())))
 }
 
 /// Saves a paused replay's state and splits it into blocks.
@@ -206,9 +211,9 @@ fn save(qmp: &mut Qmp, scratch: &Scratch) -> Result<Captured> {
 const VM_STATE_CHECK: &str = "heddle-check";
 
 /// Returns the program counter of a stalled guest, or 0 if QEMU does not report it.
-fn stuck_pc(process: &mut Process, watch: &mut Watch) -> Result<u64> {
+fn stuck_pc(span: &QemuSpan, process: &mut Process, watch: &mut Watch) -> Result<u64> {
     let output = watch.monitor(process).and_then(|qmp| qmp.hmp("info registers"));
-    match output.map_err(|error| explain(process, error)) {
+    match output.map_err(|error| explain(span, process, error)) {
         Ok(output) => Ok(parse_pc(&output)),
         // The program counter is part of a finding's identity, so it must not depend on the host.
         Err(error) if error.is::<Inconclusive>() => Err(error),

@@ -7,7 +7,7 @@ use crate::qemu::process::ring::Mode;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
-use crate::qemu::snapshot::difference::difference;
+use crate::qemu::snapshot::difference::{Difference, difference};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -43,6 +43,27 @@ const HOLDS_MAX: u64 = 1 << 18;
 const HOLD_BYTES: u64 = 16;
 /// The maximum number of differences that a divergence lists.
 const DIFFERENCES_SHOWN: usize = 8;
+
+/// The error for a QEMU that crashed or exited after it was started from a snapshot. Some devices fail an assertion
+/// when they load their own state, so a replay from power-on may still succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct BrokenSnapshot(String);
+
+/// Calls `run` with `bounds`. If that fails with [`BrokenSnapshot`], calls it again with bounds that have the same end
+/// but start at power-on.
+pub(crate) async fn or_from_power_on<T, F: Future<Output = Result<T>>>(
+    bounds: &v1::SpanBounds,
+    run: impl Fn(v1::SpanBounds) -> F,
+) -> Result<T> {
+    match run(bounds.clone()).await {
+        Err(error) if error.is::<BrokenSnapshot>() && !bounds.snapshot_root.is_empty() => {
+            tracing::debug!("cannot replay from a snapshot; replaying from power-on: {error:#}");
+        }
+        result => return result,
+    }
+    run(v1::SpanBounds { snapshot_root: Bytes::new(), from_icount: 0, from_event: 0, ..bounds.clone() }).await
+}
 
 /// A span of a QEMU recording, with the data needed to replay it.
 #[derive(Clone)]
@@ -281,12 +302,33 @@ impl QemuSpan {
         &self.blocks
     }
 
-    /// Describes how `captured` differs from the snapshot at the end of the span.
+    /// Describes how `captured` differs from the snapshot at the end of the span. Returns no lines if the guest
+    /// cannot tell the two states apart.
     pub(crate) fn differs_from_end(&self, captured: &Captured) -> Result<Vec<String>> {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
         let end = read_root(self.end.context("the snapshot at the end is not known")?, &mut source)?;
-        Ok(difference(&end, &captured.root, &mut source)?.lines(DIFFERENCES_SHOWN))
+        let found = difference(&end, &captured.root, &mut source)?;
+        // After it has loaded a snapshot, QEMU writes all of a flash device's contents to the device's overlay, which
+        // then has more clusters than in the recording. Those contents are also a RAM block, and are compared as such.
+        let flash = self.flash_disks();
+        let disks = found.disks.iter().filter(|disk| !flash.contains(disk)).cloned().collect();
+        let is_equal = Difference { disks, ..found.clone() }.is_empty();
+        Ok(if is_equal { vec![] } else { found.lines(DIFFERENCES_SHOWN) })
+    }
+
+    /// Returns the names that the writable flash devices' overlays have in a snapshot.
+    pub(crate) fn flash_disks(&self) -> Vec<String> {
+        let arguments = self.manifest.qemu().into_iter().flat_map(|spec| &spec.arguments);
+        let flash =
+            arguments.filter_map(|argument| argument.strip_prefix("file={disk:")?.split_once("},if=pflash,"));
+        flash.map(|(number, _)| format!("disk{number}")).collect()
+    }
+
+    /// Marks `error`, which reports that QEMU has crashed or exited, as [`BrokenSnapshot`] if the span starts at a
+    /// snapshot.
+    pub(crate) fn blame_snapshot(&self, error: anyhow::Error) -> anyhow::Error {
+        if self.start.is_some() { BrokenSnapshot(format!("{error:#}")).into() } else { error }
     }
 
     /// Encodes the span's events as the log that QEMU reads.
