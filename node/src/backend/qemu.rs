@@ -11,11 +11,12 @@ use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::span::QemuSpan;
+use crate::qemu::span::{QemuSpan, or_from_power_on};
 use crate::qemu::{debug, index, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
+use heddle_proto::v1::SpanBounds;
 use heddle_store::log::LogReader;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -48,12 +49,14 @@ impl Backend for QemuBackend {
         request: SpanRequest,
         control: Control,
     ) -> Result<Replayed> {
-        in_slot(control.clone(), async {
-            let (span, build) = fetch(recording, &request).await?;
+        let (request, control) = (&request, &control);
+        let run = |bounds| async move {
+            let (span, build) = fetch(recording, request, bounds).await?;
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
+            let control = control.clone();
             spawn_blocking(move || replay::replay(&span, &build, &control)).await?
-        })
-        .await
+        };
+        in_slot(control.clone(), or_from_power_on(&request.bounds, run)).await
     }
 
     async fn index(
@@ -64,7 +67,7 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Vec<u64>> {
         in_slot(control.clone(), async {
-            let (span, build) = fetch(recording, &request).await?;
+            let (span, build) = fetch(recording, &request, request.bounds.clone()).await?;
             index::index(&recording.context.store, span, build, count, control).await
         })
         .await
@@ -77,9 +80,10 @@ impl Backend for QemuBackend {
         _every_instruction: bool,
         control: Control,
     ) -> Result<Comparison> {
-        in_slot(control.clone(), async {
-            let context = &recording.context;
-            let (span, build) = fetch(recording, &request).await?;
+        let (request, control) = (&request, &control);
+        let run = |bounds| async move {
+            let (context, control) = (&recording.context, control.clone());
+            let (span, build) = fetch(recording, request, bounds).await?;
             let end = match request.bounds.to_icount {
                 0 => span.to.icount,
                 icount => icount.min(span.to.icount),
@@ -98,8 +102,8 @@ impl Backend for QemuBackend {
                 spawn_blocking(move || compare::first_effect(&baseline, &candidate, end, &is_cancelled))
                     .await??;
             Ok(Comparison { finding, replayed_instructions })
-        })
-        .await
+        };
+        in_slot(control.clone(), or_from_power_on(&request.bounds, run)).await
     }
 
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
@@ -128,17 +132,19 @@ async fn in_slot<T>(control: Control, work: impl Future<Output = Result<T>>) -> 
 }
 
 /// Resolves the requested build, checks that it can run the span, and fetches the span's files and events.
-async fn fetch(recording: &Recording, request: &SpanRequest) -> Result<(QemuSpan, QemuBuild)> {
+async fn fetch(
+    recording: &Recording,
+    request: &SpanRequest,
+    bounds: SpanBounds,
+) -> Result<(QemuSpan, QemuBuild)> {
     let context = &recording.context;
     let build = context.qemu_build(request.build_name(recording)).await?;
     context.require_check(&build, "replay")?;
-    if !request.bounds.snapshot_root.is_empty() {
+    if !bounds.snapshot_root.is_empty() {
         context.require_check(&build, "restore")?;
     }
     let started = Instant::now();
-    let span =
-        QemuSpan::fetch(&context.store, &context.blocks, recording.manifest.id, request.bounds.clone())
-            .await?;
+    let span = QemuSpan::fetch(&context.store, &context.blocks, recording.manifest.id, bounds).await?;
     tracing::debug!(fetched_ms = started.elapsed().as_millis() as u64, "fetched a span");
     Ok((span, build))
 }

@@ -3,7 +3,7 @@
 use crate::qemu::disassembly;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
-use crate::qemu::replay::console;
+use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
@@ -43,7 +43,7 @@ impl Stepper {
     pub fn start(span: &QemuSpan, build: &QemuBuild, is_pinned: bool) -> Result<Stepper> {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
-        let qmp = started.process.qmp()?;
+        let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
         Ok(Stepper { started, qmp, icount: span.from.icount, has_stalled: false, saved: 0 })
     }
 
