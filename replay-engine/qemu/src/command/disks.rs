@@ -1,13 +1,36 @@
 //! Converts drive options into a recordable form. Each drive becomes a copy-on-write overlay on its image,
 //! with a `blkreplay` layer on top, and is attached to the bus that QEMU would choose.
 
-use super::{Disk, Planner, Refused, options, pairs, refuse, take};
+mod spellings;
+mod writes;
+
+pub(super) use spellings::with_drives;
+pub use writes::WritableImage;
+pub(super) use writes::WriteSettings;
+
+use super::{Disk, PlanMode, Planner, Refused, options, pairs, refuse, take};
 use std::path::PathBuf;
 
 /// Drive properties that are dropped, because they affect only the host or are determined by the drive's
-/// copy-on-write overlay.
-const HOST_PROPERTIES: [&str; 8] =
-    ["cache", "aio", "discard", "detect-zeroes", "werror", "rerror", "snapshot", "locking"];
+/// copy-on-write overlay. Each may also have the prefix `file.`.
+const HOST_PROPERTIES: [&str; 16] = [
+    "aio",
+    "auto-read-only",
+    "cache",
+    "cache-clean-interval",
+    "cache.direct",
+    "cache.no-flush",
+    "cache.writeback",
+    "copy-on-read",
+    "detect-zeroes",
+    "discard",
+    "force-share",
+    "l2-cache-size",
+    "lazy-refcounts",
+    "node-name",
+    "rerror",
+    "werror",
+];
 /// The suffix that marks a `-drive` argument as read-only.
 const READ_ONLY: &str = ",readonly=on";
 
@@ -26,20 +49,44 @@ impl Planner<'_> {
     pub(super) fn drive(&mut self, value: &str) -> Result<(), Refused> {
         let mut properties = pairs(value);
         let option_text = || format!("-drive {value}");
-        if take(&mut properties, "driver").is_some_and(|driver| driver == "blkreplay") {
+        let driver = take(&mut properties, "driver");
+        if driver.as_deref() == Some("blkreplay") {
             return self.blkreplay(properties, option_text());
         }
-        let Some(path) = take(&mut properties, "file") else {
-            return refuse(option_text(), "the drive has no file= property");
-        };
+        let path = ["file", "file.filename", "filename"].iter().find_map(|key| take(&mut properties, key));
+        let format = take(&mut properties, "format").or(driver);
+        let format = format.map(|format| if format == "file" { "raw".into() } else { format });
         let attachment = self.take_attachment(&mut properties);
-        let (interface, format) = (attachment.interface.as_str(), take(&mut properties, "format"));
-        if interface == "pflash" && format.as_ref().is_some_and(|format| format != "raw") {
-            return refuse(option_text(), "flash images must have format=raw");
+        let id = take(&mut properties, "id").or_else(|| take(&mut properties, "node-name"));
+        let settings = WriteSettings::take(&mut properties, attachment.is_read_only || attachment.is_cdrom);
+        properties.retain(|(key, value)| {
+            let is_host_property = HOST_PROPERTIES.contains(&key.strip_prefix("file.").unwrap_or(key));
+            !(is_host_property || (key == "file.driver" && value == "file"))
+        });
+        if let Some((key, _)) = properties.iter().find(|(key, _)| !key.is_empty()) {
+            return refuse(option_text(), format!("the drive property {key} is not supported"));
         }
+        if id.as_ref().is_some_and(|id| id.contains(',')) {
+            return refuse(option_text(), "the drive id contains a comma, which is not supported");
+        }
+        let Some(path) = path.filter(|path| !path.is_empty()) else {
+            if format.is_some_and(|format| format != "raw") {
+                return refuse(option_text(), "the drive has no file= property");
+            }
+            self.empty_drive(id, attachment);
+            return Ok(());
+        };
+        let is_supported = format.as_deref().is_none_or(|format| ["raw", "qcow2", "vvfat"].contains(&format));
+        if !is_supported && self.target.mode == PlanMode::StandIn {
+            return refuse(option_text(), "only raw and qcow2 images are supported");
+        }
+        let interface = attachment.interface.as_str();
         let unit = attachment.unit.clone().or(attachment.index.map(|index| index.to_string()));
         let unit = options(&[("unit", unit)]);
         if interface == "pflash" && attachment.is_read_only {
+            if format.is_some_and(|format| format != "raw") {
+                return refuse(option_text(), "read-only flash images must have format=raw");
+            }
             let placeholder = self.file(&path);
             self.push("drive", format!("file={placeholder},if=pflash,format=raw,readonly=on{unit}"));
             return Ok(());
@@ -47,18 +94,9 @@ impl Planner<'_> {
         if interface == "floppy" && self.target.is_x86() {
             self.check_replayable("floppy", format!("the floppy disk {path}"))?;
         }
-        let id = take(&mut properties, "id");
-        for key in HOST_PROPERTIES {
-            take(&mut properties, key);
-        }
-        if let Some((key, _)) = properties.first() {
-            return refuse(option_text(), format!("the drive property {key} is not supported"));
-        }
         let number = self.plan.disks.len();
         let id = id.unwrap_or_else(|| format!("heddle-disk{number}"));
-        if id.contains(',') {
-            return refuse(option_text(), "the drive id contains a comma, which is not supported");
-        }
+        self.write_settings.push(settings);
         self.plan.disks.push(Disk { path: PathBuf::from(path), format });
         if interface == "pflash" {
             // Flash needs no `blkreplay`, because its writes are synchronous and produce no log events.
@@ -71,9 +109,31 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Adds a drive without a medium. It needs neither an overlay nor a `blkreplay` layer.
+    fn empty_drive(&mut self, id: Option<String>, attachment: Attachment) {
+        let Attachment { interface, mut index, mut bus, mut unit, is_cdrom, is_read_only, .. } = attachment;
+        if interface == "ide" {
+            // QEMU does not know the slots of the other IDE drives, because Heddle attaches them with `-device`.
+            let taken = self.ide_taken.len();
+            self.ide_slot(index, bus.clone(), unit.clone());
+            if let Some(slot) = self.ide_taken.get(taken) {
+                (index, bus, unit) = (Some(*slot), None, None);
+            }
+        }
+        let properties = options(&[
+            ("id", id),
+            ("index", index.map(|index| index.to_string())),
+            ("bus", bus),
+            ("unit", unit),
+            ("media", is_cdrom.then(|| "cdrom".into())),
+            ("readonly", is_read_only.then(|| "on".into())),
+        ]);
+        self.push("drive", format!("if={interface}{properties}"));
+    }
+
     /// Removes the guest-visible properties from a drive's `properties`, and returns them.
     fn take_attachment(&self, properties: &mut Vec<(String, String)>) -> Attachment {
-        let read_only = [take(properties, "readonly"), take(properties, "read-only")];
+        let read_only = ["readonly", "read-only", "file.read-only"].map(|key| take(properties, key));
         Attachment {
             interface: take(properties, "if").unwrap_or_else(|| self.default_interface().into()),
             index: take(properties, "index").and_then(|index| index.parse().ok()),
@@ -81,7 +141,7 @@ impl Planner<'_> {
             unit: take(properties, "unit"),
             serial: take(properties, "serial"),
             is_cdrom: take(properties, "media").as_deref() == Some("cdrom"),
-            is_read_only: read_only.iter().flatten().any(|value| ["", "on"].contains(&value.as_str())),
+            is_read_only: read_only.iter().flatten().any(|value| is_on(value)),
         }
     }
 
@@ -119,8 +179,12 @@ impl Planner<'_> {
     }
 
     /// Removes `readonly=on` from IDE disks and SD cards, which QEMU cannot make read-only. The guest's
-    /// writes go to the drive's overlay, so the image still stays unchanged.
+    /// writes go to the drive's overlay, so the image still stays unchanged. A stand-in leaves it to QEMU to
+    /// reject such a drive.
     pub(super) fn keep_writable(&mut self) {
+        if self.target.mode == PlanMode::StandIn {
+            return;
+        }
         let devices =
             self.plan.arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
         let written = devices.filter(|properties| ["ide-hd", "sd-card"].contains(&properties[0].0.as_str()));
@@ -211,3 +275,11 @@ impl Planner<'_> {
         }
     }
 }
+
+/// Returns whether QEMU takes the value of a Boolean property for true.
+fn is_on(value: &str) -> bool {
+    ["", "on", "yes", "true", "y"].contains(&value)
+}
+
+#[cfg(test)]
+mod tests;

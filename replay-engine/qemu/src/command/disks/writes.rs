@@ -1,0 +1,132 @@
+//! Determines which images plain QEMU would write to, and how.
+
+use super::{READ_ONLY, is_on};
+use crate::command::{HostArgument, Plan, PlanMode, Planner, Refused, StateSource, pairs, refuse, take};
+use std::path::PathBuf;
+
+/// The suffix of an overlay's `-drive` that keeps QEMU from locking the image below the overlay.
+const WITHOUT_LOCK: &str = ",backing.file.locking=off";
+/// The suffix of a `-drive` that makes QEMU carry out the guest's discards.
+const WITH_DISCARDS: &str = ",discard=unmap";
+
+/// An image to which plain QEMU would send the guest's writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WritableImage {
+    /// The index of the disk in [`Plan::disks`].
+    pub disk: usize,
+    /// The path as the user gave it. The disk's own path may be replaced by that of a copy.
+    pub path: PathBuf,
+    /// The image format, or `None` to detect it from the file's first bytes.
+    pub format: Option<String>,
+    /// Whether QEMU would lock the image.
+    pub uses_locks: bool,
+    /// Whether QEMU would carry out the guest's discards.
+    pub has_discards: bool,
+    /// The internal snapshot to which `-loadvm` would revert the image.
+    pub start_snapshot: Option<String>,
+}
+
+/// The properties of a drive that determine what happens to its image.
+pub(in crate::command) struct WriteSettings {
+    is_read_only: bool,
+    /// The drive's own `snapshot=` property, which overrides `-snapshot`.
+    is_snapshot: Option<bool>,
+    uses_locks: bool,
+    has_discards: bool,
+}
+
+impl WriteSettings {
+    /// Removes the settings from a drive's `properties`, and returns them.
+    pub(super) fn take(properties: &mut Vec<(String, String)>, is_read_only: bool) -> WriteSettings {
+        let locking = [take(properties, "locking"), take(properties, "file.locking")];
+        WriteSettings {
+            is_read_only,
+            is_snapshot: take(properties, "snapshot").map(|value| is_on(&value)),
+            uses_locks: !locking.iter().flatten().any(|value| value == "off"),
+            has_discards: take(properties, "discard").is_some_and(|value| value == "unmap" || value == "on"),
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// Lists the writable images in the plan. This needs the whole command line, because `-snapshot` and a drive's
+    /// device may follow the drive.
+    pub(in crate::command) fn find_writable_images(&mut self) -> Result<(), Refused> {
+        for (number, settings) in self.write_settings.iter().enumerate() {
+            let plan = &mut self.plan;
+            let Some((overlay, layer)) = find_drives(&plan.arguments, number) else { continue };
+            if !settings.uses_locks {
+                plan.live
+                    .push(HostArgument::Replace(overlay, plan.arguments[overlay].clone() + WITHOUT_LOCK));
+            }
+            let layer = layer.map_or("", |at| plan.arguments[at].as_str());
+            let device = find_device(&plan.arguments, layer);
+            let is_cdrom =
+                device.first().is_some_and(|(name, _)| ["ide-cd", "scsi-cd"].contains(&name.as_str()));
+            let disk = &plan.disks[number];
+            let path = disk.path.to_string_lossy();
+            let is_directory = path.starts_with("fat:");
+            let is_read_only = settings.is_read_only
+                || is_cdrom
+                || layer.ends_with(READ_ONLY)
+                || (is_directory && !path.contains(":rw:"));
+            if is_read_only || settings.is_snapshot.unwrap_or(self.has_snapshot_flag) {
+                continue;
+            }
+            let is_shared = device.iter().any(|(key, value)| key == "share-rw" && is_on(value));
+            if self.target.mode == PlanMode::StandIn && (is_directory || is_shared) {
+                let what =
+                    if is_directory { "a directory" } else { "an image that is shared with share-rw=on" };
+                return refuse(
+                    format!("the drive {path}"),
+                    format!("heddle cannot copy the guest's writes to {what}; make the drive read-only"),
+                );
+            }
+            plan.writable_images.push(WritableImage {
+                disk: number,
+                path: disk.path.clone(),
+                format: disk.format.clone(),
+                uses_locks: settings.uses_locks,
+                has_discards: settings.has_discards,
+                start_snapshot: match &plan.start_state {
+                    Some(StateSource::Snapshot(name)) => Some(name.clone()),
+                    _ => None,
+                },
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Plan {
+    /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then carries
+    /// out discards as the user asked, and leaves the images' locks to the caller.
+    pub fn prepare_write_back(&mut self) {
+        for image in &self.writable_images {
+            let Some((overlay, layer)) = find_drives(&self.arguments, image.disk) else { continue };
+            if let Some(layer) = layer.filter(|_| image.has_discards) {
+                self.arguments[overlay].push_str(WITH_DISCARDS);
+                self.arguments[layer].push_str(WITH_DISCARDS);
+            }
+            self.live.push(HostArgument::Replace(overlay, self.arguments[overlay].clone() + WITHOUT_LOCK));
+        }
+    }
+}
+
+/// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash has no such layer.
+fn find_drives(arguments: &[String], disk: usize) -> Option<(usize, Option<usize>)> {
+    let start = format!("file={{disk:{disk}}},");
+    let overlay = arguments.iter().position(|argument| argument.starts_with(&start))?;
+    let has_layer = arguments[overlay].contains(",if=none,");
+    // The layer is always the next option.
+    Some((overlay, has_layer.then_some(overlay + 2)))
+}
+
+/// Returns the properties of the `-device` that uses the drive `layer`, or none if there is no such device.
+fn find_device(arguments: &[String], layer: &str) -> Vec<(String, String)> {
+    let Some(id) = take(&mut pairs(layer), "id") else { return vec![] };
+    let mut devices = arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
+    devices
+        .find(|device| device.iter().any(|(key, value)| key == "drive" && *value == id))
+        .unwrap_or_default()
+}
