@@ -240,11 +240,15 @@ fn has_only_keys(properties: &[(String, String)], keys: Keys) -> bool {
     })
 }
 
-/// Returns whether a `-drive` is a disk overlay, a `blkreplay` layer, or a writable or read-only flash image.
+/// Returns whether a `-drive` is a disk overlay, a `blkreplay` layer, a flash image or an empty drive.
 fn is_drive(properties: &[(String, String)]) -> bool {
     let properties: Vec<(&str, &str)> =
         properties.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-    match properties[..] {
+    match *properties.strip_suffix(&[("discard", "unmap")]).unwrap_or(&properties) {
+        [("if", interface), ref rest @ ..] => {
+            let keys = ["id", "index", "bus", "unit", "media", "readonly"];
+            is_word(interface) && rest.iter().all(|(key, value)| keys.contains(key) && is_word(value))
+        }
         [("file", disk), ("if", "none"), ("format", "qcow2"), ("cache", "unsafe"), ("id", id)] => {
             is_placeholder(disk, "{disk:") && id.strip_suffix("-image").is_some_and(is_word)
         }

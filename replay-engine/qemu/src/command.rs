@@ -13,6 +13,7 @@ mod machine;
 mod network;
 
 pub use console::is_console_on_stdio;
+pub use disks::WritableImage;
 pub use lifecycle::Lifecycle;
 
 use super::allowlist::refusals;
@@ -86,6 +87,8 @@ pub struct Plan {
     pub files: Vec<PathBuf>,
     /// The disk images, in the order of their `{disk:N}` placeholders.
     pub disks: Vec<Disk>,
+    /// The images to which plain QEMU would send the guest's writes.
+    pub writable_images: Vec<WritableImage>,
     /// The saved state to start from, or `None` to start at power-on.
     pub start_state: Option<StateSource>,
     /// The way in which the QEMU process starts and ends.
@@ -227,6 +230,7 @@ pub(super) fn join(pairs: &[(String, String)]) -> String {
 /// Parses the user's QEMU arguments, which exclude the program name. On failure, returns all rejected options
 /// at once.
 pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
+    let arguments = &disks::with_drives(arguments);
     let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
     let has_saved_state = arguments.iter().any(|argument| state_options.contains(&argument.as_str()));
     let mut planner = Planner::new(target, machine_type(arguments), has_saved_state);
@@ -256,6 +260,10 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             continue;
         }
         if planner.lifecycle_option(name, has_monitor, || arguments.next()) {
+            continue;
+        }
+        planner.has_snapshot_flag |= name == "snapshot";
+        if name == "snapshot" && target.mode == PlanMode::StandIn {
             continue;
         }
         if FLAGS.contains(&name) {
@@ -346,6 +354,10 @@ struct Planner<'a> {
     has_saved_state: bool,
     /// The IDE drive indexes that are in use.
     ide_taken: Vec<u32>,
+    /// The settings of each disk in the plan.
+    write_settings: Vec<disks::WriteSettings>,
+    /// Whether the command line has `-snapshot`.
+    has_snapshot_flag: bool,
     /// The arguments for network cards and for virtio disks. They are collected separately because QEMU
     /// creates network cards before the `-device` options and virtio disks after them, and the order
     /// determines bus addresses.
@@ -366,6 +378,8 @@ impl<'a> Planner<'a> {
             icount: vec![],
             has_saved_state,
             ide_taken: vec![],
+            write_settings: vec![],
+            has_snapshot_flag: false,
             cards: vec![],
             virtio_disks: vec![],
         }
@@ -564,6 +578,7 @@ impl<'a> Planner<'a> {
             }
         }
         self.disable_default_usb();
+        self.find_writable_images()?;
         self.keep_writable();
         let has = |plan: &Plan, option: &str| plan.arguments.iter().any(|argument| argument == option);
         if !self.has_net && !has(&self.plan, "-nodefaults") {

@@ -27,10 +27,7 @@ pub(super) const FILES: [&str; 5] = ["kernel", "initrd", "bios", "dtb", "option-
 pub(super) const DRIVE_LETTERS: [&str; 4] = ["hda", "hdb", "hdc", "hdd"];
 /// Options without a value that are dropped, each with the reason shown to the user.
 pub(super) const DROPPED: [(&str, &str); 4] = [
-    (
-        "snapshot",
-        "not needed, because heddle sends all disk writes to an overlay and never changes the image",
-    ),
+    ("snapshot", "omitted, because heddle sends disk writes to an overlay itself; the images stay unchanged"),
     ("enable-kvm", "QEMU records only with software emulation (TCG), so the guest runs slower"),
     ("no-shutdown", "not needed, because heddle always sets this option"),
     ("no-kvm", "not needed, because recordings never use KVM"),
