@@ -10,6 +10,10 @@
 //! Compressed clusters, encryption, external data files and refcount widths other than 16 bits are not
 //! supported.
 
+mod current;
+
+pub(crate) use current::next_data;
+
 use anyhow::{Context, Result, bail, ensure};
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -42,6 +46,10 @@ pub struct Qcow2<'f> {
     /// Whether the image has a backing file.
     pub has_backing: bool,
     snapshots: (u32, u64),
+    /// The offset and the number of entries of the L1 table for the current contents.
+    l1: (u64, u64),
+    /// The offset and the number of clusters of the refcount table.
+    refcounts: (u64, u64),
 }
 
 /// An internal snapshot of a qcow2 image.
@@ -88,6 +96,8 @@ impl<'f> Qcow2<'f> {
             guest_bytes: be64(&header, 24),
             has_backing: be64(&header, 8) != 0,
             snapshots: (be32(&header, 60), be64(&header, 64)),
+            l1: (be64(&header, 40), be32(&header, 36).into()),
+            refcounts: (be64(&header, 48), be32(&header, 56).into()),
         })
     }
 

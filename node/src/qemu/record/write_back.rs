@@ -1,0 +1,232 @@
+//! Copies a guest's disk and flash writes from its overlays to the user's images, after the guest has ended.
+//!
+//! The images are locked as plain QEMU would lock them, in two steps. [`WriteBack::lock`] keeps writers out before
+//! an image is read. [`WriteBack::exclude_readers`] follows just before the guest starts, because until then
+//! Heddle's own helper processes must be able to read the image.
+
+mod lock;
+mod qemu_img;
+mod raw;
+
+use crate::delivery::DiskWrites;
+use crate::qemu::record::flatten::{FileVersion, source_version};
+use crate::qemu::record::initial_state::has_snapshot;
+use crate::qemu::snapshot::qcow2::Qcow2;
+use anyhow::{Context, Result, ensure};
+use heddle_qemu::command::{Plan, WritableImage};
+use std::fs::{File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// The reasons why a guest must not start with write-back. No image has been changed, so a caller may run plain QEMU
+/// instead.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteBackError {
+    /// Another process holds QEMU's lock on the image.
+    #[error("cannot lock {}: another process is using the image", .0.display())]
+    Locked(PathBuf),
+    /// The image cannot receive the guest's writes, for the given reason.
+    #[error("cannot write back to {}: {reason}", path.display())]
+    Unusable {
+        /// The image's path.
+        path: PathBuf,
+        /// The explanation for the user.
+        reason: String,
+    },
+}
+
+/// The locked images of one guest. Dropping this value releases the locks.
+pub struct WriteBack {
+    images: Vec<Image>,
+}
+
+struct Image {
+    settings: WritableImage,
+    /// The absolute path. Symbolic links are kept, because QEMU finds a backing file relative to this path.
+    path: PathBuf,
+    /// The open image, which holds the locks.
+    file: File,
+    is_qcow2: bool,
+    /// The version of the file on which the overlay is based.
+    version: FileVersion,
+}
+
+impl WriteBack {
+    /// Opens and locks the writable images of `plan`, and adapts its command line. Call this once, before the images
+    /// are stored.
+    pub fn lock(plan: &mut Plan) -> Result<WriteBack, WriteBackError> {
+        let open = |settings: &WritableImage| {
+            Image::open(settings, &plan.disks[settings.disk].path).map_err(|error| unusable(settings, error))
+        };
+        // A harness passes `/dev/null` for a drive without contents.
+        let files = plan.writable_images.iter().filter(|settings| settings.path != Path::new("/dev/null"));
+        let images = files.map(open).collect::<Result<_, _>>()?;
+        plan.prepare_write_back();
+        Ok(WriteBack { images })
+    }
+
+    /// Completes the locks. Call this just before the guest's QEMU starts.
+    pub fn exclude_readers(&self) -> Result<(), WriteBackError> {
+        self.images.iter().try_for_each(|image| {
+            take_lock(&image.settings, &image.file, lock::exclude_readers)
+                .map_err(|error| unusable(&image.settings, error))
+        })
+    }
+
+    /// Copies the guest's writes to the images, and releases the locks. `overlays` has one overlay for each disk of
+    /// the plan. QEMU must have exited, and the images must have been stored.
+    pub fn apply(self, overlays: &[PathBuf]) -> DiskWrites {
+        let mut writes = DiskWrites::default();
+        for image in &self.images {
+            let (overlay, name) = (&overlays[image.settings.disk], image.settings.path.display());
+            let summary = OverlaySummary::read(overlay);
+            if summary.as_ref().is_ok_and(|summary| summary.has_lost_writes) {
+                writes.warnings.push(format!(
+                    "{name} may lack writes that the guest had not flushed, because QEMU ended without closing the disk"
+                ));
+            }
+            if summary.is_ok_and(|summary| !summary.has_writes) && image.start_snapshot().is_none() {
+                continue;
+            }
+            // Keep the overlay first, so that it also survives if this process is killed while it writes.
+            let kept = keep(overlay);
+            match (image.update(overlay), kept) {
+                (Ok(()), Ok(kept)) => drop(std::fs::remove_file(kept)),
+                (Ok(()), Err(_)) => {}
+                (Err(error), kept) => writes.failures.push(image.describe_failure(&error, kept)),
+            }
+        }
+        writes
+    }
+}
+
+/// Lists the writable images of `plan` that the guest wrote to, after a run without write-back.
+pub fn unapplied_writes(plan: &Plan, overlays: &[PathBuf]) -> DiskWrites {
+    let is_written = |image: &&WritableImage| {
+        OverlaySummary::read(&overlays[image.disk])
+            .is_ok_and(|found| found.has_writes || found.has_lost_writes)
+    };
+    let unapplied = plan.writable_images.iter().filter(is_written).map(|image| image.path.clone()).collect();
+    DiskWrites { unapplied, ..DiskWrites::default() }
+}
+
+impl Image {
+    /// Opens and locks an image. `base` is the file that the guest reads: the image itself or a flattened copy.
+    fn open(settings: &WritableImage, base: &Path) -> Result<Image> {
+        let path = std::path::absolute(&settings.path)?;
+        let is_directory = settings.path.to_string_lossy().starts_with("fat:");
+        ensure!(!is_directory && path.metadata()?.is_file(), "the image is not a regular file");
+        let file = File::options().read(true).write(true).open(&path)?;
+        take_lock(settings, &file, lock::exclude_writers)?;
+        let version = FileVersion::of(&file.metadata()?);
+        ensure!(
+            base == settings.path || source_version(base)? == version,
+            "the file changed while heddle was reading it"
+        );
+        let mut start = vec![];
+        (&file).take(512).read_to_end(&mut start)?;
+        let is_qcow2 = match settings.format.as_deref() {
+            Some(format) => format == "qcow2",
+            None => start.starts_with(b"QFI\xfb"),
+        };
+        if is_qcow2 {
+            qemu_img::ensure_installed()?;
+        } else {
+            ensure!(
+                settings.format.is_some() || !raw::has_signature(&start),
+                "the image is neither raw nor qcow2"
+            );
+        }
+        Ok(Image { settings: settings.clone(), path, file, is_qcow2, version })
+    }
+
+    /// Returns the internal snapshot on which the overlay is based, if it is not based on the current contents.
+    fn start_snapshot(&self) -> Option<&str> {
+        self.settings.start_snapshot.as_deref().filter(|name| self.is_qcow2 && has_snapshot(&self.path, name))
+    }
+
+    fn update(&self, overlay: &Path) -> Result<()> {
+        let current = self.path.metadata();
+        if current.is_err() && self.file.metadata()?.nlink() == 0 {
+            // The image was deleted while the guest ran, so plain QEMU's writes would be gone too.
+            return Ok(());
+        }
+        ensure!(
+            current.is_ok_and(|current| FileVersion::of(&current) == self.version),
+            "the file was changed, moved or replaced while the guest ran"
+        );
+        if self.is_qcow2 {
+            if let Some(name) = self.start_snapshot() {
+                qemu_img::revert(&self.path, name)?;
+            }
+            qemu_img::commit(overlay, &self.path)?;
+        } else {
+            raw::copy(&Qcow2::open(&File::open(overlay)?)?, &self.file, self.settings.format.is_none())?;
+        }
+        self.file.sync_all().context("cannot sync the file")
+    }
+
+    fn describe_failure(&self, error: &anyhow::Error, kept: io::Result<PathBuf>) -> String {
+        let failure =
+            format!("cannot copy the guest's writes to {}: {error:#}", self.settings.path.display());
+        let kept = match kept.and_then(|kept| File::open(&kept)?.sync_all().map(|()| kept)) {
+            Ok(kept) => kept,
+            Err(error) => return format!("{failure}; cannot keep them in an overlay either: {error}"),
+        };
+        let (overlay, image) = (quoted(&kept.to_string_lossy()), quoted(&self.path.to_string_lossy()));
+        let format = if self.is_qcow2 { "qcow2" } else { "raw" };
+        let revert =
+            self.start_snapshot().map(|name| format!("qemu-img snapshot -a {} {image} && ", quoted(name)));
+        format!(
+            "{failure}; the writes are kept in {}; to apply them, run: {}qemu-img rebase -u -F {format} -b {image} \
+             {overlay} && qemu-img commit {overlay}",
+            kept.display(),
+            revert.unwrap_or_default(),
+        )
+    }
+}
+
+/// What a guest has left in an overlay.
+struct OverlaySummary {
+    has_writes: bool,
+    /// Whether the overlay has data whose place on the disk is unknown, because QEMU did not save its tables.
+    has_lost_writes: bool,
+}
+
+impl OverlaySummary {
+    fn read(path: &Path) -> Result<OverlaySummary> {
+        let file = File::open(path)?;
+        let (overlay, mut has_writes) = (Qcow2::open(&file)?, false);
+        overlay.visit_current_clusters(|_, _| {
+            has_writes = true;
+            Ok(())
+        })?;
+        Ok(OverlaySummary { has_writes, has_lost_writes: overlay.has_unreferenced_data()? })
+    }
+}
+
+fn take_lock(settings: &WritableImage, file: &File, lock: fn(&File) -> io::Result<bool>) -> Result<()> {
+    let is_usable = !settings.uses_locks || lock(file).context("cannot lock the file")?;
+    ensure!(is_usable, WriteBackError::Locked(settings.path.clone()));
+    Ok(())
+}
+
+fn unusable(settings: &WritableImage, error: anyhow::Error) -> WriteBackError {
+    let path = settings.path.clone();
+    error.downcast().unwrap_or_else(|error| WriteBackError::Unusable { path, reason: format!("{error:#}") })
+}
+
+/// Gives an overlay a second name next to its scratch directory, and returns that name. This needs no disk space.
+fn keep(overlay: &Path) -> io::Result<PathBuf> {
+    let dir = overlay.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
+    let kept = dir.join(format!("heddle-overlay-{:016x}.qcow2", rand::random::<u64>()));
+    std::fs::set_permissions(overlay, Permissions::from_mode(0o600))?;
+    std::fs::hard_link(overlay, &kept).or_else(|_| std::fs::copy(overlay, &kept).map(drop))?;
+    Ok(kept)
+}
+
+/// Quotes a word for a shell.
+fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

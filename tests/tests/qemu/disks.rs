@@ -1,0 +1,231 @@
+//! Tests copying a guest's writes to the user's images, and spans of guests with flash or unloadable snapshots.
+
+use heddle_tests::gdb::Session;
+use heddle_tests::{CommandOutput, Embedded, multiboot, run};
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use tempfile::TempDir;
+
+const PC: &str = "qemu-system-x86_64 -m 16 -nic none -display none -serial stdio -kernel k.elf \
+                  -device isa-debug-exit,iobase=0xf4,iosize=4";
+const VIRTIO: &str = "-device virtio-blk-pci,drive=d,addr=5,queue-size=256 -drive if=none,id=d,discard=unmap";
+const FLASH: &str = "-drive if=pflash,format=raw,readonly=on,file=/usr/share/seabios/bios-256k.bin \
+                     -drive if=pflash,format=raw,file=variables";
+const CLUSTER: usize = 64 << 10;
+/// The exit code of [`GUEST`].
+const EXITED: i32 = 33;
+
+/// A guest that sends four requests to a legacy virtio disk in slot 5, and never flushes. It fills sector 1 and the
+/// first sector of the second MiB with `W`, discards cluster 1 and zeroes cluster 2. It then writes `F` to the start of
+/// its flash, prints "ready", waits for a byte of input, and makes QEMU call `exit`.
+const GUEST: &str = r#"
+.long 0x1badb002,0,-0x1badb002
+.macro put port,value,register
+lea \port(%ebx),%edx; mov $\value,%eax; out \register,%dx
+.endm
+.macro request kind,sector,data,bytes
+movl $\kind,header; movl $\sector,header+8; movl $\data,ring+16; movl $\bytes,ring+24
+incw ring+4098; put 16,0,%ax
+1: mov ring+4098,%ax; cmp ring+8194,%ax; jne 1b
+.endm
+.globl _start
+_start: xor %ebx,%ebx
+put 0xcf8,0x80002804,%eax; put 0xcfc,7,%ax; put 0xcf8,0x80002810,%eax
+mov $0xcfc,%dx; in %dx,%eax; and $0xfffc,%eax; mov %eax,%ebx
+put 18,0,%al; put 18,3,%al; put 4,0x6200,%eax
+lea 8(%ebx),%edx; mov $ring,%eax; shr $12,%eax; out %eax,%dx; put 18,7,%al
+request 1,1,letters,512; request 1,2048,letters,512; request 11,0,first,16; request 13,0,second,16
+.irp byte,0x10,'F',0xff
+movb $\byte,0xfffb0000
+.endr
+xor %ebx,%ebx
+.irp byte,'r','e','a','d','y'
+put 0x3f8,\byte,%al
+.endr
+2: mov $0x3fd,%dx; in %dx,%al; test $1,%al; jz 2b
+put 0xf4,16,%al
+letters: .fill 512,1,'W'
+first: .long 128,0,128,0
+second: .long 256,0,128,0
+header: .fill 17
+.balign 4096
+ring: .long header,0,16,0x10001, 0,0,0,0x20001, header+16,0,1,2
+.fill 12288
+"#;
+
+struct Site {
+    dir: TempDir,
+    heddle: Embedded,
+}
+
+impl Site {
+    /// Creates the guest, erased flash, and the sparse `disk.img`, whose first four clusters are filled with `o`.
+    fn new() -> Site {
+        let site = Site { dir: TempDir::new().unwrap(), heddle: Embedded::default() };
+        multiboot(site.dir.path(), GUEST);
+        std::fs::write(site.path("variables"), vec![0xff; CLUSTER]).unwrap();
+        std::fs::write(site.path("disk.img"), vec![b'o'; 4 * CLUSTER]).unwrap();
+        site.open("disk.img").set_len(2 << 20).unwrap();
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn open(&self, name: &str) -> std::fs::File {
+        std::fs::File::options().write(true).open(self.path(name)).unwrap()
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        std::fs::read(self.path(name)).unwrap()
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.heddle.command();
+        command.current_dir(self.dir.path()).args(line.split_whitespace());
+        command
+    }
+
+    fn heddle(&self, line: &str) -> CommandOutput {
+        run(&mut self.command(line), b"")
+    }
+
+    fn shell(&self, line: &str) -> CommandOutput {
+        run(Command::new("sh").current_dir(self.dir.path()).args(["-c", line]), b"")
+    }
+
+    /// Starts to record the guest, and returns when the guest has written to its disks.
+    fn start(&self, options: &str, drives: &str) -> Child {
+        let mut command = self.command(&format!("record qemu {options} -- {PC} {drives}"));
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut recorder = command.spawn().unwrap();
+        if recorder.stdout.as_mut().unwrap().read_exact(&mut [0; 5]).is_err() {
+            panic!("the guest did not start: {:?}", recorder.wait_with_output());
+        }
+        recorder
+    }
+
+    /// Records the guest until it exits, and returns the recorder's standard error.
+    fn record(&self, options: &str, drives: &str) -> String {
+        finish(self.start(options, drives), EXITED)
+    }
+}
+
+/// Lets the guest exit, checks the recorder's exit code, and returns its standard error.
+fn finish(mut recorder: Child, code: i32) -> String {
+    recorder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+    let output = recorder.wait_with_output().unwrap();
+    let err = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{err}");
+    err
+}
+
+/// Returns the contents of `disk.img` after the guest has run.
+fn written_disk() -> Vec<u8> {
+    let mut disk = vec![0; 2 << 20];
+    disk[..CLUSTER].fill(b'o');
+    disk[3 * CLUSTER..4 * CLUSTER].fill(b'o');
+    disk[512..1024].fill(b'W');
+    disk[1 << 20..][..512].fill(b'W');
+    disk
+}
+
+#[test]
+fn raw_image_and_flash_change_only_with_write_back() {
+    let site = Site::new();
+    let (drives, original) = (format!("{VIRTIO},file=disk.img,format=raw {FLASH}"), site.read("disk.img"));
+    let err = site.record("", &drives);
+    assert!(err.contains("wrote to disk.img, but") && err.contains("wrote to variables, but"), "{err}");
+    site.record("--write-back", &format!("{drives} -snapshot"));
+    site.heddle(&format!("record qemu --write-back --repeat 2 -- {PC} {drives}")).expect(2);
+    assert!(site.read("disk.img") == original && site.read("variables") == [0xff; CLUSTER]);
+
+    let err = site.record("--write-back --name w", &drives);
+    assert!(!err.contains("disk.img") && !err.contains("variables"), "{err}");
+    assert!(site.read("disk.img") == written_disk());
+    assert_eq!(site.read("variables")[..2], [b'F', 0xff]);
+    let allocated = site.path("disk.img").metadata().unwrap().blocks() * 512;
+    assert!(allocated < 3 * CLUSTER as u64, "the image takes {allocated} bytes");
+
+    std::fs::write(site.path("disk.img"), &original).unwrap();
+    site.heddle("replay w").expect(0);
+    assert!(site.read("disk.img") == original);
+}
+
+#[test]
+fn qcow2_image_keeps_its_backing_file_and_snapshots() {
+    let site = Site::new();
+    let original = site.read("disk.img");
+    site.shell("qemu-img create -f qcow2 -F raw -b disk.img a,b.qcow2 && qemu-img snapshot -c old a,b.qcow2")
+        .expect(0);
+    site.record("--write-back", &format!("{VIRTIO},file=a,,b.qcow2"));
+    let convert = "qemu-img convert a,b.qcow2 new.img && qemu-img convert -l old a,b.qcow2 old.img";
+    site.shell(&format!("qemu-img check a,b.qcow2 && {convert}")).expect(0);
+    assert!(site.read("new.img") == written_disk());
+    assert!(site.read("old.img") == original && site.read("disk.img") == original);
+}
+
+#[test]
+fn image_is_locked_and_a_changed_image_is_left_alone() {
+    let site = Site::new();
+    let drives = format!("{VIRTIO},file=disk.img,format=raw");
+    let recorder = site.start("--write-back --success-code 33 --name w", &drives);
+    for other in ["qemu-img info disk.img", &format!("echo quit | {PC} -serial none -S {drives}")] {
+        let other = other.replace("-serial stdio", "-monitor stdio");
+        assert!(site.shell(&other).expect(1).err.contains("lock"), "{other}");
+    }
+    let second = site.heddle(&format!("record qemu --write-back -- {PC} {drives}")).expect(1);
+    assert!(second.err.contains("another process is using the image"), "{}", second.err);
+
+    site.open("disk.img").write_all_at(b"changed", 3 * CLUSTER as u64).unwrap();
+    let changed = site.read("disk.img");
+    let err = finish(recorder, 1);
+    assert!(site.read("disk.img") == changed);
+    site.heddle("describe w").expect(0);
+    let commands = err.lines().find_map(|line| line.split_once("to apply them, run: ")).expect(&err).1;
+    site.shell(&format!("{commands} && rm {}", commands.rsplit(' ').next().unwrap())).expect(0);
+    let mut expected = written_disk();
+    expected[3 * CLUSTER..][..7].copy_from_slice(b"changed");
+    assert!(site.read("disk.img") == expected);
+}
+
+#[test]
+fn killed_qemu_is_reported_to_have_lost_writes() {
+    let site = Site::new();
+    let recorder = site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw -pidfile pid"));
+    site.shell("kill -KILL $(cat pid)").expect(0);
+    let err = String::from_utf8(recorder.wait_with_output().unwrap().stderr).unwrap();
+    assert!(err.contains("disk.img may lack writes"), "{err}");
+}
+
+#[test]
+fn spans_of_a_guest_with_writable_flash_replay_from_their_snapshots() {
+    let site = Site::new();
+    let line =
+        format!("record qemu --name f --until ready -- {PC} {VIRTIO},file=disk.img,format=raw {FLASH}");
+    let recorded = site.heddle(&format!("-o json {line}")).expect(0);
+    site.heddle("index f --snapshots 1").expect(0);
+    let replayed = site.heddle("replay f --spans 2 -o json").expect(0);
+    assert_ne!(replayed.json()["spans"][1]["from"].as_u64().unwrap(), 0, "{}", replayed.err);
+    let digest = replayed.json()["digest"].as_str().unwrap().to_string();
+    assert!(recorded.out.contains(&digest) || recorded.err.contains(&digest), "{digest}");
+}
+
+/// QEMU 7.2 fails an assertion when it loads the state of this board's SD card.
+#[test]
+fn snapshot_that_qemu_cannot_load_is_replaced_by_power_on() {
+    let site = Site::new();
+    // The vector table, and a program that counts down from 100,000, prints "k" and waits.
+    let image = b"\0\x20\0\x20\x09\0\0\0\x03\x48\x01\x38\xfd\xd1\x03\x49\x6b\x20\x08\x60\x30\xbf\xfd\xe7\xa0\x86\x01\0\0\xc0\0\x40";
+    std::fs::write(site.path("m.bin"), image).unwrap();
+    let qemu = "qemu-system-arm -machine lm3s6965evb -nographic -icount shift=6 -kernel m.bin";
+    site.heddle(&format!("record qemu --name m --until k -- {qemu}")).expect(0);
+    site.heddle("index m --snapshots 1").expect(0);
+    let replayed = site.heddle("replay m --spans 2 -o json").expect(0);
+    assert_eq!(replayed.json()["spans"][1]["from"] == 0, replayed.err.contains("again from power-on"));
+    site.heddle("hunt m").expect(0);
+    assert_eq!(Session::start(site.heddle.command(), "m", 200_000, &[]).startup["icount"], 200_000);
+}
