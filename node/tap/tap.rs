@@ -226,6 +226,7 @@ mod console;
 mod exported;
 mod heap;
 mod input;
+mod overlays;
 mod paused;
 mod runtime;
 mod sleep;
@@ -561,6 +562,9 @@ pub unsafe extern "C" fn fclose(file: *mut File) -> c_int {
         LOG.store(null_mut(), Ordering::Release);
         if let Some(stage) = word(12) {
             stage.store(STAGE_CLOSED, Ordering::Release);
+        }
+        if is_recording() && thread() == VCPU {
+            overlays::flush();
         }
     }
     next!(c"fclose", fn(*mut File) -> c_int, file)

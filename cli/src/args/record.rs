@@ -155,6 +155,12 @@ pub struct RecordQemu {
     /// and prints a note.
     #[arg(long)]
     pub strict: bool,
+    /// Copy the guest's disk and flash writes to the image files when the guest ends.
+    ///
+    /// Without this option, the images never change. Read-only drives, and drives under QEMU's `-snapshot` or
+    /// `snapshot=on`, do not change either way.
+    #[arg(long, conflicts_with_all = ["on_cluster", "repeat"])]
+    pub write_back: bool,
     /// QEMU program and its options.
     #[arg(last = true, required = true, value_name = "QEMU_COMMAND")]
     pub command: Vec<String>,

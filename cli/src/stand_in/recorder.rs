@@ -231,6 +231,7 @@ impl Recorder {
             outbox_dir: cluster.outbox_dir.clone(),
             outbox_bytes: OUTBOX_BYTES,
             is_foreign: false,
+            writes_back: true,
             caller: Caller {
                 stderr: Some(stderr.into()),
                 signal: self.signal.clone(),
@@ -271,6 +272,7 @@ impl Recorder {
             let guest = &mut report.guest;
             (guest.state, guest.id, report.token) = (State::Recorded, Some(recorded.id), recorded.token);
             (guest.exit_code, guest.instructions) = (Some(recorded.exit_code), recorded.end.icount);
+            guest.problems.extend(recorded.disk_writes.warnings.clone());
             if recorded.is_truncated {
                 guest.problems.push("QEMU did not exit cleanly, so the recording is truncated".into());
             }

@@ -232,6 +232,7 @@ pub(super) async fn qemu(
         outbox_dir: rerun.dir.into(),
         outbox_bytes: OUTBOX_BYTES,
         is_foreign: true,
+        writes_back: false,
         caller: Caller::default(),
     };
     Ok((request, images))

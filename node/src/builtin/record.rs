@@ -279,6 +279,7 @@ pub async fn record(
         is_truncated: false,
         snapshots: 0,
         qemu_cpu_seconds: 0.0,
+        disk_writes: Default::default(),
         stderr: String::new(),
     })
 }

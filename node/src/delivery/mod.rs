@@ -45,6 +45,26 @@ pub struct Recorded {
     pub qemu_cpu_seconds: f64,
     /// The end of QEMU's standard error, unless the caller received it. Always empty for the built-in machine.
     pub stderr: String,
+    /// What became of the guest's disk writes. Always empty for the built-in machine.
+    pub disk_writes: DiskWrites,
+}
+
+/// The guest's disk writes that are not in the user's images.
+#[derive(Clone, Debug, Default)]
+pub struct DiskWrites {
+    /// The images that the guest wrote to in a run without write-back.
+    pub unapplied: Vec<std::path::PathBuf>,
+    /// A message for each image that was updated, but may lack the guest's last writes.
+    pub warnings: Vec<String>,
+    /// A message for each image that could not be updated. It says how to apply the writes by hand.
+    pub failures: Vec<String>,
+}
+
+impl DiskWrites {
+    /// Adds the failures to the error of a recording, so that the user still learns where the writes are.
+    pub(crate) fn add_to(&self, error: anyhow::Error) -> anyhow::Error {
+        self.failures.iter().cloned().fold(error, anyhow::Error::context)
+    }
 }
 
 /// Stores and seals a recording without events, such as a guest template or an uploaded emulator.

@@ -8,12 +8,14 @@ mod input;
 mod manifest;
 mod planned;
 mod trap_loop;
+mod write_back;
 
 pub use caller::{Caller, QemuExit};
 pub(super) use manifest::prepare;
 pub use manifest::store_guest;
 pub use planned::{MissingFile, Planned, plan};
 pub use trap_loop::TrapLoopDetector;
+pub use write_back::{WriteBack, WriteBackError, unapplied_writes};
 
 use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::Recorded;
@@ -25,7 +27,7 @@ use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
 use crate::qemu::record::input::{InputProgress, forward_input};
 use crate::qemu::record::manifest::{create_scratch, prepare_request};
 use crate::qemu::span::PROLOGUE_EVENTS;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::boxed;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{EmulatorSpec, Position};
@@ -63,6 +65,9 @@ pub struct QemuRequest {
     pub is_foreign: bool,
     /// The parts of the QEMU process that the caller takes over.
     pub caller: Caller,
+    /// Whether to copy the guest's disk and flash writes to the user's images when the guest ends. If an image is locked
+    /// or cannot be written, [`record`] fails with a [`WriteBackError`] before the guest starts.
+    pub writes_back: bool,
 }
 
 /// Records a guest until it exits or is stopped, and then seals the recording.
@@ -70,7 +75,7 @@ pub struct QemuRequest {
 pub async fn record(
     store: &StoreClient,
     coordinator: Option<String>,
-    request: QemuRequest,
+    mut request: QemuRequest,
     console: Console,
     watermarks: Watermarks,
 ) -> Result<Recorded> {
@@ -79,7 +84,9 @@ pub async fn record(
         "cannot take snapshots while recording with a QEMU that does not load Heddle's tap library; omit \
          --snapshot-every and --keep-last, and add snapshots afterwards with `heddle index`"
     );
+    let write_back = request.writes_back.then(|| WriteBack::lock(&mut request.planned.plan)).transpose()?;
     let manifest = prepare_request(store, &request).await?;
+    write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
     let (id, name) = (manifest.id, manifest.name.clone());
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
@@ -190,21 +197,36 @@ pub async fn record(
         if let Some(printer) = printer {
             let _ = printer.join();
         }
+        let disk_writes = match write_back {
+            Some(write_back) => {
+                // The final snapshot includes the overlays, which write-back may change.
+                if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
+                    session.wait_for_capture();
+                }
+                write_back.apply(&scratch.overlays)
+            }
+            None => unapplied_writes(&plan, &scratch.overlays),
+        };
         if let Some(on_exit) = on_exit {
-            on_exit(driver.describe_exit(&ran));
+            on_exit(match &disk_writes.failures[..] {
+                [] => driver.describe_exit(&ran),
+                failures => QemuExit::Failed(failures.join("; ")),
+            });
         }
-        let (session, status) = ran?;
-        Ok((driver.finish(session, &mut process, status)?, process.read_stderr()))
+        let done = ran.and_then(|(session, status)| driver.finish(session, &mut process, status));
+        done.map_err(|error| disk_writes.add_to(error)).map(|done| (done, process.read_stderr(), disk_writes))
     });
     let done = tokio::select! {
         done = &mut guest => done?,
         reason = series.run_until_failure() => {
             stop.store(1, Ordering::Relaxed);
-            let _ = guest.await;
-            bail!(reason);
+            return Err(match guest.await? {
+                Ok((_, _, disk_writes)) => disk_writes.add_to(anyhow!(reason)),
+                Err(error) => error.context(reason),
+            });
         }
     };
-    let (done, stderr) = match done {
+    let (done, stderr, disk_writes) = match done {
         Ok(done) => done,
         Err(error) if error.is::<StartError>() => {
             let SealedRecording { id, token, .. } =
@@ -214,8 +236,8 @@ pub async fn record(
         }
         Err(error) => return Err(error),
     };
-    let SealedRecording { id, token, from } =
-        series.seal(done.is_truncated, || drop(std::fs::remove_file(&ring))).await?;
+    let sealed = series.seal(done.is_truncated, || drop(std::fs::remove_file(&ring))).await;
+    let SealedRecording { id, token, from } = sealed.map_err(|error| disk_writes.add_to(error))?;
     Ok(Recorded {
         id,
         token,
@@ -229,5 +251,6 @@ pub async fn record(
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,
         stderr,
+        disk_writes,
     })
 }

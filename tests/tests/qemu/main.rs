@@ -6,6 +6,7 @@ mod backends;
 mod command_lines;
 mod devices;
 mod disk_images;
+mod disks;
 mod exec;
 mod follow;
 mod heap;

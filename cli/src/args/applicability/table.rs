@@ -198,7 +198,11 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--bios --kernel --initrd --append --memory --harts --seed --dtb --dump-dtb --machine",
         rules: &[refuse("--netdev", ON_CLUSTER, "the socket is on this machine")],
     },
-    Entry { commands: "record qemu", effective: "--no-last-snapshot --roles --keep-if --strict", rules: &[] },
+    Entry {
+        commands: "record qemu",
+        effective: "--no-last-snapshot --roles --keep-if --strict --write-back",
+        rules: &[],
+    },
     Entry {
         commands: "rerun",
         effective: "--selector --dry-run --priority --with --label --fail-on --stall --timeout",

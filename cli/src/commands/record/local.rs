@@ -5,6 +5,7 @@ use super::{builtin, qemu};
 use crate::args::{Format, RecordBuiltin, RecordCommon, RecordQemu};
 use crate::cluster::Cluster;
 use crate::console::{Terminal, read_piped_input};
+use crate::exit::UNEXPECTED;
 use crate::output::{self, counted};
 use crate::recordings::parse_labels;
 use crate::verification;
@@ -200,6 +201,7 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         session::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
     terminal.close();
     let (recorded, Supervised { failure, .. }) = recorded?;
+    qemu::report_disk_writes(&recorded.disk_writes, !common.quiet && !output::is_machine_readable(format));
     let failure = failure.map(|failure| (failure.kind, failure.reason));
     let outcome = Outcome { guest_code: recorded.exit_code, failure };
 
@@ -240,9 +242,9 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     } else if recorded.is_truncated {
         line += "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)";
     }
-    summary
-        .finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format)
-        .await
+    let code =
+        summary.finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format).await?;
+    Ok(if recorded.disk_writes.failures.is_empty() { code } else { code.max(UNEXPECTED) })
 }
 
 /// Returns the id of a recording as soon as the recording is open.

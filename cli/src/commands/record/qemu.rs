@@ -10,6 +10,7 @@ use crate::qemu_ending::{self, Ending};
 use crate::recordings::parse_labels;
 use crate::{output, stand_in};
 use anyhow::Result;
+use heddle_node::delivery::DiskWrites;
 use heddle_node::qemu::install::builds;
 use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
 use heddle_node::user_settings;
@@ -87,7 +88,20 @@ pub(super) async fn request(
         is_foreign: false,
         // The runs of a series would mix their messages, so those are kept and shown only for a failed run.
         caller: Caller { stderr: common.repeat.repeat.is_none().then(Stdio::inherit), ..Caller::default() },
+        writes_back: command.write_back,
     })
+}
+
+/// Tells the user about the guest's disk writes that are not in the images.
+pub(super) fn report_disk_writes(writes: &DiskWrites, prints_notes: bool) {
+    for image in writes.unapplied.iter().filter(|_| prints_notes) {
+        eprintln!(
+            "heddle: the guest wrote to {}, but the image is unchanged; pass --write-back to update it",
+            image.display()
+        );
+    }
+    writes.warnings.iter().for_each(|warning| eprintln!("heddle: warning: {warning}"));
+    writes.failures.iter().for_each(|failure| eprintln!("heddle: {failure}"));
 }
 
 /// Stores how a run ended, for a rerun.

@@ -112,6 +112,15 @@ pub(super) struct Session {
     has_panicked: bool,
 }
 
+impl Session {
+    /// Waits until the last snapshot has been read from QEMU's files.
+    pub(super) fn wait_for_capture(&self) {
+        while self.capturing.as_ref().is_some_and(|capturing| !capturing.thread.is_finished()) {
+            std::thread::sleep(READ_INTERVAL);
+        }
+    }
+}
+
 impl Driver {
     /// Records until QEMU has exited. Calls `on_ready` when QEMU's monitor first answers.
     pub(super) fn run(
