@@ -32,6 +32,12 @@ pub fn errno() -> c_int {
     unsafe { *__errno_location() }
 }
 
+/// Sets the calling thread's `errno`.
+pub fn set_errno(error: c_int) {
+    // SAFETY: the C library returns a valid pointer for every thread.
+    unsafe { *__errno_location() = error };
+}
+
 /// A value that is set once and then read by any thread.
 pub struct SetOnce<T> {
     is_claimed: AtomicBool,

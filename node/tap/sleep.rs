@@ -80,7 +80,7 @@ pub fn map_holds() {
         if path.is_null() {
             return;
         }
-        let fd = open64(path, 0);
+        let fd = open64(path, 0, 0);
         let bytes = lseek64(fd, 0, 2);
         let map = mmap64(null_mut(), bytes.max(1) as usize, PROT_READ, MAP_SHARED, fd, 0);
         close(fd);
@@ -213,6 +213,9 @@ pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time:
 /// keeps the main loop asleep, only the first signal is needed, because the eventfd stays readable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, from: *const c_void, bytes: usize) -> isize {
+    if let Some(written) = super::semihosting::write(fd, from, bytes) {
+        return written;
+    }
     let may_be_signal = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
     // SAFETY: `from` holds eight bytes.
     let is_signal = may_be_signal && thread() == VCPU && unsafe { from.cast::<u64>().read_unaligned() } == 1;

@@ -26,6 +26,7 @@
 //!    208  non-zero to zero the slack of heap allocations            node
 //!    216  log offset that the node has fed up to (follow)           node
 //!    224  number of holds that the node has listed (follow)         node
+//!    248  semihosting: 0 off, 1 on, 2 on with access to the host    node
 //!    256  path of the QEMU executable (1024 bytes)                  tap
 //!   4096  byte ring: the log, indexed by offset modulo the capacity (record and follow)
 //!         mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
@@ -47,6 +48,7 @@
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use semihosting::{close, getpid, lseek64, open64, records};
 
 type File = c_void;
 
@@ -54,12 +56,8 @@ unsafe extern "C" {
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
     fn getenv(name: *const c_char) -> *mut c_char;
     fn unsetenv(name: *const c_char) -> c_int;
-    fn open64(path: *const c_char, flags: c_int, ...) -> c_int;
-    fn close(fd: c_int) -> c_int;
     fn mmap64(at: *mut c_void, len: usize, prot: c_int, flags: c_int, fd: c_int, offset: i64) -> *mut c_void;
-    fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64;
     fn readlink(path: *const c_char, out: *mut c_char, len: usize) -> isize;
-    fn getpid() -> c_int;
     fn prctl(option: c_int, ...) -> c_int;
     fn usleep(microseconds: u32) -> c_int;
     fn kill(pid: c_int, signal: c_int) -> c_int;
@@ -171,9 +169,9 @@ fn thread() -> u8 {
     found
 }
 
-/// Records that the calling thread accesses the log at `offset`, unless it also accessed the previous byte.
-fn mark(offset: u64) {
-    let thread = u64::from(thread());
+/// Records that `thread` accesses the log at `offset`, unless it also accessed the previous byte.
+fn mark(offset: u64, thread: u8) {
+    let thread = u64::from(thread);
     let is_same = MARKED.load(Ordering::Relaxed) == thread && MARKED_NEXT.load(Ordering::Relaxed) == offset;
     MARKED_NEXT.store(offset + 1, Ordering::Relaxed);
     if is_same {
@@ -223,12 +221,14 @@ macro_rules! next {
 mod budget;
 mod condition;
 mod console;
+mod directory;
 mod exported;
 mod heap;
 mod input;
 mod overlays;
 mod paused;
 mod runtime;
+mod semihosting;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
@@ -264,7 +264,7 @@ extern "C" fn load() {
         if path.is_null() {
             return;
         }
-        let fd = open64(path, READ_WRITE);
+        let fd = open64(path, READ_WRITE, 0);
         if fd < 0 {
             return;
         }
@@ -330,7 +330,7 @@ fn map_log(path: *const c_char) -> bool {
     }
     // SAFETY: `path` is NUL-terminated, and the mapping is checked before it is used.
     unsafe {
-        let fd = open64(path, 0);
+        let fd = open64(path, 0, 0);
         let bytes = lseek64(fd, 0, 2);
         let map = mmap64(null_mut(), bytes.max(1) as usize, PROT_READ, MAP_SHARED, fd, 0);
         close(fd);
@@ -347,9 +347,18 @@ fn map_log(path: *const c_char) -> bool {
 /// the request before any of them reads a later time, so the clock never goes backwards.
 const FREEZE_DELAY_NANOSECONDS: u64 = 1_000_000;
 
-/// Replaces `clock_gettime`, so that the node can freeze the monotonic clock while it stops the guest.
+/// Replaces `clock_gettime`. Passes its own return address to [`read_clock`] as a third argument.
 #[unsafe(no_mangle)]
+#[unsafe(naked)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
+    #[cfg(target_arch = "x86_64")]
+    core::arch::naked_asm!("mov rdx, [rsp]", "jmp {}", sym read_clock);
+    #[cfg(not(target_arch = "x86_64"))]
+    core::arch::naked_asm!("mov x2, x30", "b {}", sym read_clock);
+}
+
+/// Reads a clock for the code at address `caller`. The node can freeze the monotonic clock while it stops the guest.
+unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize) -> c_int {
     let status = ticks::clock(clock, time)
         .unwrap_or_else(|| next!(c"clock_gettime", fn(c_int, *mut Timespec) -> c_int, clock, time));
     let is_frozen = field(176).is_some_and(|is_frozen| is_frozen.load(Ordering::Acquire) != 0);
@@ -362,6 +371,10 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_i
         let at = now.min(first.map_or_else(|known| known, |_| own));
         *time =
             Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
+    }
+    if status == 0 {
+        // SAFETY: the C library has just written to `time`.
+        semihosting::clock_read(caller, unsafe { &mut *time });
     }
     status
 }
@@ -381,6 +394,8 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
         return null_mut();
     }
     sleep::map_holds();
+    semihosting::start();
+    directory::prepare();
     condition::preserve_across_snapshots();
     if let Some(holds) = field(192).filter(|_| is_recording()) {
         holds.store(paused::hold_timers().is_some().into(), Ordering::Release);
@@ -400,8 +415,15 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     stream
 }
 
-/// Writes one byte of the log at the current offset.
+/// Writes one of QEMU's bytes to the log.
 fn write(byte: u8) {
+    records::end_request();
+    append(byte, thread());
+    records::log_written(byte, thread());
+}
+
+/// Writes one byte of the log at the current offset, on behalf of `thread`.
+fn append(byte: u8, thread: u8) {
     let (Some(ring_bytes), Some(written), Some(taken)) = (field(24), field(64), field(128)) else { return };
     let at = AT.load(Ordering::Relaxed);
     AT.store(at + 1, Ordering::Relaxed);
@@ -416,7 +438,7 @@ fn write(byte: u8) {
         // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(200) };
     }
-    mark(at);
+    mark(at, thread);
     // SAFETY: the offset is inside the byte ring, which stays mapped until the process exits.
     unsafe { *RING.load(Ordering::Relaxed).add(PAGE + (at % capacity) as usize) = byte };
     END.store(at + 1, Ordering::Relaxed);
@@ -434,17 +456,21 @@ fn wait_for_byte(at: u64) -> u64 {
     at % capacity.load(Ordering::Relaxed)
 }
 
+/// Returns the log's byte at offset `at`, or `None` if the log ends before it.
+fn peek(at: u64) -> Option<u8> {
+    let index = (at < MAP_BYTES.load(Ordering::Relaxed)).then(|| wait_for_byte(at))?;
+    // SAFETY: the index is below the length of the mapped log or of the byte ring.
+    Some(unsafe { *MAP.load(Ordering::Relaxed).add(index as usize) })
+}
+
 /// Reads one byte of the log at the current offset.
-fn read() -> c_int {
+fn read_byte() -> c_int {
     let at = AT.load(Ordering::Relaxed);
-    if at >= MAP_BYTES.load(Ordering::Relaxed) {
+    let Some(byte) = peek(at) else {
         IS_AT_EOF.store(1, Ordering::Relaxed);
         return EOF;
-    }
-    let index = wait_for_byte(at);
-    mark(at);
-    // SAFETY: the index is below the length of the mapped log or of the byte ring.
-    let byte = unsafe { *MAP.load(Ordering::Relaxed).add(index as usize) };
+    };
+    mark(at, thread());
     AT.store(at + 1, Ordering::SeqCst);
     if let Some(read) = field(64) {
         read.store(at + 1, Ordering::Release);
@@ -465,6 +491,12 @@ pub unsafe extern "C" fn putc(byte: c_int, file: *mut File) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fwrite(data: *const c_void, size: usize, count: usize, file: *mut File) -> usize {
     if !is_log(file) {
+        // SAFETY: the caller passes an open stream.
+        if let Some(written) =
+            (size == 1).then(|| unsafe { semihosting::fwrite(data, count, file) }).flatten()
+        {
+            return written;
+        }
         return next!(
             c"fwrite",
             fn(*const c_void, usize, usize, *mut File) -> usize,
@@ -486,7 +518,8 @@ pub unsafe extern "C" fn getc(file: *mut File) -> c_int {
     if !is_log(file) {
         return next!(c"getc", fn(*mut File) -> c_int, file);
     }
-    read()
+    records::skip();
+    read_byte()
 }
 
 #[unsafe(no_mangle)]
@@ -495,7 +528,7 @@ pub unsafe extern "C" fn fread(data: *mut c_void, size: usize, count: usize, fil
         return next!(c"fread", fn(*mut c_void, usize, usize, *mut File) -> usize, data, size, count, file);
     }
     for at in 0..size.saturating_mul(count) {
-        match read() {
+        match read_byte() {
             EOF => return at / size.max(1),
             // SAFETY: `data` has space for `size * count` bytes.
             byte => unsafe { *data.cast::<u8>().add(at) = byte as u8 },
@@ -537,6 +570,8 @@ pub unsafe extern "C" fn ftell(file: *mut File) -> c_long {
     if !is_log(file) {
         return next!(c"ftell", fn(*mut File) -> c_long, file);
     }
+    // QEMU is saving a snapshot, which must not separate a request from its record.
+    records::end_request();
     AT.load(Ordering::Relaxed) as c_long
 }
 

@@ -1,0 +1,75 @@
+//! Moves a recording QEMU to the user's working directory once it has created the machine.
+//!
+//! QEMU starts in a scratch directory, so that the guest's files have the same relative names in every run. Paths
+//! that arrive later, in monitor commands and semihosting requests, are the user's. The node names the directory in
+//! `HEDDLE_TAP_DIRECTORY`.
+
+use super::semihosting::open64;
+use super::{IOTHREAD, getenv, thread, unsetenv};
+use core::ffi::{CStr, c_char, c_int, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicI32, AtomicPtr, Ordering};
+
+unsafe extern "C" {
+    fn fchdir(fd: c_int) -> c_int;
+    fn openat(directory: c_int, path: *const c_char, flags: c_int, ...) -> c_int;
+}
+
+const VARIABLE: &CStr = c"HEDDLE_TAP_DIRECTORY";
+const O_CREAT: c_int = 0o100;
+/// `O_PATH | O_CLOEXEC`.
+const DIRECTORY_FLAGS: c_int = 0o10000000 | 0o2000000;
+
+/// The descriptor of the user's directory until QEMU has entered it, and otherwise -1.
+static USER: AtomicI32 = AtomicI32::new(-1);
+/// The descriptor of the scratch directory after QEMU has left it, and otherwise -1.
+static SCRATCH: AtomicI32 = AtomicI32::new(-1);
+
+/// Opens the user's directory, if the node has named one.
+pub fn prepare() {
+    // SAFETY: the variable's name and value are NUL-terminated.
+    unsafe {
+        let path = getenv(VARIABLE.as_ptr());
+        if !path.is_null() {
+            USER.store(open64(path, DIRECTORY_FLAGS, 0), Ordering::Relaxed);
+            unsetenv(VARIABLE.as_ptr());
+        }
+    }
+}
+
+/// Enters the user's directory, unless QEMU is already there.
+pub fn enter() {
+    let user = USER.swap(-1, Ordering::Relaxed);
+    if user >= 0 {
+        // SAFETY: the path is NUL-terminated.
+        unsafe {
+            SCRATCH.store(open64(c".".as_ptr(), DIRECTORY_FLAGS, 0), Ordering::Relaxed);
+            fchdir(user);
+        }
+    }
+}
+
+/// Opens `path` in the scratch directory if it names one of the guest's files there, such as `file0` or `disk1`.
+/// QEMU opens a disk again when its permissions change, and some boards load a file again at each reset.
+pub unsafe fn reopen(path: *const c_char, flags: c_int) -> Option<c_int> {
+    let scratch = SCRATCH.load(Ordering::Relaxed);
+    if scratch < 0 || path.is_null() || flags & O_CREAT != 0 {
+        return None;
+    }
+    // SAFETY: the caller passes a NUL-terminated path.
+    let name = unsafe { CStr::from_ptr(path) }.to_bytes();
+    let number = name.strip_prefix(b"file").or_else(|| name.strip_prefix(b"disk"))?;
+    let is_numbered = !number.is_empty() && number.iter().all(u8::is_ascii_digit);
+    // SAFETY: as above.
+    is_numbered.then(|| unsafe { openat(scratch, path, flags) }).filter(|fd| *fd >= 0)
+}
+
+/// Replaces GLib's `g_main_context_acquire`. QEMU's main thread first calls it when it enters the main loop, which
+/// is after it has created the machine and before it runs a monitor command.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn g_main_context_acquire(context: *mut c_void) -> c_int {
+    if USER.load(Ordering::Relaxed) >= 0 && thread() == IOTHREAD {
+        enter();
+    }
+    next!(c"g_main_context_acquire", fn(*mut c_void) -> c_int, context)
+}

@@ -1,0 +1,303 @@
+//! Records and replays the host calls that QEMU makes for a guest's semihosting requests.
+//!
+//! QEMU logs the exception that starts a request, but not the host's answer. This module replaces the C library's
+//! functions that QEMU's vCPU thread calls to serve a request. While recording, it makes the call and adds the result
+//! to the log ([`records`]). A replay takes the result from the log, and never touches the host's files, commands or
+//! standard input.
+
+mod handles;
+pub mod records;
+
+use super::exported::symbol;
+use super::runtime::{SetOnce, errno, set_errno, thread_state};
+use super::{_exit, File, Timespec, VCPU, directory, field, is_recording, usleep};
+use core::ffi::{c_char, c_int, c_long, c_void};
+use core::ops::Range;
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
+use records::Call;
+
+unsafe extern "C" {
+    fn fileno(file: *mut File) -> c_int;
+    fn dladdr1(at: usize, info: *mut [usize; 4], extra: *mut *const [usize; 3], kind: c_int) -> c_int;
+}
+
+/// The value of the header's semihosting field if the guest may use the host's files and commands.
+const HOST_ACCESS: u64 = 2;
+/// Marks the descriptor of a file that the guest has opened. In a replay, no real descriptor is behind the mark.
+const GUEST_FILE: c_int = 1 << 30;
+/// The mode that QEMU passes to `open` for a guest, even if the guest creates no file.
+const GUEST_MODE: u32 = 0o644;
+const STDIN: c_int = 0;
+const STDOUT: c_int = 1;
+const STDERR: c_int = 2;
+const EPERM: c_int = 1;
+const EINTR: c_int = 4;
+const EAGAIN: c_int = 11;
+const RTLD_DL_SYMENT: c_int = 1;
+/// The offset of `st_size` in `struct stat`, in 64-bit words.
+const STAT_SIZE: usize = 6;
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The addresses of QEMU's code for semihosting requests, and the time from which `SYS_ELAPSED` counts.
+static ELAPSED: SetOnce<(Range<usize>, &'static AtomicI64)> = SetOnce::new();
+
+/// Looks up QEMU's semihosting code, if the guest uses it. Returns `None` if this QEMU does not export it.
+pub fn start() -> Option<()> {
+    if !is_enabled() {
+        return None;
+    }
+    handles::start();
+    let (mut info, mut entry) = ([0; 4], core::ptr::null());
+    // SAFETY: `clock_start` is an `int64_t`. `info` has the size of `Dl_info`, and the last word of an ELF symbol is
+    // its size.
+    unsafe {
+        let code: usize = symbol(c"do_common_semihosting")?;
+        dladdr1(code, &raw mut info, &raw mut entry, RTLD_DL_SYMENT);
+        ELAPSED.set((code..code + entry.as_ref()?[2], symbol(c"clock_start")?))
+    }
+}
+
+fn access() -> u64 {
+    field(248).map_or(0, |access| access.load(Ordering::Relaxed))
+}
+
+fn is_enabled() -> bool {
+    access() != 0
+}
+
+/// Returns whether the calling thread may be serving a request. The vCPU thread has identified itself by then,
+/// because it has logged the request's exception.
+fn is_guest() -> bool {
+    is_enabled() && thread_state().kind.get() == VCPU
+}
+
+/// Returns whether `fd` belongs to the guest.
+fn is_guest_fd(fd: c_int) -> bool {
+    is_guest() && (fd >= GUEST_FILE || (STDIN..=STDERR).contains(&fd))
+}
+
+/// Returns the result of a call that QEMU also makes for itself, and that is therefore harmless without a record.
+fn shared(call: Call, perform: impl FnOnce() -> i64) -> i64 {
+    if !is_guest() {
+        return perform();
+    }
+    if !is_recording() {
+        return records::take(call, &mut []).unwrap_or_else(perform);
+    }
+    let result = perform();
+    records::put(call, result, &[]);
+    result
+}
+
+/// Returns the result of a call that names a host file or command. A replay never makes such a call.
+fn privileged(call: Call, perform: impl FnOnce() -> i64) -> i64 {
+    if !is_guest() {
+        return perform();
+    }
+    if !is_recording() {
+        return records::take(call, &mut []).unwrap_or_else(|| diverge());
+    }
+    shared(call, || {
+        if access() != HOST_ACCESS {
+            set_errno(EPERM);
+            return -1;
+        }
+        directory::enter();
+        perform()
+    })
+}
+
+/// Returns the result of a call on the descriptor `fd`. `perform` gets the host's descriptor.
+fn on_fd(call: Call, fd: c_int, perform: impl FnOnce(c_int) -> i64) -> i64 {
+    match (is_guest_fd(fd), fd >= GUEST_FILE) {
+        (false, _) => perform(fd),
+        (true, false) => shared(call, || perform(fd)),
+        (true, true) => privileged(call, || perform(fd - GUEST_FILE)),
+    }
+}
+
+/// Ends a replay whose guest makes a call that is not in the log, as QEMU does for other missing events.
+fn diverge() -> ! {
+    let message = b"Missing semihosting call in the replay log\n";
+    write_all(STDERR, message.as_ptr().cast(), message.len());
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { _exit(1) }
+}
+
+/// Writes all bytes, even if QEMU has made `fd` non-blocking. Returns their number, or -1.
+fn write_all(fd: c_int, from: *const c_void, bytes: usize) -> i64 {
+    let mut done = 0;
+    while done < bytes {
+        let rest = from.wrapping_byte_add(done);
+        match next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, rest, bytes - done) {
+            written @ 1.. => done += written as usize,
+            -1 if [EAGAIN, EINTR].contains(&errno()) => {
+                // SAFETY: `usleep` takes no pointers.
+                unsafe { usleep(1000) };
+            }
+            failed if done == 0 => return failed as i64,
+            _ => break,
+        }
+    }
+    done as i64
+}
+
+/// Prints the guest's output on `fd`. Without host access, and so in every replay, all output goes to standard
+/// output, which the node treats as the console.
+fn print(fd: c_int, from: *const c_void, bytes: usize) -> i64 {
+    if is_recording() {
+        let has_own_streams = access() == HOST_ACCESS || !records::is_request_open();
+        return shared(Call::Print, || write_all(if has_own_streams { fd } else { STDOUT }, from, bytes));
+    }
+    let Some(result) = records::take(Call::Print, &mut []) else { return write_all(fd, from, bytes) };
+    let error = errno();
+    write_all(STDOUT, from, bytes.min(result.max(0) as usize));
+    set_errno(error);
+    result
+}
+
+/// Handles a `write` if it is the guest's.
+pub fn write(fd: c_int, from: *const c_void, bytes: usize) -> Option<isize> {
+    let written = match fd {
+        _ if !is_guest_fd(fd) => return None,
+        STDOUT | STDERR => print(fd, from, bytes),
+        _ => on_fd(Call::Write, fd, |fd| write_all(fd, from, bytes)),
+    };
+    Some(written as isize)
+}
+
+/// Handles an `fwrite` of single bytes if it is the guest's. QEMU prints `SYS_WRITEC` and `SYS_WRITE0` this way.
+pub unsafe fn fwrite(from: *const c_void, bytes: usize, file: *mut File) -> Option<usize> {
+    // SAFETY: the caller passes an open stream.
+    (is_guest() && unsafe { fileno(file) } == STDERR).then(|| print(STDERR, from, bytes).max(0) as usize)
+}
+
+/// Records or replaces `time`, which the code at address `caller` has read, if it is the answer to `SYS_ELAPSED`.
+pub fn clock_read(caller: usize, time: &mut Timespec) {
+    let Some((_, start)) = ELAPSED.get().filter(|(code, _)| code.contains(&caller)) else { return };
+    let start = start.load(Ordering::Relaxed);
+    let elapsed = shared(Call::Elapsed, || time.seconds * SECOND_NS + time.nanoseconds - start);
+    let now = start.wrapping_add(elapsed);
+    *time = Timespec { seconds: now / SECOND_NS, nanoseconds: now % SECOND_NS };
+}
+
+/// Replaces `open64`. The function is variadic in C, but both supported hosts pass `mode` like a fixed argument.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: u32) -> c_int {
+    let open = || next!(c"open64", fn(*const c_char, c_int, u32) -> c_int, path, flags, mode);
+    if !is_guest() || mode != GUEST_MODE {
+        // SAFETY: the caller passes a NUL-terminated path.
+        return unsafe { directory::reopen(path, flags) }.unwrap_or_else(open);
+    }
+    // The mark is added after a replay has read the result, so that a crafted log cannot name one of QEMU's descriptors.
+    match privileged(Call::Open, || open().into()) as c_int {
+        ..0 => -1,
+        fd => fd | GUEST_FILE,
+    }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn read(fd: c_int, to: *mut c_void, bytes: usize) -> isize {
+    let read = |fd: c_int| next!(c"read", fn(c_int, *mut c_void, usize) -> isize, fd, to, bytes);
+    if !is_guest_fd(fd) {
+        return read(fd);
+    }
+    let call = if fd == STDIN { Call::Input } else { Call::Read };
+    // SAFETY: the caller passes a buffer of `bytes` bytes.
+    let buffer =
+        if bytes == 0 { &mut [] } else { unsafe { core::slice::from_raw_parts_mut(to.cast(), bytes) } };
+    if !is_recording() {
+        // QEMU copies as many bytes as the result says, so a crafted result must not exceed the buffer.
+        return records::take(call, buffer).unwrap_or_else(|| diverge()).clamp(-1, bytes as i64) as isize;
+    }
+    let result = loop {
+        // QEMU would repeat an interrupted read, but a request has only one record.
+        let result = read(fd & !GUEST_FILE);
+        if result >= 0 || errno() != EINTR {
+            break result;
+        }
+    };
+    records::put(call, result as i64, &buffer[..result.max(0) as usize]);
+    result
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn close(fd: c_int) -> c_int {
+    on_fd(Call::Close, fd, |fd| next!(c"close", fn(c_int) -> c_int, fd).into()) as c_int
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64 {
+    on_fd(Call::Seek, fd, |fd| next!(c"lseek64", fn(c_int, i64, c_int) -> i64, fd, offset, whence))
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn isatty(fd: c_int) -> c_int {
+    on_fd(Call::IsTty, fd, |fd| next!(c"isatty", fn(c_int) -> c_int, fd).into()) as c_int
+}
+
+/// Calls `stat`, which fills `out`. Only the file's size is recorded, because the guest sees nothing else.
+unsafe fn length(fd: c_int, out: *mut i64, stat: impl FnOnce(c_int) -> c_int) -> c_int {
+    if !is_guest_fd(fd) {
+        return stat(fd);
+    }
+    // SAFETY: `out` points to a `struct stat`.
+    unsafe {
+        let size = on_fd(Call::Length, fd, |fd| if stat(fd) == 0 { *out.add(STAT_SIZE) } else { -1 });
+        *out.add(STAT_SIZE) = size;
+        if size < 0 { -1 } else { 0 }
+    }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn fstat64(fd: c_int, out: *mut i64) -> c_int {
+    let stat = |fd| next!(c"fstat64", fn(c_int, *mut i64) -> c_int, fd, out);
+    // SAFETY: the caller passes a `struct stat`.
+    unsafe { length(fd, out, stat) }
+}
+
+/// Replaces the function behind `fstat64` before glibc 2.33.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn __fxstat64(version: c_int, fd: c_int, out: *mut i64) -> c_int {
+    let stat = |fd| next!(c"__fxstat64", fn(c_int, c_int, *mut i64) -> c_int, version, fd, out);
+    // SAFETY: the caller passes a `struct stat`.
+    unsafe { length(fd, out, stat) }
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn remove(path: *const c_char) -> c_int {
+    privileged(Call::Remove, || next!(c"remove", fn(*const c_char) -> c_int, path).into()) as c_int
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
+    let rename = || next!(c"rename", fn(*const c_char, *const c_char) -> c_int, from, to).into();
+    privileged(Call::Rename, rename) as c_int
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn system(command: *const c_char) -> c_int {
+    privileged(Call::System, || next!(c"system", fn(*const c_char) -> c_int, command).into()) as c_int
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn time(out: *mut c_long) -> c_long {
+    let now = shared(Call::Time, || next!(c"time", fn(*mut c_long) -> c_long, null_mut()));
+    // SAFETY: the caller passes null or a writable `time_t`.
+    if let Some(out) = unsafe { out.as_mut() } {
+        *out = now;
+    }
+    now
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn clock() -> c_long {
+    shared(Call::Clock, || next!(c"clock", fn() -> c_long,))
+}
+
+/// Replaces `getpid`, whose result is part of the name that `SYS_TMPNAM` returns.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn getpid() -> c_int {
+    shared(Call::Pid, || next!(c"getpid", fn() -> c_int,).into()) as c_int
+}
