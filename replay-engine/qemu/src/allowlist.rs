@@ -5,6 +5,8 @@
 //! (`{file:N}` or `{disk:N}`) for a file that is stored with the recording. Other values must not contain
 //! `/`, except for network prefixes and text that is passed to the guest unchanged.
 
+mod everyday;
+
 use super::command::{Refused, has_placeholder, is_single_cpu, memory, pairs, refuse};
 use super::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
 
@@ -171,7 +173,8 @@ pub fn check_icount(icount: &str) -> Result<(), Refused> {
 
 fn is_allowed(name: &str, value: &str) -> bool {
     if FILES.contains(&name) {
-        return is_builtin_firmware(name, value) || is_file(value);
+        let is_module_list = name == "initrd" && everyday::is_module_list(value);
+        return is_builtin_firmware(name, value) || is_file(value) || is_module_list;
     }
     // QEMU also accepts JSON for some options, which would bypass the checks below.
     let is_json = value.starts_with('{');
@@ -188,7 +191,7 @@ fn is_allowed(name: &str, value: &str) -> bool {
         "boot" => has_only_keys(&properties, BOOT),
         "m" => has_only_keys(&properties, MEMORY) && memory(value).is_some(),
         "rtc" => has_only_keys(&properties, CLOCK) && !value.contains("localtime"),
-        "action" => has_only_keys(&properties, ACTION) && !value.contains("shutdown"),
+        "action" => has_only_keys(&properties, ACTION),
         "name" => has_only_keys(&properties, NAME),
         "smp" => properties.iter().all(|(key, value)| is_single_cpu(key, value)),
         "global" => is_global(&properties),
@@ -226,7 +229,7 @@ fn is_allowed(name: &str, value: &str) -> bool {
                 !["type", "accel"].contains(&key.as_str()) && !MACHINE_FILES.contains(&key.as_str());
             is_name(key) && is_valid && is_allowed_key
         }),
-        _ => false,
+        _ => everyday::is_allowed(name, value),
     }
 }
 

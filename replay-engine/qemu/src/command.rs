@@ -8,9 +8,12 @@
 mod console;
 mod devices;
 mod disks;
+mod everyday;
 mod lifecycle;
 mod machine;
 mod network;
+mod semihosting;
+mod tables;
 
 pub use console::is_console_on_stdio;
 pub use disks::WritableImage;
@@ -24,6 +27,7 @@ use super::options::{
 pub(crate) use machine::{is_single_cpu, memory};
 use std::fmt;
 use std::path::{Path, PathBuf};
+pub(crate) use tables::parts;
 
 /// An option that cannot be recorded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -270,6 +274,9 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             planner.plan.arguments.push(format!("-{name}"));
             continue;
         }
+        if planner.everyday_flag(name) {
+            continue;
+        }
         if let Some((_, reason)) = DROPPED.iter().find(|(dropped, _)| *dropped == name) {
             refused.extend(planner.report_dropped(format!("-{name}"), *reason).err());
             continue;
@@ -291,6 +298,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
         refused.extend(result.err());
     }
     refused.extend(planner.join_legacy_networks().err());
+    refused.extend(planner.join_semihosting().err());
     refused.extend(planner.check_default_usb().err());
     match planner.finish() {
         Ok(plan) => {
@@ -309,14 +317,14 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
 const UNKNOWN: &str = "heddle does not know this option and cannot tell whether it replays correctly";
 
 /// The options that [`Planner::option`] handles in addition to those in the tables of [`crate::options`].
-const KNOWN: [&str; 27] = [
+const KNOWN: [&str; 28] = [
     "M", "machine", "accel", "m", "smp", "icount", "rtc", "display", "serial", "parallel", "monitor",
     "chardev", "drive", "cdrom", "device", "netdev", "nic", "net", "object", "fw_cfg", "pflash", "fda",
-    "fdb", "sd", "mtdblock", "loadvm", "incoming",
+    "fdb", "sd", "mtdblock", "loadvm", "incoming", "action",
 ];
 
 fn is_known(name: &str) -> bool {
-    let tables = [&KNOWN[..], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY];
+    let tables = [&KNOWN[..], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
     tables.iter().any(|table| table.contains(&name))
 }
 
@@ -346,6 +354,9 @@ struct Planner<'a> {
     serials: u32,
     netdevs: Vec<String>,
     has_net: bool,
+    /// Whether an `-accel` option has named TCG.
+    prefers_tcg: bool,
+    semihosting: semihosting::Semihosting,
     /// The legacy `-net nic` and `-net user` options, which are paired after all options have been read.
     legacy_nics: Vec<Vec<(String, String)>>,
     legacy_users: Vec<Vec<(String, String)>>,
@@ -373,6 +384,8 @@ impl<'a> Planner<'a> {
             serials: 0,
             netdevs: vec![],
             has_net: false,
+            prefers_tcg: false,
+            semihosting: Default::default(),
             legacy_nics: vec![],
             legacy_users: vec![],
             icount: vec![],
@@ -457,9 +470,7 @@ impl<'a> Planner<'a> {
                 self.push(name, value.replacen("host", "max", 1));
                 Ok(())
             }
-            "action" if value.contains("shutdown") => {
-                refuse(option_text(), "heddle sets QEMU's shutdown action itself; remove shutdown=")
-            }
+            "action" => self.action(value),
             "global" if value.contains('/') => {
                 refuse(option_text(), "a host file named in a property cannot be stored with the recording")
             }
@@ -474,8 +485,7 @@ impl<'a> Planner<'a> {
                 Ok(())
             }
             "M" | "machine" => self.machine(value),
-            "accel" if value == "tcg" || value == "tcg,thread=single" => Ok(()),
-            "accel" => self.report_changed(option_text(), TCG),
+            "accel" => self.accelerator(value),
             "m" => {
                 let value = machine::normalize_size(value).unwrap_or_else(|| value.into());
                 let Some(bytes) = memory(&value) else {
@@ -511,6 +521,7 @@ impl<'a> Planner<'a> {
                 self.push(name, value);
                 Ok(())
             }
+            "display" if value.starts_with("vnc=") => self.option("vnc", &value["vnc=".len()..]),
             "display" => self.report_dropped(
                 option_text(),
                 "heddle opens no window; use -vnc :0 to see the guest's display while recording",
@@ -546,7 +557,7 @@ impl<'a> Planner<'a> {
                 self.push(name, join(&properties));
                 Ok(())
             }
-            _ => refuse(option_text(), UNKNOWN),
+            _ => self.everyday_option(name, value),
         }
     }
 

@@ -243,6 +243,9 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
 /// input, because the main loop delivers them.
 fn is_vcpu_only_event(event: &Event) -> bool {
     use heddle_proto::CheckpointKind::{ClockVirtual, ClockWarpAccount};
+    if crate::semihosting::HostCall::from_event(&event.body).is_some() {
+        return true;
+    }
     event.role == Role::Vcpu
         && matches!(
             event.body,

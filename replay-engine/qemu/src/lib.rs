@@ -12,4 +12,5 @@ pub mod query;
 pub mod recorded;
 pub mod roles;
 pub mod saved_state;
+pub mod semihosting;
 pub mod vmstate;

@@ -1,7 +1,10 @@
 //! Tables of the QEMU options and devices that are recorded unchanged, dropped or rejected.
 
 /// Flags (options without a value) that affect only the guest, and are recorded unchanged.
-pub(super) const FLAGS: [&str; 9] = [
+pub(super) const FLAGS: [&str; 12] = [
+    "singlestep",
+    "win2k-hack",
+    "only-migratable",
     "nographic",
     "no-reboot",
     "no-hpet",
@@ -16,9 +19,23 @@ pub(super) const FLAGS: [&str; 9] = [
 pub(super) const REMOVED_IN_10: [(&str, &str); 3] =
     [("no-hpet", "-machine hpet=off"), ("no-acpi", "-machine acpi=off"), ("nodefconfig", "-no-user-config")];
 /// Options whose value is recorded unchanged.
-pub(super) const PLAIN: [&str; 14] = [
-    "cpu", "append", "boot", "uuid", "global", "vga", "k", "seed", "audiodev", "watchdog", "name", "g",
-    "action", "audio",
+pub(super) const PLAIN: [&str; 16] = [
+    "cpu",
+    "append",
+    "boot",
+    "uuid",
+    "global",
+    "vga",
+    "k",
+    "seed",
+    "audiodev",
+    "watchdog",
+    "name",
+    "g",
+    "audio",
+    "numa",
+    "watchdog-action",
+    "prom-env",
 ];
 /// Machine properties that name host files.
 pub(super) const MACHINE_FILES: [&str; 5] = ["kernel", "initrd", "dtb", "firmware", "dumpdtb"];
@@ -33,9 +50,9 @@ pub(super) const DROPPED: [(&str, &str); 4] = [
     ("no-kvm", "not needed, because recordings never use KVM"),
 ];
 /// Host-only options, which apply while recording but not in a replay.
-pub(super) const HOST_ONLY: [&str; 9] = ["L", "d", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
+pub(super) const HOST_ONLY: [&str; 10] = ["L", "d", "dfilter", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
-pub(super) const REFUSED: [(&str, bool, &str); 16] = [
+pub(super) const REFUSED: [(&str, bool, &str); 13] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),
     ("S", false, "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait"),
     ("s", false, "use heddle debug to attach a debugger to a replay"),
@@ -43,8 +60,6 @@ pub(super) const REFUSED: [(&str, bool, &str); 16] = [
     ("blockdev", true, "specify the disk with -drive file=FILE,if=none,id=ID"),
     ("virtfs", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
     ("fsdev", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
-    ("semihosting", false, "QEMU does not record the guest's semihosting calls to the host"),
-    ("semihosting-config", true, "QEMU does not record the guest's semihosting calls to the host"),
     ("spice", true, "use -vnc to see the guest's display while recording"),
     (
         "usbdevice",
@@ -55,7 +70,6 @@ pub(super) const REFUSED: [(&str, bool, &str); 16] = [
     ("sandbox", true, "heddle always sets this option; remove it"),
     ("runas", true, "run heddle itself as the desired user instead"),
     ("chroot", true, "run heddle itself inside the chroot instead"),
-    ("smbios", true, "heddle cannot store SMBIOS files with a recording yet"),
 ];
 /// Devices that cannot be recorded, each as a name prefix and the reason shown to the user.
 pub(super) const REFUSED_DEVICES: [(&str, &str); 12] = [

@@ -4,28 +4,63 @@
 use super::{ONE_CPU, PlanMode, Planner, Refused, join, pairs, refuse, take};
 use crate::options::{is_cpu_device, refused_device, unreplayable_device};
 
+/// The directories in which `memory-backend-file` creates an empty, private file.
+const MEMORY_DIRECTORIES: [&str; 4] = ["/dev/shm", "/dev/hugepages", "/mnt/huge", "/tmp"];
+/// The properties of a memory backend that affect the guest or its saved state.
+const MEMORY_PROPERTIES: [&str; 3] = ["id", "size", "x-use-canonical-path-for-ramblock-id"];
+
 impl Planner<'_> {
     pub(super) fn object(&mut self, value: &str) -> Result<(), Refused> {
         let option_text = || format!("-object {value}");
-        match value.split(',').next() {
-            Some("rng-builtin" | "memory-backend-ram") => {
-                self.push("object", value);
+        let mut properties = pairs(value);
+        let kind = take(&mut properties, "qom-type").unwrap_or_else(|| properties.remove(0).0);
+        let is_anonymous = take(&mut properties, "mem-path")
+            .is_some_and(|path| MEMORY_DIRECTORIES.contains(&path.trim_end_matches('/')));
+        let as_kind = |kind: &str, keeps: &dyn Fn(&str) -> bool| {
+            let kept = properties.iter().filter(|(key, _)| keeps(key)).cloned();
+            join(&Vec::from_iter([(kind.into(), String::new())].into_iter().chain(kept)))
+        };
+        match kind.as_str() {
+            "rng-builtin" | "memory-backend-ram" => {
+                self.push("object", as_kind(&kind, &|_| true));
+                Ok(())
+            }
+            "rng-random" => {
+                self.report_changed(
+                    "-object rng-random",
+                    "QEMU does not record entropy that it reads from a file, so recordings use rng-builtin",
+                )?;
+                self.push("object", as_kind("rng-builtin", &|key| key == "id"));
+                Ok(())
+            }
+            "memory-backend-file" if !is_anonymous => refuse(
+                option_text(),
+                "memory in a host file cannot be stored with the recording; use memory-backend-ram",
+            ),
+            "memory-backend-file" | "memory-backend-memfd" | "memory-backend-shm" => {
+                self.push("object", as_kind("memory-backend-ram", &|key| MEMORY_PROPERTIES.contains(&key)));
+                Ok(())
+            }
+            "iothread" => self.report_dropped(
+                "-object iothread",
+                "QEMU records only the I/O of its main thread, so all devices use that thread",
+            ),
+            "filter-dump" => {
+                self.append_with_paths("object", value, &["file"]);
                 Ok(())
             }
             // Drop the user's filter, because Heddle adds its own `filter-replay` to every network.
-            Some("filter-replay") => {
+            "filter-replay" => {
                 self.plan.notes.push(
                     "-object filter-replay: not needed, because heddle adds this filter to every network"
                         .into(),
                 );
                 Ok(())
             }
-            Some("rng-random" | "rng-egd") => {
+            "rng-egd" => {
                 refuse(option_text(), "QEMU does not record entropy from this backend; use rng-builtin")
             }
-            _ => {
-                refuse(option_text(), "only rng-builtin and memory-backend-ram are known to replay correctly")
-            }
+            _ => refuse(option_text(), "this kind of object is not known to replay correctly; remove it"),
         }
     }
 
@@ -50,6 +85,8 @@ impl Planner<'_> {
                 format!("QEMU records character input only for serial ports; use -serial chardev:{id}");
             return refuse(format!("-device {value}"), reason);
         }
+        // The object that this property names is dropped, with a note.
+        take(&mut properties, "iothread");
         for key in ["file", "romfile"] {
             match take(&mut properties, key) {
                 // An empty value means "no file", whereas omitting the property selects the default.

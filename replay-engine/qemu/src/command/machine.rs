@@ -6,11 +6,29 @@ use crate::options::MACHINE_FILES;
 impl Planner<'_> {
     pub(super) fn machine(&mut self, value: &str) -> Result<(), Refused> {
         let mut properties = pairs(value);
-        if let Some(accel) = take(&mut properties, "accel").filter(|accel| accel != "tcg") {
+        if let Some(accel) =
+            take(&mut properties, "accel").filter(|accel| accel.split(':').next() != Some("tcg"))
+        {
             self.report_changed(format!("-machine accel={accel}"), TCG)?;
         }
         // Drop `kernel_irqchip`, which applies only to KVM.
-        take(&mut properties, "kernel_irqchip");
+        properties.retain(|(key, _)| key.replace('-', "_") != "kernel_irqchip");
+        if let Some((_, version)) =
+            properties.iter_mut().find(|(key, value)| key == "gic-version" && value == "host")
+        {
+            self.report_changed(
+                "-machine gic-version=host",
+                "the host's interrupt controller needs KVM, so recordings use gic-version=max",
+            )?;
+            *version = "max".into();
+        }
+        for (key, option) in
+            [("kernel", "kernel"), ("initrd", "initrd"), ("dtb", "dtb"), ("firmware", "bios")]
+        {
+            if let Some(path) = take(&mut properties, key) {
+                self.option(option, &path)?;
+            }
+        }
         let named = take(&mut properties, "type");
         let first = properties.first().filter(|(_, value)| value.is_empty()).map(|(key, _)| key.clone());
         if let Some(name) = named.clone().or(first) {
@@ -19,7 +37,7 @@ impl Planner<'_> {
         if let Some((key, _)) = properties.iter().find(|(key, _)| MACHINE_FILES.contains(&key.as_str())) {
             return refuse(
                 format!("-machine {key}="),
-                "files in machine properties are not supported; use a separate option such as -kernel",
+                "this property names a host file that cannot be stored with the recording; remove it",
             );
         }
         if let Some(named) = named {
@@ -80,7 +98,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn rtc(&mut self, value: &str) -> Result<(), Refused> {
-        let properties = pairs(value);
+        let mut properties = pairs(value);
         let value_of =
             |key: &str| properties.iter().find(|(found, _)| found == key).map(|(_, value)| value.as_str());
         let (base, is_vm) = (value_of("base"), value_of("clock") == Some("vm"));
@@ -92,12 +110,17 @@ impl Planner<'_> {
         }
         let is_date = base.is_some_and(|base| base != "utc");
         if self.target.dialect.is_10_or_later() && is_date != is_vm {
-            return refuse(
+            let clock = if is_date { "vm" } else { "host" };
+            self.report_changed(
                 format!("-rtc {value}"),
-                "QEMU 10 cannot replay if only one of base=DATE and clock=vm is set; give both or neither",
-            );
+                format!(
+                    "QEMU 10 cannot replay if only one of base=DATE and clock=vm is set, so recordings use clock={clock}"
+                ),
+            )?;
+            take(&mut properties, "clock");
+            properties.push(("clock".into(), clock.into()));
         }
-        self.push("rtc", value);
+        self.push("rtc", join(&properties));
         Ok(())
     }
 
@@ -135,7 +158,7 @@ impl Planner<'_> {
 pub(crate) fn is_single_cpu(key: &str, value: &str) -> bool {
     match (key, value) {
         (count, "") => count == "1",
-        ("cpus" | "maxcpus" | "cores" | "threads" | "sockets", count) => count == "1",
+        ("cpus" | "maxcpus" | "cores" | "threads" | "sockets" | "dies" | "clusters", count) => count == "1",
         _ => false,
     }
 }

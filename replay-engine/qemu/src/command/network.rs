@@ -46,6 +46,11 @@ impl Planner<'_> {
 
     pub(super) fn nic(&mut self, name: &str, value: &str) -> Result<(), Refused> {
         let mut properties = pairs(value);
+        // The type of a `-nic` may have a key, and defaults to `user`.
+        if name == "nic" && !properties[0].1.is_empty() {
+            let kind = take(&mut properties, "type").unwrap_or_else(|| "user".into());
+            properties.insert(0, (kind, String::new()));
+        }
         let kind = properties.first().map(|(kind, _)| kind.clone()).unwrap_or_default();
         match (name, kind.as_str()) {
             (_, "none") => {

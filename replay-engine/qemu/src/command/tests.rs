@@ -50,7 +50,7 @@ fn rejects_unreplayable_options_by_name() {
         ("-rtc base=localtime", "localtime"),
         ("-device vfio-pci,host=01:00.0", "vfio-pci"),
         ("-device usb-host,hostbus=1", "usb-host"),
-        ("-object rng-random,id=r,filename=/dev/random", "rng-random"),
+        ("-object rng-egd,id=r,chardev=c", "rng-egd"),
         ("-netdev tap,id=n0", "tap"),
         ("-blockdev driver=file,filename=x", "-blockdev"),
         ("-no-such-option 1", "-no-such-option"),

@@ -1,0 +1,51 @@
+//! Recognizes semihosting in a recorded command line and in a log.
+//!
+//! The tap logs the result of each host call in the form of QEMU's event for random bytes.
+//! `node/tap/semihosting/records.rs` describes the format.
+
+use heddle_proto::{Body, QemuEvent};
+
+/// The value that takes the place of the event's result, and that QEMU itself never logs.
+const MAGIC: u32 = u32::from_be_bytes(*b"HDLS");
+/// The tap's number for a write to standard output or standard error.
+const PRINT: u8 = 2;
+/// The tap's number for a read from standard input.
+const INPUT: u8 = 3;
+
+/// Returns whether a recorded command line enables semihosting.
+pub fn is_enabled(recorded: &[String]) -> bool {
+    recorded.windows(2).any(|pair| pair[0] == "-semihosting-config" && pair[1].starts_with("enable=on"))
+}
+
+/// Returns whether Heddle can record semihosting on the guest architecture `arch`. These architectures share Arm's
+/// interface, whereas the others can make host calls that the tap does not intercept.
+pub fn is_supported(arch: &str) -> bool {
+    matches!(arch, "arm" | "aarch64" | "riscv32" | "riscv64")
+}
+
+/// A host call that QEMU made for the guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostCall {
+    /// The guest printed this number of bytes.
+    Print(u64),
+    /// The guest read this number of bytes from standard input.
+    Input(u64),
+    /// Any other call.
+    Other,
+}
+
+impl HostCall {
+    /// Returns the call that the event records, or `None` if the event is QEMU's own.
+    pub fn from_event(body: &Body) -> Option<HostCall> {
+        let Body::Qemu(QemuEvent::Random { result: MAGIC, data }) = body else { return None };
+        let Some([call, _error, result @ ..]) = data.first_chunk::<10>() else {
+            return Some(HostCall::Other);
+        };
+        let bytes = u64::try_from(i64::from_be_bytes(*result)).unwrap_or(0);
+        Some(match *call {
+            PRINT => HostCall::Print(bytes),
+            INPUT => HostCall::Input(bytes),
+            _ => HostCall::Other,
+        })
+    }
+}
