@@ -4,6 +4,7 @@ use crate::error::QueryError;
 use anyhow::{Result, bail};
 use heddle_proto::{Body, QemuEvent, QemuSpec};
 use heddle_qemu::clock::GuestClock;
+use heddle_qemu::semihosting::HostCall;
 use heddle_store::log::LogReader;
 use std::time::Duration;
 
@@ -49,6 +50,10 @@ pub(crate) async fn console_icounts(
                     bail!(QueryError::NotFound(message.into()));
                 }
                 icounts.extend(std::iter::repeat_n(event.icount, remaining.min(written as usize)));
+            }
+            if let Some(HostCall::Print(bytes)) = HostCall::from_event(&event.body) {
+                let remaining = console_bytes.saturating_sub(icounts.len());
+                icounts.extend(std::iter::repeat_n(event.icount, remaining.min(bytes as usize)));
             }
         }
     }

@@ -7,6 +7,7 @@ use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, Event, Position, QemuEvent, Role};
 use heddle_qemu::log::{Decoder, HEADER_BYTES, Located};
 use heddle_qemu::roles::{ThreadOffsets, infer_role};
+use heddle_qemu::semihosting::HostCall;
 use std::collections::VecDeque;
 use std::path::Path;
 
@@ -23,7 +24,7 @@ pub(crate) struct EventReader {
     /// position after it.
     ends: VecDeque<(u64, Position)>,
     pub(crate) has_shutdown: bool,
-    /// The total number of input bytes delivered to character devices.
+    /// The total number of input bytes delivered to character devices or read through semihosting.
     pub(crate) char_bytes: u64,
     /// The previous event. If QEMU runs without the tap library, it is used to infer which thread handled the
     /// next event.
@@ -77,6 +78,9 @@ impl EventReader {
             self.has_shutdown |= matches!(located.body, Body::Qemu(QemuEvent::Shutdown { .. }));
             if let Body::Qemu(QemuEvent::CharRead { data, .. }) = &located.body {
                 self.char_bytes += data.len() as u64;
+            }
+            if let Some(HostCall::Input(bytes)) = HostCall::from_event(&located.body) {
+                self.char_bytes = self.char_bytes.saturating_add(bytes);
             }
             let position = Position { icount: located.icount, event: self.events };
             self.ends.push_back((located.end, position));

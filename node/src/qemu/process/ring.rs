@@ -58,6 +58,8 @@ const ZEROES_SLACK: u64 = 208;
 const FED: u64 = 216;
 /// The header offset of the number of ranges that the node has listed for a growing log.
 const HOLDS_LISTED: u64 = 224;
+/// The header offset of the [`Semihosting`] setting, which is 0 for a guest without semihosting.
+const SEMIHOSTING: u64 = 248;
 const PROGRAM: u64 = 256;
 
 /// The tap's mode of operation.
@@ -69,6 +71,15 @@ pub enum Mode {
     Replay = 2,
     /// Like `Replay`, but QEMU reads a growing log from the ring, and blocks until the node feeds more.
     Follow = 3,
+}
+
+/// How the tap treats semihosting requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Semihosting {
+    /// The guest cannot use the host's files and commands, and all its output goes to standard output.
+    Confined = 1,
+    /// Requests work as in plain QEMU.
+    WithHostAccess = 2,
 }
 
 /// The tap's progress through its life cycle.
@@ -286,6 +297,11 @@ impl Ring {
     /// Returns the id of the last process that loaded the tap, or 0 if none has.
     pub fn qemu_pid(&self) -> Result<u64> {
         self.read_u64(QEMU_PID)
+    }
+
+    /// Tells the tap to record or replay the guest's semihosting calls.
+    pub fn enable_semihosting(&self, setting: Semihosting) -> Result<()> {
+        self.set(SEMIHOSTING, setting as u64)
     }
 
     /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,

@@ -1,0 +1,48 @@
+//! Decides how much of the host a QEMU may use on its guest's behalf.
+//!
+//! Only the recording of a user's own guest runs without a sandbox. Its QEMU moves to the user's working directory
+//! (`tap/directory.rs`), and serves semihosting requests for files and commands (`tap/semihosting.rs`).
+
+use crate::qemu::process::Launch;
+use crate::qemu::process::ring::{Mode, Ring, Semihosting};
+use anyhow::{Result, ensure};
+use heddle_qemu::semihosting;
+use std::process::Command;
+
+fn is_own(launch: &Launch) -> bool {
+    launch.mode == Mode::Record && launch.sandbox.is_none()
+}
+
+/// Returns whether QEMU must be able to start programs, because its guest may use `SYS_SYSTEM`.
+pub(super) fn may_run_commands(launch: &Launch) -> bool {
+    is_own(launch) && semihosting::is_enabled(&launch.arguments)
+}
+
+/// Tells the tap what the QEMU that `command` starts may access.
+pub(super) fn configure(launch: &Launch, ring: &Ring, command: &mut Command) -> Result<()> {
+    let is_own = is_own(launch);
+    if is_own && let Ok(directory) = std::env::current_dir() {
+        command.env("HEDDLE_TAP_DIRECTORY", directory);
+    } else {
+        command.env_remove("HEDDLE_TAP_DIRECTORY");
+    }
+    if semihosting::is_enabled(&launch.arguments) {
+        ring.enable_semihosting(if is_own { Semihosting::WithHostAccess } else { Semihosting::Confined })?;
+    }
+    Ok(())
+}
+
+/// Fails if the recorded `arguments` enable semihosting, but the tap would not intercept the guest's requests in a
+/// QEMU for the architecture `arch`.
+pub(crate) fn check_semihosting(arguments: &[String], arch: &str, is_tapped: bool) -> Result<()> {
+    if !semihosting::is_enabled(arguments) {
+        return Ok(());
+    }
+    ensure!(semihosting::is_supported(arch), "cannot record or replay semihosting for {arch} guests");
+    ensure!(
+        is_tapped,
+        "cannot record or replay semihosting with a QEMU that does not load Heddle's tap library; use a QEMU that \
+         is dynamically linked with glibc"
+    );
+    Ok(())
+}
