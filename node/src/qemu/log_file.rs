@@ -102,7 +102,10 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     );
     let dialect = dialect_for_version(&spec.version)?;
     let (mut log, mut icount) = (header(dialect).to_vec(), 0);
-    encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;
+    // Plain QEMU does not know the tap's semihosting records, and makes the calls again instead.
+    let is_qemus = |event: &&Event| heddle_qemu::semihosting::HostCall::from_event(&event.body).is_none();
+    let events: Vec<Event> = events.iter().filter(is_qemus).cloned().collect();
+    encode(&mut log, &mut icount, &events).context("cannot encode the events as a QEMU log")?;
     Ok(log)
 }
 

@@ -3,6 +3,7 @@
 
 pub mod event_reader;
 pub(crate) mod heap;
+pub(crate) mod host_access;
 pub mod namespace;
 pub mod qmp;
 pub mod ring;
@@ -181,6 +182,8 @@ impl Process {
         };
         let is_own = launch.sandbox.is_none();
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
+        let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
+        host_access::configure(&launch, &ring, &mut command)?;
         if launch.is_tapped {
             command
                 .env("LD_PRELOAD", with_inherited("LD_PRELOAD", tap.as_os_str(), is_own))
@@ -212,7 +215,10 @@ impl Process {
             .arg("-chardev")
             .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", qmp_path.display()))
             .args(["-qmp", "chardev:heddle-qmp"])
-            .args(["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"])
+            .args([
+                "-sandbox",
+                &format!("on,obsolete=deny,elevateprivileges=deny,spawn={spawn},resourcecontrol=deny"),
+            ])
             .args(launch.is_stopped.then_some("-S"))
             .args(launch.loads_vm_state.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
             .stdin(launch.stdin)

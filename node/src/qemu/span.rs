@@ -3,6 +3,7 @@
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
+use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::process::ring::Mode;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
@@ -21,6 +22,7 @@ use heddle_qemu::feed::{
 };
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
+use heddle_qemu::semihosting;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashMap};
@@ -194,7 +196,7 @@ impl QemuSpan {
             Some(last) => {
                 (Position { icount: last.icount, event: last.event }, Some(Hash::from_slice(&last.digest)?))
             }
-            None => (end_without_snapshot(store, self.manifest.id, row).await?, None),
+            None => (end_without_snapshot(store, &self.manifest, row).await?, None),
         };
         self.set_end(row, to, digest)
     }
@@ -371,6 +373,7 @@ impl QemuSpan {
 
     fn launch(&self, build: &QemuBuild, run: RunOptions, mode: Mode, feed: Feed) -> Result<RunningReplay> {
         let spec = self.spec()?;
+        check_semihosting(&spec.arguments, &build.arch, build.is_tapped)?;
         let mut source = self.blocks.clone();
         let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));
         let mut scratch = Scratch::for_replay(spec, &self.contents, root)?;
@@ -505,18 +508,23 @@ fn prologue(first: &[Event]) -> Result<Vec<u8>> {
 /// before that instruction, so that QEMU does not exit again.
 async fn end_without_snapshot(
     store: &StoreClient,
-    id: RecordingId,
+    manifest: &Manifest,
     row: &v1::RecordingRow,
 ) -> Result<Position> {
     let whole = Position { icount: row.committed_icount, event: row.committed_events };
-    let tail = read_events(store, id, whole.event.saturating_sub(64), whole.event).await?;
+    let tail = read_events(store, manifest.id, whole.event.saturating_sub(64), whole.event).await?;
     if tail.last().is_none_or(|last| last.body != Body::End) {
         return Ok(whole);
     }
     let is_closing = |event: &&Event| {
         matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
     };
-    let closing = tail.iter().rev().take_while(is_closing).count();
+    let mut closing = tail.iter().rev().take_while(is_closing).count();
+    // A guest that exits through semihosting does so with an exception.
+    let is_exit =
+        |event: &Event| event.icount == whole.icount && event.body == Body::Qemu(QemuEvent::Exception);
+    let has_semihosting = manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments));
+    closing += usize::from(has_semihosting && tail.iter().rev().nth(closing).is_some_and(is_exit));
     let before = tail.len().checked_sub(closing + 1).map_or(0, |last| tail[last].icount);
     let icount = whole.icount.saturating_sub(1).max(before);
     Ok(Position { icount, event: whole.event - closing as u64 })

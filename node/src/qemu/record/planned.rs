@@ -4,6 +4,7 @@ use crate::input_file;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
+use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::initial_state;
 use anyhow::{Context, Result, ensure};
@@ -45,6 +46,10 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     );
     let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
     let mut plan = command::plan(arguments, target)?;
+    check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
+    if matches!(build.arch.as_str(), "x86_64" | "i386") {
+        plan.split_modules(Path::exists);
+    }
     resolve_files(&build, &mut plan)?;
     for (number, path) in plan.files.iter().enumerate() {
         let placeholder = format!("{{file:{number}}}");
