@@ -297,8 +297,9 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
         };
         refused.extend(result.err());
     }
-    refused.extend(planner.join_legacy_networks().err());
+    // Semihosting may name a character device, so its option must exist before those are connected.
     refused.extend(planner.join_semihosting().err());
+    refused.extend(planner.join_legacy_networks().err());
     refused.extend(planner.check_default_usb().err());
     match planner.finish() {
         Ok(plan) => {

@@ -9,6 +9,9 @@ const HOST_PROPERTIES: [&str; 7] =
     ["hostfwd", "guestfwd", "smb", "smbserver", "tftp", "bootfile", "ipv6-hostfwd"];
 /// The properties of `-netdev user` whose values are host directories.
 const DIRECTORIES: [&str; 2] = ["smb", "tftp"];
+/// The name prefixes of common boards that always have a network card. QEMU prints a warning if that card has no
+/// network, which a test harness would see.
+const BOARDS_WITH_CARD: [&str; 3] = ["lm3s6965evb", "mps2-", "mps3-"];
 
 impl Planner<'_> {
     pub(super) fn netdev(&mut self, value: &str) -> Result<(), Refused> {
@@ -116,7 +119,11 @@ impl Planner<'_> {
 
     /// Adds the default network for a command line that configures none.
     pub(super) fn default_network(&mut self) -> Result<(), Refused> {
-        if self.target.is_x86() || self.is_machine_fixed() {
+        let has_card = BOARDS_WITH_CARD.iter().any(|board| self.plan.machine.starts_with(board));
+        if self.target.is_x86()
+            || self.is_machine_fixed()
+            || (has_card && self.target.mode == PlanMode::StandIn)
+        {
             return self.nic("nic", "user");
         }
         self.push("nic", "none");

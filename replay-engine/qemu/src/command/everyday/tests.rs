@@ -90,6 +90,15 @@ fn semihosting_keeps_the_command_line_of_plain_qemu() {
 }
 
 #[test]
+fn stand_in_connects_the_built_in_network_card() {
+    let target = Target { arch: "arm", dialect: Dialect::Qemu7, mode: PlanMode::StandIn };
+    for (board, is_connected) in [("lm3s6965evb", true), ("microbit", false)] {
+        let plan = plan(&words(&format!("-M {board}")), target).unwrap();
+        assert_eq!(plan.arguments.contains(&"-netdev".into()), is_connected, "{board}");
+    }
+}
+
+#[test]
 fn splits_multiboot_modules_unless_the_text_names_a_file() {
     let mut plan = plan_arm("-initrd a+x=1,,2,b -kernel k", PlanMode::Strict).unwrap();
     plan.split_modules(|_| true);
