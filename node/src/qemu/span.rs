@@ -513,18 +513,19 @@ async fn end_without_snapshot(
 ) -> Result<Position> {
     let whole = Position { icount: row.committed_icount, event: row.committed_events };
     let tail = read_events(store, manifest.id, whole.event.saturating_sub(64), whole.event).await?;
-    if tail.last().is_none_or(|last| last.body != Body::End) {
-        return Ok(whole);
-    }
     let is_closing = |event: &&Event| {
         matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
     };
-    let mut closing = tail.iter().rev().take_while(is_closing).count();
-    // A guest that exits through semihosting does so with an exception.
-    let is_exit =
+    let is_closed = tail.last().is_some_and(|last| last.body == Body::End);
+    let mut closing = tail.iter().rev().take_while(|event| is_closed && is_closing(event)).count();
+    // A final exception may be a semihosting request that made QEMU exit, or whose answer never came.
+    let is_request =
         |event: &Event| event.icount == whole.icount && event.body == Body::Qemu(QemuEvent::Exception);
     let has_semihosting = manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments));
-    closing += usize::from(has_semihosting && tail.iter().rev().nth(closing).is_some_and(is_exit));
+    closing += usize::from(has_semihosting && tail.iter().rev().nth(closing).is_some_and(is_request));
+    if closing == 0 {
+        return Ok(whole);
+    }
     let before = tail.len().checked_sub(closing + 1).map_or(0, |last| tail[last].icount);
     let icount = whole.icount.saturating_sub(1).max(before);
     Ok(Position { icount, event: whole.event - closing as u64 })
