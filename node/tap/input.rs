@@ -6,10 +6,12 @@
 //!
 //! The main loop also needs the replay lock to read a byte, and a busy guest without timers holds that lock for
 //! seconds. The tap therefore kicks the vCPU whenever the main loop wakes up while input is flowing.
+//!
+//! Input arrives on standard input, and on the node's pipes, which are named `portN.in`.
 
-use super::{budget, syscall};
+use super::{budget, chardev, readlink, syscall};
 use core::ffi::{c_int, c_long, c_short};
-use core::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use core::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 #[cfg(target_arch = "x86_64")]
 const SYS_IOCTL: c_long = 16;
@@ -28,31 +30,67 @@ pub struct PollFd {
     revents: c_short,
 }
 
-/// Whether the main loop has ever polled its standard input.
-static READS_INPUT: AtomicBool = AtomicBool::new(false);
-/// Whether the waiting byte has been hidden already.
-static WAS_HIDDEN: AtomicBool = AtomicBool::new(false);
+/// The state of a descriptor that the main loop has never polled.
+const UNKNOWN: u8 = 0;
+const NOT_INPUT: u8 = 1;
+const INPUT: u8 = 2;
+/// The state of an input whose waiting byte has been hidden already.
+const HIDDEN: u8 = 3;
+
+/// The state of each descriptor. QEMU opens its inputs before it first polls, and never closes them.
+static STATES: [AtomicU8; 1024] = [const { AtomicU8::new(UNKNOWN) }; 1024];
+/// One more than the highest descriptor that is an input.
+static INPUTS_END: AtomicU32 = AtomicU32::new(0);
 static KICKS_LEFT: AtomicU32 = AtomicU32::new(0);
 
 /// Adjusts the result of one of the main loop's polls.
 pub fn polled(fds: &mut [PollFd]) {
-    let input = fds.iter_mut().find(|polled| polled.fd == STDIN);
-    if !READS_INPUT.fetch_or(input.is_some(), Ordering::Relaxed) && input.is_none() {
-        return;
-    }
-    let mut unread: c_int = 0;
-    // SAFETY: `FIONREAD` writes one `int`.
-    unsafe { syscall(SYS_IOCTL, c_long::from(STDIN), FIONREAD, &raw mut unread) };
-    if unread > 0 {
-        KICKS_LEFT.store(KICKS_AFTER_INPUT, Ordering::Relaxed);
-        if let Some(input) = input.filter(|input| input.revents != 0)
-            && !WAS_HIDDEN.fetch_not(Ordering::Relaxed)
-        {
-            input.revents = 0;
+    for polled in fds {
+        let Some(state) = STATES.get(polled.fd as usize) else { continue };
+        if state.load(Ordering::Relaxed) == UNKNOWN {
+            let is_input = polled.fd == STDIN || is_port(polled.fd);
+            state.store(if is_input { INPUT } else { NOT_INPUT }, Ordering::Relaxed);
+            if is_input {
+                INPUTS_END.fetch_max(polled.fd as u32 + 1, Ordering::Relaxed);
+                // A guest that starts paused can get input before it runs.
+                chardev::register();
+            }
         }
+        if state.load(Ordering::Relaxed) >= INPUT && polled.revents != 0 && has_unread(polled.fd) {
+            let was_hidden = state.load(Ordering::Relaxed) == HIDDEN;
+            state.store(if was_hidden { INPUT } else { HIDDEN }, Ordering::Relaxed);
+            if !was_hidden {
+                polled.revents = 0;
+            }
+        }
+    }
+    let mut states = STATES.iter().take(INPUTS_END.load(Ordering::Relaxed) as usize).zip(0..);
+    if states.any(|(state, fd)| state.load(Ordering::Relaxed) >= INPUT && has_unread(fd)) {
+        KICKS_LEFT.store(KICKS_AFTER_INPUT, Ordering::Relaxed);
     }
     if let Some(left) = KICKS_LEFT.load(Ordering::Relaxed).checked_sub(1) {
         KICKS_LEFT.store(left, Ordering::Relaxed);
         budget::kick();
     }
+}
+
+fn has_unread(fd: c_int) -> bool {
+    let mut unread: c_int = 0;
+    // SAFETY: `FIONREAD` writes one `int`.
+    unsafe { syscall(SYS_IOCTL, c_long::from(fd), FIONREAD, &raw mut unread) };
+    unread > 0
+}
+
+/// Returns whether `fd`, which has at most four digits, is one of the node's input pipes.
+fn is_port(fd: c_int) -> bool {
+    let mut link = *b"/proc/self/fd/\0\0\0\0\0";
+    let digits = [1000, 100, 10, 1].into_iter().filter(|place| fd >= *place);
+    for (byte, place) in link.iter_mut().filter(|byte| **byte == 0).zip(digits) {
+        *byte = b'0' + (fd / place % 10) as u8;
+    }
+    let mut path = [0u8; 4096];
+    // SAFETY: `link` is NUL-terminated, and `readlink` writes at most `path.len()` bytes.
+    let len = unsafe { readlink(link.as_ptr().cast(), path.as_mut_ptr().cast(), path.len()) };
+    let name = path.get(..len as usize).and_then(|path| path.rsplit(|byte| *byte == b'/').next());
+    matches!(name, Some([b'p', b'o', b'r', b't', .., b'.', b'i', b'n']))
 }

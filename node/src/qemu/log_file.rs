@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, EmulatorSpec, Event, Position, QemuEvent, RecordingId, Role};
+use heddle_qemu::command::{CONSOLE_FILE, chardevs_to_register};
 use heddle_qemu::feed::header;
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::infer_role;
@@ -100,6 +101,10 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
         spec.state.is_none(),
         "the recording starts from a saved state, which a QEMU log cannot hold; run `heddle export` without --qemu-log"
     );
+    ensure!(
+        chardevs_to_register(&spec.arguments).is_empty(),
+        "the recording has a device with chardev=, whose events plain QEMU cannot replay; run `heddle export` without --qemu-log"
+    );
     let dialect = dialect_for_version(&spec.version)?;
     let (mut log, mut icount) = (header(dialect).to_vec(), 0);
     // Plain QEMU does not know the tap's semihosting records, and makes the calls again instead.
@@ -114,6 +119,7 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
 pub fn replay_command_line(spec: &QemuSpec, log: &Path) -> Vec<String> {
     let mut line = vec![spec.program.clone()];
     for argument in &spec.arguments {
+        let argument = argument.replace(&format!("{{scratch}}/{CONSOLE_FILE}"), "/dev/stdout");
         let mut argument =
             argument.replace("{scratch}/", "").replace("format=qcow2,cache=unsafe", "snapshot=on");
         for (number, file) in spec.files.iter().enumerate() {

@@ -5,23 +5,21 @@
 //! writer avoids this by sending one byte at a time, and waiting until that byte appears in the log. The tap
 //! (`node/tap/input.rs`) then makes QEMU check the UART's free space again.
 
+use parking_lot::Mutex;
+use std::fs::File;
 use std::io::Write;
-use std::process::ChildStdin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 /// The interval between checks while the guest keeps up with its input.
 const FAST_POLL: Duration = Duration::from_micros(100);
 /// The interval between checks after [`FAST_POLLS`] checks, when the guest is evidently busy with something else.
 const SLOW_POLL: Duration = Duration::from_millis(5);
-const FAST_POLLS: u32 = 100;
-/// The interval between checks whether QEMU has exited, after the last input.
-const END_POLL: Duration = Duration::from_millis(200);
-/// The number of checks after which a byte that QEMU has read is assumed to bypass the log, as the input of a monitor
-/// does. This takes at least ten seconds.
-const UNLOGGED_POLLS: u32 = 2000;
+const FAST_POLLS: u64 = 100;
+/// The number of checks after which a byte that QEMU has read is assumed to bypass the log. A QEMU without the
+/// tap buffers its log, so its input appears there much later. This takes at least ten seconds.
+const UNLOGGED_POLLS: u64 = 2000;
 
 /// The state that the writer shares with the reader of QEMU's log.
 #[derive(Clone, Default)]
@@ -40,38 +38,103 @@ impl InputProgress {
     }
 }
 
-/// Forwards `input` to QEMU until QEMU exits.
-pub(crate) fn forward_input(input: &Receiver<Vec<u8>>, mut stdin: ChildStdin, progress: &InputProgress) {
-    // The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
-    let mut bypassed_at = None;
-    for byte in input.iter().flatten() {
-        let delivered = progress.bytes.load(Ordering::Relaxed);
-        if stdin.write_all(&[byte]).is_err() {
-            return;
-        }
-        if bypassed_at != Some(delivered) && !wait_until_logged(&stdin, progress, delivered) {
-            bypassed_at = Some(delivered);
-        }
+/// Paces the input of all ports of a guest.
+///
+/// The log has one count of input bytes for all ports. QEMU logs bytes in the order in which it reads them, so a byte
+/// has been delivered when that count reaches the number of bytes that QEMU has read from all pipes.
+pub(super) struct Pacer {
+    progress: InputProgress,
+    pipes: Mutex<Pipes>,
+}
+
+#[derive(Default)]
+struct Pipes {
+    all: Vec<Arc<File>>,
+    /// The count that the log reaches when it has all bytes that were written to the pipes.
+    expected: u64,
+}
+
+impl Pipes {
+    /// Returns the count that the log reaches when it has all bytes that QEMU has read so far.
+    fn read_so_far(&self) -> u64 {
+        self.expected.saturating_sub(self.unread())
     }
-    // Keep the pipe open, because closing it would record an end-of-input event that the user did not send.
-    while !progress.has_ended.load(Ordering::Relaxed) {
-        std::thread::sleep(END_POLL);
+
+    fn unread(&self) -> u64 {
+        self.all.iter().map(|pipe| unread(pipe)).sum()
     }
 }
 
-/// Waits until more than `delivered` bytes are in the log. Returns false if QEMU has exited or does not log the input.
-fn wait_until_logged(stdin: &ChildStdin, progress: &InputProgress, delivered: u64) -> bool {
-    let (mut polls, mut polls_since_read) = (0u32, 0);
-    while progress.bytes.load(Ordering::Relaxed) == delivered && polls_since_read < UNLOGGED_POLLS {
-        if progress.has_ended.load(Ordering::Relaxed) {
-            break;
+impl Pacer {
+    pub(super) fn new(progress: InputProgress) -> Pacer {
+        Pacer { progress, pipes: Mutex::default() }
+    }
+
+    /// Adds the pipe from which QEMU reads a port's input.
+    pub(super) fn add(&self, pipe: Arc<File>) -> PacedPipe<'_> {
+        self.pipes.lock().all.push(pipe.clone());
+        PacedPipe { pacer: self, pipe, bypassed_at: None }
+    }
+
+    /// Ends all waits, because QEMU has exited.
+    pub(super) fn end(&self) {
+        self.progress.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    fn logged(&self) -> u64 {
+        self.progress.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Waits until `is_done` returns true. Returns false if QEMU has exited, or after `polls_max` checks.
+    fn wait(&self, polls_max: u64, is_done: impl Fn() -> bool) -> bool {
+        let mut polls = 0;
+        while !is_done() && polls < polls_max && !self.progress.has_ended.load(Ordering::Relaxed) {
+            polls += 1;
+            let is_fast = polls < FAST_POLLS;
+            self.progress.is_typing.store(is_fast, Ordering::Relaxed);
+            std::thread::sleep(if is_fast { FAST_POLL } else { SLOW_POLL });
+        }
+        is_done()
+    }
+}
+
+/// The pipe from which QEMU reads the input of one port.
+pub(super) struct PacedPipe<'a> {
+    pacer: &'a Pacer,
+    pipe: Arc<File>,
+    /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
+    bypassed_at: Option<u64>,
+}
+
+impl PacedPipe<'_> {
+    /// Sends `bytes`, and returns when they are in the log or QEMU has exited.
+    pub(super) fn send(&mut self, bytes: &[u8]) {
+        let _ = bytes.iter().try_for_each(|byte| self.send_byte(*byte));
+        self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
+    }
+
+    /// Sends one byte. Returns `None` if QEMU has exited.
+    fn send_byte(&mut self, byte: u8) -> Option<()> {
+        let pacer = self.pacer;
+        {
+            let (logged, mut pipes) = (pacer.logged(), pacer.pipes.lock());
+            // The log also counts the input of connections that QEMU reads itself.
+            pipes.expected = pipes.expected.max(logged + pipes.unread()) + 1;
+            (&*self.pipe).write_all(&[byte]).ok()?;
         }
         // The byte stays in the pipe for as long as the UART is full.
-        polls_since_read += u32::from(rustix::io::ioctl_fionread(stdin).is_ok_and(|unread| unread == 0));
-        polls = polls.saturating_add(1);
-        progress.is_typing.store(polls < FAST_POLLS, Ordering::Relaxed);
-        std::thread::sleep(if polls < FAST_POLLS { FAST_POLL } else { SLOW_POLL });
+        pacer.wait(u64::MAX, || unread(&self.pipe) == 0).then_some(())?;
+        let target = pacer.pipes.lock().read_so_far();
+        let polls_max = if self.bypassed_at == Some(pacer.logged()) { 0 } else { UNLOGGED_POLLS };
+        if !pacer.wait(polls_max, || pacer.logged() >= target) {
+            let (logged, mut pipes) = (pacer.logged(), pacer.pipes.lock());
+            pipes.expected = logged + pipes.unread();
+            self.bypassed_at = Some(logged);
+        }
+        Some(())
     }
-    progress.is_typing.store(false, Ordering::Relaxed);
-    progress.bytes.load(Ordering::Relaxed) != delivered
+}
+
+fn unread(pipe: &File) -> u64 {
+    rustix::io::ioctl_fionread(pipe).unwrap_or(0)
 }

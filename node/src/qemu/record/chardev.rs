@@ -1,0 +1,357 @@
+//! Relays the user's character devices to QEMU while it records.
+//!
+//! ```text
+//!                        ┌─ queue ─ pacer ─► portN.in ─► a port of the guest ─► portN.out ─┐
+//! backend ─► multiplexer ┤                                                                 ├─► backend
+//!                        └─ queue ─────────► portM.in ─► a monitor ───────────► portM.out ─┘
+//! ```
+//!
+//! The guest's ports on one channel share their output pipe, which keeps their output in order. One port of the
+//! channel on `stdio` uses QEMU's own standard input and output instead of named pipes.
+
+mod ending;
+mod host;
+mod mux;
+
+use crate::qemu::process::Process;
+use crate::qemu::record::driver::NO_STOP;
+use crate::qemu::record::input::{InputProgress, Pacer};
+use anyhow::{Context, Result};
+use ending::Ending;
+use heddle_qemu::command::{Backend, CONSOLE_FILE, Channel, GATE_FILE, Plan, PortKind, Socket};
+use host::{Host, open_pipe};
+use mux::Mux;
+use parking_lot::Mutex;
+use rustix::event::PollFlags;
+use rustix::fs::{CWD, Mode, mkfifoat};
+use std::fs::File;
+use std::io::{ErrorKind, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// The number of reads that may wait for one port. When the queue is full, the channel's input is not read.
+const QUEUED_READS_MAX: usize = 1024;
+/// The time that the guest gets to take the input of a client that has closed its end, before the client is
+/// disconnected. The input stays queued after that.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL: Duration = Duration::from_millis(5);
+/// The path at which QEMU can open its own standard output.
+const QEMU_STDOUT: &str = "/proc/self/fd/1";
+
+type Output = Box<dyn FnMut(&[u8]) + Send>;
+
+/// The opened host sides of a guest's character devices.
+pub(super) struct Chardevs {
+    channels: Vec<(Channel, Host, Option<File>)>,
+}
+
+impl Chardevs {
+    /// Opens the user's files, pipes, sockets and pseudo-terminals. Relative paths start at the current directory.
+    pub(super) fn open(plan: &Plan) -> Result<Chardevs> {
+        let has_stdio = plan.channels.iter().any(|channel| channel.backend == Backend::Stdio);
+        let stdio = (!has_stdio).then(|| Channel::stdio(&plan.arguments));
+        let mut channels = vec![];
+        for channel in plan.channels.iter().cloned().chain(stdio) {
+            let context = || format!("cannot connect {}", channel.option);
+            let log = channel.log.as_ref().map(host::create).transpose().with_context(context)?;
+            let host = Host::open(&channel.backend).with_context(context)?;
+            channels.push((channel, host, log));
+        }
+        Ok(Chardevs { channels })
+    }
+
+    /// Returns the lines that QEMU would print to standard error after its name, one for each socket that waits.
+    pub(super) fn notices(&self) -> Vec<String> {
+        let notice = |channel: &Channel| {
+            let address = host::describe(&waiting_socket(channel)?.address);
+            let option = &channel.option;
+            Some(format!("{option}: info: QEMU waiting for connection on: disconnected:{address},server=on"))
+        };
+        self.channels.iter().filter_map(|(channel, ..)| notice(channel)).collect()
+    }
+
+    /// Creates the pipes in `scratch` and starts to relay. Returns the standard input for QEMU, which must be started
+    /// next. `input` and `output` are the user's console, and the multiplexer's exit key sets `stop`.
+    pub(super) fn start(
+        self,
+        scratch: &Path,
+        input: Receiver<Vec<u8>>,
+        mut output: Output,
+        progress: &InputProgress,
+        stop: &Arc<AtomicU16>,
+    ) -> Result<(Relay, Stdio)> {
+        for (Channel { label, .. }, host, _) in &self.channels {
+            if let Some(path) = &host.pty_path {
+                output(format!("char device redirected to {path} (label {label})\n").as_bytes());
+            }
+        }
+        symlink(QEMU_STDOUT, scratch.join(CONSOLE_FILE)).context("cannot link to QEMU's standard output")?;
+        let (qemu_stdin, stdin) = std::io::pipe().context("cannot create a pipe")?;
+        let shared = Shared {
+            ending: Ending::new().context("cannot create a pipe")?,
+            pacer: Pacer::new(progress.clone()),
+            stdin: Arc::new(OwnedFd::from(stdin).into()),
+            console: Mutex::new(Some(output)),
+            logs_devices: OnceLock::new(),
+            stop: stop.clone(),
+        };
+        let mut relay = Relay { shared: Arc::new(shared), stdio: None, threads: vec![] };
+        let mut waiting = vec![];
+        for (channel, host, log) in self.channels {
+            let line = relay.add(&channel, host, log, scratch)?;
+            waiting.extend(waiting_socket(&channel).map(|_| line.clone()));
+            if channel.backend == Backend::Stdio {
+                relay.stdio = Some(line);
+            } else {
+                relay.threads.push(spawn(move || line.read_host())?);
+            }
+        }
+        if !waiting.is_empty() {
+            relay.open_gate_when_connected(waiting, scratch)?;
+        }
+        let line = relay.stdio.clone();
+        // This thread is not joined, because the user's input may stay open after the recording.
+        spawn(move || line.into_iter().for_each(|line| input.iter().for_each(|keys| line.receive(&keys))))?;
+        Ok((relay, qemu_stdin.into()))
+    }
+}
+
+/// The threads that relay the character devices. Drop this value after QEMU has exited, to deliver the rest of the
+/// output and close the connections.
+pub(super) struct Relay {
+    shared: Arc<Shared>,
+    stdio: Option<Arc<Line>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// The state that all channels of a guest share.
+struct Shared {
+    ending: Ending,
+    pacer: Pacer,
+    /// QEMU's standard input. It stays open, because the user has not necessarily ended the input.
+    stdin: Arc<File>,
+    /// The user's standard output, until the recording ends.
+    console: Mutex<Option<Output>>,
+    /// Whether QEMU logs the input of devices with `chardev=`. This is known once QEMU has started.
+    logs_devices: OnceLock<bool>,
+    stop: Arc<AtomicU16>,
+}
+
+impl Relay {
+    /// Notes that QEMU has started. Returns the function that must receive QEMU's standard output.
+    pub(super) fn attach(&self, process: &Process) -> Result<Output> {
+        // Holding timers and registering devices both need the functions that a QEMU with module support exports.
+        let _ = self.shared.logs_devices.set(process.ring.holds_timers()?);
+        let line = self.stdio.clone().context("the guest has no channel on standard output")?;
+        Ok(Box::new(move |bytes| line.print(line.focus, bytes)))
+    }
+
+    /// Creates the pipes of a channel, and starts the threads that serve them.
+    fn add(&mut self, channel: &Channel, host: Host, log: Option<File>, scratch: &Path) -> Result<Arc<Line>> {
+        let is_stdio = channel.backend == Backend::Stdio;
+        let (mut queues, mut outputs) = (vec![], vec![]);
+        let mut guest_output = is_stdio.then(|| QEMU_STDOUT.to_string());
+        let queued = Arc::new(AtomicUsize::new(0));
+        for (index, port) in channel.ports.iter().enumerate() {
+            let mut input = self.shared.stdin.clone();
+            if let Some(pipe) = &port.pipe {
+                input = Arc::new(create_pipe(&scratch.join(format!("{pipe}.in")))?);
+                let name = format!("{pipe}.out");
+                let path = scratch.join(&name);
+                match guest_output.as_ref().filter(|_| port.kind.is_guest()) {
+                    Some(target) => {
+                        symlink(target, &path)
+                            .with_context(|| format!("cannot create {}", path.display()))?;
+                    }
+                    None => outputs.push((index, create_pipe(&path)?)),
+                }
+                if port.kind.is_guest() {
+                    guest_output.get_or_insert(name);
+                }
+            }
+            let (sender, queue) = sync_channel(QUEUED_READS_MAX);
+            queues.push(sender);
+            let (shared, kind, queued) = (self.shared.clone(), port.kind, queued.clone());
+            spawn(move || shared.feed(kind, &queue, &input, &queued))?;
+        }
+        let kinds = channel.ports.iter().map(|port| port.kind);
+        let line = Arc::new(Line {
+            shared: self.shared.clone(),
+            host: (!is_stdio).then_some(host),
+            log,
+            mux: channel.escape.map(|escape| Mutex::new(Mux::new(escape, kinds, channel.focus))),
+            focus: channel.focus,
+            queues,
+            queued,
+        });
+        for (port, pipe) in outputs {
+            let line = line.clone();
+            self.threads.push(spawn(move || line.read_port(port, &pipe))?);
+        }
+        Ok(line)
+    }
+
+    /// Lets QEMU finish its startup when each of the sockets has had a client. QEMU runs meanwhile, because a client
+    /// may connect to one of QEMU's own sockets first.
+    fn open_gate_when_connected(&mut self, mut waiting: Vec<Arc<Line>>, scratch: &Path) -> Result<()> {
+        let (path, shared) = (scratch.join(GATE_FILE), self.shared.clone());
+        drop(create_pipe(&path)?);
+        self.threads.push(spawn(move || {
+            while !waiting.is_empty() && !shared.ending.has_ended() {
+                shared.ending.wait([], PollFlags::IN, Some(POLL));
+                waiting.retain(|line| !line.host.as_ref().is_some_and(Host::has_had_client));
+            }
+            let _gate =
+                open_pipe(&path).inspect_err(|error| tracing::warn!("cannot start the guest: {error:#}"));
+            while !shared.ending.has_ended() {
+                shared.ending.wait([], PollFlags::IN, None);
+            }
+        })?);
+        Ok(())
+    }
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        let _ = self.shared.logs_devices.set(false);
+        self.shared.pacer.end();
+        self.shared.ending.end();
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+        self.shared.console.lock().take();
+    }
+}
+
+impl Shared {
+    /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`.
+    fn feed(&self, kind: PortKind, queue: &Receiver<Vec<u8>>, pipe: &Arc<File>, queued: &AtomicUsize) {
+        let is_refused = kind == PortKind::Device && !self.logs_devices.wait();
+        let mut paced = (kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone()));
+        for (number, bytes) in queue.iter().enumerate() {
+            if self.ending.has_ended() {
+                return;
+            }
+            match &mut paced {
+                Some(paced) => paced.send(&bytes),
+                None if !is_refused => self.ending.write(pipe, &bytes),
+                None if number == 0 => tracing::warn!(
+                    "discarding the input for a device with chardev=, because only a QEMU that has module \
+                     support and loads the tap can record it; use -serial, or your distribution's QEMU"
+                ),
+                None => {}
+            }
+            queued.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A channel that is being relayed.
+struct Line {
+    shared: Arc<Shared>,
+    /// The host side, or `None` for the user's console.
+    host: Option<Host>,
+    log: Option<File>,
+    mux: Option<Mutex<Mux>>,
+    /// The port that has the focus at first.
+    focus: usize,
+    /// The input queue of each port.
+    queues: Vec<SyncSender<Vec<u8>>>,
+    /// The number of reads in all queues that have not been delivered yet.
+    queued: Arc<AtomicUsize>,
+}
+
+impl Line {
+    fn read_host(&self) {
+        let (Some(host), ending) = (&self.host, &self.shared.ending) else { return };
+        let drain = || {
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while self.queued.load(Ordering::Relaxed) > 0 && Instant::now() < deadline && !ending.has_ended()
+            {
+                ending.wait([], PollFlags::IN, Some(POLL));
+            }
+        };
+        host.read_all(ending, |keys| self.receive(keys), drain);
+    }
+
+    /// Copies the output of a port to the host until QEMU has exited and the pipe is empty.
+    fn read_port(&self, port: usize, mut pipe: &File) {
+        let mut buffer = vec![0; 16 << 10];
+        loop {
+            let had_ended = self.shared.ending.has_ended();
+            match pipe.read(&mut buffer) {
+                Ok(read @ 1..) => self.print(port, &buffer[..read]),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock && !had_ended => {
+                    self.shared.ending.wait([pipe.as_fd()], PollFlags::IN, None);
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Handles input from the host.
+    fn receive(&self, keys: &[u8]) {
+        let Some(mux) = &self.mux else { return self.enqueue(self.focus, keys.to_vec()) };
+        let mut mux = mux.lock();
+        let pressed = mux.press(keys);
+        self.write(&pressed.printed);
+        drop(mux);
+        if pressed.quits {
+            let _ = self.shared.stop.compare_exchange(NO_STOP, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        pressed.sent.into_iter().for_each(|(port, bytes)| self.enqueue(port, bytes));
+    }
+
+    fn enqueue(&self, port: usize, bytes: Vec<u8>) {
+        self.queued.fetch_add(1, Ordering::Relaxed);
+        // Sending fails only after the recording has ended.
+        let _ = self.queues[port].send(bytes);
+    }
+
+    /// Handles output from a port.
+    fn print(&self, port: usize, bytes: &[u8]) {
+        let Some(mux) = &self.mux else { return self.write(bytes) };
+        // The lock is held during the write, so that a switch of the focus cannot reorder the output.
+        let mut mux = mux.lock();
+        self.write(&mux.output(port, bytes, Instant::now()));
+    }
+
+    fn write(&self, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        if let Some(mut log) = self.log.as_ref() {
+            // As in QEMU, a log file that cannot be written does not stop the guest.
+            let _ = log.write_all(bytes);
+        }
+        match &self.host {
+            Some(host) => host.write(bytes, &self.shared.ending),
+            None => self.shared.console.lock().iter_mut().for_each(|output| output(bytes)),
+        }
+    }
+}
+
+fn waiting_socket(channel: &Channel) -> Option<&Socket> {
+    match &channel.backend {
+        Backend::Socket(socket) if socket.waits => Some(socket),
+        _ => None,
+    }
+}
+
+fn create_pipe(path: &Path) -> Result<File> {
+    mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)
+        .with_context(|| format!("cannot create {}", path.display()))?;
+    open_pipe(path)
+}
+
+fn spawn(work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
+    std::thread::Builder::new().name("chardev".into()).spawn(work).context("cannot start a thread")
+}

@@ -1,0 +1,142 @@
+//! Tests the stored form and the live form of character devices.
+
+use super::*;
+use crate::allowlist::check;
+use crate::command::{Plan, Refusals, Target, plan};
+use crate::log::Dialect;
+
+fn words(line: &str) -> Vec<String> {
+    line.split_whitespace().map(String::from).collect()
+}
+
+fn plan_in(mode: PlanMode, line: &str) -> Result<Plan, Refusals> {
+    plan(&words(line), Target { arch: "riscv64", dialect: Dialect::Qemu7, mode })
+}
+
+fn stand_in(line: &str) -> Plan {
+    plan_in(PlanMode::StandIn, line).unwrap()
+}
+
+#[test]
+fn stand_in_uses_standard_input_as_qemu_does() {
+    use PortKind::{Board, Hmp, Qmp};
+    for (line, stdin, escape, kinds) in [
+        ("-nographic", StdinUse::WithoutSignals, Some(1), &[Hmp, Board][..]),
+        ("-nographic -echr 0x14", StdinUse::WithoutSignals, Some(0x14), &[Hmp, Board]),
+        ("-nographic -monitor none", StdinUse::WithSignals, None, &[Board]),
+        ("-nographic -serial null", StdinUse::WithSignals, None, &[Qmp]),
+        ("-nographic -nodefaults", StdinUse::Unused, None, &[]),
+        ("-nographic -serial mon:stdio", StdinUse::WithoutSignals, Some(1), &[Hmp, Board]),
+        ("-serial stdio", StdinUse::WithSignals, None, &[Board]),
+        ("-qmp stdio", StdinUse::WithSignals, None, &[Qmp]),
+        (
+            "-chardev stdio,id=c,mux=on -serial chardev:c -mon c",
+            StdinUse::WithSignals,
+            Some(1),
+            &[Hmp, Board],
+        ),
+        ("-chardev stdio,id=c,signal=off -serial chardev:c", StdinUse::WithoutSignals, None, &[Board]),
+    ] {
+        let plan = stand_in(line);
+        let channel = plan.channels.first();
+        let found: Vec<_> = channel.iter().flat_map(|channel| &channel.ports).map(|port| port.kind).collect();
+        let key = channel.and_then(|channel| channel.escape);
+        assert_eq!((plan.stdin, key, &found[..]), (stdin, escape, kinds), "{line}");
+    }
+}
+
+#[test]
+fn record_has_no_escape_keys_on_the_terminal() {
+    for line in ["-nographic", "-serial mon:stdio", "-chardev stdio,id=c,mux=on -serial chardev:c -mon c"] {
+        let plan = plan_in(PlanMode::Adaptive, line).unwrap();
+        assert!(matches!(&plan.channels[..], [Channel { escape: None, .. }]), "{line}");
+        assert_eq!(plan.live_arguments(), plan.arguments, "{line}");
+    }
+}
+
+#[test]
+fn stores_no_host_connection() {
+    for (line, stored, live) in [
+        ("-serial mon:pipe:p", "-serial stdio", "-serial pipe:port1 -display none -monitor pipe:port0"),
+        (
+            "-serial file:/l -serial pty",
+            "-serial file:{scratch}/serial0 -serial file:{scratch}/serial1",
+            "file:/l",
+        ),
+        ("-debugcon file:/l", "-debugcon file:{scratch}/debugcon0", "-debugcon file:/l"),
+        ("-parallel unix:s,server", "-parallel file:{scratch}/parallel0", "file,id=heddle-gate"),
+        ("-chardev testdev,id=t -device virtconsole,chardev=t", "-chardev testdev,id=t", "testdev,id=t"),
+        ("-chardev pty,id=c -device virtconsole,chardev=c", "-chardev stdio,id=c", "pipe,id=c,path=port0"),
+        (
+            "-chardev file,id=d,path=/l -device isa-debugcon,chardev=d",
+            "-chardev file,id=d,path={scratch}/chardev0",
+            "-chardev file,id=d,path=/l",
+        ),
+        (
+            "-chardev stdio,id=c,mux=on -device isa-serial,chardev=c -device isa-debugcon,chardev=c",
+            "chardev=heddle-c-1 -chardev stdio,id=c -chardev file,id=heddle-c-1,path={scratch}/console,append=on",
+            "-chardev pipe,id=heddle-c-1,path=port1",
+        ),
+    ] {
+        let plan = stand_in(line);
+        assert!(plan.arguments.join(" ").contains(stored), "{line}: {:?}", plan.arguments);
+        assert!(plan.live_arguments().join(" ").contains(live), "{line}: {:?}", plan.live_arguments());
+        assert_eq!(chardevs_to_register(&plan.arguments), chardevs_to_register(&plan.live_arguments()));
+    }
+}
+
+#[test]
+fn parses_socket_forms() {
+    let socket = |address, is_server, waits, is_telnet| Socket { address, is_server, waits, is_telnet };
+    let tcp = |host: &str| Address::Tcp(host.into(), 44);
+    for (line, expected) in [
+        ("-serial tcp::44,server", socket(tcp(""), true, true, false)),
+        (
+            "-serial mon:telnet:localhost:44,server,nowait,nodelay",
+            socket(tcp("localhost"), true, false, true),
+        ),
+        ("-serial unix:a,,b", socket(Address::Unix("a,b".into()), false, false, false)),
+        (
+            "-chardev socket,id=c,host=::1,port=44,server=on,wait=off -serial chardev:c",
+            socket(tcp("::1"), true, false, false),
+        ),
+    ] {
+        assert_eq!(stand_in(line).channels[0].backend, Backend::Socket(expected), "{line}");
+    }
+}
+
+#[test]
+fn rejects_devices_that_would_not_replay() {
+    for (line, reason) in [
+        ("-serial mon:udp::44", "not multiplexed"),
+        ("-chardev socket,id=c,path=s,reconnect=1 -device virtserialport,chardev=c", "not multiplexed"),
+        ("-parallel /dev/parport0", "not multiplexed"),
+        ("-chardev pty,id=c -device usb-braille,chardev=c", "only on these devices"),
+        ("-serial chardev:c", "no character device"),
+        ("-chardev pty,id=c -serial chardev:c -mon c", "mux=on"),
+        ("-nographic -debugcon stdio", "already used by -nographic"),
+    ] {
+        let refused = plan_in(PlanMode::StandIn, line).unwrap_err();
+        assert!(matches!(&refused.0[..], [one] if one.reason.contains(reason)), "{line}: {refused}");
+    }
+    assert!(plan_in(PlanMode::ExistingLog, "-chardev pty,id=c -device virtconsole,chardev=c").is_err());
+}
+
+#[test]
+fn allowlist_rejects_host_connections() {
+    for line in [
+        "-debugcon file:x",
+        "-parallel /dev/parport0",
+        "-debugcon file:{scratch}/debugcon0/../../x",
+        "-serial chardev:heddle-qmp",
+        "-device isa-serial,chardev=heddle-qmp",
+        "-device usb-braille,chardev=c",
+        "-global isa-serial.chardev=c",
+        "-chardev stdio,id=c,mux=on",
+        "-chardev file,id=c,path={scratch}/log",
+        "-chardev file,id=c,path={scratch}/chardev0,input-path=x",
+        "-chardev pipe,id=c,path={scratch}/chardev0",
+    ] {
+        assert!(check(&words(line)).is_err(), "{line}");
+    }
+}
