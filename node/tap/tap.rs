@@ -219,6 +219,7 @@ macro_rules! next {
 }
 
 mod budget;
+mod chardev;
 mod condition;
 mod console;
 mod directory;
@@ -396,6 +397,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     sleep::map_holds();
     semihosting::start();
     directory::prepare();
+    chardev::register_at_start();
     condition::preserve_across_snapshots();
     if let Some(holds) = field(192).filter(|_| is_recording()) {
         holds.store(paused::hold_timers().is_some().into(), Ordering::Release);

@@ -19,6 +19,7 @@ use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
 use anyhow::{Context, Result, bail};
+use heddle_qemu::command::chardevs_to_register;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
@@ -185,7 +186,9 @@ impl Process {
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
         host_access::configure(&launch, &ring, &mut command)?;
         if launch.is_tapped {
+            let chardevs = chardevs_to_register(&launch.arguments);
             command
+                .envs((!chardevs.is_empty()).then(|| ("HEDDLE_TAP_CHARDEVS", chardevs.join(","))))
                 .env("LD_PRELOAD", with_inherited("LD_PRELOAD", tap.as_os_str(), is_own))
                 .env("HEDDLE_TAP_RING", &launch.ring)
                 .env("HEDDLE_TAP_LOG", &launch.log)
@@ -422,11 +425,6 @@ impl Process {
     /// Returns the user and system CPU time that QEMU has used, in seconds, or `None` if it has exited.
     pub fn cpu_seconds(&self) -> Option<f64> {
         Some(read_stat(Path::new(&format!("/proc/{}", self.child.id())))?.cpu.as_secs_f64())
-    }
-
-    /// Takes QEMU's standard input, if it is a pipe.
-    pub fn take_stdin(&mut self) -> Option<std::process::ChildStdin> {
-        self.child.stdin.take()
     }
 
     /// Takes QEMU's standard output, if it is a pipe.

@@ -1,6 +1,7 @@
 //! Records a guest by running the user's QEMU command line and streaming its log to the store.
 
 mod caller;
+mod chardev;
 mod driver;
 mod flatten;
 mod initial_state;
@@ -23,8 +24,9 @@ use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::{Launch, Process};
+use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
-use crate::qemu::record::input::{InputProgress, forward_input};
+use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::manifest::{create_scratch, prepare_request};
 use crate::qemu::span::PROLOGUE_EVENTS;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -85,6 +87,10 @@ pub async fn record(
          --snapshot-every and --keep-last, and add snapshots afterwards with `heddle index`"
     );
     let write_back = request.writes_back.then(|| WriteBack::lock(&mut request.planned.plan)).transpose()?;
+    let chardevs = Chardevs::open(&request.planned.plan)?;
+    for notice in chardevs.notices() {
+        eprintln!("{}: {notice}", request.planned.build.binary_name);
+    }
     let manifest = prepare_request(store, &request).await?;
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
     let (id, name) = (manifest.id, manifest.name.clone());
@@ -99,7 +105,7 @@ pub async fn record(
         let stop = stop.clone();
         series.start_heartbeat(address, move || stop.store(1, Ordering::Relaxed));
     }
-    let Console { mut input, mut output, stop: mut stop_requests } = console;
+    let Console { mut input, output, stop: mut stop_requests } = console;
     let (input_sender, input_receiver) = threads::sync_channel::<Vec<u8>>(16);
     let stop_code = stop.clone();
     let input_task = tokio::spawn(async move {
@@ -157,10 +163,12 @@ pub async fn record(
             scratch: scratch.path().to_path_buf(),
             has_own_files: build.is_uploaded,
         });
+        let (relay, stdin) =
+            chardevs.start(scratch.path(), input_receiver, output, &driver.input_progress, &driver.stop)?;
         let mut process = Process::start(Launch {
             ring: ring_path.clone(),
             sandbox: policy,
-            stdin: Stdio::piped(),
+            stdin,
             stdout: Stdio::piped(),
             stderr,
             is_stopped: plan.lifecycle.starts_paused,
@@ -173,14 +181,7 @@ pub async fn record(
             // through do not, so the indexes would not match. The file stays usable while it is open.
             let _ = std::fs::remove_file(&ring_path);
         }
-        if let Some(stdin) = process.take_stdin() {
-            let taken = driver.input_progress.clone();
-            let writer = move || forward_input(&input_receiver, stdin, &taken);
-            std::thread::Builder::new()
-                .name("typing".into())
-                .spawn(writer)
-                .context("cannot start a thread")?;
-        }
+        let mut output = relay.attach(&process)?;
         let printer = process.take_stdout().map(|mut stdout| {
             std::thread::spawn(move || {
                 let mut buffer = vec![0; CONSOLE_BYTES];
@@ -192,11 +193,11 @@ pub async fn record(
         driver.watermarks.is_running.store(true, Ordering::Relaxed);
         let ran = driver.run(&mut process, &scratch, || on_ready.into_iter().for_each(|call| call()));
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
-        driver.input_progress.has_ended.store(true, Ordering::Relaxed);
         process.kill();
         if let Some(printer) = printer {
             let _ = printer.join();
         }
+        drop(relay);
         let disk_writes = match write_back {
             Some(write_back) => {
                 // The final snapshot includes the overlays, which write-back may change.

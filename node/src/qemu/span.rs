@@ -389,8 +389,9 @@ impl QemuSpan {
         if mode == Mode::Follow {
             holds.set_len(HOLDS_MAX * HOLD_BYTES).with_context(context)?;
         }
-        let console =
-            File::create(scratch.path().join("console")).context("cannot create the console's file")?;
+        // The other ports of a multiplexed console open this file too.
+        let console = File::options().create(true).append(true).open(scratch.path().join("console"));
+        let console = console.context("cannot create the console's file")?;
         let process = Process::start(Launch {
             program: &build.program,
             arguments: recorded::isolated(scratch.arguments(spec)?),

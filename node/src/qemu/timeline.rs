@@ -4,6 +4,7 @@ use crate::error::QueryError;
 use anyhow::{Result, bail};
 use heddle_proto::{Body, QemuEvent, QemuSpec};
 use heddle_qemu::clock::GuestClock;
+use heddle_qemu::command::has_several_ports;
 use heddle_qemu::semihosting::HostCall;
 use heddle_store::log::LogReader;
 use std::time::Duration;
@@ -38,13 +39,13 @@ pub(crate) async fn console_icounts(
     spec: &QemuSpec,
     console_bytes: usize,
 ) -> Result<Vec<u64>> {
-    let serial_lines = spec.arguments.iter().filter(|argument| *argument == "-serial").count();
+    let is_ambiguous = has_several_ports(&spec.arguments);
     let mut icounts = vec![];
     while let Some((_, events)) = log.next().await? {
         for event in events {
             if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = event.body {
                 let remaining = console_bytes.saturating_sub(icounts.len());
-                if serial_lines > 1 && written as usize > remaining {
+                if is_ambiguous && written as usize > remaining {
                     let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
                                    QEMU's log does not record which port each write went to; use icounts instead";
                     bail!(QueryError::NotFound(message.into()));

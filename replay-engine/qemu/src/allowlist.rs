@@ -7,6 +7,7 @@
 
 mod everyday;
 
+use super::command::console::{is_stored_chardev, is_stored_port, is_stored_reference};
 use super::command::{Refused, has_placeholder, is_single_cpu, memory, pairs, refuse};
 use super::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
 
@@ -196,13 +197,10 @@ fn is_allowed(name: &str, value: &str) -> bool {
         "smp" => properties.iter().all(|(key, value)| is_single_cpu(key, value)),
         "global" => is_global(&properties),
         "audiodev" | "audio" => is_kind("none") && has_only_keys(rest, AUDIO),
-        "monitor" | "parallel" => ["none", "null"].contains(&value),
+        "monitor" => ["none", "null"].contains(&value),
         "display" | "nic" => value == "none",
-        "serial" => {
-            let own = value.strip_prefix("file:{scratch}/serial");
-            ["none", "null", "stdio", "vc"].contains(&value) || own.is_some_and(is_number)
-        }
-        "chardev" => is_kind("null") && matches!(rest, [(key, id)] if key == "id" && is_word(id)),
+        "serial" | "parallel" | "debugcon" => is_stored_port(name, value),
+        "chardev" => is_stored_chardev(value),
         "netdev" => {
             is_kind("user") && has_only_keys(rest, NETWORK) && rest.iter().any(|(key, _)| key == "id")
         }
@@ -219,7 +217,11 @@ fn is_allowed(name: &str, value: &str) -> bool {
         }
         "fw_cfg" => has_only_keys(&properties, FIRMWARE_CONFIGURATION) && has_one_file(&properties),
         "drive" => is_drive(&properties),
-        "device" => properties[0].1.is_empty() && is_device(kind, rest),
+        "device" => {
+            let mut rest = rest.to_vec();
+            rest.retain(|(key, value)| !is_stored_reference(kind, key, value));
+            properties[0].1.is_empty() && is_device(kind, &rest)
+        }
         "machine" => properties.iter().all(|(key, value)| {
             // The value of `append` is the kernel command line, which only the guest reads, so it may contain
             // any text.

@@ -5,7 +5,7 @@
 //! each network gets a `filter-replay`. Host-only options, such as a monitor or a forwarded port, apply while
 //! the guest is being recorded but are not stored in the recording.
 
-mod console;
+pub(crate) mod console;
 mod devices;
 mod disks;
 mod everyday;
@@ -15,7 +15,10 @@ mod network;
 mod semihosting;
 mod tables;
 
-pub use console::is_console_on_stdio;
+pub use console::{
+    Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket,
+    chardevs_to_register, has_several_ports, is_console_on_stdio,
+};
 pub use disks::WritableImage;
 pub use lifecycle::Lifecycle;
 
@@ -111,6 +114,8 @@ pub struct Plan {
     pub live: Vec<HostArgument>,
     /// The use that the user's command line makes of standard input.
     pub stdin: StdinUse,
+    /// The character devices that the node opens in QEMU's place while recording.
+    pub channels: Vec<Channel>,
 }
 
 /// The way in which QEMU uses its standard input.
@@ -299,6 +304,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     }
     // Semihosting may name a character device, so its option must exist before those are connected.
     refused.extend(planner.join_semihosting().err());
+    refused.extend(planner.connect_chardevs());
     refused.extend(planner.join_legacy_networks().err());
     refused.extend(planner.check_default_usb().err());
     match planner.finish() {
@@ -325,7 +331,7 @@ const KNOWN: [&str; 28] = [
 ];
 
 fn is_known(name: &str) -> bool {
-    let tables = [&KNOWN[..], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
+    let tables = [&KNOWN[..], &["debugcon", "echr"], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
     tables.iter().any(|table| table.contains(&name))
 }
 
@@ -352,7 +358,6 @@ fn absolute(path: &str) -> String {
 struct Planner<'a> {
     target: Target<'a>,
     plan: Plan,
-    serials: u32,
     netdevs: Vec<String>,
     has_net: bool,
     /// Whether an `-accel` option has named TCG.
@@ -382,7 +387,6 @@ impl<'a> Planner<'a> {
         Planner {
             target,
             plan: Plan { memory_bytes: 128 << 20, machine, ..Plan::default() },
-            serials: 0,
             netdevs: vec![],
             has_net: false,
             prefers_tcg: false,
@@ -527,14 +531,13 @@ impl<'a> Planner<'a> {
                 option_text(),
                 "heddle opens no window; use -vnc :0 to see the guest's display while recording",
             ),
-            "serial" => self.serial(value),
-            "parallel" | "monitor" if ["none", "null"].contains(&value) => {
+            "monitor" if ["none", "null"].contains(&value) => {
                 self.push(name, value);
                 Ok(())
             }
-            "monitor" => self.monitor(value),
-            "parallel" => refuse(option_text(), "only -parallel none and -parallel null are supported"),
-            "chardev" => self.chardev(value),
+            "serial" | "parallel" | "debugcon" | "monitor" | "chardev" | "echr" => {
+                self.console_option(name, value)
+            }
             "drive" => self.drive(value),
             "cdrom" => self.drive(&format!("file={},index=2,media=cdrom", value.replace(',', ",,"))),
             "hda" | "hdb" | "hdc" | "hdd" => {

@@ -80,11 +80,7 @@ impl Planner<'_> {
         if is_cpu_device(&name) {
             return self.report_changed(format!("-device {name}"), ONE_CPU);
         }
-        if let Some(id) = take(&mut properties, "chardev") {
-            let reason =
-                format!("QEMU records character input only for serial ports; use -serial chardev:{id}");
-            return refuse(format!("-device {value}"), reason);
-        }
+        super::console::check_device(&name, &properties)?;
         // The object that this property names is dropped, with a note.
         take(&mut properties, "iothread");
         for key in ["file", "romfile"] {

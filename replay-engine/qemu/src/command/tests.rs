@@ -61,7 +61,7 @@ fn rejects_unreplayable_options_by_name() {
         ("-M pc,dumpdtb=x", "dumpdtb"),
         ("-icount shift=5,rr=replay,rrfile=x", "rr=replay"),
         ("-drive driver=blkreplay,if=none,image=a,id=b", "blkreplay"),
-        ("-chardev stdio,id=c,mux=on", "stdio"),
+        ("-serial mon:udp::1", "udp"),
         ("-device virtconsole,chardev=c", "virtconsole"),
     ] {
         let refused = plan_x86(line).unwrap_err();
@@ -168,22 +168,16 @@ fn host_only_options_are_not_stored() {
     for part in [
         "user,id=n,hostfwd=tcp::2222-:22".to_string(),
         format!("-monitor unix:{here}/m,server,nowait"),
-        "-serial chardev:c".into(),
-        format!("-chardev socket,id=c,path={here}/s,server=on,wait=off"),
+        "-serial pipe:port0".into(),
         "-qmp tcp:127.0.0.1:4444,server".into(),
         format!("-pidfile {here}/p"),
         format!("-D {here}/log"),
-        "-serial tcp::1234,server".into(),
+        "-serial pipe:port1".into(),
     ] {
         assert!(live.contains(&part), "{part} is missing from {live}");
         assert!(!recorded.contains(&part), "{part} was stored in {recorded}");
     }
-    for part in [
-        "-netdev user,id=n ",
-        "-monitor none",
-        "-serial file:{scratch}/serial0",
-        "-serial file:{scratch}/serial1",
-    ] {
+    for part in ["-netdev user,id=n ", "-monitor none", "-serial stdio", "-serial file:{scratch}/serial1"] {
         assert!(recorded.contains(part), "{part} is missing from {recorded}");
     }
 }
