@@ -3,6 +3,7 @@
 
 mod architectures;
 mod backends;
+mod chardevs;
 mod command_lines;
 mod devices;
 mod disk_images;
