@@ -34,7 +34,8 @@ pub fn register() {
     }
     type New = extern "C" fn(*const c_char, *const c_char, *mut c_void) -> *mut c_void;
     // SAFETY: this is the type that QEMU declares, and the name is NUL-terminated.
-    let (new, mut next) = unsafe { (symbol::<New>(c"qemu_chr_new"), getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr())) };
+    let (new, mut next) =
+        unsafe { (symbol::<New>(c"qemu_chr_new"), getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr())) };
     let Some(new) = new.filter(|_| !next.is_null()) else { return };
     let mut name = [0u8; NAME_BYTES];
     name[..PREFIX_BYTES].copy_from_slice(b"chardev:");

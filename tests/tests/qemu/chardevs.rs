@@ -33,6 +33,7 @@ const SERIAL_ECHO: &str = "
 /// A guest that echoes the console of the legacy virtio-serial device in PCI slot 5. Its receive queue is at
 /// 0x200000, its transmit queue at 0x210000, and the one-byte buffer of both at 0x220000.
 const VIRTIO_ECHO: &str = "
+    mov $0x80002804,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; mov $7,%ax; out %ax,%dx
     mov $0x80002810,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; in %dx,%eax; and $0xfffc,%eax; mov %eax,%ebp
     lea 14(%ebp),%edx; mov $0,%eax; out %ax,%dx; lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
     lea 14(%ebp),%edx; mov $1,%eax; out %ax,%dx; lea 8(%ebp),%edx; mov $0x210,%eax; out %eax,%dx
@@ -185,6 +186,9 @@ fn virtio_console_records_input_from_a_pty_and_from_stdio() {
     let mut recorder = guest.recorder("stdio", &format!("{device} -chardev stdio,id=c"));
     assert!(run(&mut recorder, BURST.as_bytes()).expect(0).out.starts_with(BURST));
     assert!(guest.replay("stdio").starts_with(BURST));
+    guest.run("index stdio --snapshots 1 --timeout 60").expect(0);
+    let spans = guest.run("replay stdio --spans 2 --timeout 60").expect(0);
+    assert!(!format!("{}{}", spans.out, spans.err).contains("power-on"), "{}{}", spans.out, spans.err);
 }
 
 /// kvm-unit-tests exits in this way on Arm.

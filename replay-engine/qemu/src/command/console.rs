@@ -13,7 +13,9 @@ mod survey;
 pub(super) use backend::with_absolute_paths;
 pub use backend::{Address, Backend, OutputFile, Socket};
 pub(super) use stored::check_device;
-pub use stored::{CONSOLE_FILE, chardevs_to_register, has_several_ports, is_console_on_stdio};
+pub use stored::{
+    CONSOLE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
+};
 pub(crate) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
 
 use super::{HostArgument, PlanMode, Planner, Refused, StdinUse, refuse};
@@ -266,6 +268,10 @@ impl Planner<'_> {
         let Chardev { label, option, spec, guests, monitors, .. } = chardev;
         for at in monitors.iter().filter_map(|monitor| monitor.at).chain(chardev.defined_at) {
             host[at] = None;
+        }
+        if spec.is_mux && self.target.mode == PlanMode::ExistingLog {
+            let reason = "the log replays only if nothing was typed on this multiplexed character device";
+            self.plan.warnings.push(format!("{option}: {reason}"));
         }
         let is_stdio = *backend == Backend::Stdio;
         // `heddle record` has its own keys on the terminal.

@@ -3,7 +3,8 @@
 //! A stored device is on standard output or writes to a file in the scratch directory, so a replay opens nothing on
 //! the host.
 
-use crate::command::{Refused, pairs, refuse};
+use super::backend::Spec;
+use crate::command::{Refused, pairs, refuse, take};
 use crate::options::FLAGS;
 
 /// The file in the scratch directory that stands for QEMU's standard output. Only one character device can be
@@ -109,12 +110,12 @@ fn unregistered(arguments: &[String]) -> Vec<(String, String)> {
     let used: Vec<_> = options.iter().flat_map(|(_, name, value)| references(name, value)).collect();
     let mut chardevs = vec![];
     for (_, _, value) in options.iter().filter(|(_, name, _)| *name == "chardev") {
-        let properties = pairs(value);
-        if let Some((_, id)) = properties.iter().find(|(key, _)| key == "id")
-            && used.iter().any(|(_, used)| used == id)
-            && !["null", "testdev"].contains(&properties[0].0.as_str())
+        let kind = Spec::from_chardev(value).kind;
+        if let Some(id) = take(&mut pairs(value), "id")
+            && used.iter().any(|(_, used)| *used == id)
+            && !["null", "testdev"].contains(&kind.as_str())
         {
-            chardevs.push((properties[0].0.clone(), id.clone()));
+            chardevs.push((kind, id));
         }
     }
     chardevs
@@ -129,6 +130,11 @@ pub fn chardevs_to_register(arguments: &[String]) -> Vec<String> {
 /// Returns whether the character device on standard input is one that the tap must register.
 pub(super) fn is_device_on_stdio(arguments: &[String]) -> bool {
     unregistered(arguments).iter().any(|(kind, _)| kind == "stdio")
+}
+
+/// Returns whether the guest has a virtio-serial device, whose snapshots load only with the tap's help.
+pub fn has_virtio_serial(arguments: &[String]) -> bool {
+    options(arguments).iter().any(|(_, name, value)| *name == "device" && value.starts_with("virtio-serial"))
 }
 
 /// Returns whether the log of a recording may have writes to more than one character device.
