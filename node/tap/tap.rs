@@ -233,6 +233,7 @@ mod semihosting;
 mod sleep;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
+mod virtio_serial;
 /// The tick counter can be trapped only on x86-64 hosts.
 #[cfg(not(target_arch = "x86_64"))]
 mod ticks {
@@ -398,6 +399,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     semihosting::start();
     directory::prepare();
     chardev::register_at_start();
+    virtio_serial::finish_loading_at_resume();
     condition::preserve_across_snapshots();
     if let Some(holds) = field(192).filter(|_| is_recording()) {
         holds.store(paused::hold_timers().is_some().into(), Ordering::Release);

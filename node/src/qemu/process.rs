@@ -19,7 +19,7 @@ use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
 use anyhow::{Context, Result, bail};
-use heddle_qemu::command::chardevs_to_register;
+use heddle_qemu::command::{chardevs_to_register, has_virtio_serial};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
@@ -189,6 +189,7 @@ impl Process {
             let chardevs = chardevs_to_register(&launch.arguments);
             command
                 .envs((!chardevs.is_empty()).then(|| ("HEDDLE_TAP_CHARDEVS", chardevs.join(","))))
+                .envs(has_virtio_serial(&launch.arguments).then_some(("HEDDLE_TAP_VIRTIO_SERIAL", "1")))
                 .env("LD_PRELOAD", with_inherited("LD_PRELOAD", tap.as_os_str(), is_own))
                 .env("HEDDLE_TAP_RING", &launch.ring)
                 .env("HEDDLE_TAP_LOG", &launch.log)

@@ -17,7 +17,7 @@ mod tables;
 
 pub use console::{
     Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket,
-    chardevs_to_register, has_several_ports, is_console_on_stdio,
+    chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
 pub use disks::WritableImage;
 pub use lifecycle::Lifecycle;
