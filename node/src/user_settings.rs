@@ -28,7 +28,8 @@ pub fn user_umask() -> Option<u32> {
     USER.get().map(|(mask, _)| mask.as_raw_mode())
 }
 
-/// Calls `create` with the user's umask in force. The umask applies to all threads, so `create` must not block.
+/// Calls `create` with the user's umask in force. The umask applies to all threads, so any private file that another thread
+/// creates meanwhile is protected only by its directory.
 pub fn with_user_umask<T>(create: impl FnOnce() -> T) -> T {
     static CHANGING: Mutex<()> = Mutex::new(());
     let Some((mask, _)) = USER.get() else { return create() };

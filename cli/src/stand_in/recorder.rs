@@ -23,6 +23,7 @@ use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::Ordering;
@@ -233,7 +234,7 @@ impl Recorder {
             is_foreign: false,
             writes_back: true,
             caller: Caller {
-                stderr: Some(stderr.into()),
+                stderr: Some(OwnedFd::from(stderr).into()),
                 signal: self.signal.clone(),
                 on_ready: Some(Box::new(on_ready)),
                 on_exit: Some(Box::new(on_exit)),

@@ -8,6 +8,7 @@ mod initial_state;
 mod input;
 mod manifest;
 mod planned;
+mod run;
 mod trap_loop;
 mod write_back;
 
@@ -22,28 +23,25 @@ use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::Recorded;
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
-use crate::qemu::process::sandbox::SandboxPolicy;
-use crate::qemu::process::{Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
 use crate::qemu::record::input::InputProgress;
-use crate::qemu::record::manifest::{create_scratch, prepare_request};
+use crate::qemu::record::manifest::prepare_request;
+use crate::qemu::record::run::Run;
 use crate::qemu::span::PROLOGUE_EVENTS;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use crate::user_settings::with_user_umask;
+use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
-use heddle_proto::qemu::QemuSpec;
-use heddle_proto::{EmulatorSpec, Position};
+use heddle_proto::Position;
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::io::Write;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc as threads;
-
-const CONSOLE_BYTES: usize = 16 << 10;
+use tokio::sync::mpsc;
 
 /// A request to record a QEMU guest.
 pub struct QemuRequest {
@@ -87,12 +85,10 @@ pub async fn record(
          --snapshot-every and --keep-last, and add snapshots afterwards with `heddle index`"
     );
     let write_back = request.writes_back.then(|| WriteBack::lock(&mut request.planned.plan)).transpose()?;
-    let chardevs = Chardevs::open(&request.planned.plan)?;
-    for notice in chardevs.notices() {
-        eprintln!("{}: {notice}", request.planned.build.binary_name);
-    }
     let manifest = prepare_request(store, &request).await?;
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
+    // Open the user's connections last, because a caller may run plain QEMU instead after an earlier error.
+    let chardevs = open_chardevs(&request).await?;
     let (id, name) = (manifest.id, manifest.name.clone());
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
@@ -105,25 +101,8 @@ pub async fn record(
         let stop = stop.clone();
         series.start_heartbeat(address, move || stop.store(1, Ordering::Relaxed));
     }
-    let Console { mut input, output, stop: mut stop_requests } = console;
-    let (input_sender, input_receiver) = threads::sync_channel::<Vec<u8>>(16);
-    let stop_code = stop.clone();
-    let input_task = tokio::spawn(async move {
-        let typing = async {
-            while let Some(data) = input.recv().await {
-                let sender = input_sender.clone();
-                // Send on a blocking thread, so that a guest that reads no input does not stall other tasks.
-                let _ = tokio::task::spawn_blocking(move || sender.send(data)).await;
-            }
-        };
-        let stopping = async {
-            while let Some(code) = stop_requests.recv().await {
-                stop_code.store(code, Ordering::Relaxed);
-            }
-        };
-        tokio::join!(typing, stopping);
-    });
-    let _input_task = AbortOnDrop(input_task.abort_handle());
+    let Console { input, output, stop: stop_requests } = console;
+    let (input, _input_task) = forward_requests(input, stop_requests, stop.clone());
     let driver = Driver {
         out: series.writer(),
         watermarks: watermarks.clone(),
@@ -134,7 +113,7 @@ pub async fn record(
         roles: request.planned.build.roles(),
         input_progress: InputProgress::default(),
         trap_loop: Mutex::default(),
-        signal: request.caller.signal,
+        signal: request.caller.signal.clone(),
         outlives_guest: request.planned.plan.lifecycle.outlives_guest,
         fails_on_panic: request
             .planned
@@ -143,80 +122,21 @@ pub async fn record(
             .iter()
             .any(|argument| argument.contains("panic=exit-failure")),
     };
-    let Caller { stderr, on_ready, on_exit, .. } = request.caller;
     let ring = request.outbox_dir.join(format!("{id}.ring"));
-    let ring_path = ring.clone();
-    let Planned { build, plan, temp_dir: made } = request.planned;
-    let is_tail = request.keep_last.is_some();
-    let writable_dir = request.is_foreign.then(|| request.outbox_dir.clone());
-    let mut guest = tokio::task::spawn_blocking(move || {
-        let _made = made;
-        let EmulatorSpec::Qemu(spec) = &manifest.emulator else {
-            bail!("the manifest does not describe a QEMU recording")
-        };
-        let scratch = create_scratch(spec, &plan)?;
-        // Add the host-specific arguments, which are not stored in the recording.
-        let live = QemuSpec { arguments: plan.live_arguments(), ..spec.clone() };
-        let policy = writable_dir.map(|dir| SandboxPolicy {
-            readable: build.readable.clone(),
-            writable: vec![dir],
-            scratch: scratch.path().to_path_buf(),
-            has_own_files: build.is_uploaded,
-        });
-        let (relay, stdin) =
-            chardevs.start(scratch.path(), input_receiver, output, &driver.input_progress, &driver.stop)?;
-        let mut process = Process::start(Launch {
-            ring: ring_path.clone(),
-            sandbox: policy,
-            stdin,
-            stdout: Stdio::piped(),
-            stderr,
-            is_stopped: plan.lifecycle.starts_paused,
-            ..build.launch_for_recording(&live, &scratch)?
-        })
-        .context(StartError::Launch)?;
-        if is_tail {
-            // With `--keep-last`, unlink the ring file so that crash recovery cannot read events from it. The
-            // ring counts events from the guest's start, but the recordings that `--keep-last` rotates
-            // through do not, so the indexes would not match. The file stays usable while it is open.
-            let _ = std::fs::remove_file(&ring_path);
-        }
-        let mut output = relay.attach(&process)?;
-        let printer = process.take_stdout().map(|mut stdout| {
-            std::thread::spawn(move || {
-                let mut buffer = vec![0; CONSOLE_BYTES];
-                while let Ok(read @ 1..) = stdout.read(&mut buffer) {
-                    output(&buffer[..read]);
-                }
-            })
-        });
-        driver.watermarks.is_running.store(true, Ordering::Relaxed);
-        let ran = driver.run(&mut process, &scratch, || on_ready.into_iter().for_each(|call| call()));
-        driver.watermarks.is_running.store(false, Ordering::Relaxed);
-        process.kill();
-        if let Some(printer) = printer {
-            let _ = printer.join();
-        }
-        drop(relay);
-        let disk_writes = match write_back {
-            Some(write_back) => {
-                // The final snapshot includes the overlays, which write-back may change.
-                if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
-                    session.wait_for_capture();
-                }
-                write_back.apply(&scratch.overlays)
-            }
-            None => unapplied_writes(&plan, &scratch.overlays),
-        };
-        if let Some(on_exit) = on_exit {
-            on_exit(match &disk_writes.failures[..] {
-                [] => driver.describe_exit(&ran),
-                failures => QemuExit::Failed(failures.join("; ")),
-            });
-        }
-        let done = ran.and_then(|(session, status)| driver.finish(session, &mut process, status));
-        done.map_err(|error| disk_writes.add_to(error)).map(|done| (done, process.read_stderr(), disk_writes))
-    });
+    let run = Run {
+        manifest,
+        planned: request.planned,
+        caller: request.caller,
+        driver,
+        write_back,
+        chardevs,
+        input,
+        output,
+        ring: ring.clone(),
+        is_tail: request.keep_last.is_some(),
+        sandbox_dir: request.is_foreign.then_some(request.outbox_dir),
+    };
+    let mut guest = tokio::task::spawn_blocking(move || run.run());
     let done = tokio::select! {
         done = &mut guest => done?,
         reason = series.run_until_failure() => {
@@ -254,4 +174,41 @@ pub async fn record(
         stderr,
         disk_writes,
     })
+}
+
+/// Opens the host's side of the guest's character devices, and prints QEMU's notices about them.
+async fn open_chardevs(request: &QemuRequest) -> Result<Chardevs> {
+    let plan = request.planned.plan.clone();
+    let chardevs = tokio::task::spawn_blocking(move || with_user_umask(|| Chardevs::open(&plan))).await??;
+    if let Some(mut stderr) = request.caller.stderr.as_ref() {
+        for notice in chardevs.notices() {
+            let _ = writeln!(stderr, "{}: {notice}", request.planned.build.binary_name);
+        }
+    }
+    Ok(chardevs)
+}
+
+/// Passes the console's input and its requests to stop on to the threads that run QEMU.
+fn forward_requests(
+    mut input: mpsc::Receiver<Vec<u8>>,
+    mut stop_requests: mpsc::UnboundedReceiver<u16>,
+    stop: Arc<AtomicU16>,
+) -> (threads::Receiver<Vec<u8>>, AbortOnDrop) {
+    let (sender, receiver) = threads::sync_channel(16);
+    let task = tokio::spawn(async move {
+        let typing = async {
+            while let Some(data) = input.recv().await {
+                let sender = sender.clone();
+                // Send on a blocking thread, so that a guest that reads no input does not stall other tasks.
+                let _ = tokio::task::spawn_blocking(move || sender.send(data)).await;
+            }
+        };
+        let stopping = async {
+            while let Some(code) = stop_requests.recv().await {
+                stop.store(code, Ordering::Relaxed);
+            }
+        };
+        tokio::join!(typing, stopping);
+    });
+    (receiver, AbortOnDrop(task.abort_handle()))
 }

@@ -331,7 +331,8 @@ const KNOWN: [&str; 28] = [
 ];
 
 fn is_known(name: &str) -> bool {
-    let tables = [&KNOWN[..], &["debugcon", "echr"], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
+    let tables =
+        [&KNOWN[..], &["debugcon", "echr"], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
     tables.iter().any(|table| table.contains(&name))
 }
 

@@ -50,7 +50,8 @@ pub(super) const DROPPED: [(&str, &str); 4] = [
     ("no-kvm", "not needed, because recordings never use KVM"),
 ];
 /// Host-only options, which apply while recording but not in a replay.
-pub(super) const HOST_ONLY: [&str; 10] = ["L", "d", "dfilter", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
+pub(super) const HOST_ONLY: [&str; 10] =
+    ["L", "d", "dfilter", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
 pub(super) const REFUSED: [(&str, bool, &str); 13] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),

@@ -242,8 +242,9 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     } else if recorded.is_truncated {
         line += "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)";
     }
-    let code =
-        summary.finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format).await?;
+    let code = summary
+        .finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format)
+        .await?;
     Ok(if recorded.disk_writes.failures.is_empty() { code } else { code.max(UNEXPECTED) })
 }
 

@@ -18,8 +18,9 @@ use heddle_proto::RecordingId;
 use heddle_proto::run::{FailureKind, RunOptions};
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
 use heddle_qemu::query::is_query;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// Runs `heddle record qemu`, and returns its exit code.
 pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
@@ -76,6 +77,9 @@ pub(super) async fn request(
             "heddle: --until, --prompt, --fail-on and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
+    // The runs of a series would mix their messages, so those are kept and shown only for a failed run.
+    let stderr =
+        std::io::stderr().as_fd().try_clone_to_owned().ok().filter(|_| common.repeat.repeat.is_none());
     Ok(QemuRequest {
         name: command.common.name.clone(),
         labels: parse_labels(&command.common.labels)?,
@@ -86,8 +90,7 @@ pub(super) async fn request(
         outbox_dir,
         outbox_bytes: command.common.outbox_bytes,
         is_foreign: false,
-        // The runs of a series would mix their messages, so those are kept and shown only for a failed run.
-        caller: Caller { stderr: common.repeat.repeat.is_none().then(Stdio::inherit), ..Caller::default() },
+        caller: Caller { stderr: stderr.map(Into::into), ..Caller::default() },
         writes_back: command.write_back,
     })
 }

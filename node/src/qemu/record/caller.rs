@@ -1,14 +1,15 @@
 //! Connects the QEMU process of a recording to the program that would otherwise have started QEMU itself.
 
 use rustix::process::Signal;
-use std::process::{ExitStatus, Stdio};
+use std::fs::File;
+use std::process::ExitStatus;
 use std::sync::{Arc, OnceLock};
 
 /// The parts of the QEMU process that the caller takes over.
 #[derive(Default)]
 pub struct Caller {
     /// QEMU's standard error. With `None`, its end is returned with the finished recording.
-    pub stderr: Option<Stdio>,
+    pub stderr: Option<File>,
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
     /// Called when QEMU has created the machine and its sockets.

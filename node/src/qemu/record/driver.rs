@@ -175,6 +175,8 @@ impl Driver {
                 _ => QemuExit::Failed(format!("{error:#}")),
             },
             Ok(_) if self.trap_loop.lock().has_found_loop() => QemuExit::Failed(TRAP_LOOP.into()),
+            // The user has pressed the multiplexer's key for quitting.
+            Ok((session, _)) if session.stop_code == Some(0) => QemuExit::Status(ExitStatus::default()),
             Ok((session, _)) if session.stop_code.is_some() && self.signal.get().is_none() => {
                 QemuExit::Failed(
                     "the guest was stopped, because the cluster no longer accepts its recording".into(),

@@ -1,0 +1,112 @@
+//! Runs the QEMU process of a recording from its start to its exit, on a blocking thread.
+
+use crate::delivery::DiskWrites;
+use crate::qemu::process::sandbox::SandboxPolicy;
+use crate::qemu::process::{Launch, Process};
+use crate::qemu::record::chardev::Chardevs;
+use crate::qemu::record::driver::{Driver, Finished, StartError};
+use crate::qemu::record::manifest::create_scratch;
+use crate::qemu::record::{Caller, Planned, QemuExit, WriteBack, unapplied_writes};
+use anyhow::{Context, Result};
+use heddle_proto::Manifest;
+use heddle_proto::qemu::QemuSpec;
+use std::io::Read;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+
+const CONSOLE_BYTES: usize = 16 << 10;
+
+/// A guest whose files are stored and whose recording is open.
+pub(super) struct Run {
+    pub(super) manifest: Manifest,
+    pub(super) planned: Planned,
+    pub(super) caller: Caller,
+    pub(super) driver: Driver,
+    pub(super) write_back: Option<WriteBack>,
+    pub(super) chardevs: Chardevs,
+    pub(super) input: Receiver<Vec<u8>>,
+    pub(super) output: Box<dyn FnMut(&[u8]) + Send>,
+    /// The path of the ring file.
+    pub(super) ring: PathBuf,
+    /// Whether only the end of the run is kept.
+    pub(super) is_tail: bool,
+    /// If QEMU must run in a sandbox, the directory that it may write to.
+    pub(super) sandbox_dir: Option<PathBuf>,
+}
+
+impl Run {
+    /// Records the guest. Also returns the end of QEMU's standard error, and the disk writes that are not in the images.
+    pub(super) fn run(self) -> Result<(Finished, String, DiskWrites)> {
+        let (Planned { build, plan, .. }, driver, caller) = (&self.planned, self.driver, self.caller);
+        let spec = self.manifest.qemu().context("the manifest does not describe a QEMU recording")?;
+        let scratch = create_scratch(spec, plan)?;
+        // Add the host-specific arguments, which are not stored in the recording.
+        let live = QemuSpec { arguments: plan.live_arguments(), ..spec.clone() };
+        let sandbox = self.sandbox_dir.map(|dir| SandboxPolicy {
+            readable: build.readable.clone(),
+            writable: vec![dir],
+            scratch: scratch.path().to_path_buf(),
+            has_own_files: build.is_uploaded,
+        });
+        let (relay, stdin) = self.chardevs.start(
+            scratch.path(),
+            self.input,
+            self.output,
+            &driver.input_progress,
+            &driver.stop,
+        )?;
+        let launch = Launch {
+            ring: self.ring.clone(),
+            sandbox,
+            stdin,
+            stdout: Stdio::piped(),
+            stderr: caller.stderr.map(Stdio::from),
+            is_stopped: plan.lifecycle.starts_paused,
+            ..build.launch_for_recording(&live, &scratch)?
+        };
+        let mut process = Process::start(launch).context(StartError::Launch)?;
+        if self.is_tail {
+            // With `--keep-last`, unlink the ring file so that crash recovery cannot read events from it. The
+            // ring counts events from the guest's start, but the recordings that `--keep-last` rotates
+            // through do not, so the indexes would not match. The file stays usable while it is open.
+            let _ = std::fs::remove_file(&self.ring);
+        }
+        let mut output = relay.attach(&process)?;
+        let printer = process.take_stdout().map(|mut stdout| {
+            std::thread::spawn(move || {
+                let mut buffer = vec![0; CONSOLE_BYTES];
+                while let Ok(read @ 1..) = stdout.read(&mut buffer) {
+                    output(&buffer[..read]);
+                }
+            })
+        });
+        driver.watermarks.is_running.store(true, Ordering::Relaxed);
+        let ran = driver.run(&mut process, &scratch, || caller.on_ready.into_iter().for_each(|call| call()));
+        driver.watermarks.is_running.store(false, Ordering::Relaxed);
+        process.kill();
+        if let Some(printer) = printer {
+            let _ = printer.join();
+        }
+        drop(relay);
+        let disk_writes = match self.write_back {
+            Some(write_back) => {
+                // The final snapshot includes the overlays, which write-back may change.
+                if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
+                    session.wait_for_capture();
+                }
+                write_back.apply(&scratch.overlays)
+            }
+            None => unapplied_writes(plan, &scratch.overlays),
+        };
+        if let Some(on_exit) = caller.on_exit {
+            on_exit(match &disk_writes.failures[..] {
+                [] => driver.describe_exit(&ran),
+                failures => QemuExit::Failed(failures.join("; ")),
+            });
+        }
+        let done = ran.and_then(|(session, status)| driver.finish(session, &mut process, status));
+        done.map_err(|error| disk_writes.add_to(error)).map(|done| (done, process.read_stderr(), disk_writes))
+    }
+}
