@@ -5,7 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const GCC: &str = "riscv64-unknown-elf-gcc";
-const MACHINE: &str = "qemu-system-riscv32 -M virt -bios none -display none -nic none -semihosting";
+const MACHINE: &str = "qemu-system-riscv32 -M spike -bios none -display none -nic none -semihosting";
 /// The size of the guest's buffer, which exceeds that of a record in the log.
 const INPUT_BYTES: usize = 3 << 20;
 
