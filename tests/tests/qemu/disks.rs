@@ -173,7 +173,8 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
     let site = Site::new();
     let drives = format!("{VIRTIO},file=disk.img,format=raw");
     let recorder = site.start("--write-back --success-code 33 --name w", &drives);
-    for other in ["qemu-img info disk.img", &format!("echo quit | {PC} -serial none -S {drives}")] {
+    for other in ["qemu-img convert disk.img copy.img", &format!("echo quit | {PC} -serial none -S {drives}")]
+    {
         let other = other.replace("-serial stdio", "-monitor stdio");
         assert!(site.shell(&other).expect(1).err.contains("lock"), "{other}");
     }
@@ -184,7 +185,7 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
     let changed = site.read("disk.img");
     let err = finish(recorder, 1);
     assert!(site.read("disk.img") == changed);
-    site.heddle("describe w").expect(0);
+    site.heddle("describe recording w").expect(0);
     let commands = err.lines().find_map(|line| line.split_once("to apply them, run: ")).expect(&err).1;
     site.shell(&format!("{commands} && rm {}", commands.rsplit(' ').next().unwrap())).expect(0);
     let mut expected = written_disk();
@@ -195,10 +196,12 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
 #[test]
 fn killed_qemu_is_reported_to_have_lost_writes() {
     let site = Site::new();
-    let recorder = site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw -pidfile pid"));
+    let recorder =
+        site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw {FLASH} -pidfile pid"));
     site.shell("kill -KILL $(cat pid)").expect(0);
     let err = String::from_utf8(recorder.wait_with_output().unwrap().stderr).unwrap();
     assert!(err.contains("disk.img may lack writes"), "{err}");
+    assert_eq!(site.read("variables")[0], b'F');
 }
 
 #[test]

@@ -108,7 +108,10 @@ impl Plan {
                 self.arguments[overlay].push_str(WITH_DISCARDS);
                 self.arguments[layer].push_str(WITH_DISCARDS);
             }
-            self.live.push(HostArgument::Replace(overlay, self.arguments[overlay].clone() + WITHOUT_LOCK));
+            // A guest cannot flush flash, and cannot see its cache mode. Without a cache, its writes survive a crash.
+            let cache = if layer.is_none() { ",cache.writeback=off" } else { "" };
+            let live = format!("{}{cache}{WITHOUT_LOCK}", self.arguments[overlay]);
+            self.live.push(HostArgument::Replace(overlay, live));
         }
     }
 }
