@@ -4,16 +4,16 @@
 //! shutdown. The guest's data is then in the overlay's file, but the qcow2 tables that say where it belongs are
 //! only in QEMU's memory.
 
-use super::exported::symbol;
-use super::strcmp;
-use core::ffi::{c_char, c_int, c_void};
+use super::{exported, strcmp, symbol_table};
+use core::ffi::{CStr, c_char, c_int, c_void};
+use core::mem::transmute_copy;
 use core::ptr::null_mut;
 
 /// QEMU's `BlockDriverState`.
 type Node = *mut c_void;
 
 /// Flushes every qcow2 image. Call this on the vCPU thread, after the log has been closed. Returns `None` if this
-/// QEMU does not export the functions needed.
+/// QEMU has no symbols for the functions needed.
 pub fn flush() -> Option<()> {
     // SAFETY: these are the types that QEMU declares. QEMU 9 renamed the functions for its global lock. A format's
     // name is a NUL-terminated string or null.
@@ -39,4 +39,10 @@ pub fn flush() -> Option<()> {
         }
     }
     Some(())
+}
+
+/// Returns the address of one of QEMU's functions. The caller must pass the function's pointer type as `T`.
+unsafe fn symbol<T>(name: &CStr) -> Option<T> {
+    // SAFETY: the caller guarantees the type.
+    unsafe { exported::symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name)?))) }
 }
