@@ -231,6 +231,7 @@ mod paused;
 mod runtime;
 mod semihosting;
 mod sleep;
+mod symbol_table;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
 mod virtio_serial;
