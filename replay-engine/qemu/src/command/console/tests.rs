@@ -57,7 +57,7 @@ fn record_has_no_escape_keys_on_the_terminal() {
 #[test]
 fn stores_no_host_connection() {
     for (line, stored, live) in [
-        ("-serial mon:pipe:p", "-serial stdio", "-serial pipe:port1 -display none -monitor pipe:port0"),
+        ("-serial mon:pipe:p", "-serial stdio", "-serial pipe:port1"),
         (
             "-serial file:/l -serial pty",
             "-serial file:{scratch}/serial0 -serial file:{scratch}/serial1",
