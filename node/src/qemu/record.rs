@@ -9,6 +9,7 @@ mod input;
 mod manifest;
 mod planned;
 mod run;
+mod run_state;
 mod trap_loop;
 mod write_back;
 
@@ -28,6 +29,7 @@ use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
 use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::manifest::prepare_request;
 use crate::qemu::record::run::Run;
+use crate::qemu::record::run_state::ExitRules;
 use crate::qemu::span::PROLOGUE_EVENTS;
 use crate::user_settings::with_user_umask;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -114,13 +116,7 @@ pub async fn record(
         input_progress: InputProgress::default(),
         trap_loop: Mutex::default(),
         signal: request.caller.signal.clone(),
-        outlives_guest: request.planned.plan.lifecycle.outlives_guest,
-        fails_on_panic: request
-            .planned
-            .plan
-            .arguments
-            .iter()
-            .any(|argument| argument.contains("panic=exit-failure")),
+        exit_rules: ExitRules::new(&request.planned.plan),
     };
     let ring = request.outbox_dir.join(format!("{id}.ring"));
     let run = Run {

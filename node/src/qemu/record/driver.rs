@@ -14,6 +14,7 @@ use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::caller::QemuExit;
 use crate::qemu::record::input::InputProgress;
+use crate::qemu::record::run_state::{ExitRules, Progress};
 use crate::qemu::record::trap_loop::TrapLoopDetector;
 use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
 use anyhow::{Context, Result, anyhow};
@@ -67,10 +68,7 @@ pub(super) struct Driver {
     pub(super) trap_loop: Mutex<TrapLoopDetector>,
     /// The signal with which to end QEMU, if the request to stop came from one.
     pub(super) signal: Arc<OnceLock<Signal>>,
-    /// Whether to keep recording after the guest has powered off, until QEMU is told to quit.
-    pub(super) outlives_guest: bool,
-    /// Whether a guest panic makes QEMU exit with 1 (`-action panic=exit-failure`).
-    pub(super) fails_on_panic: bool,
+    pub(super) exit_rules: ExitRules,
 }
 
 /// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
@@ -109,7 +107,8 @@ pub(super) struct Session {
     status_checked_at: Instant,
     /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
     is_unsavable: bool,
-    has_panicked: bool,
+    /// The meaning of the latest run state.
+    progress: Progress,
 }
 
 impl Session {
@@ -144,7 +143,7 @@ impl Driver {
             cpu_seconds: 0.0,
             status_checked_at: Instant::now(),
             is_unsavable: false,
-            has_panicked: false,
+            progress: Progress::Continues,
         };
         let status = match self.connect(&mut session, process)? {
             Ok(mut qmp) => {
@@ -161,9 +160,8 @@ impl Driver {
                 ended
             }
         };
-        // QEMU applies the panic action only if it exits by itself, but here it pauses first.
-        let status =
-            if session.has_panicked && self.fails_on_panic { ExitStatus::from_raw(1 << 8) } else { status };
+        let has_failed = matches!(session.progress, Progress::Failed | Progress::HostError);
+        let status = if has_failed { ExitStatus::from_raw(1 << 8) } else { status };
         Ok((session, status))
     }
 
@@ -175,6 +173,9 @@ impl Driver {
                 _ => QemuExit::Failed(format!("{error:#}")),
             },
             Ok(_) if self.trap_loop.lock().has_found_loop() => QemuExit::Failed(TRAP_LOOP.into()),
+            Ok((session, _)) if session.progress == Progress::HostError => QemuExit::Failed(
+                "QEMU stopped the guest after an error on the host; check the free space in $TMPDIR".into(),
+            ),
             // The user has pressed the multiplexer's key for quitting.
             Ok((session, _)) if session.stop_code == Some(0) => QemuExit::Status(ExitStatus::default()),
             Ok((session, _)) if session.stop_code.is_some() && self.signal.get().is_none() => {
@@ -339,9 +340,9 @@ impl Driver {
             // responding.
             let status = qmp.poll_status()?;
             session.status_checked_at = Instant::now();
-            session.has_panicked |= qmp.events.drain(..).any(|(event, _)| event == "GUEST_PANICKED");
-            let is_alive = |status: &str| matches!(status, "prelaunch" | "running" | "paused" | "suspended");
-            !self.outlives_guest && status.is_some_and(|status| !is_alive(&status))
+            qmp.events.clear();
+            session.progress = status.map_or(session.progress, |status| self.exit_rules.progress(&status));
+            session.progress != Progress::Continues
         };
         let wants_final = has_stopped || requested_code != NO_STOP;
         let is_due =
@@ -371,8 +372,16 @@ impl Driver {
         self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
         let name = format!("heddle-{}", session.saved);
-        let is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
-        let is_saved = is_wanted && qmp.try_save(&name).context("cannot save the guest's state")?;
+        let mut is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
+        let is_saved = match is_wanted.then(|| qmp.try_save(&name)).transpose() {
+            // The log is complete without the final state, for example if the disk has no room for the guest's RAM.
+            Err(error) if is_final => {
+                tracing::warn!("the recording has no final snapshot: {error:#}");
+                is_wanted = false;
+                false
+            }
+            saved => saved.context("cannot save the guest's state")?.unwrap_or(false),
+        };
         self.read_events(&mut session.reader, process, true)?;
         let is_off = !matches!(qmp.status()?.as_str(), "running" | "paused");
         if !is_wanted || (!is_saved && is_off) {

@@ -58,7 +58,10 @@ impl Planner<'_> {
     /// Handles `-action`.
     pub(super) fn action(&mut self, value: &str) -> Result<(), Refused> {
         let mut properties = pairs(value);
-        if take(&mut properties, "shutdown").is_some_and(|action| action != "poweroff") {
+        let shutdown = take(&mut properties, "shutdown").filter(|action| action != "poweroff");
+        if shutdown.as_deref() == Some("pause") && self.target.mode == super::PlanMode::StandIn {
+            self.plan.lifecycle.outlives_guest = true;
+        } else if shutdown.is_some() {
             return refuse(
                 format!("-action {value}"),
                 "heddle sets QEMU's shutdown action itself; remove shutdown=, or use -no-shutdown",

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 /// The way in which the QEMU process starts and ends. None of this is stored in the recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifecycle {
+    /// Whether a harness takes the recorder for QEMU, and expects it to exit only when QEMU would.
+    pub is_stand_in: bool,
     /// Whether the guest waits for the monitor command `cont` (`-S`).
     pub starts_paused: bool,
     /// Whether QEMU keeps running after the guest has powered off (`-no-shutdown`).
