@@ -91,6 +91,8 @@ impl Run {
         }
         drop(relay);
         let disk_writes = match self.write_back {
+            // With `-loadvm`, write-back reverts the image, which plain QEMU does only if the guest starts.
+            Some(_) if ran.as_ref().is_err_and(|error| error.is::<StartError>()) => DiskWrites::default(),
             Some(write_back) => {
                 // The final snapshot includes the overlays, which write-back may change.
                 if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
