@@ -44,7 +44,7 @@ fn map_executable() -> Option<&'static [u8]> {
     // SAFETY: the mapping is read-only and is never removed, and the file cannot change while it is running.
     unsafe {
         // The numbers are `O_RDONLY`, `SEEK_END`, `PROT_READ` and `MAP_PRIVATE`.
-        let file = open64(c"/proc/self/exe".as_ptr(), 0);
+        let file = open64(c"/proc/self/exe".as_ptr(), 0, 0);
         let bytes = usize::try_from(lseek64(file, 0, 2)).ok()?;
         let start = mmap64(null_mut(), bytes, 1, 2, file, 0);
         close(file);
