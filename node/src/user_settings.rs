@@ -1,5 +1,5 @@
 //! The umask and the limit on open files. Heddle changes both for itself, but the programs that it starts for a user get
-//! the user's own values.
+//! the user's own values. The same goes for the files that the user has left open for them.
 
 use parking_lot::Mutex;
 use rustix::fs::Mode;
@@ -56,4 +56,21 @@ pub fn exec(command: &mut Command) -> io::Error {
         let _ = setrlimit(Resource::Nofile, *limit);
     }
     with_user_umask(|| command.exec())
+}
+
+/// Closes the files that this process inherited, apart from the standard streams. A user who passed a pipe or a lock for
+/// QEMU expects it to be released when QEMU exits.
+pub fn close_inherited_files() {
+    let entries = std::fs::read_dir("/proc/self/fdinfo").into_iter().flatten().flatten();
+    // Every file that Heddle opens itself is marked close-on-exec.
+    let inherited = entries.filter_map(|entry| {
+        let descriptor: i32 = entry.file_name().to_str()?.parse().ok()?;
+        let info = std::fs::read_to_string(entry.path()).ok()?;
+        let flags =
+            info.lines().find_map(|line| i32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok())?;
+        (descriptor > 2 && flags & libc::O_CLOEXEC == 0).then_some(descriptor)
+    });
+    for descriptor in inherited {
+        let _ = nix::unistd::close(descriptor);
+    }
 }

@@ -47,9 +47,12 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> u8 {
 
 fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
     let script = Script::load(path)?;
-    // If the real QEMU is a wrapper that searches the `PATH`, it must not find this stand-in again.
+    // If the real QEMU is a wrapper that searches the `PATH`, it must not find a stand-in again.
     let search_path = std::env::var_os("PATH").and_then(|dirs| {
-        let others = std::env::split_paths(&dirs).filter(|dir| Some(dir.as_path()) != path.parent());
+        let is_ours = |dir: &Path| {
+            Some(dir) == path.parent() || script.run_dir.as_ref().is_some_and(|run| dir.starts_with(run))
+        };
+        let others = std::env::split_paths(&dirs).filter(|dir| !is_ours(dir));
         Some(("PATH", std::env::join_paths(others).ok()?))
     });
     let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
@@ -64,6 +67,8 @@ fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
             .args(arguments)
             .envs(search_path.clone())
             .envs(&script.settings.environment)
+            // A harness that is written in Rust sets this variable for itself.
+            .env_remove("RUST_LOG")
             .stdin(OwnedFd::from(recorder_end))
             .stdout(Stdio::null())
             .stderr(report::open_log(script.run_dir.as_deref()).map_or_else(Stdio::null, Stdio::from))

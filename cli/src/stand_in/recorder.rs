@@ -16,11 +16,12 @@ use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
-use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest};
+use heddle_node::user_settings::close_inherited_files;
 use heddle_proto::run::RunOptions;
 use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
+use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -38,8 +39,11 @@ pub const ENTER: &str = "stand-in-recorder";
 const NOTES_LABEL: &str = "notes";
 /// The maximum size of the outbox, as for `heddle record`.
 const OUTBOX_BYTES: u64 = 256 << 20;
-/// The time after which a QEMU that neither is ready nor has failed counts as started. It may be waiting for a client.
-const START_GRACE: Duration = Duration::from_millis(300);
+/// The time after which a QEMU that neither is ready nor has failed counts as started. A busy guest without timers keeps
+/// it from answering.
+const START_GRACE: Duration = Duration::from_secs(2);
+/// That time for a QEMU with a listening socket. It may be waiting for a client, which may wait for its message.
+const SERVER_START_GRACE: Duration = Duration::from_millis(300);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The state of one stand-in's recorder.
@@ -61,9 +65,9 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
     let (path, arguments) = arguments.split_first().context("the path of the stand-in is missing")?;
     let (script, mut signals) = (Script::load(path.as_ref())?, Signals::catch()?);
     // If the harness kills the front, stop the guest cleanly.
-    let front = getppid();
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    ensure!(getppid() == front, "the stand-in was killed before it could start its guest");
+    let front = socket_peercred(std::io::stdin()).context("cannot identify the stand-in")?.pid;
+    ensure!(getppid() == Some(front), "the stand-in was killed before it could start its guest");
     let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
     let recorder = Arc::new(Recorder {
         reporter: Reporter::new(script.run_dir.as_deref(), naming::guest_name(&texts)),
@@ -91,6 +95,7 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
         Ok(()) => recorder.pass_on_exit(),
         Err(error) => recorder.handle_failure(&error),
     }
+    close_inherited_files();
     if let Some(cluster) = cluster {
         cluster.close().await;
     }
@@ -122,7 +127,14 @@ impl Recorder {
     /// Ends the stand-in because a signal has arrived before the guest could start.
     fn abort(&self, signal: Signal) -> Result<()> {
         self.link.give_up();
-        self.reporter.update(|report| report.guest.state = State::Invalid);
+        self.reporter.update(|report| {
+            report.guest.state = State::Failed;
+            let problem = format!(
+                "signal {} arrived while Heddle was still storing the guest's files",
+                signal.as_raw()
+            );
+            report.guest.problems.push(problem);
+        });
         let status = ExitStatus::from_raw(signal.as_raw());
         *self.exit.lock() = Some(QemuExit::Status(status));
         Ok(())
@@ -150,7 +162,8 @@ impl Recorder {
                 tokio::time::sleep(POLL).await;
             }
             self.reporter.update(|report| report.guest.id = watermarks.recording.get().copied());
-            tokio::time::sleep(START_GRACE).await;
+            let is_server = arguments.iter().any(|argument| argument.contains(",server"));
+            tokio::time::sleep(if is_server { SERVER_START_GRACE } else { START_GRACE }).await;
             self.link.start(stdin);
             std::future::pending::<()>().await;
         };
@@ -215,6 +228,7 @@ impl Recorder {
             }
             recorder.link.start(stdin);
             recorder.finish_stderr();
+            close_inherited_files();
             recorder.reporter.update(|report| report.guest.state = State::Ending);
             *recorder.exit.lock() = Some(exit);
             // Only `heddle exec` waits for the recording to be sealed. Any other user may want it at once.
@@ -265,8 +279,10 @@ impl Recorder {
     async fn conclude(&self, cluster: &Cluster, recorded: &Recorded, arguments: &[String]) {
         if !recorded.is_truncated {
             let has_exited = self.signal.get().is_none() && recorded.cutoff.is_none();
-            let ending =
-                Ending { failure_code: has_exited.then_some(recorded.exit_code), was_interrupted: false };
+            let ending = Ending {
+                failure_code: has_exited.then_some(recorded.exit_code),
+                was_interrupted: self.signal.get().is_some(),
+            };
             qemu_ending::store(cluster, arguments, recorded.id, &RunOptions::default(), ending).await;
         }
         self.reporter.update(|report| {
@@ -316,5 +332,5 @@ impl Recorder {
 fn fails_on_plain_qemu(error: &anyhow::Error) -> bool {
     // With these characters, a name may be a URL or a list that only QEMU understands.
     let is_plain_path = |file: &MissingFile| !file.path.to_string_lossy().contains([':', ',', ' ']);
-    error.is::<UnknownMachine>() || error.downcast_ref().is_some_and(is_plain_path)
+    error.downcast_ref().is_some_and(is_plain_path)
 }

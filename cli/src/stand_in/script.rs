@@ -77,6 +77,9 @@ impl Script {
             .and_then(|()| std::fs::set_permissions(&new, Permissions::from_mode(mode)))
             .and_then(|()| std::fs::rename(&new, &path));
         written.with_context(|| format!("cannot write {}", path.display()))?;
+        rustix::fs::access(&path, Access::EXEC_OK).with_context(|| {
+            format!("cannot run programs in {}; is it mounted with noexec?", dir.display())
+        })?;
         Ok(path)
     }
 

@@ -108,9 +108,8 @@ fn recorder_environment() -> BTreeMap<String, String> {
     let dirs = dirs.into_iter().filter_map(|(variable, base)| {
         Some((variable.into(), std::path::absolute(heddle_dir(base)?.parent()?).ok()?.to_str()?.into()))
     });
-    let own =
-        ["HEDDLE_TOKEN", "TMPDIR"].map(|variable| Some((variable.into(), std::env::var(variable).ok()?)));
-    dirs.chain(own.into_iter().flatten()).collect()
+    let token = std::env::var("HEDDLE_TOKEN").ok().map(|token| ("HEDDLE_TOKEN".into(), token));
+    dirs.chain(token).chain([("TMPDIR".into(), std::env::temp_dir().display().to_string())]).collect()
 }
 
 /// Writes the stand-ins into the run's directory, and returns the user's command with them first on its `PATH`.

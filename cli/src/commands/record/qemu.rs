@@ -77,7 +77,7 @@ pub(super) async fn request(
             "heddle: --until, --prompt, --fail-on and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
-    // The runs of a series would mix their messages, so those are kept and shown only for a failed run.
+    // The runs of a series would mix their messages, so only the JSON output has those of a failed run.
     let stderr =
         std::io::stderr().as_fd().try_clone_to_owned().ok().filter(|_| common.repeat.repeat.is_none());
     Ok(QemuRequest {
