@@ -99,7 +99,10 @@ fn run(program: &Path) -> Result<QemuBuild> {
             machines.status
         );
         build.machine_types = parse_machine_types(&String::from_utf8_lossy(&machines.stdout));
-        cache::put(&build, stamps);
+        // A dynamically linked QEMU may have failed to load the tap only because of this process's `TMPDIR`.
+        if is_tapped || libraries(&build.binary).is_empty() {
+            cache::put(&build, stamps);
+        }
         Ok(build)
     })
 }

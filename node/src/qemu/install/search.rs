@@ -35,7 +35,8 @@ pub fn find(program: &Path) -> Result<PathBuf> {
 /// Returns the programs that `program` may refer to, in order of preference. Heddle's own stand-ins are left
 /// out, but a user's script that acts as one can be recognized only by running it.
 pub(super) fn candidates(program: &Path) -> Result<impl Iterator<Item = PathBuf> + use<>> {
-    let given = (program.components().count() > 1).then(|| std::fs::canonicalize(program));
+    let given = (program.components().count() > 1)
+        .then(|| program.metadata().and_then(|_| std::path::absolute(program)).map(follow_link_to_qemu));
     let given = given.transpose().with_context(|| format!("cannot find {}", program.display()))?;
     let name = given.as_deref().unwrap_or(program).file_name().unwrap_or_default().to_owned();
     // Only a regular file is read, because opening a pipe would block.
