@@ -444,6 +444,7 @@ impl Driver {
             // QEMU may have been killed while it was saving the snapshot.
             if let Err(error) = self.finish_capture(&mut session) {
                 tracing::warn!("cannot capture the last snapshot: {error:#}");
+                session.digest = None;
             }
         }
         self.out.events(session.reader.finish());
