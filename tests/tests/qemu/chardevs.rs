@@ -214,6 +214,8 @@ async fn stand_in_has_the_keys_of_nographic() {
         outbox_dir: guest.dir.path().into(),
         outbox_bytes: 1 << 26,
         is_foreign: false,
+        caller: Default::default(),
+        writes_back: false,
     };
     let ((keyboard, input), (_stopper, stop)) = (mpsc::channel(1), mpsc::unbounded_channel());
     let screen = Arc::new(Mutex::new(String::new()));

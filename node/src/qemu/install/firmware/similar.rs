@@ -29,12 +29,12 @@ pub(super) fn key(build: &QemuBuild, spec: &QemuSpec, plan: &Plan, search_path: 
         return None;
     }
     let mut arguments = spec.arguments.clone();
-    for at in 1..arguments.len() {
-        match spec.arguments[at - 1].as_str() {
-            "-append" => arguments[at].clear(),
+    for (option, value) in spec.arguments.iter().zip(arguments.iter_mut().skip(1)) {
+        match option.as_str() {
+            "-append" => value.clear(),
             "-kernel" => {
-                let number: usize = arguments[at].strip_prefix("{file:")?.strip_suffix('}')?.parse().ok()?;
-                arguments[at] = format!("{:?}", kernel_format(plan.files.get(number)?)?);
+                let number: usize = value.strip_prefix("{file:")?.strip_suffix('}')?.parse().ok()?;
+                *value = format!("{:?}", kernel_format(plan.files.get(number)?)?);
             }
             _ => {}
         }
