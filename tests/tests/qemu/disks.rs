@@ -1,5 +1,7 @@
 //! Tests copying a guest's writes to the user's images, and spans of guests with flash or unloadable snapshots.
 
+use heddle_node::qemu::record::WriteBack;
+use heddle_qemu::command::{Disk, Plan, WritableImage};
 use heddle_tests::gdb::Session;
 use heddle_tests::{CommandOutput, Embedded, multiboot, run};
 use std::io::{Read, Write};
@@ -112,6 +114,24 @@ impl Site {
     fn record(&self, options: &str, drives: &str) -> String {
         finish(self.start(options, drives), EXITED)
     }
+
+    /// Copies the writes in `overlay.qcow2` to `image`, without running a guest.
+    fn write_back(&self, image: &str, start_snapshot: Option<&str>) {
+        let path = self.path(image);
+        let disks = vec![Disk { path: path.clone(), format: None }];
+        let start_snapshot = start_snapshot.map(String::from);
+        let image = WritableImage {
+            disk: 0,
+            path,
+            format: None,
+            uses_locks: true,
+            has_discards: false,
+            start_snapshot,
+        };
+        let mut plan = Plan { disks, writable_images: vec![image], ..Plan::default() };
+        let failures = WriteBack::lock(&mut plan).unwrap().apply(&[self.path("overlay.qcow2")]).failures;
+        assert!(failures.is_empty(), "{failures:?}");
+    }
 }
 
 /// Lets the guest exit, checks the recorder's exit code, and returns its standard error.
@@ -166,6 +186,21 @@ fn qcow2_image_keeps_its_backing_file_and_snapshots() {
     site.shell(&format!("qemu-img check a,b.qcow2 && {convert}")).expect(0);
     assert!(site.read("new.img") == written_disk());
     assert!(site.read("old.img") == original && site.read("disk.img") == original);
+}
+
+#[test]
+fn snapshot_name_is_not_taken_for_the_id_of_another_snapshot() {
+    let site = Site::new();
+    let steps = [
+        "qemu-img convert -O qcow2 disk.img d.qcow2",
+        "qemu-img snapshot -c 2 d.qcow2",
+        "qemu-io -c 'write 0 512' d.qcow2",
+        "qemu-img snapshot -c second d.qcow2",
+        "qemu-img create -f qcow2 -F raw -b disk.img overlay.qcow2",
+    ];
+    site.shell(&steps.join(" && ")).expect(0);
+    site.write_back("d.qcow2", Some("2"));
+    site.shell("qemu-img compare -U d.qcow2 disk.img").expect(0);
 }
 
 #[test]

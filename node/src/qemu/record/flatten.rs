@@ -2,7 +2,7 @@
 //! files, host directories (`fat:`), and disks that start from an internal snapshot.
 
 use crate::input_file;
-use crate::qemu::record::initial_state::has_snapshot;
+use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
@@ -80,7 +80,7 @@ fn read_only(path: &Path) -> PathBuf {
 pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Temporary>> {
     let mut dir = None;
     for (number, disk) in disks.iter_mut().enumerate() {
-        let at = at.filter(|name| has_snapshot(&disk.path, name));
+        let at = at.filter(|name| snapshot_id(&disk.path, name).is_some());
         if at.is_none() && !needs_flattening(disk)? {
             continue;
         }

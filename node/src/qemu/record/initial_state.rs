@@ -54,9 +54,10 @@ fn read_from_disks(name: &str, disks: &[Disk]) -> Result<Vec<u8>> {
     )
 }
 
-/// Returns whether `disk` is a qcow2 image with a snapshot called `name`.
-pub(crate) fn has_snapshot(disk: &Path, name: &str) -> bool {
-    File::open(disk).is_ok_and(|file| Qcow2::open(&file).is_ok_and(|image| image.snapshot(name).is_ok()))
+/// Returns the ID of the snapshot called `name`, if `disk` is a qcow2 image that has one.
+pub(crate) fn snapshot_id(disk: &Path, name: &str) -> Option<String> {
+    let file = File::open(disk).ok()?;
+    Qcow2::open(&file).and_then(|image| image.snapshot(name)).ok().map(|snapshot| snapshot.id)
 }
 
 /// Runs `command` in a shell, as QEMU does for `-incoming exec:`, and returns its output.

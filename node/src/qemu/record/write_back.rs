@@ -10,7 +10,7 @@ mod raw;
 
 use crate::delivery::DiskWrites;
 use crate::qemu::record::flatten::{FileVersion, source_version};
-use crate::qemu::record::initial_state::has_snapshot;
+use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_qemu::command::{Plan, WritableImage};
@@ -86,7 +86,7 @@ impl WriteBack {
                     "{name} may lack writes that the guest had not flushed, because QEMU ended without closing the disk"
                 ));
             }
-            if summary.is_ok_and(|summary| !summary.has_writes) && image.start_snapshot().is_none() {
+            if summary.is_ok_and(|summary| !summary.has_writes) && image.start_snapshot_id().is_none() {
                 continue;
             }
             // Keep the overlay first, so that it also survives if this process is killed while it writes.
@@ -141,9 +141,9 @@ impl Image {
         Ok(Image { settings: settings.clone(), path, file, is_qcow2, version })
     }
 
-    /// Returns the internal snapshot on which the overlay is based, if it is not based on the current contents.
-    fn start_snapshot(&self) -> Option<&str> {
-        self.settings.start_snapshot.as_deref().filter(|name| self.is_qcow2 && has_snapshot(&self.path, name))
+    /// Returns the ID of the internal snapshot on which the overlay is based, unless it is based on the current contents.
+    fn start_snapshot_id(&self) -> Option<String> {
+        snapshot_id(&self.path, self.settings.start_snapshot.as_deref().filter(|_| self.is_qcow2)?)
     }
 
     fn update(&self, overlay: &Path) -> Result<()> {
@@ -157,8 +157,8 @@ impl Image {
             "the file was changed, moved or replaced while the guest ran"
         );
         if self.is_qcow2 {
-            if let Some(name) = self.start_snapshot() {
-                qemu_img::revert(&self.path, name)?;
+            if let Some(id) = self.start_snapshot_id() {
+                qemu_img::revert(&self.path, &id)?;
             }
             qemu_img::commit(overlay, &self.path)?;
         } else {
@@ -177,7 +177,7 @@ impl Image {
         let (overlay, image) = (quoted(&kept.to_string_lossy()), quoted(&self.path.to_string_lossy()));
         let format = if self.is_qcow2 { "qcow2" } else { "raw" };
         let revert =
-            self.start_snapshot().map(|name| format!("qemu-img snapshot -a {} {image} && ", quoted(name)));
+            self.start_snapshot_id().map(|id| format!("qemu-img snapshot -a {} {image} && ", quoted(&id)));
         format!(
             "{failure}; the writes are kept in {}; to apply them, run: {}qemu-img rebase -u -F {format} -b {image} \
              {overlay} && qemu-img commit {overlay}",

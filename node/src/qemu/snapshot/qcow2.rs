@@ -55,6 +55,8 @@ pub struct Qcow2<'f> {
 /// An internal snapshot of a qcow2 image.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
+    /// The ID that the image gives the snapshot, usually a decimal number.
+    pub id: String,
     l1: Vec<u64>,
     /// The size of the snapshot's VM state in bytes.
     pub vm_state_bytes: u64,
@@ -137,7 +139,9 @@ impl<'f> Qcow2<'f> {
                 );
                 let l1 = self.read(l1_offset, l1_entries * 8)?;
                 let l1 = l1.chunks_exact(8).map(|entry| be64(entry, 0)).collect();
-                return Ok(Snapshot { l1, vm_state_bytes });
+                let id =
+                    String::from_utf8_lossy(&rest[extra_bytes as usize..][..id_bytes as usize]).into_owned();
+                return Ok(Snapshot { id, l1, vm_state_bytes });
             }
             at = (at + 40 + extra_bytes + id_bytes + name_bytes).next_multiple_of(8);
         }

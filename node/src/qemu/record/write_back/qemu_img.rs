@@ -14,10 +14,10 @@ pub(super) fn ensure_installed() -> Result<()> {
     run(Command::new("qemu-img").arg("--version"))
 }
 
-/// Reverts `image` to one of its internal snapshots.
-pub(super) fn revert(image: &Path, snapshot: &str) -> Result<()> {
+/// Reverts `image` to the internal snapshot with this ID. A name would be ambiguous, because `qemu-img` matches IDs first.
+pub(super) fn revert(image: &Path, id: &str) -> Result<()> {
     let options = with_path("driver=qcow2,file.locking=off,file.filename=", image);
-    run(Command::new("qemu-img").args(["snapshot", "-a", snapshot, "--image-opts"]).arg(options))
+    run(Command::new("qemu-img").args(["snapshot", "-a", id, "--image-opts"]).arg(options))
 }
 
 /// Copies the clusters of `overlay` into `image`. Neither the overlay's contents nor the image's backing file change.

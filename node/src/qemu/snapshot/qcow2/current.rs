@@ -12,7 +12,8 @@ impl Qcow2<'_> {
     /// Calls `visit` with the index of each allocated cluster of the virtual disk, in ascending order.
     pub fn visit_current_clusters(&self, mut visit: impl FnMut(u64, Cluster) -> Result<()>) -> Result<()> {
         ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
-        let current = Snapshot { l1: self.table(self.l1.0, self.l1.1)?, vm_state_bytes: 0 };
+        let current =
+            Snapshot { id: String::new(), l1: self.table(self.l1.0, self.l1.1)?, vm_state_bytes: 0 };
         let count = self.guest_bytes.div_ceil(self.cluster);
         for (table, _) in current.l1.iter().enumerate().filter(|(_, entry)| *entry & OFFSET != 0) {
             let first = table as u64 * L2_ENTRIES;
