@@ -237,6 +237,7 @@ impl Planner<'_> {
         let Some(at) = self.plan.arguments.iter().position(is_ours) else {
             return refuse(option_text, "image= does not name an earlier drive that has if=none");
         };
+        self.take_layer_snapshot(at, &mut properties);
         let attachment = self.take_attachment(&mut properties);
         self.attach(at, &id, attachment);
         let below = format!("id={image}-image");

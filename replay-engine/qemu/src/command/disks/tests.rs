@@ -23,6 +23,12 @@ fn lists_the_images_that_plain_qemu_would_write_to() {
         ),
         ("-device ide-cd,drive=x -drive file=a,if=none,id=x -drive file=b,if=none,id=y", "b"),
         ("-drive file=a,if=none,id=x -drive driver=blkreplay,image=x,id=y,if=virtio,readonly=on", ""),
+        ("a -drive file=b,if=none,id=x -drive driver=blkreplay,if=none,image=x,id=y,snapshot=on", "a"),
+        (
+            "-drive file=a,if=none,id=x,snapshot=on -drive driver=blkreplay,if=none,image=x,id=y,snapshot=off",
+            "",
+        ),
+        ("-drive file=a,if=none,id=x -drive driver=blkreplay,if=none,image=x,id=y", "a"),
         ("-drive file=fat:a,if=virtio -drive file=fat:rw:b,snapshot=on", ""),
     ] {
         let images = stand_in(line).unwrap().writable_images;

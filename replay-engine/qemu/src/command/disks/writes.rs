@@ -29,8 +29,9 @@ pub struct WritableImage {
 /// The properties of a drive that determine what happens to its image.
 pub(in crate::command) struct WriteSettings {
     is_read_only: bool,
-    /// The drive's own `snapshot=` property, which overrides `-snapshot`.
-    is_snapshot: Option<bool>,
+    /// The `snapshot=` property of the drive, and of any `blkreplay` drive that the user put on top of it. Each overrides
+    /// `-snapshot` for its own drive.
+    snapshots: Vec<Option<bool>>,
     uses_locks: bool,
     has_discards: bool,
 }
@@ -41,7 +42,7 @@ impl WriteSettings {
         let locking = [take(properties, "locking"), take(properties, "file.locking")];
         WriteSettings {
             is_read_only,
-            is_snapshot: take(properties, "snapshot").map(|value| is_on(&value)),
+            snapshots: vec![take_snapshot(properties)],
             uses_locks: !locking.iter().flatten().any(|value| value == "off"),
             has_discards: take(properties, "discard").is_some_and(|value| value == "unmap" || value == "on"),
         }
@@ -49,6 +50,15 @@ impl WriteSettings {
 }
 
 impl Planner<'_> {
+    /// Applies the `snapshot=` property of a user's `blkreplay` drive to the disk whose layer is the argument `at`.
+    pub(super) fn take_layer_snapshot(&mut self, at: usize, properties: &mut Vec<(String, String)>) {
+        for (number, settings) in self.write_settings.iter_mut().enumerate() {
+            if find_drives(&self.plan.arguments, number).is_some_and(|(_, layer)| layer == Some(at)) {
+                settings.snapshots.push(take_snapshot(properties));
+            }
+        }
+    }
+
     /// Lists the writable images in the plan. This needs the whole command line, because `-snapshot` and a drive's
     /// device may follow the drive.
     pub(in crate::command) fn find_writable_images(&mut self) -> Result<(), Refused> {
@@ -70,7 +80,7 @@ impl Planner<'_> {
                 || is_cdrom
                 || layer.ends_with(READ_ONLY)
                 || (is_directory && !path.contains(":rw:"));
-            if is_read_only || settings.is_snapshot.unwrap_or(self.has_snapshot_flag) {
+            if is_read_only || settings.snapshots.iter().any(|own| own.unwrap_or(self.has_snapshot_flag)) {
                 continue;
             }
             let is_shared = device.iter().any(|(key, value)| key == "share-rw" && is_on(value));
@@ -114,6 +124,10 @@ impl Plan {
             self.live.push(HostArgument::Replace(overlay, live));
         }
     }
+}
+
+fn take_snapshot(properties: &mut Vec<(String, String)>) -> Option<bool> {
+    take(properties, "snapshot").map(|value| is_on(&value))
 }
 
 /// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash has no such layer.
