@@ -4,6 +4,7 @@ mod caller;
 mod chardev;
 mod driver;
 mod flatten;
+mod image_format;
 mod initial_state;
 mod input;
 mod manifest;

@@ -1,7 +1,7 @@
 //! Tests copying a guest's writes to the user's images, and spans of guests with flash or unloadable snapshots.
 
-use heddle_node::qemu::record::WriteBack;
-use heddle_qemu::command::{Disk, Plan, WritableImage};
+use heddle_node::qemu::record::{self, WriteBack};
+use heddle_qemu::command::{Disk, Plan, PlanMode, WritableImage};
 use heddle_tests::gdb::Session;
 use heddle_tests::{CommandOutput, Embedded, multiboot, run};
 use std::io::{Read, Write};
@@ -201,6 +201,22 @@ fn snapshot_name_is_not_taken_for_the_id_of_another_snapshot() {
     site.shell(&steps.join(" && ")).expect(0);
     site.write_back("d.qcow2", Some("2"));
     site.shell("qemu-img compare -U d.qcow2 disk.img").expect(0);
+}
+
+#[test]
+fn stand_in_does_not_take_another_format_for_raw() {
+    let site = Site::new();
+    let plan = |properties: &str| {
+        let drive = format!("file={},{properties}", site.path("other").display());
+        let line = ["qemu-system-x86_64", "-display", "none", "-drive", drive.as_str()].map(String::from);
+        record::plan(&line, false, PlanMode::StandIn).map(drop)
+    };
+    for format in ["vmdk", "vdi", "vpc", "qed"] {
+        site.shell(&format!("qemu-img create -f {format} other 1M")).expect(0);
+        let error = plan("snapshot=on").unwrap_err().to_string();
+        assert!(error.contains("neither raw nor qcow2"), "{format}: {error}");
+    }
+    plan("snapshot=on,format=raw").unwrap();
 }
 
 #[test]

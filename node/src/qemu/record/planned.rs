@@ -6,6 +6,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::record::flatten::flatten;
+use crate::qemu::record::image_format::ensure_raw_or_qcow2;
 use crate::qemu::record::initial_state;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
@@ -62,6 +63,9 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
         {
             input_file::validate_program(path)?;
         }
+    }
+    if plan_mode == PlanMode::StandIn {
+        plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;
     }
     let state = initial_state::load(&plan, plan_mode)?;
     let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {

@@ -10,6 +10,7 @@ mod raw;
 
 use crate::delivery::DiskWrites;
 use crate::qemu::record::flatten::{FileVersion, source_version};
+use crate::qemu::record::image_format::has_signature;
 use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
@@ -134,7 +135,7 @@ impl Image {
             qemu_img::ensure_installed()?;
         } else {
             ensure!(
-                settings.format.is_some() || !raw::has_signature(&start),
+                settings.format.is_some() || !has_signature(&start),
                 "the image is neither raw nor qcow2"
             );
         }

@@ -1,6 +1,7 @@
 //! Copies an overlay's clusters into a raw image. Blocks that already have the right contents are not written, so
 //! a sparse file stays sparse.
 
+use crate::qemu::record::image_format::has_signature;
 use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Qcow2, next_data};
 use anyhow::{Result, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -12,27 +13,6 @@ use std::os::unix::fs::FileExt;
 
 /// The unit in which contents are compared, which is the block size of most file systems.
 const BLOCK: usize = 4096;
-/// The offsets and bytes by which QEMU detects the formats other than raw.
-const SIGNATURES: [(usize, &[u8]); 13] = [
-    (0, b"QFI\xfb"),
-    (0, b"QED\0"),
-    (0, b"KDMV"),
-    (0, b"COWD"),
-    (0, b"# Disk DescriptorFile"),
-    (0, b"version="),
-    (0, b"conectix"),
-    (0, b"vhdxfile"),
-    (0, b"LUKS\xba\xbe"),
-    (0, b"WithoutFreeSpace"),
-    (0, b"WithouFreSpacExt"),
-    (0, b"Bochs Virtual HD Image"),
-    (64, b"\x7f\x10\xda\xbe"),
-];
-
-/// Returns whether QEMU would detect a format other than raw in an image that starts with `start`.
-pub(super) fn has_signature(start: &[u8]) -> bool {
-    SIGNATURES.iter().any(|(at, bytes)| start.get(*at..).is_some_and(|rest| rest.starts_with(bytes)))
-}
 
 /// Makes `image` equal to the disk that `overlay` presents. `is_detected` states that the user named no format.
 pub(super) fn copy(overlay: &Qcow2, image: &File, is_detected: bool) -> Result<()> {
