@@ -2,6 +2,7 @@
 
 use crate::disk_image::DiskImage;
 use anyhow::{Context, Result};
+use heddle_proto::qemu::QemuDisk;
 use heddle_proto::verdict::Finding;
 
 /// The offset of the field in a qcow2 header that gives the disk's size.
@@ -62,10 +63,12 @@ pub(crate) fn no_effect(icount: u64, inputs: Vec<String>) -> Finding {
     Finding { icount, kind: "inputs".into(), inputs, ..Finding::default() }
 }
 
-/// Returns the size that a QEMU guest sees of the disk image `name`, which must have the recorded `format`.
-pub(crate) fn disk_bytes(format: &str, name: &str, image: &DiskImage) -> Result<u64> {
-    if format != "qcow2" {
-        return Ok(image.bytes() / 512 * 512);
+/// Returns the size that a QEMU guest sees of the disk image `name`, which must have the format of `recorded`.
+pub(crate) fn disk_bytes(recorded: &QemuDisk, name: &str, image: &DiskImage) -> Result<u64> {
+    if recorded.format != "qcow2" {
+        // Recordings of releases up to 0.5.0 omit a partial last sector, so their replacements must omit it too.
+        let rounds_down = recorded.guest_bytes < recorded.image.bytes;
+        return Ok(if rounds_down { image.bytes() / 512 * 512 } else { image.bytes().next_multiple_of(512) });
     }
     let head = image.head()?;
     let size = head.get(QCOW2_SIZE..).and_then(<[u8]>::first_chunk).filter(|_| head.starts_with(b"QFI\xfb"));

@@ -272,7 +272,7 @@ impl QemuSpan {
             *disk = self.blocks.disk_file(image).await?;
             if let heddle_proto::EmulatorSpec::Qemu(spec) = &mut self.manifest.emulator {
                 let recorded = &mut spec.disks[*number];
-                recorded.guest_bytes = crate::replaced_file::disk_bytes(&recorded.format, &image.name, disk)?;
+                recorded.guest_bytes = crate::replaced_file::disk_bytes(recorded, &image.name, disk)?;
             }
         }
         if let Some(log) = overrides.log {

@@ -220,6 +220,15 @@ fn stand_in_does_not_take_another_format_for_raw() {
 }
 
 #[test]
+fn guest_can_write_to_a_partial_last_sector() {
+    let site = Site::new();
+    site.open("disk.img").set_len((1 << 20) + 100).unwrap();
+    site.record("--write-back --name p", &format!("{VIRTIO},file=disk.img,format=raw"));
+    assert!(site.read("disk.img") == written_disk()[..(1 << 20) + 512]);
+    site.heddle("replay p").expect(0);
+}
+
+#[test]
 fn image_is_locked_and_a_changed_image_is_left_alone() {
     let site = Site::new();
     let drives = format!("{VIRTIO},file=disk.img,format=raw");

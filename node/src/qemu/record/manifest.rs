@@ -42,7 +42,8 @@ pub(crate) async fn prepare(
         let is_qcow2 = contents.head()?.starts_with(b"QFI\xfb");
         let format = disk.format.clone().unwrap_or_else(|| if is_qcow2 { "qcow2" } else { "raw" }.into());
         let guest_bytes = match format.as_str() {
-            "raw" => contents.bytes() / 512 * 512,
+            // QEMU pads a partial last sector with zeros.
+            "raw" => contents.bytes().next_multiple_of(512),
             "qcow2" => {
                 let file = std::fs::File::open(&disk.path)?;
                 let image =

@@ -27,7 +27,14 @@ pub(super) fn copy(overlay: &Qcow2, image: &File, is_detected: bool) -> Result<(
             !(index == 0 && is_detected && has_signature(&bytes)),
             "the guest wrote the header of another image format to the first sector; specify format=raw to allow this"
         );
-        Ok(write_changes(image, start, &bytes[..(range.end - start) as usize])?)
+        let (inside, rest) = bytes.split_at((range.end - start) as usize);
+        write_changes(image, start, inside)?;
+        // The disk is longer than a file that ends in a partial sector. Extend the file if the guest has put data there.
+        let beyond = &rest[..(overlay.guest_bytes - range.end).min(rest.len() as u64) as usize];
+        if beyond.iter().any(|byte| *byte != 0) {
+            image.write_all_at(beyond, range.end)?;
+        }
+        Ok(())
     })
 }
 
