@@ -8,6 +8,7 @@ use crate::output;
 use anyhow::{Context, Result};
 use heddle_node::console::Console;
 use heddle_node::input_script::TextCounter;
+use heddle_node::qemu::record::PendingWriteBack;
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -91,8 +92,11 @@ pub fn read_piped_input(as_lines: bool) -> Result<Vec<u8>> {
 /// Signals that arrive within this interval count as one interrupt.
 const INTERRUPT_DEBOUNCE: std::time::Duration = std::time::Duration::from_millis(500);
 
+/// The interval between checks whether a write-back has ended.
+const WRITE_BACK_POLL: std::time::Duration = std::time::Duration::from_millis(20);
+
 /// Handles Ctrl-C. The first interrupt stops the guest and lets the recorder deliver its remaining events.
-/// The second interrupt exits immediately, because the store may be unreachable for a long time.
+/// The second interrupt waits only for write-back, because the store may be unreachable for a long time.
 async fn stop_on_interrupt(
     mut keys: mpsc::UnboundedReceiver<()>,
     stop: mpsc::UnboundedSender<u16>,
@@ -114,10 +118,24 @@ async fn stop_on_interrupt(
             tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
             continue;
         }
+        wait_for_write_back().await;
         if let Some(raw) = &*raw {
             raw.restore();
         }
         exit_interrupted(&outbox);
+    }
+}
+
+/// Waits until the guest's writes have been copied to its images, and prints any problems with that.
+async fn wait_for_write_back() {
+    if PendingWriteBack::exists() {
+        output::eprint_line("heddle: waiting until the guest's writes have been copied to its images");
+    }
+    while PendingWriteBack::exists() {
+        tokio::time::sleep(WRITE_BACK_POLL).await;
+    }
+    for problem in PendingWriteBack::last_problems() {
+        output::eprint_line(format!("heddle: {problem}"));
     }
 }
 

@@ -5,8 +5,11 @@
 //! Heddle's own helper processes must be able to read the image.
 
 mod lock;
+mod pending;
 mod qemu_img;
 mod raw;
+
+pub use pending::PendingWriteBack;
 
 use crate::delivery::DiskWrites;
 use crate::qemu::record::flatten::{FileVersion, source_version};
@@ -40,6 +43,7 @@ pub enum WriteBackError {
 /// The locked images of one guest. Dropping this value releases the locks.
 pub struct WriteBack {
     images: Vec<Image>,
+    pending: Option<PendingWriteBack>,
 }
 
 struct Image {
@@ -64,7 +68,7 @@ impl WriteBack {
         let files = plan.writable_images.iter().filter(|settings| settings.path != Path::new("/dev/null"));
         let images = files.map(open).collect::<Result<_, _>>()?;
         plan.prepare_write_back();
-        Ok(WriteBack { images })
+        Ok(WriteBack { images, pending: None })
     }
 
     /// Completes the locks. Call this just before the guest's QEMU starts.
@@ -73,6 +77,13 @@ impl WriteBack {
             take_lock(&image.settings, &image.file, lock::exclude_readers)
                 .map_err(|error| unusable(&image.settings, error))
         })
+    }
+
+    /// Makes this a [`PendingWriteBack`]. Call this when only the guest's start remains: before that, there are no writes
+    /// to lose, and the recorder may wait for the store indefinitely.
+    pub(super) fn into_pending(self) -> WriteBack {
+        let pending = (!self.images.is_empty()).then(PendingWriteBack::begin);
+        WriteBack { images: self.images, pending }
     }
 
     /// Copies the guest's writes to the images, and releases the locks. `overlays` has one overlay for each disk of
@@ -97,6 +108,9 @@ impl WriteBack {
                 (Ok(()), Err(_)) => {}
                 (Err(error), kept) => writes.failures.push(image.describe_failure(&error, kept)),
             }
+        }
+        if let Some(pending) = self.pending {
+            pending.finish(&writes);
         }
         writes
     }
