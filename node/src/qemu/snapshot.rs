@@ -35,6 +35,10 @@ const HASH_BATCH_PAGES: usize = 1 << 14;
 /// Limits that keep a corrupt root block from causing huge allocations.
 const RAM_BYTES_MAX: u64 = 64 << 30;
 const BLOB_BYTES_MAX: u64 = 256 << 20;
+/// The size of an entry in a disk's cluster list: an index and a hash.
+const CLUSTER_ENTRY_BYTES: usize = 40;
+/// The length of the longest cluster list that [`get_blob`] accepts.
+const DISK_CLUSTERS_MAX: u64 = BLOB_BYTES_MAX / CLUSTER_ENTRY_BYTES as u64;
 
 /// A byte string that is stored as a list of blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +168,8 @@ fn split(
     let mut disk_blobs = vec![];
     for (index, path) in disks.iter().enumerate() {
         let file = open(path)?;
-        let clusters = disk_clusters(&file, name, &mut blocks)?;
+        let clusters = disk_clusters(&file, name, DISK_CLUSTERS_MAX, &mut blocks)
+            .with_context(|| format!("cannot capture disk {index}"))?;
         leaves.insert(format!("disk{index}"), Hash::of(&clusters));
         disk_blobs.push(put_blob(&mut blocks, &clusters));
     }
@@ -203,11 +208,26 @@ pub fn discard(name: &str, vm_state: &Path) -> Result<()> {
 }
 
 /// Adds a disk overlay's allocated clusters to `blocks`, and returns an encoded list of their indexes and
-/// hashes.
-fn disk_clusters(file: &File, name: &str, blocks: &mut Vec<(Hash, Bytes)>) -> Result<Vec<u8>> {
+/// hashes. Fails before it reads any of them if there are more than `clusters_max`.
+fn disk_clusters(
+    file: &File,
+    name: &str,
+    clusters_max: u64,
+    blocks: &mut Vec<(Hash, Bytes)>,
+) -> Result<Vec<u8>> {
     let image = Qcow2::open(file)?;
+    let (snapshot, mut count) = (image.snapshot(name)?, 0u64);
+    image.visit_clusters(&snapshot, |_, _| {
+        count += 1;
+        ensure!(
+            count <= clusters_max,
+            "the guest has written or discarded more than {} GiB of the disk, which is the limit for a snapshot",
+            (clusters_max * CLUSTER as u64) >> 30
+        );
+        Ok(())
+    })?;
     let mut list = vec![];
-    for (index, cluster) in image.clusters(&image.snapshot(name)?)? {
+    for (index, cluster) in image.clusters(&snapshot)? {
         let hash = match cluster {
             Cluster::Zero => Hash::ZERO,
             Cluster::At(offset) => {
@@ -282,7 +302,7 @@ pub fn list_blocks(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>
 
 /// Decodes a disk's cluster list into the index and hash of each cluster.
 fn clusters(list: &[u8]) -> impl Iterator<Item = (u64, Hash)> {
-    list.chunks_exact(40).map(|entry| {
+    list.chunks_exact(CLUSTER_ENTRY_BYTES).map(|entry| {
         let (number, hash) = entry.split_at(8);
         (u64::from_le_bytes(number.try_into().expect("8 bytes")), Hash(hash.try_into().expect("32 bytes")))
     })
@@ -372,4 +392,22 @@ pub fn write_overlay(
 /// Creates the qcow2 file in which QEMU saves VM states.
 pub fn write_vm_state(path: &Path, snapshot: Option<NewSnapshot>) -> Result<()> {
     qcow2::write(path, &Contents { guest_bytes: 1 << 20, backing: None, snapshot })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_a_disk_with_too_many_changed_clusters() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("overlay");
+        let clusters = vec![(0, None), (1, None), (9000, None)];
+        let snapshot = NewSnapshot { name: "s", icount: 0, clusters, vm_state: &[] };
+        write_overlay(&path, 1 << 30, Path::new("/base"), "raw", Some(snapshot)).unwrap();
+        let file = File::open(&path).unwrap();
+        assert_eq!(disk_clusters(&file, "s", 3, &mut vec![]).unwrap().len(), 3 * CLUSTER_ENTRY_BYTES);
+        let error = disk_clusters(&file, "s", 2, &mut vec![]).unwrap_err();
+        assert!(error.to_string().contains("the limit for a snapshot"), "{error}");
+    }
 }

@@ -185,6 +185,23 @@ impl<'f> Qcow2<'f> {
         self.clusters_from(snapshot, 0, self.guest_bytes.div_ceil(self.cluster))
     }
 
+    /// Calls `visit` with each cluster that [`Qcow2::clusters`] would return, but keeps only one table in memory.
+    pub fn visit_clusters(
+        &self,
+        snapshot: &Snapshot,
+        mut visit: impl FnMut(u64, Cluster) -> Result<()>,
+    ) -> Result<()> {
+        ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
+        let count = self.guest_bytes.div_ceil(self.cluster);
+        for (table, _) in snapshot.l1.iter().enumerate().filter(|(_, entry)| *entry & OFFSET != 0) {
+            let first = table as u64 * L2_ENTRIES;
+            for (index, cluster) in self.clusters_from(snapshot, first, count.min(first + L2_ENTRIES))? {
+                visit(index, cluster)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the cluster at file offset `offset`.
     pub fn cluster(&self, offset: u64) -> Result<Vec<u8>> {
         // The last cluster may extend past the end of the file.

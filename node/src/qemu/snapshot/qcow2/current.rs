@@ -1,6 +1,6 @@
 //! Reads the current contents of an overlay that QEMU no longer has open, as opposed to those of a snapshot.
 
-use super::{CLUSTER, Cluster, L1_BYTES_MAX, L2_ENTRIES, OFFSET, Qcow2, SNAPSHOTS_MAX, Snapshot, be32, be64};
+use super::{Cluster, L1_BYTES_MAX, OFFSET, Qcow2, SNAPSHOTS_MAX, Snapshot, be32, be64};
 use anyhow::{Result, ensure};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -10,18 +10,10 @@ use std::io;
 
 impl Qcow2<'_> {
     /// Calls `visit` with the index of each allocated cluster of the virtual disk, in ascending order.
-    pub fn visit_current_clusters(&self, mut visit: impl FnMut(u64, Cluster) -> Result<()>) -> Result<()> {
-        ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
+    pub fn visit_current_clusters(&self, visit: impl FnMut(u64, Cluster) -> Result<()>) -> Result<()> {
         let current =
             Snapshot { id: String::new(), l1: self.table(self.l1.0, self.l1.1)?, vm_state_bytes: 0 };
-        let count = self.guest_bytes.div_ceil(self.cluster);
-        for (table, _) in current.l1.iter().enumerate().filter(|(_, entry)| *entry & OFFSET != 0) {
-            let first = table as u64 * L2_ENTRIES;
-            for (index, cluster) in self.clusters_from(&current, first, count.min(first + L2_ENTRIES))? {
-                visit(index, cluster)?;
-            }
-        }
-        Ok(())
+        self.visit_clusters(&current, visit)
     }
 
     /// Returns whether the file has data that no table refers to. QEMU writes a cluster's data at once and its table
