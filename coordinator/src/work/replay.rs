@@ -82,7 +82,7 @@ pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<J
     let Some(divergence) = verdict.divergence() else {
         let reason = match task.snapshot_fault() {
             Some(_) if task.has_broken_snapshot => {
-                Some("QEMU could not start a span from its snapshot, but the span matched from power-on")
+                Some("QEMU exited during a replay from a snapshot, but the span matched from power-on")
             }
             Some(_) => Some("a span diverged when it started from its snapshot, but matched from power-on"),
             None => task.is_disputed.then_some("a second node reported a different result for a span"),

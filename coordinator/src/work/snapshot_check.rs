@@ -69,7 +69,7 @@ impl Task {
             return None;
         }
         if self.has_broken_snapshot {
-            return Some("QEMU exited when it was started from the snapshot".into());
+            return Some("QEMU exited during the replay from the snapshot".into());
         }
         self.snapshot_attempt.as_ref()?.verdict.divergence().map(ToString::to_string)
     }
