@@ -186,6 +186,7 @@ impl Relay {
             shared: self.shared.clone(),
             host: (!is_stdio).then_some(host),
             log,
+            stdout_copies: channel.stdout_copies(),
             mux: channel.escape.map(|escape| Mutex::new(Mux::new(escape, kinds, channel.focus))),
             focus: channel.focus,
             queues,
@@ -259,6 +260,8 @@ struct Line {
     /// The host side, or `None` for the user's console.
     host: Option<Host>,
     log: Option<File>,
+    /// The number of times that the output goes to the user's console.
+    stdout_copies: usize,
     mux: Option<Mutex<Mux>>,
     /// The port that has the focus at first.
     focus: usize,
@@ -332,9 +335,11 @@ impl Line {
             // As in QEMU, a log file that cannot be written does not stop the guest.
             let _ = log.write_all(bytes);
         }
-        match &self.host {
-            Some(host) => host.write(bytes, &self.shared.ending),
-            None => self.shared.console.lock().iter_mut().for_each(|output| output(bytes)),
+        if let Some(host) = &self.host {
+            host.write(bytes, &self.shared.ending);
+        }
+        for _ in 0..self.stdout_copies {
+            self.shared.console.lock().iter_mut().for_each(|output| output(bytes));
         }
     }
 }

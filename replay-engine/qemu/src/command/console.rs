@@ -59,6 +59,17 @@ impl Channel {
             focus: 0,
         }
     }
+
+    /// Returns how many times the channel's output appears on standard output. The backend and the log can each put
+    /// it there.
+    pub fn stdout_copies(&self) -> usize {
+        let is_on_stdout = match &self.backend {
+            Backend::Stdio => true,
+            Backend::File(output, _) => output.is_stdout(),
+            _ => false,
+        };
+        usize::from(is_on_stdout) + usize::from(self.log.as_ref().is_some_and(OutputFile::is_stdout))
+    }
 }
 
 /// A user of a [`Channel`] inside QEMU.
@@ -213,6 +224,16 @@ impl Planner<'_> {
         let may_use_any = !spec.is_mux && spec.kind != "stdio" && guests.iter().all(is_serial);
         if spec.backend.is_none() && !guests.is_empty() && !is_inert && !may_use_any {
             return refuse(option, UNSUPPORTED);
+        }
+        // The process that relays a stand-in's devices does not have the stand-in's standard streams.
+        if self.target.mode == PlanMode::StandIn
+            && relayed_backend(chardev).is_some()
+            && spec.names_other_stream()
+        {
+            return refuse(
+                option,
+                "a stand-in cannot open this standard stream by its path; use stdio or a file",
+            );
         }
         let has_device = guests.iter().any(|guest| matches!(guest, Guest::Device { .. }));
         if self.target.mode == PlanMode::ExistingLog && !is_inert && (has_device || guests.len() > 1) {

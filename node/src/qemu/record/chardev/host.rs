@@ -233,8 +233,12 @@ pub(super) fn describe(address: &Address) -> String {
     }
 }
 
-/// Creates or opens a file for output.
+/// Creates or opens a file for output. For standard output, returns a file that discards its data, because the caller
+/// passes that data to the user's console, which need not be this process's standard output.
 pub(super) fn create(file: &OutputFile) -> Result<File> {
+    if file.is_stdout() {
+        return File::options().write(true).open("/dev/null").context("cannot open /dev/null");
+    }
     let mut options = File::options();
     options.create(true).write(true).append(file.appends).truncate(!file.appends);
     options.open(&file.path).with_context(|| format!("cannot create {}", file.path.display()))

@@ -1,7 +1,7 @@
 //! Parses the host side of a character device, from `-chardev` or from a short form such as `tcp::4444,server`.
 
 use crate::command::{absolute, join, pairs, take};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A host connection that the node can open in QEMU's place.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +27,21 @@ pub struct OutputFile {
     pub path: PathBuf,
     /// Whether the file keeps its contents.
     pub appends: bool,
+}
+
+impl OutputFile {
+    /// Returns whether the path names standard output, as `/dev/stdout` does.
+    pub fn is_stdout(&self) -> bool {
+        standard_stream(&self.path) == Some(1)
+    }
+}
+
+/// Returns the descriptor of the standard stream that `path` names, if it names one.
+fn standard_stream(path: &Path) -> Option<usize> {
+    ["stdin", "stdout", "stderr"].iter().enumerate().position(|(fd, name)| {
+        let forms = [format!("/dev/{name}"), format!("/dev/fd/{fd}"), format!("/proc/self/fd/{fd}")];
+        forms.iter().any(|form| path == Path::new(form))
+    })
 }
 
 /// The settings of a stream socket.
@@ -91,6 +106,17 @@ impl Spec {
             Some((kind, _)) => Spec { backend: None, ..Spec::new(kind, vec![]) },
             None => Spec::new(value, vec![]),
         }
+    }
+
+    /// Returns whether a path names a standard stream, other than as an output file on standard output.
+    pub(super) fn names_other_stream(&self) -> bool {
+        let (output, input) = match &self.backend {
+            Some(Backend::File(output, input)) => (Some(output), input.as_ref()),
+            Some(Backend::Pipe(path)) => (None, Some(path)),
+            _ => (None, None),
+        };
+        let outputs = self.log.iter().chain(output).filter(|file| !file.is_stdout());
+        outputs.map(|file| &file.path).chain(input).any(|path| standard_stream(path).is_some())
     }
 
     fn new(kind: &str, mut properties: Vec<(String, String)>) -> Spec {

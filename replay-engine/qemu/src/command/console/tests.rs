@@ -87,6 +87,20 @@ fn stores_no_host_connection() {
 }
 
 #[test]
+fn recognizes_paths_of_standard_output() {
+    for (line, copies) in [
+        ("-serial mon:file:/dev/stdout", 1),
+        ("-serial mon:file:/dev/fd/10", 0),
+        ("-chardev pty,id=c,logfile=/dev/fd/1 -serial chardev:c", 1),
+        ("-chardev stdio,id=c,logfile=/proc/self/fd/1 -serial chardev:c", 2),
+    ] {
+        assert_eq!(stand_in(line).channels[0].stdout_copies(), copies, "{line}");
+    }
+    // QEMU opens these itself, and so reaches its own streams.
+    assert!(stand_in("-serial file:/dev/stdout -debugcon file:/dev/stderr").channels.is_empty());
+}
+
+#[test]
 fn parses_socket_forms() {
     let socket = |address, is_server, waits, is_telnet| Socket { address, is_server, waits, is_telnet };
     let tcp = |host: &str| Address::Tcp(host.into(), 44);
@@ -114,6 +128,10 @@ fn rejects_devices_that_would_not_replay() {
         ("-parallel /dev/parport0", "not multiplexed"),
         ("-chardev pty,id=c -device usb-braille,chardev=c", "only on these devices"),
         ("-serial chardev:c", "no character device"),
+        ("-serial mon:file:/dev/stderr", "standard stream"),
+        ("-serial pipe:/dev/stdout", "standard stream"),
+        ("-chardev pty,id=c,logfile=/proc/self/fd/2 -serial chardev:c", "standard stream"),
+        ("-chardev file,id=c,path=/l,input-path=/dev/stdin -serial chardev:c", "standard stream"),
         ("-chardev pty,id=c -serial chardev:c -mon c", "mux=on"),
         ("-nographic -debugcon stdio", "already used by -nographic"),
     ] {
