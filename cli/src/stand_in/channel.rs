@@ -26,7 +26,8 @@ pub enum Message {
     Exit(ExitStatus),
 }
 
-const STDIN_USES: [StdinUse; 3] = [StdinUse::Unused, StdinUse::WithSignals, StdinUse::WithoutSignals];
+const STDIN_USES: [StdinUse; 4] =
+    [StdinUse::Unused, StdinUse::Cooked, StdinUse::WithSignals, StdinUse::WithoutSignals];
 
 impl Message {
     /// Returns the message that makes the front exit with `code`.
@@ -57,7 +58,7 @@ impl Message {
         from.take(u32::from_le_bytes(length).into()).read_to_end(&mut payload)?;
         Ok(match (tag, &payload[..]) {
             (0, _) => Message::RunPlain,
-            (1, &[index @ 0..3]) => Message::Started(STDIN_USES[usize::from(index)]),
+            (1, &[index @ 0..4]) => Message::Started(STDIN_USES[usize::from(index)]),
             (2, _) => Message::Stdout(payload),
             (3, _) => Message::Stderr(payload),
             (4, &[a, b, c, d]) => Message::Exit(ExitStatus::from_raw(i32::from_le_bytes([a, b, c, d]))),

@@ -13,9 +13,11 @@ use heddle_qemu::command::StdinUse;
 use heddle_qemu::query::is_query;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use rustix::termios::tcgetpgrp;
 use std::ffi::OsString;
 use std::io::{BufReader, Write};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -32,6 +34,8 @@ const BUFFER_BYTES_MAX: usize = 256 << 20;
 const WRITE_OVERHEAD_BYTES: usize = 64;
 /// The time that a reader gets to take the remaining output after a signal has ended QEMU.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between checks whether this process has moved to its terminal's foreground.
+const FOREGROUND_POLL: Duration = Duration::from_millis(100);
 
 /// Runs the stand-in. `arguments` are the script's path followed by QEMU's arguments.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> u8 {
@@ -101,9 +105,11 @@ async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Resul
                 Some(Message::RunPlain) => return Ok(signal.map(by_signal)),
                 Some(Message::Exit(status)) => break status,
                 Some(Message::Started(used)) if used != StdinUse::Unused => {
-                    _terminal = RawTerminal::enter(used == StdinUse::WithSignals);
+                    if used != StdinUse::Cooked {
+                        _terminal = RawTerminal::enter(used == StdinUse::WithSignals);
+                    }
                     let socket = socket.clone();
-                    std::thread::spawn(move || forward_stdin(&socket));
+                    std::thread::spawn(move || forward_stdin(&socket, used));
                 }
                 Some(_) => {}
                 None => break signal.map(by_signal).context("the process that records QEMU has died")?,
@@ -165,14 +171,20 @@ fn write_all(stream: BorrowedFd, mut bytes: &[u8]) {
     }
 }
 
-/// Sends standard input, which may be non-blocking, to the recorder until it ends.
-fn forward_stdin(mut socket: &UnixStream) {
+/// Sends standard input, which may be non-blocking, to the recorder, and then passes on its end.
+fn forward_stdin(mut socket: &UnixStream, used: StdinUse) {
     let (stdin, mut buffer) = (std::io::stdin(), [0; 4096]);
     loop {
+        // Reading a terminal from the background stops the process. Plain QEMU reads only when its guest does.
+        while used == StdinUse::Cooked && tcgetpgrp(&stdin).is_ok_and(|group| group != getpgrp()) {
+            std::thread::sleep(FOREGROUND_POLL);
+        }
         match rustix::io::read(&stdin, &mut buffer) {
             Ok(count @ 1..) if socket.write_all(&buffer[..count]).is_ok() => {}
             Err(Errno::AGAIN | Errno::INTR) => drop(poll(&mut [PollFd::new(&stdin, PollFlags::IN)], None)),
-            _ => return,
+            _ => break,
         }
     }
+    // The recorder may have exited already.
+    let _ = socket.shutdown(Shutdown::Write);
 }

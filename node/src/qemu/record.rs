@@ -193,7 +193,8 @@ fn forward_requests(
 ) -> (threads::Receiver<Vec<u8>>, AbortOnDrop) {
     let (sender, receiver) = threads::sync_channel(16);
     let task = tokio::spawn(async move {
-        let typing = async {
+        // This block owns the sender, so that the receiver sees the end of the input.
+        let typing = async move {
             while let Some(data) = input.recv().await {
                 let sender = sender.clone();
                 // Send on a blocking thread, so that a guest that reads no input does not stall other tasks.

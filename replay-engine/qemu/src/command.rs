@@ -16,7 +16,7 @@ mod semihosting;
 mod tables;
 
 pub use console::{
-    Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket,
+    Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket, StdinUse,
     chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
 pub use disks::WritableImage;
@@ -116,18 +116,6 @@ pub struct Plan {
     pub stdin: StdinUse,
     /// The character devices that the node opens in QEMU's place while recording.
     pub channels: Vec<Channel>,
-}
-
-/// The way in which QEMU uses its standard input.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StdinUse {
-    /// QEMU neither reads it nor changes the terminal's settings.
-    #[default]
-    Unused,
-    /// QEMU reads it key by key, but Ctrl-C on a terminal still sends SIGINT.
-    WithSignals,
-    /// QEMU reads it key by key, including Ctrl-C.
-    WithoutSignals,
 }
 
 /// An argument that applies while recording but is not stored in the recording.
@@ -242,7 +230,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     let arguments = &disks::with_drives(arguments);
     let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
     let has_saved_state = arguments.iter().any(|argument| state_options.contains(&argument.as_str()));
-    let mut planner = Planner::new(target, machine_type(arguments), has_saved_state);
+    let mut planner = Planner::new(target, machine::machine_type(arguments), has_saved_state);
     if let Some(argument) = arguments.iter().find(|argument| has_placeholder(argument)) {
         return Ok(refuse(
             argument,
@@ -334,21 +322,6 @@ fn is_known(name: &str) -> bool {
     let tables =
         [&KNOWN[..], &["debugcon", "echr"], &PLAIN, &FILES, &DRIVE_LETTERS, &HOST_ONLY, &everyday::OPTIONS];
     tables.iter().any(|table| table.contains(&name))
-}
-
-/// Finds the machine type before the other options are processed. The type determines a drive's default bus,
-/// and a drive may come before `-machine` on the command line.
-fn machine_type(arguments: &[String]) -> String {
-    let mut machine = String::new();
-    for pair in arguments.windows(2) {
-        if ["-M", "-machine", "--machine"].contains(&pair[0].as_str()) {
-            let properties = pairs(&pair[1]);
-            let named = properties.iter().find(|(key, _)| key == "type").map(|(_, name)| name);
-            let first = properties.first().filter(|(_, value)| value.is_empty()).map(|(name, _)| name);
-            machine = named.or(first).cloned().unwrap_or(machine);
-        }
-    }
-    machine
 }
 
 /// Makes a host path absolute, so that it does not depend on QEMU's working directory.

@@ -78,6 +78,17 @@ fn host_calls_work_while_recording_and_replay_from_the_log() {
     assert_eq!(spans.iter().filter(|span| span["from"] != 0).count(), 3, "{replayed}");
 }
 
+#[test]
+fn guest_sees_the_end_of_its_input() {
+    let Some(workspace) = Workspace::with_guest() else { return skip(&format!("{GCC} is not installed")) };
+    // The guest reads twice before it exits.
+    for command in ["record qemu --timeout 60", "exec --strict"] {
+        let recorded = workspace.run(&format!("{command} -- {MACHINE} -kernel guest.elf"), b"a").expect(7);
+        assert!(recorded.out.contains("typed=00000061\n"), "{command}: {}", recorded.out);
+        workspace.write("input", &vec![b'x'; INPUT_BYTES]);
+    }
+}
+
 /// A worker node records guests of other users, which must not reach its files or run commands on it.
 #[test]
 fn rerun_on_a_node_has_no_host_access() {

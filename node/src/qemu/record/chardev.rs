@@ -18,7 +18,10 @@ use crate::qemu::record::driver::NO_STOP;
 use crate::qemu::record::input::{InputProgress, Pacer};
 use anyhow::{Context, Result};
 use ending::Ending;
-use heddle_qemu::command::{Backend, CONSOLE_FILE, Channel, GATE_FILE, Plan, PortKind, Socket};
+use heddle_qemu::command::{
+    Backend, CONSOLE_FILE, Channel, GATE_FILE, Plan, PortKind, Socket, has_virtio_serial,
+};
+use heddle_qemu::semihosting;
 use host::{Host, open_pipe};
 use mux::Mux;
 use parking_lot::Mutex;
@@ -50,6 +53,8 @@ type Output = Box<dyn FnMut(&[u8]) + Send>;
 /// The opened host sides of a guest's character devices.
 pub(super) struct Chardevs {
     channels: Vec<(Channel, Host, Option<File>)>,
+    /// Whether QEMU's standard input is closed after the end of the user's input.
+    closes_stdin: bool,
 }
 
 impl Chardevs {
@@ -64,7 +69,12 @@ impl Chardevs {
             let host = Host::open(&channel.backend).with_context(context)?;
             channels.push((channel, host, log));
         }
-        Ok(Chardevs { channels })
+        // Only semihosting has a use for the end of the input. A virtio console would show it to the guest as a
+        // disconnection, which QEMU does not log.
+        let is_virtio_on_stdio = has_virtio_serial(&plan.arguments)
+            && Channel::stdio(&plan.arguments).ports.iter().any(|port| port.kind == PortKind::Device);
+        let closes_stdin = semihosting::is_enabled(&plan.arguments) && !is_virtio_on_stdio;
+        Ok(Chardevs { channels, closes_stdin })
     }
 
     /// Returns the lines that QEMU would print to standard error after its name, one for each socket that waits.
@@ -94,10 +104,10 @@ impl Chardevs {
         }
         symlink(QEMU_STDOUT, scratch.join(CONSOLE_FILE)).context("cannot link to QEMU's standard output")?;
         let (qemu_stdin, stdin) = std::io::pipe().context("cannot create a pipe")?;
+        let stdin = Arc::new(File::from(OwnedFd::from(stdin)));
         let shared = Shared {
             ending: Ending::new().context("cannot create a pipe")?,
             pacer: Pacer::new(progress.clone()),
-            stdin: Arc::new(OwnedFd::from(stdin).into()),
             console: Mutex::new(Some(output)),
             logs_devices: OnceLock::new(),
             stop: stop.clone(),
@@ -105,7 +115,7 @@ impl Chardevs {
         let mut relay = Relay { shared: Arc::new(shared), stdio: None, threads: vec![] };
         let mut waiting = vec![];
         for (channel, host, log) in self.channels {
-            let line = relay.add(&channel, host, log, scratch)?;
+            let line = relay.add(&channel, host, log, &stdin, scratch)?;
             waiting.extend(waiting_socket(&channel).map(|_| line.clone()));
             if channel.backend == Backend::Stdio {
                 relay.stdio = Some(line);
@@ -116,9 +126,16 @@ impl Chardevs {
         if !waiting.is_empty() {
             relay.open_gate_when_connected(waiting, scratch)?;
         }
-        let line = relay.stdio.clone();
+        let (line, closes_stdin) = (relay.stdio.clone(), self.closes_stdin);
         // This thread is not joined, because the user's input may stay open after the recording.
-        spawn(move || line.into_iter().for_each(|line| input.iter().for_each(|keys| line.receive(&keys))))?;
+        spawn(move || {
+            let Some(line) = line else { return };
+            input.iter().for_each(|keys| line.receive(&keys));
+            if closes_stdin {
+                // The port that has the first focus is the one on QEMU's standard input.
+                let _ = line.queues[line.focus].send(None);
+            }
+        })?;
         Ok((relay, qemu_stdin.into()))
     }
 }
@@ -135,8 +152,6 @@ pub(super) struct Relay {
 struct Shared {
     ending: Ending,
     pacer: Pacer,
-    /// QEMU's standard input. It stays open, because the user has not necessarily ended the input.
-    stdin: Arc<File>,
     /// The user's standard output, until the recording ends.
     console: Mutex<Option<Output>>,
     /// Whether QEMU logs the input of devices with `chardev=`. This is known once QEMU has started.
@@ -153,14 +168,21 @@ impl Relay {
         Ok(Box::new(move |bytes| line.print(line.focus, bytes)))
     }
 
-    /// Creates the pipes of a channel, and starts the threads that serve them.
-    fn add(&mut self, channel: &Channel, host: Host, log: Option<File>, scratch: &Path) -> Result<Arc<Line>> {
+    /// Creates the pipes of a channel, and starts the threads that serve them. `stdin` is QEMU's standard input.
+    fn add(
+        &mut self,
+        channel: &Channel,
+        host: Host,
+        log: Option<File>,
+        stdin: &Arc<File>,
+        scratch: &Path,
+    ) -> Result<Arc<Line>> {
         let is_stdio = channel.backend == Backend::Stdio;
         let (mut queues, mut outputs) = (vec![], vec![]);
         let mut guest_output = is_stdio.then(|| QEMU_STDOUT.to_string());
         let queued = Arc::new(AtomicUsize::new(0));
         for (index, port) in channel.ports.iter().enumerate() {
-            let mut input = self.shared.stdin.clone();
+            let mut input = stdin.clone();
             if let Some(pipe) = &port.pipe {
                 input = Arc::new(create_pipe(&scratch.join(format!("{pipe}.in")))?);
                 let name = format!("{pipe}.out");
@@ -232,11 +254,17 @@ impl Drop for Relay {
 }
 
 impl Shared {
-    /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`.
-    fn feed(&self, kind: PortKind, queue: &Receiver<Vec<u8>>, pipe: &Arc<File>, queued: &AtomicUsize) {
+    /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`. Returns at the first `None`.
+    fn feed(
+        &self,
+        kind: PortKind,
+        queue: &Receiver<Option<Vec<u8>>>,
+        pipe: &Arc<File>,
+        queued: &AtomicUsize,
+    ) {
         let is_refused = kind == PortKind::Device && !self.logs_devices.wait();
         let mut paced = (kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone()));
-        for (number, bytes) in queue.iter().enumerate() {
+        for (number, bytes) in queue.iter().map_while(std::convert::identity).enumerate() {
             if self.ending.has_ended() {
                 return;
             }
@@ -265,8 +293,8 @@ struct Line {
     mux: Option<Mutex<Mux>>,
     /// The port that has the focus at first.
     focus: usize,
-    /// The input queue of each port.
-    queues: Vec<SyncSender<Vec<u8>>>,
+    /// The input queue of each port. `None` closes the port's pipe.
+    queues: Vec<SyncSender<Option<Vec<u8>>>>,
     /// The number of reads in all queues that have not been delivered yet.
     queued: Arc<AtomicUsize>,
 }
@@ -316,7 +344,7 @@ impl Line {
     fn enqueue(&self, port: usize, bytes: Vec<u8>) {
         self.queued.fetch_add(1, Ordering::Relaxed);
         // Sending fails only after the recording has ended.
-        let _ = self.queues[port].send(bytes);
+        let _ = self.queues[port].send(Some(bytes));
     }
 
     /// Handles output from a port.

@@ -135,6 +135,12 @@ impl PacedPipe<'_> {
     }
 }
 
+impl Drop for PacedPipe<'_> {
+    fn drop(&mut self) {
+        self.pacer.pipes.lock().all.retain(|pipe| !Arc::ptr_eq(pipe, &self.pipe));
+    }
+}
+
 fn unread(pipe: &File) -> u64 {
     rustix::io::ioctl_fionread(pipe).unwrap_or(0)
 }

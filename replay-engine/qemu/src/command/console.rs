@@ -18,12 +18,26 @@ pub use stored::{
 };
 pub(crate) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
 
-use super::{HostArgument, PlanMode, Planner, Refused, StdinUse, refuse};
+use super::{HostArgument, PlanMode, Planner, Refused, refuse};
 use survey::{Chardev, Guest, MONITOR_OPTIONS, Survey};
 
 /// The named pipe in the scratch directory that holds QEMU's startup until the node opens it for reading. The node
 /// does so when every socket with `wait=on` has a client.
 pub const GATE_FILE: &str = "gate";
+
+/// The way in which QEMU uses its standard input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StdinUse {
+    /// QEMU neither reads it nor changes the terminal's settings.
+    #[default]
+    Unused,
+    /// QEMU reads it for a semihosting guest, and does not change the terminal's settings.
+    Cooked,
+    /// QEMU reads it key by key, but Ctrl-C on a terminal still sends SIGINT.
+    WithSignals,
+    /// QEMU reads it key by key, including Ctrl-C.
+    WithoutSignals,
+}
 
 /// A host connection that the node relays while recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +153,13 @@ impl Planner<'_> {
             let checked = self.check(chardev, &mut stdio_user);
             checked.map_err(|refusal| refused.push(refusal)).is_ok()
         });
+        // A daemon has no standard input. A character device on `stdio` overrides this use below.
+        if self.target.mode == PlanMode::StandIn
+            && !self.plan.lifecycle.is_daemon
+            && crate::semihosting::is_enabled(&self.plan.arguments)
+        {
+            self.plan.stdin = StdinUse::Cooked;
+        }
         let console = console_index(&chardevs);
         for (index, chardev) in chardevs.iter().enumerate() {
             if chardev.spec.kind == "stdio" && self.target.mode == PlanMode::StandIn {

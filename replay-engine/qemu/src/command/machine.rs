@@ -193,3 +193,18 @@ pub(crate) fn memory(value: &str) -> Option<u64> {
     };
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
+
+/// Finds the machine type before the other options are processed. The type determines a drive's default bus,
+/// and a drive may come before `-machine` on the command line.
+pub(super) fn machine_type(arguments: &[String]) -> String {
+    let mut machine = String::new();
+    for pair in arguments.windows(2) {
+        if ["-M", "-machine", "--machine"].contains(&pair[0].as_str()) {
+            let properties = pairs(&pair[1]);
+            let named = properties.iter().find(|(key, _)| key == "type").map(|(_, name)| name);
+            let first = properties.first().filter(|(_, value)| value.is_empty()).map(|(name, _)| name);
+            machine = named.or(first).cloned().unwrap_or(machine);
+        }
+    }
+    machine
+}

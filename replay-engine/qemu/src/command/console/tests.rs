@@ -28,6 +28,9 @@ fn stand_in_uses_standard_input_as_qemu_does() {
         ("-nographic -nodefaults", StdinUse::Unused, None, &[]),
         ("-nographic -serial mon:stdio", StdinUse::WithoutSignals, Some(1), &[Hmp, Board]),
         ("-serial stdio", StdinUse::WithSignals, None, &[Board]),
+        ("-semihosting", StdinUse::Cooked, None, &[]),
+        ("-semihosting -daemonize", StdinUse::Unused, None, &[]),
+        ("-semihosting -serial stdio", StdinUse::WithSignals, None, &[Board]),
         ("-qmp stdio", StdinUse::WithSignals, None, &[Qmp]),
         (
             "-chardev stdio,id=c,mux=on -serial chardev:c -mon c",
