@@ -105,12 +105,13 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
         chardevs_to_register(&spec.arguments).is_empty(),
         "the recording has a device with chardev=, whose events plain QEMU cannot replay; run `heddle export` without --qemu-log"
     );
+    ensure!(
+        !heddle_qemu::semihosting::is_enabled(&spec.arguments),
+        "the recording uses semihosting, so plain QEMU would repeat the guest's file writes and commands on this host; run `heddle export` without --qemu-log"
+    );
     let dialect = dialect_for_version(&spec.version)?;
     let (mut log, mut icount) = (header(dialect).to_vec(), 0);
-    // Plain QEMU does not know the tap's semihosting records, and makes the calls again instead.
-    let is_qemus = |event: &&Event| heddle_qemu::semihosting::HostCall::from_event(&event.body).is_none();
-    let events: Vec<Event> = events.iter().filter(is_qemus).cloned().collect();
-    encode(&mut log, &mut icount, &events).context("cannot encode the events as a QEMU log")?;
+    encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;
     Ok(log)
 }
 

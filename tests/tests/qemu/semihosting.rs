@@ -114,4 +114,6 @@ fn cortex_m_guest_prints_and_exits() {
                 -semihosting-config enable=on,target=native -kernel m.bin";
     assert!(workspace.run(line, b"").expect(0).err.contains("hello"));
     assert!(workspace.run("replay m --console", b"").expect(0).out.contains("hello\n"));
+    assert!(workspace.run("export m --qemu-log log", b"").err.contains("uses semihosting"));
+    assert_eq!(workspace.take("log"), None);
 }
