@@ -6,8 +6,10 @@ use anyhow::{Context, Result};
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
 use heddle_proto::run::Cue;
 use heddle_proto::{AsyncEvent, Body, ClockKind, Event, QemuEvent, RecordingId, Role};
+use heddle_qemu::semihosting::{HostCall, input_bytes};
 use heddle_store::StoreClient;
 use heddle_store::log::LogReader;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Inputs to QEMU that are fewer instructions apart than this belong to the same line.
@@ -34,6 +36,8 @@ pub struct Transcript {
     pub icounts: Vec<u64>,
     /// Each console input, with its icount.
     pub inputs: Vec<(u64, Vec<u8>)>,
+    /// QEMU's numbers of the character devices that received input.
+    pub input_devices: BTreeSet<u8>,
     /// The final icount.
     pub instructions: u64,
     /// The approximate real time that the run took.
@@ -62,13 +66,20 @@ impl Transcript {
         if self.trap_loop.push(&event) {
             self.end = End::Failed;
         }
+        if let Some(HostCall::Print(bytes)) = HostCall::from_event(&event.body) {
+            self.add_output(event.icount, bytes as usize);
+        }
+        if let Some(data) = input_bytes(&event.body).filter(|data| !data.is_empty()) {
+            self.inputs.push((event.icount, data.to_vec()));
+        }
         match event.body {
-            Body::Async(AsyncEvent::Char { data }) | Body::Qemu(QemuEvent::CharRead { data, .. }) => {
+            Body::Async(AsyncEvent::Char { data }) => self.inputs.push((event.icount, data)),
+            Body::Qemu(QemuEvent::CharRead { device, data }) => {
+                self.input_devices.insert(device);
                 self.inputs.push((event.icount, data));
             }
             Body::Qemu(QemuEvent::CharWrite { written, .. }) => {
-                let count = (COMPARED_BYTES_MAX - self.icounts.len()).min(written as usize);
-                self.icounts.extend(std::iter::repeat_n(event.icount, count));
+                self.add_output(event.icount, written as usize)
             }
             Body::Clock { clock: ClockKind::VirtualRt, value } => {
                 self.duration = self.duration.max(Duration::from_nanos(value.max(0) as u64));
@@ -87,6 +98,11 @@ impl Transcript {
             }
             _ => {}
         }
+    }
+
+    fn add_output(&mut self, icount: u64, bytes: usize) {
+        let count = (COMPARED_BYTES_MAX - self.icounts.len()).min(bytes);
+        self.icounts.extend(std::iter::repeat_n(icount, count));
     }
 
     /// Adds the console output. If `icounts` is empty, the icounts come from the log, as they do for QEMU.
@@ -182,6 +198,24 @@ mod tests {
     fn joins_the_keys_of_a_line() {
         let lines = transcript(&[(1000, "a"), (2000, "b"), (3000, "\n"), (3001, "c")]).input_lines();
         assert_eq!(lines, [(1000, b"ab\n".to_vec()), (3001, b"c".to_vec())]);
+    }
+
+    #[test]
+    fn includes_semihosting_output_and_input() {
+        let mut transcript = Transcript::default();
+        // A print of two bytes, a read of standard input, the end of that input, and a read of a file.
+        for (icount, call, result, read) in
+            [(1, 2u8, 2i64, ""), (2, 3, 1, "a"), (3, 3, 0, ""), (4, 6, 1, "f")]
+        {
+            let mut data = vec![call, 0];
+            data.extend(result.to_be_bytes());
+            data.extend([2u8, 1, 2]);
+            data.extend(read.bytes());
+            let body = Body::Qemu(QemuEvent::Random { result: u32::from_be_bytes(*b"HDLS"), data });
+            transcript.push(Event { icount, role: Role::Vcpu, body });
+        }
+        assert_eq!(transcript.icounts, [1, 1]);
+        assert_eq!(transcript.inputs, [(2, b"a".to_vec())]);
     }
 
     #[test]

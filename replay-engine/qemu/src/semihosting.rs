@@ -49,3 +49,10 @@ impl HostCall {
         })
     }
 }
+
+/// Returns the bytes that the guest read, if the event records a read from standard input.
+pub fn input_bytes(body: &Body) -> Option<&[u8]> {
+    let Body::Qemu(QemuEvent::Random { result: MAGIC, data }) = body else { return None };
+    let (&[call, .., handles], rest) = data.split_first_chunk::<11>()?;
+    rest.get(usize::from(handles)..).filter(|_| call == INPUT)
+}
