@@ -46,7 +46,7 @@ pub(super) async fn request(
     is_first: bool,
     format: Format,
 ) -> Result<QemuRequest> {
-    let is_first = is_first && !command.common.quiet;
+    let (is_first_run, is_first) = (is_first, is_first && !command.common.quiet);
     let prints_notes = is_first && !output::is_machine_readable(format);
     let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
@@ -77,6 +77,13 @@ pub(super) async fn request(
             "heddle: --until, --prompt, --fail-on and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
+    // A missed failure message makes the run pass, so this warning appears in every output format, and with --quiet.
+    if is_first_run && needs_console && !common.on_cluster && prints_on_stderr(&planned.plan.arguments) {
+        eprintln!(
+            "heddle: warning: --until, --prompt, --fail-on and --stall do not see the semihosting output that QEMU \
+             prints on standard error; use --on-cluster, or name a chardev on stdio in -semihosting-config chardev=ID"
+        );
+    }
     // The runs of a series would mix their messages, so only the JSON output has those of a failed run.
     let stderr =
         std::io::stderr().as_fd().try_clone_to_owned().ok().filter(|_| common.repeat.repeat.is_none());
@@ -93,6 +100,11 @@ pub(super) async fn request(
         caller: Caller { stderr: stderr.map(Into::into), ..Caller::default() },
         writes_back: command.write_back,
     })
+}
+
+/// Returns whether QEMU prints `SYS_WRITEC` and `SYS_WRITE0` on its standard error, given the recorded `arguments`.
+fn prints_on_stderr(arguments: &[String]) -> bool {
+    arguments.windows(2).any(|pair| pair[0] == "-semihosting-config" && !pair[1].contains(",chardev="))
 }
 
 /// Tells the user about the guest's disk writes that are not in the images.
