@@ -237,7 +237,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             "it contains {file:, {disk: or {scratch}, which heddle reserves as placeholders",
         )?);
     }
-    let (mut refused, has_monitor) = (vec![], lifecycle::has_monitor(arguments));
+    let mut refused = vec![];
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
@@ -256,7 +256,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             );
             continue;
         }
-        if planner.lifecycle_option(name, has_monitor, || arguments.next()) {
+        if planner.lifecycle_option(name, || arguments.next()) {
             continue;
         }
         planner.has_snapshot_flag |= name == "snapshot";

@@ -52,10 +52,13 @@ pub(super) const DROPPED: [(&str, &str); 4] = [
 /// Host-only options, which apply while recording but not in a replay.
 pub(super) const HOST_ONLY: [&str; 10] =
     ["L", "d", "dfilter", "D", "pidfile", "qmp", "qmp-pretty", "mon", "vnc", "msg"];
+/// The reason for rejecting `-S`.
+pub(super) const NO_MONITOR: &str =
+    "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait";
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
 pub(super) const REFUSED: [(&str, bool, &str); 13] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),
-    ("S", false, "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait"),
+    ("S", false, NO_MONITOR),
     ("s", false, "use heddle debug to attach a debugger to a replay"),
     ("gdb", true, "use heddle debug to attach a debugger to a replay"),
     ("blockdev", true, "specify the disk with -drive file=FILE,if=none,id=ID"),

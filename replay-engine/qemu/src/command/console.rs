@@ -153,6 +153,7 @@ impl Planner<'_> {
             let checked = self.check(chardev, &mut stdio_user);
             checked.map_err(|refusal| refused.push(refusal)).is_ok()
         });
+        refused.extend(self.check_paused_start(chardevs.iter().any(takes_commands)).err());
         // A daemon has no standard input. A character device on `stdio` overrides this use below.
         if self.target.mode == PlanMode::StandIn
             && !self.plan.lifecycle.is_daemon
@@ -433,6 +434,13 @@ fn relayed_backend(chardev: &Chardev) -> Option<&Backend> {
 
 fn has_input(backend: &Backend) -> bool {
     !matches!(backend, Backend::Null | Backend::File(_, None))
+}
+
+/// Returns whether the user of `heddle record` can send commands to a monitor on this character device.
+fn takes_commands(chardev: &Chardev) -> bool {
+    !chardev.monitors.is_empty()
+        && !["stdio", "vc", "none"].contains(&chardev.spec.kind.as_str())
+        && chardev.spec.backend.as_ref().is_none_or(has_input)
 }
 
 /// Returns the index of the character device that a replay shows, and to which a rerun sends its input.

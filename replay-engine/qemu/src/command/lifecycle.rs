@@ -1,6 +1,7 @@
 //! Handles the options that control the QEMU process instead of the machine.
 
-use super::{PlanMode, Planner};
+use super::{PlanMode, Planner, Refused, refuse};
+use crate::options::NO_MONITOR;
 use std::path::PathBuf;
 
 /// The way in which the QEMU process starts and ends. None of this is stored in the recording.
@@ -18,27 +19,19 @@ pub struct Lifecycle {
     pub pid_file: Option<PathBuf>,
 }
 
-/// Returns whether a command line has a monitor through which a user can start a paused guest.
-pub(super) fn has_monitor(arguments: &[String]) -> bool {
-    arguments.windows(2).any(|pair| {
-        ["qmp", "qmp-pretty", "mon", "monitor"].contains(&pair[0].trim_start_matches('-'))
-            && !["none", "null", "stdio", "vc"].contains(&pair[1].as_str())
-    })
-}
-
 impl Planner<'_> {
     /// Handles the option `name` if it controls the process, and returns whether it did. `value` takes the option's
     /// value from the command line.
     pub(super) fn lifecycle_option<'a>(
         &mut self,
         name: &str,
-        has_monitor: bool,
         value: impl FnOnce() -> Option<&'a String>,
     ) -> bool {
         let lifecycle = &mut self.plan.lifecycle;
         match (name, self.target.mode) {
-            ("S", PlanMode::StandIn) => lifecycle.starts_paused = true,
-            ("S", PlanMode::Adaptive | PlanMode::Strict) if has_monitor => lifecycle.starts_paused = true,
+            ("S", PlanMode::StandIn | PlanMode::Adaptive | PlanMode::Strict) => {
+                lifecycle.starts_paused = true
+            }
             ("no-shutdown", PlanMode::StandIn) => lifecycle.outlives_guest = true,
             ("daemonize", PlanMode::StandIn) => lifecycle.is_daemon = true,
             ("pidfile", PlanMode::StandIn) => {
@@ -50,5 +43,13 @@ impl Planner<'_> {
             _ => return false,
         }
         true
+    }
+
+    /// Rejects `-S` unless a monitor can start the guest. A stand-in waits for ever in that case, as QEMU does.
+    pub(super) fn check_paused_start(&self, has_monitor: bool) -> Result<(), Refused> {
+        if self.plan.lifecycle.starts_paused && !has_monitor && self.target.mode != PlanMode::StandIn {
+            return refuse("-S", NO_MONITOR);
+        }
+        Ok(())
     }
 }

@@ -58,6 +58,20 @@ fn record_has_no_escape_keys_on_the_terminal() {
 }
 
 #[test]
+fn paused_start_needs_a_monitor_that_takes_commands() {
+    for (line, is_accepted) in [
+        ("-S", false),
+        ("-S -monitor mon:stdio", false),
+        ("-S -monitor file:/l", false),
+        ("-S -chardev stdio,id=c,mux=on -serial chardev:c -mon c", false),
+        ("-S -serial mon:unix:s,server,nowait", true),
+        ("-S -qmp unix:s,server,nowait", true),
+    ] {
+        assert_eq!(plan_in(PlanMode::Adaptive, line).is_ok(), is_accepted, "{line}");
+    }
+}
+
+#[test]
 fn stores_no_host_connection() {
     for (line, stored, live) in [
         ("-serial mon:pipe:p", "-serial stdio", "-serial pipe:port1"),
