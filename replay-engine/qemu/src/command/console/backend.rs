@@ -1,6 +1,7 @@
 //! Parses the host side of a character device, from `-chardev` or from a short form such as `tcp::4444,server`.
 
 use crate::command::{absolute, join, pairs, take};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 /// A host connection that the node can open in QEMU's place.
@@ -141,20 +142,32 @@ impl Spec {
 }
 
 fn take_socket(properties: &mut Vec<(String, String)>) -> Option<Socket> {
+    let is_server = take_flag(properties, "server").unwrap_or(false);
     let address = match take(properties, "path") {
         Some(path) => Address::Unix(path.into()),
         None => {
             // With port 0, the user asks QEMU's monitor for the port that it chose.
             let port = take(properties, "port")?.parse().ok().filter(|port| *port != 0)?;
-            Address::Tcp(take(properties, "host")?, port)
+            Address::Tcp(take_host(properties, is_server)?, port)
         }
     };
     // The node always disables Nagle's algorithm.
     take_flag(properties, "nodelay");
     take_flag(properties, "delay");
-    let is_server = take_flag(properties, "server").unwrap_or(false);
     let waits = is_server && take_flag(properties, "wait").unwrap_or(true);
     Some(Socket { address, is_server, waits, is_telnet: take_flag(properties, "telnet").unwrap_or(false) })
+}
+
+/// Removes the host of a TCP socket, and applies `ipv4=on` to it. Returns `None` if only QEMU can choose the address.
+fn take_host(properties: &mut Vec<(String, String)>, is_server: bool) -> Option<String> {
+    let host = take(properties, "host")?;
+    match (take_flag(properties, "ipv4"), take_flag(properties, "ipv6")) {
+        (None, None) => Some(host),
+        (Some(false), _) | (_, Some(true)) => None,
+        _ if host.is_empty() && is_server => Some(Ipv4Addr::UNSPECIFIED.to_string()),
+        _ if host.is_empty() || host == "localhost" => Some(Ipv4Addr::LOCALHOST.to_string()),
+        _ => host.parse::<Ipv4Addr>().is_ok().then_some(host),
+    }
 }
 
 fn take_file(properties: &mut Vec<(String, String)>, path: &str, append: &str) -> Option<OutputFile> {
