@@ -22,7 +22,7 @@ use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
-use heddle_proto::run::{ConsoleComparison, FailureKind, Recorded, RunDetails, RunOptions, RunPlan};
+use heddle_proto::run::{ConsoleComparison, FailureKind, Recorded, RunDetails, RunOptions, RunPlan, Typed};
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
 use original::Original;
@@ -58,6 +58,13 @@ pub async fn run(
         0 => None,
         _ => Some(Original::load(source, &stored, &mut options, &control).await?),
     };
+    let ports = original.as_ref().map_or(0, |original| original.transcript.input_devices.len());
+    ensure!(
+        ports <= 1 || !matches!(plan.guest.typed, Typed::AsRecorded),
+        "cannot repeat the input of recording {}: its guest received input on {ports} ports, and a rerun can send \
+         input only to the console; record the guest again instead",
+        source.manifest.id.short()
+    );
     if plan.fail_on_diff {
         ensure_comparable(source, original.as_ref()).context("cannot apply --fail-on-diff")?;
     }

@@ -5,7 +5,7 @@ use super::transcript::{End, Transcript};
 use crate::backend::{JOB, Recording};
 use crate::control::Control;
 use crate::input_script::Script;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use heddle_proto::run::{Cue, FAILURES, RunOptions, SERIES};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
@@ -41,13 +41,6 @@ impl Original {
     ) -> Result<Original> {
         let manifest = &recording.manifest;
         let mut transcript = Transcript::read(&recording.context.store, manifest.id).await?;
-        ensure!(
-            transcript.input_devices.len() <= 1,
-            "cannot rerun recording {}: its guest received input on {} ports, and a rerun can send input only to \
-             the console; record the guest again instead",
-            manifest.id.short(),
-            transcript.input_devices.len()
-        );
         // In QEMU's log, a signal that ended QEMU looks the same as a guest that used an exit device.
         if stored.was_interrupted && transcript.end == End::ByGuest {
             transcript.end = End::Stopped;
