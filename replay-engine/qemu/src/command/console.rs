@@ -62,7 +62,13 @@ impl Channel {
     /// Returns the channel that connects the user directly to the standard input and output of a QEMU that runs
     /// with the recorded `arguments`.
     pub fn stdio(arguments: &[String]) -> Channel {
-        let kind = if stored::is_device_on_stdio(arguments) { PortKind::Device } else { PortKind::Board };
+        let kind = if stored::is_device_on_stdio(arguments) {
+            PortKind::Device
+        } else if crate::semihosting::is_enabled(arguments) && !is_console_on_stdio(arguments) {
+            PortKind::Semihosting
+        } else {
+            PortKind::Board
+        };
         Channel {
             label: "stdio".into(),
             option: "stdio".into(),
@@ -103,6 +109,8 @@ pub enum PortKind {
     Board,
     /// A device with `chardev=`, whose input QEMU logs only if the tap has registered it.
     Device,
+    /// The guest's semihosting reads of standard input. They lose nothing, so the input needs no pacing.
+    Semihosting,
     /// The human monitor.
     Hmp,
     /// A QMP monitor.
