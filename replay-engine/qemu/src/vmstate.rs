@@ -46,7 +46,7 @@ const NAMES_BYTES_MAX: usize = 256 << 20;
 
 /// The fields that legitimately differ between a recording and its replay at the same position, each with the
 /// reason. The digest covers all other fields.
-pub const EXCLUDED_FIELDS: [(&str, &str); 12] = [
+pub const EXCLUDED_FIELDS: [(&str, &str); 13] = [
     ("replay/cached_clock", "the last clock value read from the log, which only a replay sets"),
     ("replay/data_kind", "QEMU reads ahead in the log during a replay"),
     ("replay/instruction_count", "QEMU reads ahead in the log during a replay"),
@@ -59,6 +59,10 @@ pub const EXCLUDED_FIELDS: [(&str, &str); 12] = [
     ("slirp/", "host-side network state, which differs because a replay drops outgoing packets"),
     ("ide/bmdma/migration_retry_", "set when a state is loaded, and used only to retry a disk request"),
     ("pl110/invalidate", "set when a state is loaded, to redraw the host's window"),
+    (
+        "cpu/env.exception.syndrome",
+        "scratch space on Arm, which QEMU also writes when it translates code again",
+    ),
 ];
 
 /// The codes that identify the END record (`PARKED`) and clock reads (`CLOCKS`) in QEMU's log.
@@ -72,7 +76,7 @@ const AWAKE: [u8; 8] = [0; 8];
 /// Describes the state that a digest covers. This text is stored in verdicts.
 pub const COVERAGE: &str = "ram by page, all fields of all devices and vcpus in the VM state but: \
      replay look-ahead and cached clocks, host time offsets, run state, ide migration_retry, the \
-     host's side of user networking and of a pl110 display";
+     host's side of user networking and of a pl110 display, an Arm CPU's scratch copy of a syndrome";
 
 /// An error from parsing or assembling a VM state.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
