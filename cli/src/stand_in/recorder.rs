@@ -249,6 +249,7 @@ impl Recorder {
             writes_back: true,
             caller: Caller {
                 stderr: Some(OwnedFd::from(stderr).into()),
+                is_stderr_console: false,
                 signal: self.signal.clone(),
                 on_ready: Some(Box::new(on_ready)),
                 on_exit: Some(Box::new(on_exit)),

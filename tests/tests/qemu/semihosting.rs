@@ -110,10 +110,10 @@ fn cortex_m_guest_prints_and_exits() {
         "m.bin",
         b"\x00\x20\x00\x20\x09\0\0\0\x04\x20\x03\xa1\xab\xbe\x18\x20\x00\x49\xab\xbe\x26\x00\x02\x00hello\n\0\0",
     );
-    let line = "record qemu --name m --fail-on FAIL -- qemu-system-arm -M lm3s6965evb -nographic \
+    let line = "record qemu --name m -- qemu-system-arm -M lm3s6965evb -nographic \
                 -semihosting-config enable=on,target=native -kernel m.bin";
-    let printed = workspace.run(line, b"").expect(0).err;
-    assert!(printed.contains("hello") && printed.contains("do not see the semihosting output"), "{printed}");
+    workspace.run(&line.replace("--name m", "--fail-on hello"), b"").expect(1);
+    assert!(workspace.run(line, b"").expect(0).err.contains("hello"));
     assert!(workspace.run("replay m --console", b"").expect(0).out.contains("hello\n"));
     assert!(workspace.run("export m --qemu-log log", b"").err.contains("uses semihosting"));
     assert_eq!(workspace.take("log"), None);

@@ -46,7 +46,7 @@ pub(super) async fn request(
     is_first: bool,
     format: Format,
 ) -> Result<QemuRequest> {
-    let (is_first_run, is_first) = (is_first, is_first && !command.common.quiet);
+    let is_first = is_first && !command.common.quiet;
     let prints_notes = is_first && !output::is_machine_readable(format);
     let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
@@ -77,13 +77,9 @@ pub(super) async fn request(
             "heddle: --until, --prompt, --fail-on and --stall see only the output on this terminal; add `-serial stdio` to the QEMU command line"
         );
     }
-    // A missed failure message makes the run pass, so this warning appears in every output format, and with --quiet.
-    if is_first_run && needs_console && !common.on_cluster && prints_on_stderr(&planned.plan.arguments) {
-        eprintln!(
-            "heddle: warning: --until, --prompt, --fail-on and --stall do not see the semihosting output that QEMU \
-             prints on standard error; use --on-cluster, or name a chardev on stdio in -semihosting-config chardev=ID"
-        );
-    }
+    // The conditions would otherwise miss a failure message. Every run of a series has conditions.
+    let is_stderr_console =
+        (needs_console || common.repeat.repeat.is_some()) && prints_on_stderr(&planned.plan.arguments);
     // The runs of a series would mix their messages, so only the JSON output has those of a failed run.
     let stderr =
         std::io::stderr().as_fd().try_clone_to_owned().ok().filter(|_| common.repeat.repeat.is_none());
@@ -97,7 +93,7 @@ pub(super) async fn request(
         outbox_dir,
         outbox_bytes: command.common.outbox_bytes,
         is_foreign: false,
-        caller: Caller { stderr: stderr.map(Into::into), ..Caller::default() },
+        caller: Caller { stderr: stderr.map(Into::into), is_stderr_console, ..Caller::default() },
         writes_back: command.write_back,
     })
 }

@@ -10,6 +10,8 @@ use std::sync::{Arc, OnceLock};
 pub struct Caller {
     /// QEMU's standard error. With `None`, its end is returned with the finished recording.
     pub stderr: Option<File>,
+    /// Whether QEMU's standard error goes to the console instead, because the guest prints there.
+    pub is_stderr_console: bool,
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
     /// Called when QEMU has created the machine and its sockets.

@@ -57,12 +57,17 @@ impl Run {
             &driver.input_progress,
             &driver.stop,
         )?;
+        let (mut console, stdout) = std::io::pipe().context("cannot create a pipe")?;
+        let stderr = match caller.is_stderr_console {
+            true => Some(stdout.try_clone().context("cannot duplicate a pipe")?.into()),
+            false => caller.stderr.map(Stdio::from),
+        };
         let launch = Launch {
             ring: self.ring.clone(),
             sandbox,
             stdin,
-            stdout: Stdio::piped(),
-            stderr: caller.stderr.map(Stdio::from),
+            stdout: stdout.into(),
+            stderr,
             is_stopped: plan.lifecycle.starts_paused,
             ..build.launch_for_recording(&live, &scratch)?
         };
@@ -74,21 +79,17 @@ impl Run {
             let _ = std::fs::remove_file(&self.ring);
         }
         let mut output = relay.attach(&process)?;
-        let printer = process.take_stdout().map(|mut stdout| {
-            std::thread::spawn(move || {
-                let mut buffer = vec![0; CONSOLE_BYTES];
-                while let Ok(read @ 1..) = stdout.read(&mut buffer) {
-                    output(&buffer[..read]);
-                }
-            })
+        let printer = std::thread::spawn(move || {
+            let mut buffer = vec![0; CONSOLE_BYTES];
+            while let Ok(read @ 1..) = console.read(&mut buffer) {
+                output(&buffer[..read]);
+            }
         });
         driver.watermarks.is_running.store(true, Ordering::Relaxed);
         let ran = driver.run(&mut process, &scratch, || caller.on_ready.into_iter().for_each(|call| call()));
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
         process.kill();
-        if let Some(printer) = printer {
-            let _ = printer.join();
-        }
+        let _ = printer.join();
         drop(relay);
         let disk_writes = match self.write_back {
             // With `-loadvm`, write-back reverts the image, which plain QEMU does only if the guest starts.
