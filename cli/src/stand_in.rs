@@ -13,6 +13,7 @@ mod channel;
 pub mod front;
 mod link;
 mod naming;
+mod pending_writes;
 mod pid_file;
 pub mod recorder;
 pub mod report;

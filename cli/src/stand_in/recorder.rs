@@ -4,6 +4,7 @@
 use super::channel::Message;
 use super::link::Link;
 use super::naming;
+use super::pending_writes;
 use super::pid_file::PidFile;
 use super::report::{Reporter, State};
 use super::script::Script;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 use std::ffi::OsString;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -54,6 +56,8 @@ struct Recorder {
     /// The signal that ends the guest, once one has arrived.
     signal: Arc<OnceLock<Signal>>,
     pid_file: Mutex<Option<PidFile>>,
+    /// The announcement of disk writes, from the signal until they are done.
+    pending_writes: Mutex<Option<File>>,
     /// The thread that passes on QEMU's standard error.
     stderr: Mutex<Option<JoinHandle<String>>>,
     /// The end of QEMU, until it has been passed on to the front.
@@ -74,6 +78,7 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
         link: Link::open()?,
         signal: Arc::default(),
         pid_file: Mutex::default(),
+        pending_writes: Mutex::default(),
         stderr: Mutex::default(),
         exit: Mutex::default(),
         script,
@@ -105,8 +110,12 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
 impl Recorder {
     async fn plan(&self, arguments: &[String]) -> Result<Planned> {
         let command = [&[self.script.qemu.display().to_string()], arguments].concat();
-        let planned =
-            tokio::task::spawn_blocking(move || record::plan(&command, true, PlanMode::StandIn)).await??;
+        let run_dir = self.script.run_dir.clone();
+        let planning = move || {
+            pending_writes::wait(run_dir.as_deref());
+            record::plan(&command, true, PlanMode::StandIn)
+        };
+        let planned = tokio::task::spawn_blocking(planning).await??;
         let plan = &planned.plan;
         ensure!(
             !plan.lifecycle.is_daemon || plan.stdin == StdinUse::Unused,
@@ -148,6 +157,7 @@ impl Recorder {
         signals: &mut Signals,
     ) -> Result<()> {
         let (stdin, (stop_sender, stop)) = (planned.plan.stdin, mpsc::unbounded_channel());
+        let has_images = !planned.plan.writable_images.is_empty();
         let (request, link) = (self.request(cluster, planned, arguments)?, self.link.clone());
         let output = Box::new(move |bytes: &[u8]| {
             link.start(stdin);
@@ -177,6 +187,9 @@ impl Recorder {
                     None => return self.abort(signal),
                     Some(_) if self.signal.set(signal).is_ok() => {
                         self.reporter.update(|report| report.guest.state = State::Ending);
+                        if has_images && watermarks.is_running.load(Ordering::Relaxed) {
+                            *self.pending_writes.lock() = pending_writes::announce(self.script.run_dir.as_deref());
+                        }
                         let _ = stop_sender.send(128 + signal.as_raw() as u16);
                     }
                     Some(_) => {}
@@ -227,6 +240,7 @@ impl Recorder {
                 return;
             }
             recorder.link.start(stdin);
+            recorder.pending_writes.lock().take();
             recorder.finish_stderr();
             close_inherited_files();
             recorder.reporter.update(|report| report.guest.state = State::Ending);

@@ -124,11 +124,15 @@ pub fn read(path: &Path) -> (Report, bool) {
     }
 }
 
-/// Opens the log of a run, or the one in the user's state directory.
-pub fn open_log(run_dir: Option<&Path>) -> Option<File> {
+/// Returns the directory that stand-ins share: that of their run, or else the user's state directory.
+pub fn directory(run_dir: Option<&Path>) -> Option<PathBuf> {
     let dir = run_dir.map(PathBuf::from).or_else(|| heddle_dir(BaseDir::State))?;
-    heddle_link::private::private_dir(&dir, false).ok()?;
-    let file = File::options().create(true).append(true).open(dir.join(LOG)).ok()?;
+    heddle_link::private::private_dir(&dir, false).ok().map(|()| dir)
+}
+
+/// Opens the log in that directory.
+pub fn open_log(run_dir: Option<&Path>) -> Option<File> {
+    let file = File::options().create(true).append(true).open(directory(run_dir)?.join(LOG)).ok()?;
     if file.metadata().ok()?.len() > LOG_BYTES_MAX {
         file.set_len(0).ok()?;
     }

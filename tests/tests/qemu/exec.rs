@@ -214,3 +214,14 @@ fn record_passes_on_queries_and_all_of_standard_error() {
     let log = record("-kernel exits.elf -d in_asm").expect(33).err;
     assert!(log.len() > 64 << 10 && log.lines().rev().take(9).any(|line| line.contains("0xf4")));
 }
+
+#[test]
+fn next_guest_waits_for_the_image_of_a_killed_one() {
+    let suite = Suite::new();
+    let script = "mkfifo console; truncate -s 1M disk.img; for n in 1 2 3; do
+        $QEMU -serial stdio -kernel halts.elf -drive file=disk.img,format=raw > console &
+        read line < console || exit 9; kill -KILL $!; wait $!
+    done; true";
+    suite.exec("--strict", script).expect(0);
+    assert_eq!(suite.recordings(), ["halts sealed", "halts-2 sealed", "halts-3 sealed"]);
+}
