@@ -29,7 +29,7 @@ const COARSE_GRANULARITY: Duration = Duration::from_secs(3);
 
 /// Identifies a file and the state of its contents. Timestamps are in seconds and nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileVersion {
+pub(crate) struct FileVersion {
     device: u64,
     inode: u64,
     bytes: u64,
@@ -59,6 +59,11 @@ impl FileVersion {
     /// Returns whether the file was written after `earlier`. Renaming or deleting it does not count.
     pub(super) fn is_modified_since(&self, earlier: &FileVersion) -> bool {
         (self.bytes, self.modified) != (earlier.bytes, earlier.modified)
+    }
+
+    /// Returns whether `other` differs from this version at most in the time of its last status change.
+    pub(crate) fn equals_except_status(&self, other: &FileVersion) -> bool {
+        FileVersion { changed: other.changed, ..*self } == *other
     }
 
     /// Waits until any further write would give the file another timestamp. Returns false, without waiting,

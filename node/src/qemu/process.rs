@@ -428,11 +428,6 @@ impl Process {
         Some(read_stat(Path::new(&format!("/proc/{}", self.child.id())))?.cpu.as_secs_f64())
     }
 
-    /// Takes QEMU's standard output, if it is a pipe.
-    pub fn take_stdout(&mut self) -> Option<std::process::ChildStdout> {
-        self.child.stdout.take()
-    }
-
     /// Pauses a guest that is being recorded, in a way that keeps the log replayable.
     ///
     /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. One of them

@@ -1,42 +1,19 @@
 //! Converts each disk into one self-contained image before recording. This applies to disks with backing
 //! files, host directories (`fat:`), and disks that start from an internal snapshot.
 
+use crate::disk_image::FileVersion;
 use crate::input_file;
 use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
 use heddle_qemu::command::Disk;
-use serde::{Deserialize, Serialize};
-use std::fs::{File, Metadata};
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The prefix with which QEMU presents a host directory as a FAT disk.
 const DIRECTORY: &str = "fat:";
-
-/// The metadata that shows whether a file has been changed or replaced.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileVersion {
-    device: u64,
-    inode: u64,
-    bytes: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
-}
-
-impl FileVersion {
-    pub(super) fn of(metadata: &Metadata) -> FileVersion {
-        FileVersion {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            bytes: metadata.len(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
-}
 
 /// Returns the version of the image from which the flattened image `flat` was made.
 pub(super) fn source_version(flat: &Path) -> Result<FileVersion> {
@@ -100,7 +77,7 @@ pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Tem
         };
         let flat = disk_dir.join(name);
         if let Ok(metadata) = disk.path.metadata() {
-            std::fs::write(source_version_path(&flat), serde_json::to_vec(&FileVersion::of(&metadata))?)
+            std::fs::write(source_version_path(&flat), serde_json::to_vec(&FileVersion::from(&metadata))?)
                 .context("cannot write to the directory for disks")?;
         }
         let mut convert = Command::new("qemu-img");

@@ -12,13 +12,14 @@ mod raw;
 pub use pending::PendingWriteBack;
 
 use crate::delivery::DiskWrites;
-use crate::qemu::record::flatten::{FileVersion, source_version};
+use crate::disk_image::FileVersion;
+use crate::qemu::record::flatten::source_version;
 use crate::qemu::record::image_format::has_signature;
 use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_qemu::command::{Plan, WritableImage};
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -55,6 +56,8 @@ struct Image {
     is_qcow2: bool,
     /// The version of the file on which the overlay is based.
     version: FileVersion,
+    /// The file's metadata at that time.
+    metadata: Metadata,
 }
 
 impl WriteBack {
@@ -134,7 +137,8 @@ impl Image {
         ensure!(!is_directory && path.metadata()?.is_file(), "the image is not a regular file");
         let file = File::options().read(true).write(true).open(&path)?;
         take_lock(settings, &file, lock::exclude_writers)?;
-        let version = FileVersion::of(&file.metadata()?);
+        let metadata = file.metadata()?;
+        let version = FileVersion::from(&metadata);
         ensure!(
             base == settings.path || source_version(base)? == version,
             "the file changed while heddle was reading it"
@@ -153,12 +157,22 @@ impl Image {
                 "the image is neither raw nor qcow2"
             );
         }
-        Ok(Image { settings: settings.clone(), path, file, is_qcow2, version })
+        Ok(Image { settings: settings.clone(), path, file, is_qcow2, version, metadata })
     }
 
     /// Returns the ID of the internal snapshot on which the overlay is based, unless it is based on the current contents.
     fn start_snapshot_id(&self) -> Option<String> {
         snapshot_id(&self.path, self.settings.start_snapshot.as_deref().filter(|_| self.is_qcow2)?)
+    }
+
+    /// Returns whether the file still has the contents on which the overlay is based. A new status time counts as a
+    /// change, because a program can reset the modification time, unless `chmod`, `chown` or `ln` explains it.
+    fn is_unchanged(&self, current: &Metadata) -> bool {
+        let status =
+            |metadata: &Metadata| (metadata.mode(), metadata.uid(), metadata.gid(), metadata.nlink());
+        let version = FileVersion::from(current);
+        version == self.version
+            || (status(current) != status(&self.metadata) && version.equals_except_status(&self.version))
     }
 
     fn update(&self, overlay: &Path) -> Result<()> {
@@ -168,7 +182,7 @@ impl Image {
             return Ok(());
         }
         ensure!(
-            current.is_ok_and(|current| FileVersion::of(&current) == self.version),
+            current.is_ok_and(|current| self.is_unchanged(&current)),
             "the file was changed, moved or replaced while the guest ran"
         );
         if self.is_qcow2 {
