@@ -49,7 +49,7 @@ impl Workspace {
 
 #[test]
 fn host_calls_work_while_recording_and_replay_from_the_log() {
-    let Some(workspace) = Workspace::with_guest() else { return skip(&format!("{GCC} is not installed")) };
+    let Some(workspace) = Workspace::with_guest() else { return skip(format!("{GCC} is not installed")) };
     let line = format!("record qemu --name s --verify -- {MACHINE} -kernel ./guest.elf -append word");
     let recorded = workspace.run(&line, b"ab").expect(7);
     for line in [
@@ -80,7 +80,7 @@ fn host_calls_work_while_recording_and_replay_from_the_log() {
 
 #[test]
 fn guest_sees_the_end_of_its_input() {
-    let Some(workspace) = Workspace::with_guest() else { return skip(&format!("{GCC} is not installed")) };
+    let Some(workspace) = Workspace::with_guest() else { return skip(format!("{GCC} is not installed")) };
     // The guest reads twice before it exits.
     for command in ["record qemu --timeout 60", "exec --strict"] {
         let recorded = workspace.run(&format!("{command} -- {MACHINE} -kernel guest.elf"), b"a").expect(7);
@@ -92,7 +92,7 @@ fn guest_sees_the_end_of_its_input() {
 /// A worker node records guests of other users, which must not reach its files or run commands on it.
 #[test]
 fn rerun_on_a_node_has_no_host_access() {
-    let Some(workspace) = Workspace::with_guest() else { return skip(&format!("{GCC} is not installed")) };
+    let Some(workspace) = Workspace::with_guest() else { return skip(format!("{GCC} is not installed")) };
     workspace.run(&format!("record qemu --name s -- {MACHINE} -kernel guest.elf"), b"ab").expect(7);
     // The new recording takes over the name. It ends while the guest waits for input, so its last request has no answer.
     workspace.run("rerun s --until system=", b"").expect(0);
