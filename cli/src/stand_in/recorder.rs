@@ -17,6 +17,7 @@ use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
+use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest};
 use heddle_node::user_settings::close_inherited_files;
 use heddle_proto::run::RunOptions;
@@ -29,7 +30,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -55,6 +56,8 @@ struct Recorder {
     reporter: Reporter,
     /// The signal that ends the guest, once one has arrived.
     signal: Arc<OnceLock<Signal>>,
+    /// Whether QEMU has exited. Later signals are ignored, above all the one that the exit of the front causes.
+    has_ended: AtomicBool,
     pid_file: Mutex<Option<PidFile>>,
     /// The announcement of disk writes, from the signal until they are done.
     pending_writes: Mutex<Option<File>>,
@@ -77,6 +80,7 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
         reporter: Reporter::new(script.run_dir.as_deref(), naming::guest_name(&texts)),
         link: Link::open()?,
         signal: Arc::default(),
+        has_ended: AtomicBool::new(false),
         pid_file: Mutex::default(),
         pending_writes: Mutex::default(),
         stderr: Mutex::default(),
@@ -185,10 +189,11 @@ impl Recorder {
                 // Storing a large disk takes long, and must not delay the end.
                 signal = signals.next() => match watermarks.recording.get() {
                     None => return self.abort(signal),
-                    Some(_) if self.signal.set(signal).is_ok() => {
+                    Some(_) if !self.has_ended.load(Ordering::SeqCst) && self.signal.set(signal).is_ok() => {
                         self.reporter.update(|report| report.guest.state = State::Ending);
-                        if has_images && watermarks.is_running.load(Ordering::Relaxed) {
-                            *self.pending_writes.lock() = pending_writes::announce(self.script.run_dir.as_deref());
+                        let mut pending = self.pending_writes.lock();
+                        if has_images && !self.has_ended.load(Ordering::SeqCst) {
+                            *pending = pending_writes::announce(self.script.run_dir.as_deref());
                         }
                         let _ = stop_sender.send(128 + signal.as_raw() as u16);
                     }
@@ -236,11 +241,12 @@ impl Recorder {
             }
         };
         let on_exit = move |exit: QemuExit| {
+            recorder.has_ended.store(true, Ordering::SeqCst);
+            recorder.pending_writes.lock().take();
             if matches!(exit, QemuExit::NotStarted(_)) && recorder.link.give_up() {
                 return;
             }
             recorder.link.start(stdin);
-            recorder.pending_writes.lock().take();
             recorder.finish_stderr();
             close_inherited_files();
             recorder.reporter.update(|report| report.guest.state = State::Ending);
@@ -348,4 +354,5 @@ fn fails_on_plain_qemu(error: &anyhow::Error) -> bool {
     // With these characters, a name may be a URL or a list that only QEMU understands.
     let is_plain_path = |file: &MissingFile| !file.path.to_string_lossy().contains([':', ',', ' ']);
     error.downcast_ref().is_some_and(is_plain_path)
+        || error.downcast_ref().is_some_and(UnknownMachine::is_certain)
 }

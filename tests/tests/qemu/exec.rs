@@ -93,7 +93,7 @@ fn parallel_guests_are_recorded_and_the_harness_sees_only_qemu() {
 #[test]
 fn queries_and_mistakes_get_the_answers_of_qemu() {
     let suite = Suite::new();
-    let script = r#"for options in --version '-machine help' '-device ?' '-kernel missing' -bogus '-device bogus' '-m 1X'; do
+    let script = r#"for options in --version '-machine help' '-device ?' '-kernel missing' '-M missing' -bogus '-device bogus' '-m 1X'; do
         $QEMU $options 2>&1; echo "exit $?"
     done
     echo '{"execute":"qmp_capabilities"} {"execute":"quit"}' | qemu-system-x86_64 -M none -display none -qmp stdio | head -1"#;
@@ -224,4 +224,15 @@ fn next_guest_waits_for_the_image_of_a_killed_one() {
     done; true";
     suite.exec("--strict", script).expect(0);
     assert_eq!(suite.recordings(), ["halts sealed", "halts-2 sealed", "halts-3 sealed"]);
+}
+
+#[test]
+fn rerun_ends_as_the_recorded_guest_did() {
+    let suite = Suite::new();
+    let script = "$QEMU -serial stdio -kernel exits.elf; mkfifo console
+        $QEMU -serial stdio -kernel halts.elf > console & read line < console; kill $!; wait $!";
+    suite.exec("", script).expect(0);
+    let rerun = |name: &str| run(&mut suite.heddle(&format!("rerun {name}")), b"").expect(0).out;
+    assert!(rerun("exits").contains("exit code 33 counts as success"));
+    assert!(rerun("halts").contains("a user stopped the original run"));
 }

@@ -156,7 +156,11 @@ impl QemuBuild {
 
     /// Resolves a machine type alias to its versioned name. An empty `name` selects the default machine type.
     pub fn machine_type(&self, name: &str) -> Result<String, UnknownMachine> {
-        let unknown = || UnknownMachine { program: self.binary_name.clone(), name: name.into() };
+        let unknown = || UnknownMachine {
+            program: self.binary_name.clone(),
+            name: name.into(),
+            is_wrapped: self.is_wrapped(),
+        };
         self.machine_types.get(name).cloned().ok_or_else(unknown)
     }
 }
@@ -167,6 +171,14 @@ impl QemuBuild {
 pub struct UnknownMachine {
     program: String,
     name: String,
+    is_wrapped: bool,
+}
+
+impl UnknownMachine {
+    /// Returns whether the program is certain to reject the command line. A wrapper may choose another machine type.
+    pub fn is_certain(&self) -> bool {
+        !self.is_wrapped
+    }
 }
 
 /// Returns the log format of a QEMU version.
