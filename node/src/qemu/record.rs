@@ -19,7 +19,7 @@ pub(super) use manifest::prepare;
 pub use manifest::store_guest;
 pub use planned::{MissingFile, Planned, plan};
 pub use trap_loop::TrapLoopDetector;
-pub use write_back::{PendingWriteBack, WriteBack, WriteBackError, unapplied_writes};
+pub use write_back::{PendingWriteBack, WriteBack, WriteBackError};
 
 use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::Recorded;

@@ -6,7 +6,8 @@ use crate::qemu::process::{Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, Finished, StartError};
 use crate::qemu::record::manifest::create_scratch;
-use crate::qemu::record::{Caller, Planned, QemuExit, WriteBack, unapplied_writes};
+use crate::qemu::record::write_back::{WriteBack, unapplied_writes};
+use crate::qemu::record::{Caller, Planned, QemuExit};
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
@@ -89,8 +90,6 @@ impl Run {
         let ran = driver.run(&mut process, &scratch, || caller.on_ready.into_iter().for_each(|call| call()));
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
         process.kill();
-        let _ = printer.join();
-        drop(relay);
         let disk_writes = match self.write_back {
             // With `-loadvm`, write-back reverts the image, which plain QEMU does only if the guest starts.
             Some(_) if ran.as_ref().is_err_and(|error| error.is::<StartError>()) => DiskWrites::default(),
@@ -103,6 +102,9 @@ impl Run {
             }
             None => unapplied_writes(plan, &scratch.overlays),
         };
+        // This waits for a slow reader of the console, so it must not come before write-back.
+        let _ = printer.join();
+        drop(relay);
         if let Some(on_exit) = caller.on_exit {
             on_exit(match &disk_writes.failures[..] {
                 [] => driver.describe_exit(&ran),
