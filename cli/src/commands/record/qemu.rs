@@ -18,6 +18,7 @@ use heddle_proto::RecordingId;
 use heddle_proto::run::{FailureKind, RunOptions};
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
 use heddle_qemu::query::is_query;
+use heddle_qemu::semihosting;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::Command;
@@ -66,7 +67,8 @@ pub(super) async fn request(
     if is_first {
         planned.plan.warnings.iter().for_each(|warning| eprintln!("heddle: warning: {warning}"));
     }
-    let is_on_terminal = is_console_on_stdio(&command.command);
+    let has_semihosting = semihosting::is_enabled(&planned.plan.arguments);
+    let is_on_terminal = is_console_on_stdio(&command.command) || has_semihosting;
     let common = &command.common;
     let needs_console = common.until.is_some()
         || common.prompt.is_some()
@@ -78,8 +80,7 @@ pub(super) async fn request(
         );
     }
     // The conditions would otherwise miss a failure message. Every run of a series has conditions.
-    let is_stderr_console =
-        (needs_console || common.repeat.repeat.is_some()) && prints_on_stderr(&planned.plan.arguments);
+    let is_stderr_console = (needs_console || common.repeat.repeat.is_some()) && has_semihosting;
     // The runs of a series would mix their messages, so only the JSON output has those of a failed run.
     let stderr =
         std::io::stderr().as_fd().try_clone_to_owned().ok().filter(|_| common.repeat.repeat.is_none());
@@ -96,11 +97,6 @@ pub(super) async fn request(
         caller: Caller { stderr: stderr.map(Into::into), is_stderr_console, ..Caller::default() },
         writes_back: command.write_back,
     })
-}
-
-/// Returns whether QEMU prints `SYS_WRITEC` and `SYS_WRITE0` on its standard error, given the recorded `arguments`.
-fn prints_on_stderr(arguments: &[String]) -> bool {
-    arguments.windows(2).any(|pair| pair[0] == "-semihosting-config" && !pair[1].contains(",chardev="))
 }
 
 /// Tells the user about the guest's disk writes that are not in the images.
