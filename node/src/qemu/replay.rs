@@ -181,7 +181,6 @@ fn verify_parked(
     if differs.is_empty() {
         // The digests differ, but a direct comparison of the two states finds no difference. Either QEMU has
         // rewritten its flash, or an older release of Heddle computed the recorded digest in another way.
-        let digest = if span.flash_disks().is_empty() { captured.digest() } else { digest };
         return Ok((Outcome::Match, Some(digest)));
     }
     let expected = Side { what: format!("digest {}", digest.short()), role: None, icount };
