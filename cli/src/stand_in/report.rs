@@ -1,4 +1,4 @@
-//! Tells `heddle exec` what happened to each guest, because a stand-in must print nothing of its own.
+//! Reports the state of each guest to `heddle exec`, because a stand-in must print nothing of its own.
 //!
 //! Each recorder locks one file in the run's directory for as long as it lives, and appends a line of JSON whenever
 //! its guest's state changes.
@@ -26,7 +26,7 @@ pub enum State {
     /// The guest is about to start, or is running.
     #[default]
     Running,
-    /// The guest has ended or has been told to, but its recording is not sealed yet.
+    /// The guest has ended or is being stopped, but its recording is not sealed yet.
     Ending,
     /// The recording is sealed.
     Recorded,

@@ -45,7 +45,7 @@ pub struct Recorded {
     pub qemu_cpu_seconds: f64,
     /// The end of QEMU's standard error, unless the caller received it. Always empty for the built-in machine.
     pub stderr: String,
-    /// What became of the guest's disk writes. Always empty for the built-in machine.
+    /// The guest's disk writes that are not in the images. Always empty for the built-in machine.
     pub disk_writes: DiskWrites,
 }
 

@@ -5,6 +5,7 @@
 //! each network gets a `filter-replay`. Host-only options, such as a monitor or a forwarded port, apply while
 //! the guest is being recorded but are not stored in the recording.
 
+mod boolean;
 pub(crate) mod console;
 mod devices;
 mod disks;
@@ -360,7 +361,12 @@ impl<'a> Planner<'a> {
     fn new(target: Target<'a>, machine: String, has_saved_state: bool) -> Planner<'a> {
         Planner {
             target,
-            plan: Plan { memory_bytes: 128 << 20, machine, ..Plan::default() },
+            plan: Plan {
+                memory_bytes: 128 << 20,
+                machine,
+                lifecycle: Lifecycle::new(target.mode),
+                ..Plan::default()
+            },
             netdevs: vec![],
             has_net: false,
             prefers_tcg: false,

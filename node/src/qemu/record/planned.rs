@@ -47,7 +47,6 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     );
     let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
     let mut plan = command::plan(arguments, target)?;
-    plan.lifecycle.is_stand_in = plan_mode == PlanMode::StandIn;
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     if matches!(build.arch.as_str(), "x86_64" | "i386") {
         plan.split_modules(Path::exists);

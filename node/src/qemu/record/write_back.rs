@@ -216,7 +216,7 @@ impl Image {
     }
 }
 
-/// What a guest has left in an overlay.
+/// A summary of the writes in an overlay.
 struct OverlaySummary {
     has_writes: bool,
     /// Whether the overlay has data whose place on the disk is unknown, because QEMU did not save its tables.

@@ -1,6 +1,7 @@
 //! Converts `-device` and `-object` options into a recordable form. The files that they name are stored with
 //! the recording, and devices that access the host are rejected.
 
+use super::boolean::is_on;
 use super::{ONE_CPU, PlanMode, Planner, Refused, join, pairs, refuse, take};
 use crate::options::{is_cpu_device, refused_device, unreplayable_device};
 
@@ -137,7 +138,7 @@ impl Planner<'_> {
             if let Some(value) = self.plan.arguments.get(at + 1).filter(|_| argument == "-machine")
                 && let Some(usb) = take(&mut pairs(value), "usb")
             {
-                has_usb = ["", "on", "yes", "true", "y"].contains(&usb.as_str());
+                has_usb = is_on(&usb);
             }
         }
         if has_usb && self.plan.machine.contains("q35") {

@@ -8,6 +8,7 @@ pub(super) use spellings::with_drives;
 pub use writes::WritableImage;
 pub(super) use writes::WriteSettings;
 
+use super::boolean::is_on;
 use super::{Disk, PlanMode, Planner, Refused, options, pairs, refuse, take};
 use std::path::PathBuf;
 
@@ -275,11 +276,6 @@ impl Planner<'_> {
             _ => "virtio-blk-pci",
         }
     }
-}
-
-/// Returns whether QEMU takes the value of a Boolean property for true.
-fn is_on(value: &str) -> bool {
-    ["", "on", "yes", "true", "y"].contains(&value)
 }
 
 #[cfg(test)]

@@ -19,6 +19,12 @@ pub struct Lifecycle {
     pub pid_file: Option<PathBuf>,
 }
 
+impl Lifecycle {
+    pub(super) fn new(mode: PlanMode) -> Lifecycle {
+        Lifecycle { is_stand_in: mode == PlanMode::StandIn, ..Lifecycle::default() }
+    }
+}
+
 impl Planner<'_> {
     /// Handles the option `name` if it controls the process, and returns whether it did. `value` takes the option's
     /// value from the command line.

@@ -1,5 +1,6 @@
 //! Merges the semihosting options into the one form that a recording may have.
 
+use super::boolean::boolean;
 use super::{PlanMode, Planner, Refused, pairs, refuse, take};
 use crate::semihosting::is_supported;
 
@@ -20,14 +21,6 @@ impl Semihosting {
 
     fn is_on(&self, key: &str) -> Option<bool> {
         self.value(key).and_then(boolean)
-    }
-}
-
-fn boolean(value: &str) -> Option<bool> {
-    match value {
-        "" | "on" | "yes" | "true" | "y" => Some(true),
-        "off" | "no" | "false" | "n" => Some(false),
-        _ => None,
     }
 }
 

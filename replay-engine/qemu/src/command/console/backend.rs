@@ -1,5 +1,6 @@
 //! Parses the host side of a character device, from `-chardev` or from a short form such as `tcp::4444,server`.
 
+use crate::command::boolean::boolean;
 use crate::command::{absolute, join, pairs, take};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -179,10 +180,9 @@ fn take_file(properties: &mut Vec<(String, String)>, path: &str, append: &str) -
 pub(super) fn take_flag(properties: &mut Vec<(String, String)>, name: &str) -> Option<bool> {
     let mut flag = None;
     properties.retain(|(key, value)| {
-        flag = Some(match value.as_str() {
-            "" | "on" | "yes" | "true" | "y" if key == name => true,
-            "off" | "no" | "false" | "n" if key == name => false,
-            "" if key.strip_prefix("no") == Some(name) => false,
+        flag = Some(match boolean(value) {
+            Some(is_on) if key == name => is_on,
+            _ if value.is_empty() && key.strip_prefix("no") == Some(name) => false,
             _ => return true,
         });
         false
