@@ -82,6 +82,8 @@ pub fn start(mut command: Command, policy: SandboxPolicy) -> Result<(Child, Star
             tracing::debug!("QEMU's sandbox is incomplete: {missing}");
         }
         let child = command.spawn();
+        // The command holds the ends of the pipes that belong to QEMU, and their readers wait for them to close.
+        drop(command);
         let is_running = child.is_ok();
         let is_sent = sender.send(child).is_ok();
         if is_running && is_sent {
