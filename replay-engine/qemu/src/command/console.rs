@@ -251,7 +251,10 @@ impl Planner<'_> {
         }
         let is_inert = !spec.is_mux && ["null", "testdev"].contains(&spec.kind.as_str());
         let is_serial = |guest: &Guest| matches!(guest, Guest::Port { option: "serial", .. });
-        let may_use_any = !spec.is_mux && spec.kind != "stdio" && guests.iter().all(is_serial);
+        // Release 0.5.0 accepted a multiplexed `-chardev` with any backend. A stand-in can run plain QEMU instead.
+        let may_be_mux = chardev.defined_at.is_some() && self.target.mode != PlanMode::StandIn;
+        let may_use_any =
+            (!spec.is_mux || may_be_mux) && spec.kind != "stdio" && guests.iter().all(is_serial);
         if spec.backend.is_none() && !guests.is_empty() && !is_inert && !may_use_any {
             return refuse(option, UNSUPPORTED);
         }
@@ -291,10 +294,14 @@ impl Planner<'_> {
             };
             self.push_live("chardev", stored, live.clone());
         }
-        if let [Guest::Port { at, option: name, number }] = guests[..] {
-            let live = if chardev.defined_at.is_some() { format!("chardev:{label}") } else { live };
+        if spec.is_mux && !guests.is_empty() {
+            self.plan.warnings.push(format!("{option}: {UNLOGGED_MUX}"));
+        }
+        for guest in guests {
+            let &Guest::Port { at, option: name, number } = guest else { continue };
+            let live = if chardev.defined_at.is_some() { format!("chardev:{label}") } else { live.clone() };
             self.set_port(at, format!("file:{{scratch}}/{name}{number}"), live);
-            if ["socket", "udp", "websocket", "tn3270", "pty"].contains(&spec.kind.as_str()) {
+            if !spec.is_mux && ["socket", "udp", "websocket", "tn3270", "pty"].contains(&spec.kind.as_str()) {
                 let reason =
                     "QEMU reads this connection itself, so the guest can lose input that arrives in a burst";
                 self.plan.notes.push(format!("{option}: {reason}"));
@@ -321,8 +328,7 @@ impl Planner<'_> {
             host[at] = None;
         }
         if spec.is_mux && self.target.mode == PlanMode::ExistingLog {
-            let reason = "the log replays only if nothing was typed on this multiplexed character device";
-            self.plan.warnings.push(format!("{option}: {reason}"));
+            self.plan.warnings.push(format!("{option}: {UNLOGGED_MUX}"));
         }
         let is_stdio = *backend == Backend::Stdio;
         // `heddle record` has its own keys on the terminal.
@@ -474,6 +480,7 @@ fn escape_key(value: &str) -> Option<u8> {
 }
 
 const RESERVED: &str = "the terminal is reserved for the guest's console; use -monitor unix:FILE,server,nowait to get a monitor while recording";
+const UNLOGGED_MUX: &str = "the log replays only if nothing was typed on this multiplexed character device";
 const UNSUPPORTED: &str = "heddle can record this backend or its properties only on a -serial port that is not multiplexed; use stdio, file, pipe, pty, or a plain Unix or TCP socket";
 
 #[cfg(test)]

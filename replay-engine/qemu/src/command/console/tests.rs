@@ -178,3 +178,14 @@ fn allowlist_rejects_host_connections() {
         assert!(check(&words(line)).is_err(), "{line}");
     }
 }
+
+#[test]
+fn multiplexer_on_another_backend_is_recorded_with_a_warning() {
+    let line = "-chardev socket,id=c,path=/s,reconnect=1,mux=on -serial chardev:c -serial chardev:c -mon c";
+    let planned = plan_in(PlanMode::Adaptive, line).unwrap();
+    assert!(planned.warnings[0].ends_with(UNLOGGED_MUX), "{:?}", planned.warnings);
+    let live = planned.live_arguments().join(" ");
+    assert!(live.contains("-serial chardev:c -serial chardev:c") && live.contains("mux=on -mon c"), "{live}");
+    check(&planned.arguments).unwrap();
+    assert!(plan_in(PlanMode::StandIn, line).is_err());
+}
