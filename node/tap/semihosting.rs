@@ -10,7 +10,7 @@ pub mod records;
 
 use super::exported::symbol;
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
-use super::{_exit, File, Timespec, VCPU, directory, field, is_recording, usleep};
+use super::{_exit, File, Timespec, VCPU, budget, directory, field, is_recording, usleep};
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ops::Range;
 use core::ptr::null_mut;
@@ -37,6 +37,8 @@ const EAGAIN: c_int = 11;
 const RTLD_DL_SYMENT: c_int = 1;
 /// The offset of `st_size` in `struct stat`, in 64-bit words.
 const STAT_SIZE: usize = 6;
+/// The number of log bytes after which the vCPU's time slice ends.
+const LOG_BYTES_PER_SLICE: u64 = 16 << 10;
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// The addresses of QEMU's code for semihosting requests, and the time from which `SYS_ELAPSED` counts.
@@ -64,6 +66,16 @@ fn access() -> u64 {
 
 fn is_enabled() -> bool {
     access() != 0
+}
+
+/// Ends the vCPU's time slice now and then. Call this for each byte of the log while recording.
+///
+/// A slice is counted in instructions, and lasts for minutes if many of them are requests. QEMU handles neither signals
+/// nor monitor commands meanwhile.
+pub fn log_written(offset: u64) {
+    if offset.is_multiple_of(LOG_BYTES_PER_SLICE) && is_guest() {
+        budget::kick();
+    }
 }
 
 /// Returns whether the calling thread may be serving a request. The vCPU thread has identified itself by then,

@@ -449,6 +449,7 @@ fn append(byte: u8, thread: u8) {
     END.store(at + 1, Ordering::Relaxed);
     written.store(at + 1, Ordering::Release);
     budget::log_written();
+    semihosting::log_written(at);
 }
 
 /// Returns the index in [`MAP`] of log offset `at`. If the log is growing, waits until the node has fed that byte.

@@ -118,3 +118,13 @@ fn cortex_m_guest_prints_and_exits() {
     assert!(workspace.run("export m --qemu-log log", b"").err.contains("uses semihosting"));
     assert_eq!(workspace.take("log"), None);
 }
+
+#[test]
+fn guest_that_only_makes_requests_can_be_stopped() {
+    let workspace = Workspace::new();
+    // The stack pointer and the reset vector, and `SYS_WRITE0` of "hello" in an endless loop.
+    workspace.write("m.bin", b"\x00\x20\x00\x20\x09\0\0\0\x04\x20\x01\xa1\xab\xbe\xfb\xe7hello\n\0\0");
+    let line = "record qemu --until hello --verify -o json -- qemu-system-arm -M mps2-an385 -nographic \
+                -icount shift=0 -semihosting -kernel m.bin";
+    assert_eq!(workspace.run(line, b"").expect(0).json()["cut"], false);
+}
