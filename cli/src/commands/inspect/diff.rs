@@ -1,6 +1,7 @@
 //! `heddle diff`: compares the event logs of two recordings, or dispatches to the command's other forms.
 
 mod batches;
+mod comparison;
 mod reruns;
 mod runs;
 

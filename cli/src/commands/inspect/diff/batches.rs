@@ -1,5 +1,6 @@
 //! `heddle diff batch A B`: lists the findings that appeared and disappeared between two batches.
 
+use super::comparison::Comparison;
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, NOTHING, OK, USAGE, coded};
@@ -8,21 +9,9 @@ use anyhow::Result;
 use heddle_coordinator_client::{self as client, Error, batches};
 use heddle_proto::finding::Finding;
 use heddle_proto::wire::JobKind;
-use serde::Serialize;
 
-/// The differences between the findings of two batches.
-#[derive(Serialize)]
-struct Comparison {
-    /// The findings that only the second batch has.
-    new: Vec<Finding>,
-    /// The findings that only the first batch has.
-    gone: Vec<Finding>,
-    /// The number of findings that both batches have.
-    same: usize,
-}
-
-impl Comparison {
-    fn new(before: &[Finding], after: &[Finding]) -> Comparison {
+impl Comparison<Finding> {
+    fn new(before: &[Finding], after: &[Finding]) -> Self {
         let only_in = |findings: &[Finding], others: &[Finding]| -> Vec<Finding> {
             let is_shared = |finding: &Finding| others.iter().any(|other| other.is_same_fault(finding));
             findings.iter().filter(|finding| !is_shared(finding)).map(Finding::to_view).collect()
@@ -44,18 +33,8 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
         }
     }
     let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
-    let Comparison { new, gone, same } = &comparison;
-    if output::is_machine_readable(format) {
-        output::value(format, &comparison)?;
-    } else {
-        for (heading, list) in [("new", new), ("gone", gone)] {
-            for finding in list {
-                output::line(format!("{heading}:{}", findings::text(finding)))?;
-            }
-        }
-        output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
-    }
-    Ok(if new.is_empty() { OK } else { DIVERGED })
+    comparison.print(format, findings::text)?;
+    Ok(if comparison.new.is_empty() { OK } else { DIVERGED })
 }
 
 /// Returns the kind of a batch's jobs, and warns if the batch lacks results. Fails if it is still running.

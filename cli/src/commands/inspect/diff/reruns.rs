@@ -1,10 +1,11 @@
 //! `heddle diff batch A B` for batches that run guests: lists the problems that appeared and disappeared.
 
+use super::comparison::Comparison;
 use crate::args::Format;
 use crate::batch::result::{FinishedJob, JobOutput};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, UNEXPECTED};
-use crate::output::{self, plain};
+use crate::output::plain;
 use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_coordinator_client::Follower;
@@ -21,13 +22,6 @@ struct Problem {
     /// The part of the reason that is the same whenever the problem recurs.
     #[serde(skip)]
     identity: String,
-}
-
-#[derive(Serialize)]
-struct Comparison {
-    new: Vec<Problem>,
-    gone: Vec<Problem>,
-    same: usize,
 }
 
 /// The outcome of one batch.
@@ -93,19 +87,10 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
         eprintln!("heddle: warning: {} had a problem in {a}, and has no result in {b}", plain(&recording));
     }
     let comparison = Comparison { same: after.problems.len() - new.len(), new, gone };
-    let Comparison { new, gone, same } = &comparison;
-    if output::is_machine_readable(format) {
-        output::value(format, &comparison)?;
-    } else {
-        for (heading, list) in [("new", new), ("gone", gone)] {
-            for Problem { recording, reason, .. } in list {
-                output::line(format!("{heading}: {}: {}", plain(recording), plain(reason)))?;
-            }
-        }
-        output::line(format!("{} new, {} gone, {same} in both", new.len(), gone.len()))?;
-    }
+    comparison
+        .print(format, |problem| format!(" {}: {}", plain(&problem.recording), plain(&problem.reason)))?;
     Ok(match () {
-        () if !new.is_empty() => DIVERGED,
+        () if !comparison.new.is_empty() => DIVERGED,
         () if after.is_cancelled => UNEXPECTED,
         () => OK,
     })
