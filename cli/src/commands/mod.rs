@@ -13,7 +13,7 @@ pub mod record;
 mod replay;
 
 use crate::archive::readable_error;
-use crate::args::{Args, Command, Format, Record};
+use crate::args::{Args, Command, Format, Record, StandInOptions};
 use crate::batch::junit;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
@@ -48,10 +48,14 @@ async fn dispatch(args: Args) -> Result<u8> {
     if let Some(dir) = &args.tls {
         Credentials::load(dir).map_err(|error| coded(USAGE, format!("--tls: {error}")))?.adopt();
     }
-    let settings = || Settings::for_cluster(args.cluster.as_deref(), args.tls.as_deref());
+    let settings =
+        |options: &StandInOptions| Settings::new(options, args.cluster.as_deref(), args.tls.as_deref());
     match args.command {
-        Command::Exec(command) => return exec::run(command, settings()?, format).await,
-        Command::Shim(command) => return shim::run(&command, settings()?),
+        Command::Exec(command) => {
+            let settings = settings(&command.stand_ins)?;
+            return exec::run(command, settings, format).await;
+        }
+        Command::Shim(command) => return shim::run(&command, &settings(&command.stand_ins)?),
         Command::Demo(command) => return demo::run(command, format).await,
         Command::Up(command) => return up::run(command, format).await,
         Command::Serve(command) => return serve::run(command).await.map(|()| OK),

@@ -1,7 +1,9 @@
 //! Writes and reads stand-in scripts. The third line of a script is a comment that holds its settings as JSON.
 
+use crate::args::StandInOptions;
 use crate::exit::{USAGE, coded};
 use crate::output::quoted;
+use crate::recordings::parse_labels;
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::stand_in::{HEADER, is_stand_in};
 use rustix::fs::Access;
@@ -43,8 +45,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns the settings for a cluster, with paths that are valid in any working directory.
-    pub fn for_cluster(cluster: Option<&str>, tls: Option<&Path>) -> Result<Settings> {
+    /// Returns the settings that a command line asks for, with paths that are valid in any working directory.
+    pub fn new(options: &StandInOptions, cluster: Option<&str>, tls: Option<&Path>) -> Result<Settings> {
         let absolute = |path: &Path| {
             std::path::absolute(path).with_context(|| format!("cannot resolve {}", path.display()))
         };
@@ -52,7 +54,13 @@ impl Settings {
             Some(dir) if !crate::cluster::is_url(dir) => Some(absolute(dir.as_ref())?.display().to_string()),
             other => other.map(String::from),
         };
-        Ok(Settings { cluster, tls: tls.map(absolute).transpose()?, ..Settings::default() })
+        Ok(Settings {
+            cluster,
+            tls: tls.map(absolute).transpose()?,
+            labels: parse_labels(&options.labels)?,
+            is_strict: options.strict,
+            environment: BTreeMap::new(),
+        })
     }
 
     /// Saves the settings for all stand-ins of one `heddle exec`.

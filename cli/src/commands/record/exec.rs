@@ -5,7 +5,6 @@ mod summary;
 use crate::args::{Exec, Format, KeepRecordings};
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, OK, coded};
-use crate::recordings::parse_labels;
 use crate::series::{self, RunVerification};
 use crate::serve::shutdown_signal;
 use crate::signals::unless_ignored;
@@ -33,10 +32,8 @@ const RUN_LABEL: &str = "exec";
 const END_GRACE: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(10);
 
-/// Runs `heddle exec`, and exits as the command did. `settings` names the cluster.
+/// Runs `heddle exec`, and exits as the command did.
 pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Result<u8> {
-    (settings.labels, settings.is_strict) =
-        (parse_labels(&command.stand_ins.labels)?, command.stand_ins.strict);
     let run = settings
         .labels
         .entry(RUN_LABEL.into())

@@ -3,16 +3,13 @@
 use crate::args::Shim;
 use crate::exit::{INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::counted;
-use crate::recordings::parse_labels;
 use crate::stand_in::script::{Script, Settings, installed_qemus};
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::builds;
 use heddle_node::user_settings::with_user_umask;
 
-/// Writes the stand-ins. `settings` names the cluster that they record to.
-pub fn run(command: &Shim, mut settings: Settings) -> Result<u8> {
-    (settings.labels, settings.is_strict) =
-        (parse_labels(&command.stand_ins.labels)?, command.stand_ins.strict);
+/// Writes stand-ins that record with these settings.
+pub fn run(command: &Shim, settings: &Settings) -> Result<u8> {
     let find = |program: &std::path::PathBuf| {
         builds::find(program).map_err(|error| coded(USAGE, format!("--qemu: {error:#}")))
     };
