@@ -1,5 +1,6 @@
 //! Recognizes the image formats that QEMU detects when a drive names no format.
 
+use crate::qemu::snapshot::qcow2::is_qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_qemu::command::Disk;
 use std::fs::File;
@@ -41,7 +42,7 @@ pub(super) fn ensure_raw_or_qcow2(disk: &Disk) -> Result<()> {
         .and_then(|file| file.take(512).read_to_end(&mut start))
         .with_context(|| format!("cannot read {name}"))?;
     ensure!(
-        start.starts_with(b"QFI\xfb") || !has_signature(&start),
+        is_qcow2(&start) || !has_signature(&start),
         "disk {name} is neither raw nor qcow2; convert it with `qemu-img convert -O qcow2`"
     );
     Ok(())

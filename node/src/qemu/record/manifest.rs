@@ -8,7 +8,7 @@ use crate::qemu::install::firmware;
 use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::{Planned, QemuRequest};
-use crate::qemu::snapshot::qcow2::Qcow2;
+use crate::qemu::snapshot::qcow2::{Qcow2, is_qcow2};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -39,7 +39,7 @@ pub(crate) async fn prepare(
     let mut disks = vec![];
     for disk in &plan.disks {
         let contents = DiskImage::open(&disk.path)?;
-        let is_qcow2 = contents.head()?.starts_with(b"QFI\xfb");
+        let is_qcow2 = is_qcow2(&contents.head()?);
         let format = disk.format.clone().unwrap_or_else(|| if is_qcow2 { "qcow2" } else { "raw" }.into());
         let guest_bytes = match format.as_str() {
             // QEMU pads a partial last sector with zeros.

@@ -16,7 +16,7 @@ use crate::disk_image::FileVersion;
 use crate::qemu::record::flatten::source_version;
 use crate::qemu::record::image_format::has_signature;
 use crate::qemu::record::initial_state::snapshot_id;
-use crate::qemu::snapshot::qcow2::Qcow2;
+use crate::qemu::snapshot::qcow2::{Qcow2, is_qcow2};
 use anyhow::{Context, Result, ensure};
 use heddle_qemu::command::{Plan, WritableImage};
 use std::fs::{File, Metadata, Permissions};
@@ -147,7 +147,7 @@ impl Image {
         (&file).take(512).read_to_end(&mut start)?;
         let is_qcow2 = match settings.format.as_deref() {
             Some(format) => format == "qcow2",
-            None => start.starts_with(b"QFI\xfb"),
+            None => is_qcow2(&start),
         };
         if is_qcow2 {
             qemu_img::ensure_installed()?;

@@ -463,6 +463,11 @@ fn snapshot_entry(snapshot: &NewSnapshot, l1_at: u64, l1_entries: u64, guest_byt
     out
 }
 
+/// Returns whether an image that starts with these bytes has the magic number of qcow2.
+pub(crate) fn is_qcow2(start: &[u8]) -> bool {
+    start.starts_with(&MAGIC.to_be_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
