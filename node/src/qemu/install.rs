@@ -9,4 +9,5 @@ pub mod offer;
 mod probe;
 mod search;
 pub mod stand_in;
+pub(crate) mod topology;
 pub mod uploaded;

@@ -15,6 +15,7 @@ mod machine;
 mod network;
 mod semihosting;
 mod tables;
+pub mod validity;
 
 pub use console::{
     Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket, StdinUse,
@@ -97,6 +98,8 @@ pub struct Plan {
     pub disks: Vec<Disk>,
     /// The images to which plain QEMU would send the guest's writes.
     pub writable_images: Vec<WritableImage>,
+    /// The images that plain QEMU would open for writing without being told their format.
+    pub probed_images: Vec<PathBuf>,
     /// The saved state to start from, or `None` to start at power-on.
     pub start_state: Option<StateSource>,
     /// The way in which the QEMU process starts and ends.
@@ -228,6 +231,7 @@ pub(super) fn join(pairs: &[(String, String)]) -> String {
 /// Parses the user's QEMU arguments, which exclude the program name. On failure, returns all rejected options
 /// at once.
 pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
+    let mut refused = validity::refusals(arguments, target.mode);
     let arguments = &disks::with_drives(arguments);
     let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
     let has_saved_state = arguments.iter().any(|argument| state_options.contains(&argument.as_str()));
@@ -238,7 +242,6 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             "it contains {file:, {disk: or {scratch}, which heddle reserves as placeholders",
         )?);
     }
-    let mut refused = vec![];
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {

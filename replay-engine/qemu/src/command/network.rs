@@ -127,7 +127,7 @@ impl Planner<'_> {
             return self.nic("nic", "user");
         }
         self.push("nic", "none");
-        self.plan.notes.push("the guest has no network; pass -nic user to add one".into());
+        self.plan.notes.push("added -nic none, because the command line configures no network".into());
         Ok(())
     }
 
