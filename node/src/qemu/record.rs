@@ -7,17 +7,22 @@ mod flatten;
 mod image_format;
 mod initial_state;
 mod input;
+mod lock;
 mod manifest;
 mod planned;
 mod run;
 mod run_state;
+mod source_locks;
 mod trap_loop;
+mod user_snapshots;
 mod write_back;
 
 pub use caller::{Caller, QemuExit};
+pub use image_format::format_warnings;
 pub(super) use manifest::prepare;
 pub use manifest::store_guest;
-pub use planned::{MissingFile, Planned, plan};
+pub use planned::{MissingFile, Planned, RejectedByQemu, plan};
+pub use source_locks::SourceLocks;
 pub use trap_loop::TrapLoopDetector;
 pub use write_back::{PendingWriteBack, WriteBack, WriteBackError};
 
@@ -87,6 +92,9 @@ pub async fn record(
         "cannot take snapshots while recording with a QEMU that does not load Heddle's tap library; omit \
          --snapshot-every and --keep-last, and add snapshots afterwards with `heddle index`"
     );
+    if request.writes_back {
+        request.planned.locks.release(&request.planned.plan.writable_images);
+    }
     let write_back = request.writes_back.then(|| WriteBack::lock(&mut request.planned.plan)).transpose()?;
     let manifest = prepare_request(store, &request).await?;
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;

@@ -20,6 +20,8 @@ const SHIFT_BYTES: usize = 14;
 /// The longest time, in nanoseconds, by which a timer can be overdue in a stopped guest.
 const OVERDUE: i64 = 50_000_000;
 const REPLAY: &[u8] = b"\x06replay\0\0\0\0";
+/// An upper bound for the size of the `replay` section.
+const REPLAY_BYTES_MAX: usize = 256;
 /// The name and instance of the vAPIC device's section. Recordings omit this device, because it can deadlock
 /// a replay from a snapshot.
 const VAPIC: &[u8] = b"\x0bkvm-tpr-opt\0\0\0\0";
@@ -88,6 +90,13 @@ pub fn reset_icount(mut state: Vec<u8>, shift: Option<u32>) -> Result<Vec<u8>, S
     Ok(state)
 }
 
+/// Removes the position in the log from a state that was saved while recording, so that a QEMU without `rr=` can load it.
+pub fn remove_log_position(state: &mut Vec<u8>) {
+    if let Some(timer) = memchr::memmem::rfind(state, TIMER) {
+        remove(state, timer.saturating_sub(REPLAY_BYTES_MAX).max(MAGIC.len()), REPLAY);
+    }
+}
+
 /// Rewrites `sections`, the non-RAM part of a state, so that no timer fires while QEMU loads them. Returns
 /// `None` if there is no valid icount subsection.
 ///
@@ -116,7 +125,7 @@ pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
 
 /// Returns whether a `replay` section comes just before the timer section, which is where QEMU registers it.
 fn has_replay_before(state: &[u8], timer: usize) -> bool {
-    find(&state[timer.saturating_sub(256)..timer], REPLAY).is_some()
+    find(&state[timer.saturating_sub(REPLAY_BYTES_MAX)..timer], REPLAY).is_some()
 }
 
 /// Removes the first section called `name` after offset `from`, if there is one.

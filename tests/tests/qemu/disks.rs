@@ -129,7 +129,8 @@ impl Site {
             start_snapshot,
         };
         let mut plan = Plan { disks, writable_images: vec![image], ..Plan::default() };
-        let failures = WriteBack::lock(&mut plan).unwrap().apply(&[self.path("overlay.qcow2")]).failures;
+        let failures =
+            WriteBack::lock(&mut plan).unwrap().apply(&[self.path("overlay.qcow2")], Vec::new).failures;
         assert!(failures.is_empty(), "{failures:?}");
     }
 }
@@ -291,4 +292,48 @@ fn snapshot_that_qemu_cannot_load_is_replaced_by_power_on() {
     assert_eq!(replayed.json()["spans"][1]["from"] == 0, replayed.err.contains("again from power-on"));
     site.heddle("hunt m").expect(0);
     assert_eq!(Session::start(site.heddle.command(), "m", 200_000, &[]).startup["icount"], 200_000);
+}
+
+#[test]
+fn backing_chain_is_shared_with_readers_and_locked_against_writers() {
+    let site = Site::new();
+    let steps = [
+        "mkdir sub",
+        "qemu-img create -f qcow2 -F raw -b ../disk.img sub/middle.qcow2",
+        "qemu-img create -f qcow2 -F qcow2 -b sub/middle.qcow2 a.qcow2",
+        "cp a.qcow2 b.qcow2",
+    ];
+    site.shell(&steps.join(" && ")).expect(0);
+    let writes = ["-f raw disk.img", "sub/middle.qcow2", "a.qcow2", "b.qcow2"];
+    let writes = writes.map(|image| format!("qemu-io -c 'write 1536k 512' {image}"));
+    let assert_locked = |write: &String| assert!(site.shell(write).expect(1).err.contains("lock"), "{write}");
+
+    let first = site.start("--write-back", &format!("{VIRTIO},file=a.qcow2"));
+    writes[..3].iter().for_each(assert_locked);
+    let second = site.start("", &format!("{VIRTIO},file=b.qcow2,snapshot=on"));
+    finish(first, EXITED);
+    site.shell("qemu-img convert a.qcow2 a.img && qemu-img convert b.qcow2 b.img").expect(0);
+    assert!(site.read("a.img") == written_disk());
+    [&writes[0], &writes[1], &writes[3]].into_iter().for_each(assert_locked);
+    finish(second, EXITED);
+    site.shell(&writes.join(" && ")).expect(0);
+
+    let writer = site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw"));
+    let refused = site.heddle(&format!("record qemu -- {PC} {VIRTIO},file=a.qcow2"));
+    assert!(refused.code != 0 && refused.err.contains("disk.img: another process has"), "{}", refused.err);
+    finish(writer, EXITED);
+}
+
+#[test]
+fn image_of_a_killed_stand_in_stays_locked_until_it_has_the_writes() {
+    let site = Site::new();
+    let harness = format!(
+        "mkfifo console
+        {PC} {VIRTIO},file=disk.img,format=raw > console &
+        head -c 5 console && kill -KILL $!
+        wait
+        until qemu-img convert -f raw disk.img copy.img 2> error; do grep -q lock error || exit 1; done"
+    );
+    run(site.command("exec -- timeout 60 sh -c").arg(harness), b"").expect(0);
+    assert!(site.read("copy.img") == written_disk());
 }

@@ -15,6 +15,7 @@ mod heap;
 mod hunt;
 mod keep_last;
 mod late_timers;
+mod monitor;
 mod record_replay;
 mod semihosting;
 mod startup;

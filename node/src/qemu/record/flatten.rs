@@ -4,10 +4,11 @@
 use crate::disk_image::FileVersion;
 use crate::input_file;
 use crate::qemu::record::initial_state::snapshot_id;
+use crate::qemu::record::source_locks::SourceLocks;
 use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_qemu::command::Disk;
+use heddle_qemu::command::{Disk, Plan};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -53,13 +54,18 @@ fn read_only(path: &Path) -> PathBuf {
 /// Replaces each disk that needs flattening with a single qcow2 image. A disk that has a snapshot named `at`
 /// gets that snapshot's contents.
 ///
-/// Returns the directory of the new images, which the caller must keep while they are in use.
-pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Temporary>> {
-    let mut dir = None;
-    for (number, disk) in disks.iter_mut().enumerate() {
+/// Returns the directory of the new images and the locks on their sources. The caller must keep both while the images
+/// are in use.
+pub(crate) fn flatten(plan: &mut Plan, at: Option<&str>) -> Result<(Option<Temporary>, SourceLocks)> {
+    let (mut dir, mut locks) = (None, SourceLocks::default());
+    for number in 0..plan.disks.len() {
+        let disk = &plan.disks[number];
         let at = at.filter(|name| snapshot_id(&disk.path, name).is_some());
         if at.is_none() && !needs_flattening(disk)? {
             continue;
+        }
+        if !is_directory(&disk.path) {
+            locks.add(number, &disk.path, plan.uses_locks(number))?;
         }
         let dir = match &dir {
             Some(dir) => dir,
@@ -93,7 +99,7 @@ pub(crate) fn flatten(disks: &mut [Disk], at: Option<&str>) -> Result<Option<Tem
         })?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "cannot convert {name} into a single image: {}", stderr.trim());
-        *disk = Disk { path: flat, format: Some("qcow2".into()) };
+        plan.disks[number] = Disk { path: flat, format: Some("qcow2".into()) };
     }
-    Ok(dir)
+    Ok((dir, locks))
 }

@@ -2,10 +2,11 @@
 
 use crate::qemu::snapshot::qcow2::is_qcow2;
 use anyhow::{Context, Result, ensure};
-use heddle_qemu::command::Disk;
+use heddle_qemu::command::{Disk, Plan};
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 
 /// The offsets and bytes by which QEMU detects the formats other than raw.
 const SIGNATURES: [(usize, &[u8]); 13] = [
@@ -31,19 +32,42 @@ pub(super) fn has_signature(start: &[u8]) -> bool {
 
 /// Fails if QEMU would detect a format other than raw or qcow2 in `disk`, which Heddle would record as a raw image.
 pub(super) fn ensure_raw_or_qcow2(disk: &Disk) -> Result<()> {
-    // Reading from a pipe would consume its data.
-    let is_seekable =
-        disk.path.metadata().is_ok_and(|file| file.is_file() || file.file_type().is_block_device());
-    if disk.format.is_some() || !is_seekable {
+    if disk.format.is_some() {
         return Ok(());
     }
-    let (name, mut start) = (disk.path.display(), vec![]);
-    File::open(&disk.path)
-        .and_then(|file| file.take(512).read_to_end(&mut start))
-        .with_context(|| format!("cannot read {name}"))?;
+    let start = read_start(&disk.path)?;
     ensure!(
         is_qcow2(&start) || !has_signature(&start),
-        "disk {name} is neither raw nor qcow2; convert it with `qemu-img convert -O qcow2`"
+        "disk {} is neither raw nor qcow2; convert it with `qemu-img convert -O qcow2`",
+        disk.path.display()
     );
     Ok(())
+}
+
+/// Returns the warnings that plain QEMU prints about writable raw images whose format it has to guess. The recording
+/// QEMU prints none, because it opens overlays.
+pub fn format_warnings(plan: &Plan) -> String {
+    let raw =
+        plan.probed_images.iter().filter(|path| read_start(path).is_ok_and(|start| !has_signature(&start)));
+    let warning = |path: &Path| {
+        format!(
+            "WARNING: Image format was not specified for '{}' and probing guessed raw.\n         \
+             Automatically detecting the format is dangerous for raw images, write operations on block 0 will be \
+             restricted.\n         \
+             Specify the 'raw' format explicitly to remove the restrictions.\n",
+            path.display()
+        )
+    };
+    raw.map(|path| warning(path)).collect()
+}
+
+/// Returns the first sector of an image. Returns nothing for a pipe, because reading would consume its data.
+fn read_start(path: &Path) -> Result<Vec<u8>> {
+    let mut start = vec![];
+    if path.metadata().is_ok_and(|file| file.is_file() || file.file_type().is_block_device()) {
+        File::open(path)
+            .and_then(|file| file.take(512).read_to_end(&mut start))
+            .with_context(|| format!("cannot read {}", path.display()))?;
+    }
+    Ok(start)
 }

@@ -31,6 +31,20 @@ pub(crate) fn load(plan: &Plan, mode: PlanMode) -> Result<Option<Vec<u8>>, Refus
     state.map(Some).map_err(|error| Refused { option: what, reason: format!("{error:#}") }.into())
 }
 
+/// Fails unless the guest has a writable image and all such images have the snapshot of `-loadvm`, as QEMU requires.
+pub(super) fn ensure_snapshot_in_writable_images(plan: &Plan) -> Result<()> {
+    let Some(StateSource::Snapshot(name)) = &plan.start_state else { return Ok(()) };
+    ensure!(!plan.writable_images.is_empty(), "-loadvm {name} needs a writable disk");
+    for image in &plan.writable_images {
+        ensure!(
+            snapshot_id(&image.path, name).is_some(),
+            "-loadvm {name} needs the snapshot in every writable disk, but {} does not have it",
+            image.path.display()
+        );
+    }
+    Ok(())
+}
+
 /// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
 pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())

@@ -5,6 +5,7 @@ use crate::delivery::store_empty;
 use crate::disk_image::DiskImage;
 use crate::input_file;
 use crate::qemu::install::firmware;
+use crate::qemu::process::device_log::with_mark_for;
 use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::{Planned, QemuRequest};
@@ -18,7 +19,7 @@ use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId};
 use heddle_qemu::allowlist;
-use heddle_qemu::command::{Plan, StateSource};
+use heddle_qemu::command::{Plan, StateSource, chardevs_to_register};
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -67,6 +68,11 @@ pub(crate) async fn prepare(
         Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?)),
         _ => None,
     };
+    // The executable of an uploaded build is not at its path on this host, so a rerun keeps the original's setting.
+    let icount = match build.is_uploaded || chardevs_to_register(&plan.arguments).is_empty() {
+        true => plan.icount.clone(),
+        false => with_mark_for(&build.binary, &plan.icount),
+    };
     let mut spec = QemuSpec {
         version: build.version.clone(),
         program: build.binary_name.clone(),
@@ -76,7 +82,7 @@ pub(crate) async fn prepare(
         firmware: vec![],
         disks,
         state,
-        icount: with_zeroed_slack(&plan.icount),
+        icount: with_zeroed_slack(&icount),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };

@@ -4,13 +4,15 @@ use crate::input_file;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
+use crate::qemu::install::topology;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::image_format::ensure_raw_or_qcow2;
 use crate::qemu::record::initial_state;
+use crate::qemu::record::source_locks::SourceLocks;
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_qemu::command::{self, HostArgument, Plan, PlanMode, StateSource, Target};
+use heddle_qemu::command::{self, HostArgument, Plan, PlanMode, StateSource, Target, validity};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +24,8 @@ pub struct Planned {
     pub plan: Plan,
     /// The temporary directory that holds any flattened disks and the extracted initial state.
     pub temp_dir: Option<Temporary>,
+    /// The locks on the images and backing files from which disks were flattened.
+    pub locks: SourceLocks,
 }
 
 /// The error for a file or disk image on the command line that does not exist.
@@ -32,6 +36,11 @@ pub struct MissingFile {
     pub path: PathBuf,
     reason: std::io::Error,
 }
+
+/// Marks the error for a command line that plain QEMU is certain to reject too.
+#[derive(Debug, thiserror::Error)]
+#[error("QEMU rejects this command line")]
+pub struct RejectedByQemu;
 
 /// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
 /// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
@@ -65,13 +74,14 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     }
     if plan_mode == PlanMode::StandIn {
         plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;
+        check_omitted_options(&build, &plan, arguments)?;
     }
     let state = initial_state::load(&plan, plan_mode)?;
     let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {
-        StateSource::Snapshot(name) => Some(name.as_str()),
+        StateSource::Snapshot(name) => Some(name.clone()),
         StateSource::File(_) | StateSource::Command(_) => None,
     });
-    let mut made = flatten(&mut plan.disks, snapshot)?;
+    let (mut made, locks) = flatten(&mut plan, snapshot.as_deref())?;
     if let Some(state) = state {
         let dir = match &mut made {
             Some(dir) => dir,
@@ -84,7 +94,21 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
         std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
         plan.start_state = Some(StateSource::File(path));
     }
-    Ok(Planned { build, plan, temp_dir: made })
+    Ok(Planned { build, plan, temp_dir: made, locks })
+}
+
+/// Fails if plain QEMU would reject an option that the recording QEMU does not get. The planner has already checked
+/// everything that needs no I/O.
+fn check_omitted_options(build: &QemuBuild, plan: &Plan, arguments: &[String]) -> Result<()> {
+    for path in validity::omitted_paths(arguments) {
+        ensure!(path.exists(), RejectedByQemu);
+    }
+    initial_state::ensure_snapshot_in_writable_images(plan).context(RejectedByQemu)?;
+    ensure!(
+        topology::is_allowed(build, &plan.machine, &validity::omitted_topology(arguments))?,
+        RejectedByQemu
+    );
+    Ok(())
 }
 
 /// Finds the files of `plan` where QEMU would find them. Fails with [`MissingFile`] if one does not exist.

@@ -2,12 +2,12 @@
 
 use crate::delivery::DiskWrites;
 use crate::qemu::process::sandbox::SandboxPolicy;
-use crate::qemu::process::{Launch, Process};
+use crate::qemu::process::{ExitedEarly, Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, Finished, StartError};
 use crate::qemu::record::manifest::create_scratch;
 use crate::qemu::record::write_back::{WriteBack, unapplied_writes};
-use crate::qemu::record::{Caller, Planned, QemuExit};
+use crate::qemu::record::{Caller, Planned, QemuExit, user_snapshots};
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
@@ -18,6 +18,11 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 
 const CONSOLE_BYTES: usize = 16 << 10;
+const UNLOGGED_EVENTS: &str = "a monitor command waited for a disk request, so QEMU stopped logging disk requests and \
+                               input, and the recording may not replay past that command";
+const REBASE_NEW_IMAGES: &str =
+    "if the command created an image with a backing file, point it at your image with `qemu-img rebase -u`";
+const NEW_IMAGES_UNUSABLE: &str = "if the command created an image with a backing file, do not use it, because your image may lack the guest's earlier writes";
 
 /// A guest whose files are stored and whose recording is open.
 pub(super) struct Run {
@@ -72,25 +77,39 @@ impl Run {
             is_stopped: plan.lifecycle.starts_paused,
             ..build.launch_for_recording(&live, &scratch)?
         };
-        let mut process = Process::start(launch).context(StartError::Launch)?;
+        let mut process = Process::start(launch).context(StartError::Launch).map_err(|mut error| {
+            if let Some(ExitedEarly { stderr, .. }) =
+                error.downcast_mut().filter(|_| caller.is_stderr_console)
+            {
+                let mut printed = vec![];
+                let _ = (&console).take(CONSOLE_BYTES as u64).read_to_end(&mut printed);
+                *stderr = String::from_utf8_lossy(&printed).trim().into();
+            }
+            error
+        })?;
         if self.is_tail {
             // With `--keep-last`, unlink the ring file so that crash recovery cannot read events from it. The
             // ring counts events from the guest's start, but the recordings that `--keep-last` rotates
             // through do not, so the indexes would not match. The file stays usable while it is open.
             let _ = std::fs::remove_file(&self.ring);
         }
+        let _ = driver.input_progress.has_guest_read_stdin.set(process.ring.watch_stdin_reads()?);
         let mut output = relay.attach(&process)?;
         let printer = std::thread::spawn(move || {
-            let mut buffer = vec![0; CONSOLE_BYTES];
+            let (mut buffer, mut start) = (vec![0; CONSOLE_BYTES], vec![]);
             while let Ok(read @ 1..) = console.read(&mut buffer) {
                 output(&buffer[..read]);
+                start.extend_from_slice(&buffer[..read.min(CONSOLE_BYTES - start.len())]);
             }
+            start
         });
         driver.watermarks.is_running.store(true, Ordering::Relaxed);
-        let ran = driver.run(&mut process, &scratch, || caller.on_ready.into_iter().for_each(|call| call()));
+        let mut ran =
+            driver.run(&mut process, &scratch, || caller.on_ready.into_iter().for_each(|call| call()));
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
         process.kill();
-        let disk_writes = match self.write_back {
+        let writes_back = self.write_back.is_some() && plan.writable_images.len() == plan.disks.len();
+        let mut disk_writes = match self.write_back {
             // With `-loadvm`, write-back reverts the image, which plain QEMU does only if the guest starts.
             Some(_) if ran.as_ref().is_err_and(|error| error.is::<StartError>()) => DiskWrites::default(),
             Some(write_back) => {
@@ -98,12 +117,25 @@ impl Run {
                 if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
                     session.wait_for_capture();
                 }
-                write_back.apply(&scratch.overlays)
+                write_back.apply(&scratch.overlays, || user_snapshots::keep(plan, &scratch))
             }
             None => unapplied_writes(plan, &scratch.overlays),
         };
+        // A harness may write to a backing file as soon as it learns of the exit.
+        drop(self.planned.locks);
+        if process.ring.has_unlogged_events().unwrap_or(false) {
+            let is_written = writes_back && disk_writes.failures.is_empty();
+            let advice = if is_written { REBASE_NEW_IMAGES } else { NEW_IMAGES_UNUSABLE };
+            disk_writes.warnings.push(format!("{UNLOGGED_EVENTS}; {advice}"));
+        }
         // This waits for a slow reader of the console, so it must not come before write-back.
-        let _ = printer.join();
+        let printed = printer.join().unwrap_or_default();
+        if caller.is_stderr_console
+            && let Err(error) = &mut ran
+            && let Some(StartError::Ended(_, stderr)) = error.downcast_mut()
+        {
+            *stderr = String::from_utf8_lossy(&printed).trim().into();
+        }
         drop(relay);
         if let Some(on_exit) = caller.on_exit {
             on_exit(match &disk_writes.failures[..] {

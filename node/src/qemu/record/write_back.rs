@@ -4,7 +4,6 @@
 //! an image is read. [`WriteBack::exclude_readers`] follows just before the guest starts, because until then
 //! Heddle's own helper processes must be able to read the image.
 
-mod lock;
 mod pending;
 mod qemu_img;
 mod raw;
@@ -16,8 +15,10 @@ use crate::disk_image::FileVersion;
 use crate::qemu::record::flatten::source_version;
 use crate::qemu::record::image_format::has_signature;
 use crate::qemu::record::initial_state::snapshot_id;
+use crate::qemu::record::lock;
 use crate::qemu::snapshot::qcow2::{Qcow2, is_qcow2};
 use anyhow::{Context, Result, ensure};
+use heddle_proto::finding::shell_quote;
 use heddle_qemu::command::{Plan, WritableImage};
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read};
@@ -58,6 +59,8 @@ struct Image {
     version: FileVersion,
     /// The file's metadata at that time.
     metadata: Metadata,
+    /// The flattened copy on which the overlay is based, if there is one, and the copy's original version.
+    flattened: Option<(PathBuf, FileVersion)>,
 }
 
 impl WriteBack {
@@ -91,8 +94,11 @@ impl WriteBack {
 
     /// Copies the guest's writes to the images, and releases the locks. `overlays` has one overlay for each disk of
     /// the plan. QEMU must have exited, and the images must have been stored.
-    pub fn apply(self, overlays: &[PathBuf]) -> DiskWrites {
-        let mut writes = DiskWrites::default();
+    ///
+    /// `before_update` returns warnings. It runs while the images are unchanged, and after the overlays have been made
+    /// safe from a crash.
+    pub fn apply(self, overlays: &[PathBuf], before_update: impl FnOnce() -> Vec<String>) -> DiskWrites {
+        let (mut writes, mut changed) = (DiskWrites::default(), vec![]);
         for image in &self.images {
             let (overlay, name) = (&overlays[image.settings.disk], image.settings.path.display());
             let summary = OverlaySummary::read(overlay);
@@ -101,11 +107,19 @@ impl WriteBack {
                     "{name} may lack writes that the guest had not flushed, because QEMU ended without closing the disk"
                 ));
             }
-            if summary.is_ok_and(|summary| !summary.has_writes) && image.start_snapshot_id().is_none() {
+            if image.has_committed_writes() {
+                writes.warnings.push(format!(
+                    "the monitor command commit did not change the backing file of {name}, so the writes are in {name} itself"
+                ));
+            } else if summary.is_ok_and(|summary| !summary.has_writes) && image.start_snapshot_id().is_none()
+            {
                 continue;
             }
-            // Keep the overlay first, so that it also survives if this process is killed while it writes.
-            let kept = keep(overlay);
+            // Keep every overlay first, so that they also survive if this process is killed while it writes.
+            changed.push((image, overlay, keep(overlay)));
+        }
+        writes.warnings.extend(before_update());
+        for (image, overlay, kept) in changed {
             match (image.update(overlay), kept) {
                 (Ok(()), Ok(kept)) => drop(std::fs::remove_file(kept)),
                 (Ok(()), Err(_)) => {}
@@ -157,7 +171,18 @@ impl Image {
                 "the image is neither raw nor qcow2"
             );
         }
-        Ok(Image { settings: settings.clone(), path, file, is_qcow2, version, metadata })
+        let flattened = match base == settings.path {
+            true => None,
+            false => Some((base.into(), FileVersion::from(&base.metadata()?))),
+        };
+        Ok(Image { settings: settings.clone(), path, file, is_qcow2, version, metadata, flattened })
+    }
+
+    /// Returns whether the monitor command `commit` has moved writes from the overlay into the flattened copy.
+    fn has_committed_writes(&self) -> bool {
+        self.flattened.as_ref().is_some_and(|(path, original)| {
+            path.metadata().is_ok_and(|current| !FileVersion::from(&current).equals_except_status(original))
+        })
     }
 
     /// Returns the ID of the internal snapshot on which the overlay is based, unless it is based on the current contents.
@@ -189,6 +214,9 @@ impl Image {
             if let Some(id) = self.start_snapshot_id() {
                 qemu_img::revert(&self.path, &id)?;
             }
+            if self.has_committed_writes() {
+                qemu_img::rebase(overlay, &self.path)?;
+            }
             qemu_img::commit(overlay, &self.path)?;
         } else {
             raw::copy(&Qcow2::open(&File::open(overlay)?)?, &self.file, self.settings.format.is_none())?;
@@ -203,10 +231,12 @@ impl Image {
             Ok(kept) => kept,
             Err(error) => return format!("{failure}; cannot keep them in an overlay either: {error}"),
         };
-        let (overlay, image) = (quoted(&kept.to_string_lossy()), quoted(&self.path.to_string_lossy()));
+        let (overlay, image) =
+            (shell_quote(&kept.to_string_lossy()), shell_quote(&self.path.to_string_lossy()));
         let format = if self.is_qcow2 { "qcow2" } else { "raw" };
-        let revert =
-            self.start_snapshot_id().map(|id| format!("qemu-img snapshot -a {} {image} && ", quoted(&id)));
+        let revert = self
+            .start_snapshot_id()
+            .map(|id| format!("qemu-img snapshot -a {} {image} && ", shell_quote(&id)));
         format!(
             "{failure}; the writes are kept in {}; to apply them, run: {}qemu-img rebase -u -F {format} -b {image} \
              {overlay} && qemu-img commit {overlay}",
@@ -253,9 +283,4 @@ fn keep(overlay: &Path) -> io::Result<PathBuf> {
     std::fs::set_permissions(overlay, Permissions::from_mode(0o600))?;
     std::fs::hard_link(overlay, &kept).or_else(|_| std::fs::copy(overlay, &kept).map(drop))?;
     Ok(kept)
-}
-
-/// Quotes a word for a shell.
-fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

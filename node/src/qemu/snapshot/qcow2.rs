@@ -91,7 +91,10 @@ impl<'f> Qcow2<'f> {
         ensure!(be32(&header, 32) == 0, "the qcow2 file is encrypted");
         let incompatible = if version == 3 { be64(&header, 72) } else { 0 };
         // Allow bit 0, the dirty bit, which can be set while QEMU has the image open.
-        ensure!(incompatible & !1 == 0, "unsupported qcow2 features {incompatible:#x}");
+        ensure!(
+            incompatible & !1 == 0,
+            "the qcow2 file uses extended_l2, a data file, zstd or another unsupported feature ({incompatible:#x}); convert it with `qemu-img convert -O qcow2`"
+        );
         Ok(Qcow2 {
             file,
             cluster: 1 << bits,

@@ -96,7 +96,8 @@ impl Planner<'_> {
             self.check_replayable("floppy", format!("the floppy disk {path}"))?;
         }
         let number = self.plan.disks.len();
-        let id = id.unwrap_or_else(|| format!("heddle-disk{number}"));
+        let id =
+            id.or_else(|| self.default_id(&attachment)).unwrap_or_else(|| format!("heddle-disk{number}"));
         self.write_settings.push(settings);
         self.plan.disks.push(Disk { path: PathBuf::from(path), format });
         if interface == "pflash" {
@@ -108,6 +109,25 @@ impl Planner<'_> {
         self.push("drive", "");
         self.attach(self.plan.arguments.len() - 1, &id, attachment);
         Ok(())
+    }
+
+    /// Returns the name that QEMU gives to a drive without an `id`, which a harness may use in monitor commands.
+    fn default_id(&mut self, attachment: &Attachment) -> Option<String> {
+        let id = match attachment.interface.as_str() {
+            _ if self.target.mode != PlanMode::StandIn => return None,
+            "virtio" => format!("virtio{}", attachment.index.unwrap_or(self.virtio_disks.len() as u32 / 2)),
+            "ide" => {
+                let taken = self.ide_taken.len();
+                let (bus, unit) =
+                    self.ide_slot(attachment.index, attachment.bus.clone(), attachment.unit.clone());
+                self.ide_taken.truncate(taken);
+                let medium = if attachment.is_cdrom { "cd" } else { "hd" };
+                format!("ide{}-{medium}{}", bus?.strip_prefix("ide.")?, unit?)
+            }
+            _ => return None,
+        };
+        let image = format!("id={id}-image");
+        (!self.plan.arguments.iter().any(|argument| argument.contains(&image))).then_some(id)
     }
 
     /// Adds a drive without a medium. It needs neither an overlay nor a `blkreplay` layer.

@@ -30,6 +30,15 @@ pub(super) fn commit(overlay: &Path, image: &Path) -> Result<()> {
     run(Command::new("qemu-img").args(["commit", "-q", "-d", "--image-opts"]).arg(options))
 }
 
+/// Makes `image` the backing file of `overlay`, and copies into the overlay whatever differs in its old backing file.
+pub(super) fn rebase(overlay: &Path, image: &Path) -> Result<()> {
+    let file = serde_json::json!({"driver": "file", "locking": "off", "filename": image.to_string_lossy()});
+    let backing = format!("json:{}", serde_json::json!({"driver": "qcow2", "file": file}));
+    run(Command::new("qemu-img")
+        .args(["rebase", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &backing])
+        .arg(overlay))
+}
+
 /// Appends a path to a list of options, in which commas must be doubled.
 fn with_path(options: &str, path: &Path) -> OsString {
     let parts: Vec<&[u8]> = path.as_os_str().as_bytes().split(|byte| *byte == b',').collect();

@@ -60,6 +60,20 @@ impl Qcow2<'_> {
         Ok(false)
     }
 
+    /// Returns the names of all snapshots.
+    pub(crate) fn snapshot_names(&self) -> Result<Vec<String>> {
+        let (mut names, (count, mut at)) = (vec![], self.snapshots);
+        ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
+        for _ in 0..count {
+            let head = self.read(at, 40)?;
+            let (id_and_name, extra_bytes) = (u64::from(be32(&head, 12)), u64::from(be32(&head, 36)));
+            let (name_at, name_bytes) = (at + 40 + extra_bytes + (id_and_name >> 16), id_and_name & 0xffff);
+            names.push(String::from_utf8_lossy(&self.read(name_at, name_bytes)?).into_owned());
+            at = (name_at + name_bytes).next_multiple_of(8);
+        }
+        Ok(names)
+    }
+
     /// Reads a table of 64-bit entries.
     fn table(&self, offset: u64, entries: u64) -> Result<Vec<u64>> {
         ensure!(entries * 8 <= L1_BYTES_MAX, "a qcow2 table has too many entries ({entries})");

@@ -76,11 +76,25 @@ impl Planner<'_> {
             let disk = &plan.disks[number];
             let path = disk.path.to_string_lossy();
             let is_directory = path.starts_with("fat:");
-            let is_read_only = settings.is_read_only
-                || is_cdrom
+            let is_drive_read_only = settings.is_read_only
                 || layer.ends_with(READ_ONLY)
                 || (is_directory && !path.contains(":rw:"));
-            if is_read_only || settings.snapshots.iter().any(|own| own.unwrap_or(self.has_snapshot_flag)) {
+            let is_temporary = settings.snapshots.iter().any(|own| own.unwrap_or(self.has_snapshot_flag));
+            if self.target.mode == PlanMode::StandIn
+                && is_temporary
+                && !is_drive_read_only
+                && let Some(StateSource::Snapshot(name)) = &plan.start_state
+            {
+                return refuse(
+                    format!("-loadvm {name}"),
+                    format!("QEMU finds no snapshot in {path} if the drive has -snapshot or snapshot=on"),
+                );
+            }
+            if is_drive_read_only || is_temporary {
+                continue;
+            }
+            plan.probed_images.extend(disk.format.is_none().then(|| disk.path.clone()));
+            if is_cdrom {
                 continue;
             }
             let is_shared = device.iter().any(|(key, value)| key == "share-rw" && is_on(value));
@@ -109,6 +123,14 @@ impl Planner<'_> {
 }
 
 impl Plan {
+    /// Returns whether the recording QEMU is left to lock the image of the disk with the index `disk`.
+    pub fn uses_locks(&self, disk: usize) -> bool {
+        let overlay = find_drives(&self.arguments, disk).map(|(overlay, _)| overlay);
+        !self.live.iter().any(|live| {
+            matches!(live, HostArgument::Replace(at, drive) if Some(*at) == overlay && drive.ends_with(WITHOUT_LOCK))
+        })
+    }
+
     /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then carries
     /// out discards as the user asked, and leaves the images' locks to the caller.
     pub fn prepare_write_back(&mut self) {

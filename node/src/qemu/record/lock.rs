@@ -17,10 +17,17 @@ const READ: i64 = 0;
 const WRITE: i64 = 1;
 const RESIZE: i64 = 3;
 
-/// Takes the locks of a QEMU that reads the image. Returns false if another process has the image open.
+/// The bytes that a QEMU locks while it reads an image.
+const READER: [i64; 3] = [NEEDS + READ, DENIES + WRITE, DENIES + RESIZE];
+
+/// Takes the locks of a QEMU that reads the image. Returns false if another process has it open for writing.
+pub(super) fn share_with_readers(file: &File) -> io::Result<bool> {
+    acquire(file, &READER, &[DENIES + READ, NEEDS + WRITE, NEEDS + RESIZE])
+}
+
+/// Takes the same locks for an image that will be written. Returns false if another process has the image open.
 pub(super) fn exclude_writers(file: &File) -> io::Result<bool> {
-    let own = [NEEDS + READ, DENIES + WRITE, DENIES + RESIZE];
-    acquire(file, &own, &[DENIES + READ, NEEDS + WRITE, NEEDS + RESIZE, DENIES + WRITE])
+    acquire(file, &READER, &[DENIES + READ, NEEDS + WRITE, NEEDS + RESIZE, DENIES + WRITE])
 }
 
 /// Adds the lock of a QEMU that writes to the image. Returns false if another process has the image open.

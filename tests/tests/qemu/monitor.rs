@@ -1,0 +1,74 @@
+//! Tests monitor commands that use the disks of a guest that is being recorded.
+
+use heddle_tests::{CommandOutput, Embedded, run};
+use std::process::Command;
+use tempfile::TempDir;
+
+/// A paused machine whose monitor reads standard input.
+const QEMU: &str = "qemu-system-x86_64 -m 16 -nodefaults -display none -S -monitor stdio";
+
+/// Runs a shell script under `heddle exec`, with `$QEMU` and an empty image `d.qcow2`.
+fn exec(dir: &TempDir, script: &str) -> CommandOutput {
+    let embedded = Embedded::default();
+    let mut command = embedded.command();
+    command.current_dir(dir).env("QEMU", QEMU).env("TMPDIR", dir.path());
+    let script = format!("qemu-img create -q -f qcow2 d.qcow2 1M; {script}");
+    run(command.args(["exec", "--strict", "--", "sh", "-ec", &script]), b"").expect(0)
+}
+
+fn assert_starts_with(dir: &TempDir, image: &str, byte: u8) {
+    let read = format!("read -P {byte} 0 512");
+    run(Command::new("qemu-io").current_dir(dir).args(["-r", "-c", &read, image]), b"").expect(0);
+}
+
+#[test]
+fn commands_that_wait_for_disk_requests_work() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"{
+        printf '%s\n' 'qemu-io d "write -P 65 0 512"' 'drive_backup -f d copy.img raw'
+        until grep -qs 'No active jobs' out; do echo 'info block-jobs'; sleep 0.1; done
+        printf '%s\n' 'snapshot_blkdev d top.qcow2' 'qemu-io d "write -P 66 0 512"' quit
+    } | $QEMU -drive file=d.qcow2,if=virtio,id=d > out"#;
+    let summary = exec(&dir, script).err;
+    assert!(summary.contains("may not replay past that command"), "{summary}");
+    for (image, byte) in [("d.qcow2", 65), ("copy.img", 65)] {
+        assert_starts_with(&dir, image, byte);
+    }
+    let rebase = "rebase -u -F qcow2 -b d.qcow2 top.qcow2";
+    run(Command::new("qemu-img").current_dir(&dir).args(rebase.split(' ')), b"").expect(0);
+    assert_starts_with(&dir, "top.qcow2", 66);
+
+    let script = r#"printf '%s\n' 'qemu-io d "write 0 512"' quit | $QEMU -drive file=d.qcow2,if=virtio,id=d -snapshot"#;
+    let summary = exec(&dir, script).err;
+    assert!(summary.contains("do not use it") && !summary.contains("rebase"), "{summary}");
+}
+
+#[test]
+fn snapshot_from_savevm_is_kept_and_loads() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"qemu-io -c 'write -P 65 0 512' d.qcow2
+        printf '%s\n' 'savevm mine' 'qemu-io d "write -P 66 0 512"' quit | $QEMU -drive file=d.qcow2,if=virtio,id=d"#;
+    let summary = exec(&dir, script).err;
+    assert_eq!(summary.matches("from savevm").count(), 1, "{summary}");
+    let kept = summary.split_whitespace().find(|word| word.ends_with("/disk0.qcow2")).expect(&summary);
+    let load = format!("{QEMU} -drive file={kept},if=virtio -loadvm mine");
+    exec(&TempDir::new().unwrap(), &format!("echo quit | {load}"));
+    let mut plain = Command::new("sh");
+    plain.args(["-c", &format!("{load} -icount shift=auto")]);
+    assert_eq!(run(&mut plain, b"quit\n").expect(0).err, "");
+    assert_starts_with(&dir, kept, 65);
+    assert_starts_with(&dir, "d.qcow2", 66);
+}
+
+#[test]
+fn commit_loses_no_write_and_drives_have_their_default_names() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"qemu-img create -q -f qcow2 -F qcow2 -b d.qcow2 top.qcow2; qemu-img create -q -f qcow2 ide.qcow2 1M
+        printf '%s\n' 'qemu-io virtio0 "write -P 65 0 512"' 'commit all' 'qemu-io ide0-hd1 "write -P 66 0 512"' \
+            'snapshot_blkdev_internal ide0-hd1 mine' quit | $QEMU -drive file=top.qcow2,if=virtio -hdb ide.qcow2"#;
+    let summary = exec(&dir, script).err;
+    assert!(summary.contains("the writes are in top.qcow2 itself"), "{summary}");
+    assert_eq!(summary.matches("the internal snapshot").count(), 1, "{summary}");
+    assert_starts_with(&dir, "top.qcow2", 65);
+    assert_starts_with(&dir, "ide.qcow2", 66);
+}
