@@ -6,11 +6,12 @@
 //! of offsets in the file named by `HEDDLE_TAP_HOLDS`. For a growing log, that file is a ring buffer.
 //!
 //! Outside those ranges, the tap shortens the timeout of `ppoll`, because a replay need not wait as long as
-//! the recording did.
+//! the recording did. It also makes the vCPU thread sleep briefly instead of spinning while the main loop has
+//! its turn.
 
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, field, getenv,
-    is_following, lseek64, mmap64, open64, syscall, thread, usleep,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, deadlock, field,
+    getenv, is_following, lseek64, mmap64, open64, prctl, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -39,6 +40,13 @@ const NAP_MAX_NANOSECONDS: c_long = 4_000_000;
 /// every event, although the thread has nothing to do.
 const MONITOR_NAP_MICROSECONDS: u32 = 2000;
 
+/// A spinning vCPU thread sleeps once for this many signals, which is about two rounds of its loop.
+const SIGNALS_PER_PAUSE: u64 = 6;
+const PAUSE_MICROSECONDS: u32 = 15;
+/// The maximum number of pauses at one log offset. If the main loop has not run by then, it is not waiting for a core.
+const PAUSES_MAX: u64 = 100;
+const PR_SET_TIMERSLACK: c_int = 29;
+
 /// The ranges of the log that contain only vCPU events, as pairs of offsets.
 static HOLDS: AtomicPtr<u64> = AtomicPtr::new(null_mut());
 static HOLD_COUNT: AtomicU64 = AtomicU64::new(0);
@@ -54,6 +62,9 @@ static SIGNALLED: AtomicU64 = AtomicU64::new(0);
 /// computing or stopped. If the guest is stopped, the main loop must run to answer monitor commands, so it is
 /// not put to sleep again at this offset.
 static TIMED_OUT_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+/// The log offset at the vCPU thread's latest signal, and the number of its earlier signals at that offset.
+static SIGNALLED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
+static REPEATED_SIGNALS: AtomicU64 = AtomicU64::new(0);
 /// The log offset when the monitor thread last polled.
 static POLLED_AT: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The main loop's previous poll timeout, in nanoseconds.
@@ -172,6 +183,12 @@ pub unsafe extern "C" fn ppoll(
             time = (&raw const nap).cast();
         }
     }
+    let is_recording_loop = count > 0 && super::is_recording() && thread() == IOTHREAD;
+    // SAFETY: `time` is null or points to a `timespec`.
+    let is_shortened = is_recording_loop && deadlock::is_long(unsafe { time.cast::<Timespec>().as_ref() });
+    if is_shortened {
+        time = (&raw const deadlock::POLL_MAX).cast();
+    }
     let ready = next!(
         c"ppoll",
         fn(*mut c_void, core::ffi::c_ulong, *const c_void, *const c_void) -> c_int,
@@ -180,7 +197,8 @@ pub unsafe extern "C" fn ppoll(
         time,
         signals
     );
-    if ready >= 0 && count > 0 && super::is_recording() && thread() == IOTHREAD {
+    if ready >= 0 && is_recording_loop {
+        deadlock::polled(is_shortened && ready == 0);
         // SAFETY: the caller passes `count` entries, and the kernel has just written to them.
         super::input::polled(unsafe { core::slice::from_raw_parts_mut(fds.cast(), count as usize) });
     }
@@ -216,11 +234,36 @@ pub unsafe extern "C" fn write(fd: c_int, from: *const c_void, bytes: usize) -> 
     if let Some(written) = super::semihosting::write(fd, from, bytes) {
         return written;
     }
-    let may_be_signal = bytes == 8 && (0..64).contains(&fd) && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
+    let may_be_signal = bytes == 8 && (0..64).contains(&fd) && !MAP.load(Ordering::Relaxed).is_null();
     // SAFETY: `from` holds eight bytes.
     let is_signal = may_be_signal && thread() == VCPU && unsafe { from.cast::<u64>().read_unaligned() } == 1;
-    if is_signal && SIGNALLED.fetch_or(1 << fd, Ordering::SeqCst) & 1 << fd != 0 {
+    let is_held = is_signal && WAKE_AT.load(Ordering::SeqCst) != u64::MAX;
+    if is_held && SIGNALLED.fetch_or(1 << fd, Ordering::SeqCst) & 1 << fd != 0 {
         return 8;
     }
-    next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, from, bytes)
+    let written = next!(c"write", fn(c_int, *const c_void, usize) -> isize, fd, from, bytes);
+    if is_signal && written == 8 {
+        pause_if_spinning();
+    }
+    written
+}
+
+/// Gives the core to the main loop if the vCPU thread keeps signalling without reading the log.
+///
+/// QEMU's vCPU thread spins while the next event belongs to the main loop. If no other core is free, the main loop
+/// would otherwise wait until the scheduler preempts that thread.
+fn pause_if_spinning() {
+    let at = AT.load(Ordering::Relaxed);
+    let is_repeated = SIGNALLED_AT.swap(at, Ordering::Relaxed) == at;
+    let repeats = if is_repeated { REPEATED_SIGNALS.load(Ordering::Relaxed) + 1 } else { 0 };
+    REPEATED_SIGNALS.store(repeats, Ordering::Relaxed);
+    if repeats.is_multiple_of(SIGNALS_PER_PAUSE) && (1..=PAUSES_MAX).contains(&(repeats / SIGNALS_PER_PAUSE))
+    {
+        // SAFETY: neither call takes a pointer.
+        unsafe {
+            // By default, Linux may extend each sleep by 50 microseconds.
+            prctl(PR_SET_TIMERSLACK, 1 as c_long);
+            usleep(PAUSE_MICROSECONDS);
+        }
+    }
 }

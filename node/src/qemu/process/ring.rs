@@ -58,6 +58,12 @@ const ZEROES_SLACK: u64 = 208;
 const FED: u64 = 216;
 /// The header offset of the number of ranges that the node has listed for a growing log.
 const HOLDS_LISTED: u64 = 224;
+/// The header offset of a flag that is non-zero if the tap registers the devices with `chardev=`.
+const REGISTERS_CHARDEVS: u64 = 80;
+/// The header offset of a flag for [`Ring::watch_stdin_reads`].
+const HAS_READ_STDIN: u64 = 232;
+/// The header offset of a flag for [`Ring::has_unlogged_events`].
+const HAS_UNLOGGED_EVENTS: u64 = 240;
 /// The header offset of the [`Semihosting`] setting, which is 0 for a guest without semihosting.
 const SEMIHOSTING: u64 = 248;
 const PROGRAM: u64 = 256;
@@ -282,6 +288,27 @@ impl Ring {
     /// Returns whether the tap library prevents timers from firing while the guest is paused.
     pub fn holds_timers(&self) -> Result<bool> {
         Ok(self.read_u64(HOLDS_TIMERS)? != 0)
+    }
+
+    /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.
+    pub fn registers_chardevs(&self) -> Result<bool> {
+        Ok(self.read_u64(REGISTERS_CHARDEVS)? != 0)
+    }
+
+    /// Returns a function that reports whether the guest has used semihosting to read the standard input that it
+    /// shares with a port. Any thread may call it.
+    pub(crate) fn watch_stdin_reads(&self) -> Result<Box<dyn Fn() -> bool + Send + Sync>> {
+        let file =
+            self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
+        Ok(Box::new(move || {
+            let mut flag = [0; 8];
+            file.read_exact_at(&mut flag, HAS_READ_STDIN).is_ok() && flag != [0; 8]
+        }))
+    }
+
+    /// Returns whether QEMU has stopped logging disk requests and input, because a monitor command had deadlocked.
+    pub(crate) fn has_unlogged_events(&self) -> Result<bool> {
+        Ok(self.read_u64(HAS_UNLOGGED_EVENTS)? != 0)
     }
 
     /// Tells the tap to let QEMU's main loop run for as long as the replay stays at log offset `offset`.
