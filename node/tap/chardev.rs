@@ -5,8 +5,9 @@
 //! `HEDDLE_TAP_CHARDEVS`. The log identifies a device by its position in the order of registration, so the calls
 //! happen after QEMU's own, both in a recording and in its replay.
 
-use super::exported::{at_stop_and_start, symbol};
-use super::getenv;
+use super::exported::{any_symbol, at_stop_and_start};
+use super::runtime::SetOnce;
+use super::{field, getenv};
 use core::ffi::{c_char, c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -15,15 +16,26 @@ const PREFIX_BYTES: usize = "chardev:".len();
 /// The size of the buffer for `chardev:ID`. The allowlist limits the length of an id.
 const NAME_BYTES: usize = 256;
 
-/// Arranges for the devices to be registered before the guest first runs.
-pub fn register_at_start() {
+/// `qemu_chr_new`.
+type New = extern "C" fn(*const c_char, *const c_char, *mut c_void) -> *mut c_void;
+
+static NEW: SetOnce<New> = SetOnce::new();
+
+/// Arranges for the devices to be registered before the guest first runs, and tells the node so. Returns `None` if there
+/// are no such devices, or if this QEMU has no symbols for the functions needed.
+pub fn register_at_start() -> Option<()> {
     extern "C" fn changed(_: *mut c_void, _is_running: bool, _state: c_int) {
         register();
     }
     // SAFETY: the name is NUL-terminated.
-    if !unsafe { getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr()) }.is_null() {
-        at_stop_and_start(changed);
+    if unsafe { getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr()) }.is_null() {
+        return None;
     }
+    // SAFETY: this is the type that QEMU declares.
+    NEW.set(unsafe { any_symbol(c"qemu_chr_new")? })?;
+    at_stop_and_start(changed)?;
+    field(80)?.store(1, Ordering::Release);
+    Some(())
 }
 
 /// Registers the devices on the first call. The caller is QEMU's main thread, which has created the machine.
@@ -32,11 +44,9 @@ pub fn register() {
     if IS_DONE.swap(true, Ordering::Relaxed) {
         return;
     }
-    type New = extern "C" fn(*const c_char, *const c_char, *mut c_void) -> *mut c_void;
-    // SAFETY: this is the type that QEMU declares, and the name is NUL-terminated.
-    let (new, mut next) =
-        unsafe { (symbol::<New>(c"qemu_chr_new"), getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr())) };
-    let Some(new) = new.filter(|_| !next.is_null()) else { return };
+    // SAFETY: the name is NUL-terminated.
+    let mut next = unsafe { getenv(c"HEDDLE_TAP_CHARDEVS".as_ptr()) };
+    let Some(new) = NEW.get().filter(|_| !next.is_null()) else { return };
     let mut name = [0u8; NAME_BYTES];
     name[..PREFIX_BYTES].copy_from_slice(b"chardev:");
     let mut len = PREFIX_BYTES;

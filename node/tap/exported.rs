@@ -1,7 +1,7 @@
 //! Looks up QEMU's own functions. A QEMU built with module support exports them, and distributions build it
 //! that way.
 
-use super::dlsym;
+use super::{dlsym, symbol_table};
 use core::ffi::{CStr, c_int, c_void};
 use core::mem::transmute_copy;
 use core::ptr::null_mut;
@@ -19,12 +19,18 @@ pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
     }
 }
 
+/// Like [`symbol`], but also finds the symbol in a QEMU that exports nothing, unless that QEMU is stripped.
+pub unsafe fn any_symbol<T>(name: &CStr) -> Option<T> {
+    // SAFETY: the caller guarantees the type.
+    unsafe { symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name)?))) }
+}
+
 /// Registers `handler`. QEMU's main thread calls it whenever the guest stops or resumes, while the vCPU is
 /// paused.
 pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void =
-        unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
+        unsafe { any_symbol(c"qemu_add_vm_change_state_handler")? };
     add(handler, null_mut());
     Some(())
 }

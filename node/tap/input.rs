@@ -75,10 +75,15 @@ pub fn polled(fds: &mut [PollFd]) {
 }
 
 fn has_unread(fd: c_int) -> bool {
+    unread(fd) > 0
+}
+
+/// Returns the number of bytes that are waiting in the pipe `fd`.
+pub fn unread(fd: c_int) -> c_int {
     let mut unread: c_int = 0;
     // SAFETY: `FIONREAD` writes one `int`.
     unsafe { syscall(SYS_IOCTL, c_long::from(fd), FIONREAD, &raw mut unread) };
-    unread > 0
+    unread
 }
 
 /// Returns whether `fd`, which has at most four digits, is one of the node's input pipes.

@@ -4,9 +4,9 @@
 //! shutdown. The guest's data is then in the overlay's file, but the qcow2 tables that say where it belongs are
 //! only in QEMU's memory.
 
-use super::{exported, strcmp, symbol_table};
-use core::ffi::{CStr, c_char, c_int, c_void};
-use core::mem::transmute_copy;
+use super::exported::any_symbol;
+use super::strcmp;
+use core::ffi::{c_char, c_int, c_void};
 use core::ptr::null_mut;
 
 /// QEMU's `BlockDriverState`.
@@ -19,12 +19,12 @@ pub fn flush() -> Option<()> {
     // name is a NUL-terminated string or null.
     unsafe {
         let is_locked: extern "C" fn() -> bool =
-            symbol(c"bql_locked").or_else(|| symbol(c"qemu_mutex_iothread_locked"))?;
+            any_symbol(c"bql_locked").or_else(|| any_symbol(c"qemu_mutex_iothread_locked"))?;
         let lock: extern "C" fn(*const c_char, c_int) =
-            symbol(c"bql_lock_impl").or_else(|| symbol(c"qemu_mutex_lock_iothread_impl"))?;
-        let next: extern "C" fn(Node) -> Node = symbol(c"bdrv_next_all_states")?;
-        let format: extern "C" fn(Node) -> *const c_char = symbol(c"bdrv_get_format_name")?;
-        let flush: extern "C" fn(Node) -> c_int = symbol(c"bdrv_flush")?;
+            any_symbol(c"bql_lock_impl").or_else(|| any_symbol(c"qemu_mutex_lock_iothread_impl"))?;
+        let next: extern "C" fn(Node) -> Node = any_symbol(c"bdrv_next_all_states")?;
+        let format: extern "C" fn(Node) -> *const c_char = any_symbol(c"bdrv_get_format_name")?;
+        let flush: extern "C" fn(Node) -> c_int = any_symbol(c"bdrv_flush")?;
         if !is_locked() {
             lock(c"overlays.rs".as_ptr(), 0);
         }
@@ -39,10 +39,4 @@ pub fn flush() -> Option<()> {
         }
     }
     Some(())
-}
-
-/// Returns the address of one of QEMU's functions. The caller must pass the function's pointer type as `T`.
-unsafe fn symbol<T>(name: &CStr) -> Option<T> {
-    // SAFETY: the caller guarantees the type.
-    unsafe { exported::symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name)?))) }
 }

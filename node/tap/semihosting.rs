@@ -7,6 +7,7 @@
 
 mod handles;
 pub mod records;
+mod stdin;
 
 use super::exported::symbol;
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
@@ -224,9 +225,11 @@ pub unsafe extern "C" fn read(fd: c_int, to: *mut c_void, bytes: usize) -> isize
         return records::take(call, buffer).unwrap_or_else(|| diverge()).clamp(-1, bytes as i64) as isize;
     }
     let result = loop {
+        let had_input = fd == STDIN && stdin::wait();
         // QEMU would repeat an interrupted read, but a request has only one record.
         let result = read(fd & !GUEST_FILE);
-        if result >= 0 || errno() != EINTR {
+        // The serial port may have taken the input between the wait and the read.
+        if result >= 0 || !(errno() == EINTR || (had_input && errno() == EAGAIN)) {
             break result;
         }
     };

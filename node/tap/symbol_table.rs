@@ -1,21 +1,21 @@
-//! Looks up functions that QEMU does not export, in the symbol table of its executable. A QEMU that is built from
+//! Looks up symbols that QEMU does not export, in the symbol table of its executable. A QEMU that is built from
 //! source with the default options exports nothing, but is not stripped.
 
-use super::{close, getauxval, lseek64, mmap64, open64};
-use core::ffi::{CStr, c_ulong};
+use super::{AT_EXECFN, close, getauxval, lseek64, mmap64, open64};
+use core::ffi::{CStr, c_char, c_ulong};
 use core::ptr::null_mut;
 
 /// `AT_ENTRY`, the address of the program's entry point.
 const ENTRY_ADDRESS: c_ulong = 9;
 /// `SHT_SYMTAB`.
 const SYMBOL_TABLE: usize = 2;
-/// The `st_info` type of a function.
-const FUNCTION: u8 = 2;
+/// The `st_info` types of a variable and of a function.
+const TYPES: [u8; 2] = [1, 2];
 /// The sizes of `Elf64_Shdr` and `Elf64_Sym`.
 const SECTION_BYTES: usize = 64;
 const SYMBOL_BYTES: usize = 24;
 
-/// Returns the address of the function `name`. Each call maps the executable and never unmaps it, so call this only
+/// Returns the address of the function or variable `name`. Each call maps the executable and never unmaps it, so call this only
 /// a few times.
 pub fn find(name: &CStr) -> Option<usize> {
     let elf = map_executable().filter(|elf| elf.starts_with(b"\x7fELF\x02\x01"))?;
@@ -26,7 +26,8 @@ pub fn find(name: &CStr) -> Option<usize> {
     let names = contents(sections.chunks(SECTION_BYTES).nth(number::<4>(table, 40)?)?)?;
     let is_wanted = |symbol: &&[u8]| {
         let found = number::<4>(symbol, 0).and_then(|at| names.get(at..));
-        symbol[4] & 0xf == FUNCTION && found.is_some_and(|found| found.starts_with(name.to_bytes_with_nul()))
+        TYPES.contains(&(symbol[4] & 0xf))
+            && found.is_some_and(|found| found.starts_with(name.to_bytes_with_nul()))
     };
     let symbol = contents(table)?.chunks_exact(SYMBOL_BYTES).find(is_wanted)?;
     let linked_at = number::<8>(symbol, 8).filter(|address| *address != 0)?;
@@ -44,7 +45,11 @@ fn map_executable() -> Option<&'static [u8]> {
     // SAFETY: the mapping is read-only and is never removed, and the file cannot change while it is running.
     unsafe {
         // The numbers are `O_RDONLY`, `SEEK_END`, `PROT_READ` and `MAP_PRIVATE`.
-        let file = open64(c"/proc/self/exe".as_ptr(), 0, 0);
+        let mut file = open64(c"/proc/self/exe".as_ptr(), 0, 0);
+        if file < 0 {
+            // The namespaces of an uploaded QEMU may have no `/proc`.
+            file = open64(getauxval(AT_EXECFN) as *const c_char, 0, 0);
+        }
         let bytes = usize::try_from(lseek64(file, 0, 2)).ok()?;
         let start = mmap64(null_mut(), bytes, 1, 2, file, 0);
         close(file);

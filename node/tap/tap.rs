@@ -16,6 +16,7 @@
 //!     40  the node's pid                                            node
 //!     64  log offset that QEMU has written or read up to            tap
 //!     72  number of marks written                                   tap
+//!     80  non-zero if devices with `chardev=` are registered        tap
 //!    128  log offset that the node has consumed up to               node
 //!    136  number of marks consumed                                  node
 //!    144  32 bytes that only the node uses, for crash recovery      node
@@ -26,6 +27,8 @@
 //!    208  non-zero to zero the slack of heap allocations            node
 //!    216  log offset that the node has fed up to (follow)           node
 //!    224  number of holds that the node has listed (follow)         node
+//!    232  non-zero once the guest has read a port's standard input  tap
+//!    240  non-zero once QEMU no longer logs asynchronous events     tap
 //!    248  semihosting: 0 off, 1 on, 2 on with access to the host    node
 //!    256  path of the QEMU executable (1024 bytes)                  tap
 //!   4096  byte ring: the log, indexed by offset modulo the capacity (record and follow)
@@ -222,6 +225,7 @@ mod budget;
 mod chardev;
 mod condition;
 mod console;
+mod deadlock;
 mod directory;
 mod exported;
 mod heap;

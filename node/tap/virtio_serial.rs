@@ -4,7 +4,8 @@
 //! The recording had no such timer, so the log has no checkpoint at which it may fire, and the overdue timer keeps the
 //! vCPU from running. This module runs the timer when the guest resumes. The guest cannot observe the timer's effect.
 
-use super::exported::{at_stop_and_start, symbol};
+use super::exported::{any_symbol, at_stop_and_start};
+use super::runtime::SetOnce;
 use super::{getenv, is_recording};
 use core::ffi::{c_int, c_void};
 use core::ptr::null_mut;
@@ -29,33 +30,50 @@ struct Timer {
     scale: c_int,
 }
 
+struct Qemu {
+    init: extern "C" fn(*mut Timer, *mut c_void, c_int, c_int, c_int, Callback, *mut c_void),
+    set: extern "C" fn(*mut Timer, i64),
+    delete: extern "C" fn(*mut Timer),
+    icount: extern "C" fn() -> u64,
+    uses_icount: &'static AtomicI32,
+}
+
+static QEMU: SetOnce<Qemu> = SetOnce::new();
+
 /// Registers the resume handler, if this is a replay and the node has found the device on the command line.
-pub fn finish_loading_at_resume() {
+/// Returns `None` otherwise, or if this QEMU has no symbols for the functions needed.
+pub fn finish_loading_at_resume() -> Option<()> {
     extern "C" fn changed(_: *mut c_void, is_running: bool, _state: c_int) {
-        if is_running {
-            run_timers();
+        if let Some(qemu) = QEMU.get().filter(|_| is_running) {
+            run_timers(qemu);
         }
     }
     // SAFETY: the name is NUL-terminated.
-    if !is_recording() && !unsafe { getenv(c"HEDDLE_TAP_VIRTIO_SERIAL".as_ptr()) }.is_null() {
-        at_stop_and_start(changed);
+    if is_recording() || unsafe { getenv(c"HEDDLE_TAP_VIRTIO_SERIAL".as_ptr()) }.is_null() {
+        return None;
     }
+    // SAFETY: these are the types that QEMU declares.
+    let qemu = unsafe {
+        Qemu {
+            init: any_symbol(c"timer_init_full")?,
+            set: any_symbol(c"timer_mod_ns")?,
+            delete: any_symbol(c"timer_del")?,
+            icount: any_symbol(c"replay_get_current_icount")?,
+            uses_icount: any_symbol(c"use_icount")?,
+        }
+    };
+    QEMU.set(qemu)?;
+    at_stop_and_start(changed)
 }
 
-/// Runs the timers of all such devices. Returns `None` if this QEMU does not export the functions needed.
-fn run_timers() -> Option<()> {
-    type Init = extern "C" fn(*mut Timer, *mut c_void, c_int, c_int, c_int, Callback, *mut c_void);
-    // SAFETY: these are the types that QEMU declares. The vCPU is paused and the caller holds QEMU's main lock, so no
-    // other thread uses the guest's timers or reads `use_icount`.
+/// Runs the timers of all such devices.
+fn run_timers(&Qemu { init, set, delete, icount, uses_icount }: &Qemu) {
+    // SAFETY: the vCPU is paused and the caller holds QEMU's main lock, so no other thread uses the guest's timers or
+    // reads `use_icount`.
     unsafe {
-        let init: Init = symbol(c"timer_init_full")?;
-        let set: extern "C" fn(*mut Timer, i64) = symbol(c"timer_mod_ns")?;
-        let delete: extern "C" fn(*mut Timer) = symbol(c"timer_del")?;
-        let icount: extern "C" fn() -> u64 = symbol(c"replay_get_current_icount")?;
-        let uses_icount: &AtomicI32 = symbol(c"use_icount")?;
         // A recording that starts from a saved state has the timer too, and its log says when the timer fired.
         if icount() == 0 {
-            return Some(());
+            return;
         }
         let mut probe: Timer = core::mem::zeroed();
         let probe = &raw mut probe;
@@ -77,5 +95,4 @@ fn run_timers() -> Option<()> {
             timer = next;
         }
     }
-    Some(())
 }

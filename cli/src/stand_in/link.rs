@@ -19,13 +19,20 @@ pub struct Link {
     sending: Mutex<()>,
     /// Whether the guest runs under this recorder, once that is decided.
     has_started: OnceLock<bool>,
+    /// The text for standard error that plain QEMU would print at its start, but the recording QEMU does not.
+    warnings: Mutex<String>,
 }
 
 impl Link {
     /// Takes over the socket that is this process's standard input.
     pub fn open() -> std::io::Result<Arc<Link>> {
         let socket = std::io::stdin().as_fd().try_clone_to_owned()?.into();
-        Ok(Arc::new(Link { socket, sending: Mutex::new(()), has_started: OnceLock::new() }))
+        Ok(Arc::new(Link {
+            socket,
+            sending: Mutex::new(()),
+            has_started: OnceLock::new(),
+            warnings: Mutex::default(),
+        }))
     }
 
     /// Sends a message. Does nothing if the front has exited.
@@ -34,10 +41,16 @@ impl Link {
         let _ = (&self.socket).write_all(&message.encode());
     }
 
+    /// Prints `warnings` on the stand-in's standard error if the guest starts under this recorder.
+    pub fn warn_at_start(&self, warnings: String) {
+        *self.warnings.lock() = warnings;
+    }
+
     /// Decides that the guest runs under this recorder, unless the opposite has been decided.
     pub fn start(&self, stdin: StdinUse) {
         self.has_started.get_or_init(|| {
             self.send(Message::Started(stdin));
+            self.send(Message::Stderr(std::mem::take(&mut *self.warnings.lock()).into()));
             true
         });
     }

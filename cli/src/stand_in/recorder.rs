@@ -18,7 +18,7 @@ use heddle_link::tls::Credentials;
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::qemu::install::builds::UnknownMachine;
-use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest};
+use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
 use heddle_node::user_settings::close_inherited_files;
 use heddle_proto::run::RunOptions;
 use heddle_qemu::command::{PlanMode, StdinUse};
@@ -54,6 +54,10 @@ struct Recorder {
     script: Script,
     link: Arc<Link>,
     reporter: Reporter,
+    /// The guest's name without a number.
+    base_name: String,
+    /// The name that is unique within the run, once the guest needs one.
+    name: OnceLock<String>,
     /// The signal that ends the guest, once one has arrived.
     signal: Arc<OnceLock<Signal>>,
     /// Whether QEMU has exited. Later signals are ignored, above all the one that the exit of the front causes.
@@ -76,8 +80,11 @@ pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
     let front = socket_peercred(std::io::stdin()).context("cannot identify the stand-in")?.pid;
     ensure!(getppid() == Some(front), "the stand-in was killed before it could start its guest");
     let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
+    let base_name = naming::guest_name(&texts);
     let recorder = Arc::new(Recorder {
-        reporter: Reporter::new(script.run_dir.as_deref(), naming::guest_name(&texts)),
+        reporter: Reporter::new(script.run_dir.as_deref(), base_name.clone()),
+        base_name,
+        name: OnceLock::new(),
         link: Link::open()?,
         signal: Arc::default(),
         has_ended: AtomicBool::new(false),
@@ -137,11 +144,20 @@ impl Recorder {
         Ok(cluster)
     }
 
+    /// Returns the guest's name. The first call takes the next number for it, so a rejected line must not call this.
+    fn name(&self) -> String {
+        let numbered = || match &self.script.run_dir {
+            Some(dir) => naming::numbered(dir, &self.base_name),
+            None => self.base_name.clone(),
+        };
+        self.name.get_or_init(numbered).clone()
+    }
+
     /// Ends the stand-in because a signal has arrived before the guest could start.
     fn abort(&self, signal: Signal) -> Result<()> {
         self.link.give_up();
         self.reporter.update(|report| {
-            report.guest.state = State::Failed;
+            (report.guest.recording, report.guest.state) = (self.name(), State::Failed);
             let problem = format!(
                 "signal {} arrived while Heddle was still storing the guest's files",
                 signal.as_raw()
@@ -161,8 +177,8 @@ impl Recorder {
         signals: &mut Signals,
     ) -> Result<()> {
         let (stdin, (stop_sender, stop)) = (planned.plan.stdin, mpsc::unbounded_channel());
-        let has_images = !planned.plan.writable_images.is_empty();
-        let (request, link) = (self.request(cluster, planned, arguments)?, self.link.clone());
+        let has_images = !planned.plan.disks.is_empty();
+        let (request, link) = (self.request(cluster, planned)?, self.link.clone());
         let output = Box::new(move |bytes: &[u8]| {
             link.start(stdin);
             link.send(Message::Stdout(bytes.into()));
@@ -205,20 +221,12 @@ impl Recorder {
         Ok(())
     }
 
-    fn request(
-        self: &Arc<Self>,
-        cluster: &Cluster,
-        planned: Planned,
-        arguments: &[String],
-    ) -> Result<QemuRequest> {
-        let (plan, mut name) = (&planned.plan, naming::guest_name(arguments));
+    fn request(self: &Arc<Self>, cluster: &Cluster, planned: Planned) -> Result<QemuRequest> {
+        let (plan, name) = (&planned.plan, self.name());
         let (stdin, is_daemon) = (plan.stdin, plan.lifecycle.is_daemon);
         if let Some(path) = &plan.lifecycle.pid_file {
             let pid = if is_daemon { Some(getpid()) } else { getppid() };
             *self.pid_file.lock() = Some(PidFile::create(path, Pid::as_raw(pid))?);
-        }
-        if let Some(dir) = &self.script.run_dir {
-            name = naming::numbered(dir, &name);
         }
         self.reporter.update(|report| {
             (report.guest.recording, report.guest.notes) = (name.clone(), plan.notes.clone());
@@ -227,6 +235,7 @@ impl Recorder {
         let mut labels = self.script.settings.labels.clone();
         let notes = [&plan.notes[..], &plan.warnings].concat().join("; ");
         labels.extend((!notes.is_empty()).then(|| (NOTES_LABEL.into(), notes)));
+        self.link.warn_at_start(record::format_warnings(plan));
         if is_daemon {
             set_parent_process_death_signal(None)?;
         }
@@ -327,6 +336,7 @@ impl Recorder {
                 report.guest.state = state;
                 report.guest.notes.retain(|_| has_started);
                 if state != State::Invalid {
+                    report.guest.recording = self.name();
                     report.guest.problems.push(reason.clone());
                 }
             });
@@ -353,6 +363,7 @@ impl Recorder {
 fn fails_on_plain_qemu(error: &anyhow::Error) -> bool {
     // With these characters, a name may be a URL or a list that only QEMU understands.
     let is_plain_path = |file: &MissingFile| !file.path.to_string_lossy().contains([':', ',', ' ']);
-    error.downcast_ref().is_some_and(is_plain_path)
+    error.is::<RejectedByQemu>()
+        || error.downcast_ref().is_some_and(is_plain_path)
         || error.downcast_ref().is_some_and(UnknownMachine::is_certain)
 }

@@ -122,26 +122,3 @@ impl Script {
         Ok(script)
     }
 }
-
-/// Returns the first `qemu-system-*` program of each name on the `PATH` that is not a stand-in.
-pub fn installed_qemus() -> Vec<PathBuf> {
-    let mut found = BTreeMap::new();
-    let dirs: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
-    for entry in dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten() {
-        let path = entry.path();
-        if is_qemu(&path)
-            && let Ok(path) = std::path::absolute(path)
-        {
-            found.entry(entry.file_name()).or_insert(path);
-        }
-    }
-    found.into_values().collect()
-}
-
-/// Returns whether `path` is an executable with the name of a QEMU, and not a stand-in.
-pub fn is_qemu(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"qemu-system-"))
-        && path.is_file()
-        && rustix::fs::access(path, Access::EXEC_OK).is_ok()
-        && !is_stand_in(path)
-}

@@ -3,7 +3,7 @@
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
-use crate::error::Inconclusive;
+use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::heap::with_zeroed_slack;
@@ -75,11 +75,6 @@ pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
 /// fails.
 const KNOWN_FAILURES: [(&str, &str, &str); 1] =
     [("qemu-riscv64-", "restore", "QEMU 7.2 and 10.0 do not restore the timer of riscv64 guests")];
-
-/// The error for an operation that this build does not support, although another build might.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Unsupported(pub String);
 
 /// Returns an error if `check` failed in this build's self-test, or if the build is untested and known to
 /// fail it.

@@ -1,6 +1,7 @@
 //! Starts and supervises a QEMU process: preloads the tap, applies resource limits, and always reaps the
 //! child.
 
+pub(crate) mod device_log;
 pub mod event_reader;
 pub(crate) mod heap;
 pub(crate) mod host_access;
@@ -18,7 +19,7 @@ use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::command::{chardevs_to_register, has_virtio_serial};
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
@@ -110,6 +111,8 @@ pub struct Launch<'a> {
     /// Whether this QEMU loads the tap library, which intercepts the log. Without the tap, QEMU writes its
     /// log to a file.
     pub is_tapped: bool,
+    /// Whether the log has the events of devices with `chardev=`. QEMU fails to start if it cannot handle them.
+    pub logs_devices: bool,
 }
 
 /// The error for a QEMU that exited before it opened its log.
@@ -185,8 +188,8 @@ impl Process {
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
         host_access::configure(&launch, &ring, &mut command)?;
+        let chardevs = if launch.logs_devices { chardevs_to_register(&launch.arguments) } else { vec![] };
         if launch.is_tapped {
-            let chardevs = chardevs_to_register(&launch.arguments);
             command
                 .envs((!chardevs.is_empty()).then(|| ("HEDDLE_TAP_CHARDEVS", chardevs.join(","))))
                 .envs(has_virtio_serial(&launch.arguments).then_some(("HEDDLE_TAP_VIRTIO_SERIAL", "1")))
@@ -259,6 +262,10 @@ impl Process {
             process._core = process.pin();
         }
         process.wait_for_startup(launch.program, launch.is_tapped)?;
+        ensure!(
+            chardevs.is_empty() || process.ring.registers_chardevs()?,
+            device_log::unsupported(&chardevs)
+        );
         Ok(process)
     }
 

@@ -3,6 +3,7 @@
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
+use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::process::ring::Mode;
 use crate::qemu::process::sandbox::SandboxPolicy;
@@ -418,6 +419,7 @@ impl QemuSpan {
                 has_own_files: build.is_uploaded,
             }),
             is_tapped: build.is_tapped,
+            logs_devices: logs_devices(spec),
         })?;
         Ok(RunningReplay { process, scratch, feed, console, holds, holds_listed: 0 })
     }

@@ -1,6 +1,7 @@
 //! Tests character devices: bursts of input on each backend, multiplexers, and devices with `chardev=`.
 
 use heddle_node::console::{Console, Watermarks};
+use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::record::{QemuRequest, plan, record};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::stores::free_port;
@@ -77,6 +78,13 @@ impl Guest {
 
     fn start(&self, name: &str, options: &str) -> Child {
         self.recorder(name, options).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap()
+    }
+
+    /// Runs `line` with the QEMU at the path `program` as the candidate, and with JSON output.
+    fn run_against(&self, line: &str, program: &str) -> CommandOutput {
+        let build = QemuBuild::probe(program.as_ref()).unwrap();
+        let mut command = self.heddle.command_with_qemu(&build.program);
+        run(command.args(line.split(' ')).args(["--against", &build.name, "-o", "json"]), b"")
     }
 
     /// Checks that the recording replays, and returns its console output.
@@ -236,4 +244,61 @@ async fn stand_in_has_the_keys_of_nographic() {
     assert!(screen.lock().contains("QEMU: Terminated\n\r"));
     let replayed = cluster.heddle(&["replay", "keys", "--console", "--timeout", "60"]).await.expect(0).out;
     assert!(replayed.contains(">a\x03b") && !replayed.contains("(qemu)"), "{replayed}");
+}
+
+/// Copies the installed QEMU to `name/bin`, and hides the symbols that the tap needs for devices, as in a build without
+/// module support. Unless the copy `is_stripped`, its symbol table still has them. Returns the copy's path.
+fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String {
+    const INSTALLED: &str = "/usr/bin/qemu-system-x86_64";
+    let (prefix, mut bytes) = (guest.path(name), std::fs::read(INSTALLED).unwrap());
+    std::fs::create_dir_all(prefix.join("bin")).unwrap();
+    for dir in ["lib", "share"] {
+        std::os::unix::fs::symlink(format!("/usr/{dir}"), prefix.join(dir)).unwrap();
+    }
+    let exported = run(Command::new("nm").args(["-D", INSTALLED]), b"").expect(0).out;
+    let mut objcopy = Command::new("objcopy");
+    for symbol in ["qemu_chr_new", "replay_get_current_icount"] {
+        let entry = format!("\0{symbol}\0");
+        let at = bytes.windows(entry.len()).position(|window| window == entry.as_bytes()).unwrap();
+        bytes[at + 1] = b'_';
+        let address = exported.lines().find_map(|line| line.strip_suffix(&format!(" T {symbol}"))).unwrap();
+        objcopy.args((!is_stripped).then(|| format!("--add-symbol={symbol}=0x{address},function")));
+    }
+    let (patched, program) = (prefix.join("patched"), prefix.join("bin/qemu-system-x86_64"));
+    std::fs::write(&patched, bytes).unwrap();
+    run(objcopy.arg(patched).arg(&program), b"").expect(0);
+    std::fs::set_permissions(&program, std::fs::metadata(INSTALLED).unwrap().permissions()).unwrap();
+    program.display().to_string()
+}
+
+#[test]
+fn candidate_without_module_support_matches_or_has_no_verdict() {
+    let guest = Guest::new(VIRTIO_ECHO);
+    let options = "-device virtio-serial-pci,addr=5 -device virtconsole,chardev=c -chardev stdio,id=c";
+    run(&mut guest.recorder("r", options), b"abc.").expect(0);
+    guest.run("index r --snapshots 1 --timeout 60").expect(0);
+
+    let candidate = qemu_without_exports(&guest, "unstripped", false);
+    let spans = guest.run_against("replay r --spans 2", &candidate).expect(0).json();
+    assert_eq!(spans["conclusion"], "match");
+    assert_ne!(spans["spans"][1]["from"].as_u64().unwrap(), 0);
+
+    let candidate = qemu_without_exports(&guest, "stripped", true);
+    for command in ["replay r", "replay r --console", "hunt r"] {
+        let report = guest.run_against(command, &candidate).expect(6).json();
+        assert_eq!(report["conclusion"], "inconclusive", "{command}");
+        assert!(report["reason"].as_str().unwrap().contains("--enable-modules"), "{report}");
+    }
+}
+
+#[test]
+fn recording_without_module_support_replays_on_a_qemu_that_has_it() {
+    let guest = Guest::new("mov $'<',%al; out %al,$0xe9");
+    let qemu = QEMU.replace("qemu-system-x86_64", &qemu_without_exports(&guest, "stripped", true));
+    let options = "-kernel k.elf -chardev stdio,id=c -device isa-debugcon,chardev=c";
+    assert_eq!(
+        guest.run(&format!("record qemu --name r -- {qemu} {options}")).expect(0).out.chars().next(),
+        Some('<')
+    );
+    guest.run_against("replay r", "/usr/bin/qemu-system-x86_64").expect(0);
 }

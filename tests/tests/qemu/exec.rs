@@ -104,6 +104,27 @@ fn queries_and_mistakes_get_the_answers_of_qemu() {
 }
 
 #[test]
+fn mistakes_in_replaced_options_get_the_answers_of_qemu() {
+    let suite = Suite::new();
+    let script = r#"truncate -s 1M raw.img; for options in '-smp tow' '-smp 9999' '-M isapc -smp 2' '-display gtkk' \
+        '-accel tcg,thred=multi' '-drive file=raw.img,aio=native' '-mem-path missing/ram' '-hda raw.img -loadvm s' \
+        '-smp 2 -accel tcg,thread=multi -hda raw.img'; do
+        $QEMU -kernel exits.elf $options 2>&1; echo "exit $?"
+    done"#;
+    let plain =
+        run(Command::new("sh").args(["-c", script]).env("QEMU", QEMU).current_dir(suite.dir.path()), b"").out;
+    assert_eq!(plain.matches("exit 1\n").count(), 8, "{plain}");
+    assert!(plain.ends_with("to remove the restrictions.\nexit 33\n"), "{plain}");
+    let output = suite.exec("", script).expect(0);
+    assert_eq!(output.out, plain);
+    // Heddle cannot be sure that QEMU rejects the three options that its tables refuse, so only those are listed.
+    assert_eq!(output.err.matches("not recorded, and left to plain QEMU").count(), 3, "{}", output.err);
+    assert_eq!(suite.recordings(), ["exits-4 sealed"]);
+    let strict = suite.exec("--strict", "$QEMU -kernel exits.elf -smp 9999 2>&1").expect(1);
+    assert!(plain.contains(&strict.out) && strict.out.contains("9999"), "{}", strict.out);
+}
+
+#[test]
 fn unrecordable_guest_runs_on_plain_qemu_unless_strict() {
     let suite = Suite::new();
     let script = "$QEMU -serial stdio -kernel exits.elf -gdb none; echo $?";
@@ -197,6 +218,8 @@ fn shim_records_alone_and_under_exec_and_replaces_no_other_file() {
     run(alone.env("XDG_DATA_HOME", suite.embedded.path().parent().unwrap()), b"").expect(0);
     assert_eq!(suite.exec("-o name", "bin/$QEMU -kernel exits.elf").expect(33).out, "exits\n");
 
+    let output = run(&mut suite.heddle("shim bin --qemu /bin/ls"), b"").expect(2);
+    assert!(output.err.contains("did not print a QEMU version"), "{}", output.err);
     std::fs::write(suite.dir.path().join("qemu-system-x86_64"), "mine").unwrap();
     run(&mut suite.heddle("shim ."), b"").expect(2);
     assert_eq!(suite.read("qemu-system-x86_64"), "mine");

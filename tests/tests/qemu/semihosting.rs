@@ -21,9 +21,15 @@ impl Workspace {
 
     /// Compiles `guest.elf` and writes its input file. Returns `None` if the compiler is missing.
     fn with_guest() -> Option<Workspace> {
-        let workspace = Workspace::new();
-        workspace.write("guest.c", include_bytes!("semihosting/guest.c"));
+        let workspace = Workspace::compile(include_bytes!("semihosting/guest.c"))?;
         workspace.write("input", &vec![b'x'; INPUT_BYTES]);
+        Some(workspace)
+    }
+
+    /// Compiles `source` to `guest.elf`. Returns `None` if the compiler is missing.
+    fn compile(source: &[u8]) -> Option<Workspace> {
+        let workspace = Workspace::new();
+        workspace.write("guest.c", source);
         let flags = "-O1 -march=rv32im -mabi=ilp32 -ffreestanding -nostdlib -fno-toplevel-reorder \
                      -Wl,--no-relax,-Ttext=0x80000000 guest.c -o guest.elf";
         let built = Command::new(GCC).args(flags.split_whitespace()).current_dir(&workspace.dir).status();
@@ -86,6 +92,45 @@ fn guest_sees_the_end_of_its_input() {
         let recorded = workspace.run(&format!("{command} -- {MACHINE} -kernel guest.elf"), b"a").expect(7);
         assert!(recorded.out.contains("typed=00000061\n"), "{command}: {}", recorded.out);
         workspace.write("input", &vec![b'x'; INPUT_BYTES]);
+    }
+}
+
+#[test]
+fn guest_reads_the_input_that_it_shares_with_a_serial_port() {
+    let Some(workspace) = Workspace::compile(include_bytes!("semihosting/cat.c")) else {
+        return skip(format!("{GCC} is not installed"));
+    };
+    let text: String = (0..2000).map(|number| format!("{number}\n")).collect();
+    // As in plain QEMU, a serial port takes input whenever QEMU's main loop runs, until its buffers are full.
+    for (console, taken_max) in
+        [("-nographic", 64), ("-display none -serial stdio", 64), ("-display none", 0)]
+    {
+        let line = format!(
+            "exec --strict --verify -- qemu-system-riscv32 -M virt -bios none -semihosting -kernel guest.elf {console}"
+        );
+        let output = workspace.run(&line, text.as_bytes()).expect(7);
+        let (read, mut sent) = (output.out.strip_prefix('>').unwrap(), text.bytes());
+        assert!(read.bytes().all(|byte| sent.any(|next| next == byte)), "{console}: the guest read {read}");
+        assert!(text.len() - read.len() <= taken_max, "{console}: the guest read only {read}");
+        assert!(output.err.contains("verified 1 recording"), "{}", output.err);
+    }
+}
+
+#[test]
+fn failed_start_is_explained_when_standard_error_is_the_console() {
+    let workspace = Workspace::new();
+    workspace.write("m.bin", &[0; 8]);
+    // QEMU rejects the first option after it has opened its log, and the second before.
+    for (option, message) in [
+        ("-qmp unix:missing/qmp,server=on,wait=off", "Failed to bind"),
+        ("-d int -D missing/log", "Error opening logfile"),
+    ] {
+        let line = format!(
+            "record qemu --repeat 2 -o json -- qemu-system-arm -M lm3s6965evb -nographic -semihosting -kernel m.bin \
+             {option}"
+        );
+        let output = workspace.run(&line, b"");
+        assert!((output.out.clone() + &output.err).contains(message), "{}{}", output.out, output.err);
     }
 }
 

@@ -10,10 +10,11 @@ use crate::serve::shutdown_signal;
 use crate::signals::unless_ignored;
 use crate::stand_in;
 use crate::stand_in::report::{self, Report, State};
-use crate::stand_in::script::{RUN_VARIABLE, Script, Settings, installed_qemus, is_qemu};
+use crate::stand_in::script::{RUN_VARIABLE, Script, Settings};
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
 use heddle_link::temporary::Temporary;
+use heddle_node::qemu::install::discovery::{installed_qemus, is_qemu};
 use heddle_node::xdg::{BaseDir, heddle_dir};
 use heddle_node::{recovery, user_settings};
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
@@ -105,8 +106,9 @@ fn recorder_environment() -> BTreeMap<String, String> {
     let dirs = dirs.into_iter().filter_map(|(variable, base)| {
         Some((variable.into(), std::path::absolute(heddle_dir(base)?.parent()?).ok()?.to_str()?.into()))
     });
-    let token = std::env::var("HEDDLE_TOKEN").ok().map(|token| ("HEDDLE_TOKEN".into(), token));
-    dirs.chain(token).chain([("TMPDIR".into(), std::env::temp_dir().display().to_string())]).collect()
+    let access = ["HEDDLE_TOKEN", crate::cluster::TUNNEL_VARIABLE].into_iter();
+    let access = access.filter_map(|variable| Some((variable.into(), std::env::var(variable).ok()?)));
+    dirs.chain(access).chain([("TMPDIR".into(), std::env::temp_dir().display().to_string())]).collect()
 }
 
 /// Writes the stand-ins into the run's directory, and returns the user's command with them first on its `PATH`.

@@ -3,6 +3,7 @@
 
 use crate::qemu::install::{cache, discovery, firmware, probe, search};
 use crate::qemu::process::Launch;
+use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::Mode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
@@ -107,6 +108,7 @@ impl QemuBuild {
             holds: None,
             sandbox: None,
             is_tapped: self.is_tapped,
+            logs_devices: logs_devices(spec),
         })
     }
 

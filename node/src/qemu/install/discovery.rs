@@ -7,7 +7,7 @@ use crate::qemu::install::{cache, probe};
 use anyhow::Result;
 use std::collections::BTreeSet;
 use std::iter::once_with;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const PROGRAM: &str = "qemu-system-";
 /// The number of programs that are probed in parallel.
@@ -77,10 +77,25 @@ pub(super) fn on_path(complete: fn(QemuBuild) -> Result<QemuBuild>) -> Vec<QemuB
     builds
 }
 
-/// Returns the file names of the QEMU programs on the `PATH`.
+/// Returns the first `qemu-system-*` program of each name on the `PATH` that is not a stand-in. Probes nothing, and
+/// follows no link.
+pub fn installed_qemus() -> Vec<PathBuf> {
+    all_program_names().filter_map(|name| search::on_path_unresolved(name.into()).next()).collect()
+}
+
+/// Returns whether `path` is an executable with the name of a QEMU, and not a stand-in.
+pub fn is_qemu(path: &Path) -> bool {
+    file_name(path).starts_with(PROGRAM) && search::is_real_program(path)
+}
+
+/// Returns the file names of the QEMU programs on the `PATH`, except variants such as `qemu-system-x86_64-microvm`,
+/// which is an x86_64 QEMU with fewer boards.
 fn program_names() -> BTreeSet<String> {
+    all_program_names().filter(|name| !name[PROGRAM.len()..].contains('-')).collect()
+}
+
+fn all_program_names() -> impl Iterator<Item = String> {
     let directories = search::path_directories().into_iter().filter_map(|dir| std::fs::read_dir(dir).ok());
     let names = directories.flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    // Skip variants such as `qemu-system-x86_64-microvm`, which is an x86_64 QEMU with fewer boards.
-    names.filter(|name| name.strip_prefix(PROGRAM).is_some_and(|target| !target.contains('-'))).collect()
+    BTreeSet::from_iter(names.filter(|name| name.starts_with(PROGRAM))).into_iter()
 }

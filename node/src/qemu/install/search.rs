@@ -54,11 +54,19 @@ pub(super) fn not_found(program: &Path) -> anyhow::Error {
 
 /// Returns the absolute paths of the programs called `name` on the `PATH`, except Heddle's stand-ins.
 pub(super) fn on_path(name: OsString) -> impl Iterator<Item = PathBuf> {
-    path_directories()
-        .into_iter()
-        .filter_map(move |dir| std::path::absolute(dir.join(&name)).ok())
-        .filter(|path| path.is_file() && access(path, Access::EXEC_OK).is_ok() && !is_stand_in(path))
-        .map(follow_link_to_qemu)
+    on_path_unresolved(name).map(follow_link_to_qemu)
+}
+
+/// Like [`on_path`], but returns a link itself, so that each path ends in `name`.
+pub(super) fn on_path_unresolved(name: OsString) -> impl Iterator<Item = PathBuf> {
+    let paths =
+        path_directories().into_iter().filter_map(move |dir| std::path::absolute(dir.join(&name)).ok());
+    paths.filter(|path| is_real_program(path))
+}
+
+/// Returns whether `path` is an executable file, and not one of Heddle's stand-ins.
+pub(super) fn is_real_program(path: &Path) -> bool {
+    path.is_file() && access(path, Access::EXEC_OK).is_ok() && !is_stand_in(path)
 }
 
 /// Returns the directories on the `PATH`.

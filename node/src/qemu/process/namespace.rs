@@ -24,6 +24,8 @@ here=$(dirname "$0")
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HEDDLE_ROOM_TAP="$LD_PRELOAD" \
     ${HEDDLE_TAP_RING+HEDDLE_TAP_RING="$HEDDLE_TAP_RING"} ${HEDDLE_TAP_LOG+HEDDLE_TAP_LOG="$HEDDLE_TAP_LOG"} \
     ${HEDDLE_TAP_HOLDS+HEDDLE_TAP_HOLDS="$HEDDLE_TAP_HOLDS"} \
+    ${HEDDLE_TAP_CHARDEVS+HEDDLE_TAP_CHARDEVS="$HEDDLE_TAP_CHARDEVS"} \
+    ${HEDDLE_TAP_VIRTIO_SERIAL+HEDDLE_TAP_VIRTIO_SERIAL="$HEDDLE_TAP_VIRTIO_SERIAL"} \
     MALLOC_PERTURB_="$MALLOC_PERTURB_" GLIBC_TUNABLES="$GLIBC_TUNABLES" QEMU_MODULE_DIR="$(cat "$here/modules")" \
     unshare --user --map-root-user --mount --pid --ipc --uts --net --fork --kill-child=KILL \
     "$(cat "$here/heddle")" enter-room "$here" "$PWD" "$(cat "$here/program")" "$@"

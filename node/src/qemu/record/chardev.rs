@@ -19,7 +19,7 @@ use crate::qemu::record::input::{InputProgress, Pacer};
 use anyhow::{Context, Result};
 use ending::Ending;
 use heddle_qemu::command::{
-    Backend, CONSOLE_FILE, Channel, GATE_FILE, Plan, PortKind, Socket, has_virtio_serial,
+    Backend, CONSOLE_FILE, Channel, GATE_FILE, Plan, Port, PortKind, Socket, has_virtio_serial,
 };
 use heddle_qemu::semihosting;
 use host::{Host, open_pipe};
@@ -162,8 +162,7 @@ struct Shared {
 impl Relay {
     /// Notes that QEMU has started. Returns the function that must receive QEMU's standard output.
     pub(super) fn attach(&self, process: &Process) -> Result<Output> {
-        // Holding timers and registering devices both need the functions that a QEMU with module support exports.
-        let _ = self.shared.logs_devices.set(process.ring.holds_timers()?);
+        let _ = self.shared.logs_devices.set(process.ring.registers_chardevs()?);
         let line = self.stdio.clone().context("the guest has no channel on standard output")?;
         Ok(Box::new(move |bytes| line.print(line.focus, bytes)))
     }
@@ -200,8 +199,8 @@ impl Relay {
             }
             let (sender, queue) = sync_channel(QUEUED_READS_MAX);
             queues.push(sender);
-            let (shared, kind, queued) = (self.shared.clone(), port.kind, queued.clone());
-            spawn(move || shared.feed(kind, &queue, &input, &queued))?;
+            let (shared, port, queued) = (self.shared.clone(), port.clone(), queued.clone());
+            spawn(move || shared.feed(&port, &queue, &input, &queued))?;
         }
         let kinds = channel.ports.iter().map(|port| port.kind);
         let line = Arc::new(Line {
@@ -255,27 +254,23 @@ impl Drop for Relay {
 
 impl Shared {
     /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`. Returns at the first `None`.
-    fn feed(
-        &self,
-        kind: PortKind,
-        queue: &Receiver<Option<Vec<u8>>>,
-        pipe: &Arc<File>,
-        queued: &AtomicUsize,
-    ) {
-        let is_refused = kind == PortKind::Device && !self.logs_devices.wait();
-        let mut paced = (kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone()));
+    fn feed(&self, port: &Port, queue: &Receiver<Option<Vec<u8>>>, pipe: &Arc<File>, queued: &AtomicUsize) {
+        let is_refused = port.kind == PortKind::Device && !self.logs_devices.wait();
+        let mut paced =
+            (port.kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone(), port.pipe.is_none()));
         for (number, bytes) in queue.iter().map_while(std::convert::identity).enumerate() {
             if self.ending.has_ended() {
                 return;
             }
-            match &mut paced {
-                Some(paced) => paced.send(&bytes),
-                None if !is_refused => self.ending.write(pipe, &bytes),
-                None if number == 0 => tracing::warn!(
+            let rest = paced.as_mut().map_or(&bytes[..], |paced| paced.send(&bytes));
+            paced.take_if(|paced| !paced.is_paced());
+            if !is_refused {
+                self.ending.write(pipe, rest);
+            } else if number == 0 {
+                tracing::warn!(
                     "discarding the input for a device with chardev=, because only a QEMU that has module \
                      support and loads the tap can record it; use -serial, or your distribution's QEMU"
-                ),
-                None => {}
+                );
             }
             queued.fetch_sub(1, Ordering::Relaxed);
         }

@@ -8,8 +8,8 @@
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The interval between checks while the guest keeps up with its input.
@@ -28,6 +28,11 @@ pub(crate) struct InputProgress {
     pub(crate) bytes: Arc<AtomicU64>,
     /// Set when QEMU has exited.
     pub(crate) has_ended: Arc<AtomicBool>,
+    /// Reports whether the guest has read standard input through semihosting, which bypasses the ports. The driver
+    /// cannot pass this on, because it may be waiting for QEMU's monitor, which the guest's read blocks.
+    pub(super) has_guest_read_stdin: Arc<OnceLock<Box<dyn Fn() -> bool + Send + Sync>>>,
+    /// Set when QEMU has stopped logging input, and delivers it at once.
+    pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
 }
 
@@ -70,10 +75,10 @@ impl Pacer {
         Pacer { progress, pipes: Mutex::default() }
     }
 
-    /// Adds the pipe from which QEMU reads a port's input.
-    pub(super) fn add(&self, pipe: Arc<File>) -> PacedPipe<'_> {
+    /// Adds the pipe from which QEMU reads a port's input. `is_stdin` is true for QEMU's standard input.
+    pub(super) fn add(&self, pipe: Arc<File>, is_stdin: bool) -> PacedPipe<'_> {
         self.pipes.lock().all.push(pipe.clone());
-        PacedPipe { pacer: self, pipe, bypassed_at: None }
+        PacedPipe { pacer: self, pipe, is_stdin, bypassed_at: None }
     }
 
     /// Ends all waits, because QEMU has exited.
@@ -102,15 +107,28 @@ impl Pacer {
 pub(super) struct PacedPipe<'a> {
     pacer: &'a Pacer,
     pipe: Arc<File>,
+    is_stdin: bool,
     /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
     bypassed_at: Option<u64>,
 }
 
 impl PacedPipe<'_> {
-    /// Sends `bytes`, and returns when they are in the log or QEMU has exited.
-    pub(super) fn send(&mut self, bytes: &[u8]) {
-        let _ = bytes.iter().try_for_each(|byte| self.send_byte(*byte));
+    /// Sends `bytes`, and returns when they are in the log or QEMU has exited. If pacing ends meanwhile, returns the
+    /// bytes that the caller must write itself.
+    pub(super) fn send<'b>(&mut self, mut bytes: &'b [u8]) -> &'b [u8] {
+        while let Some((byte, rest)) = bytes.split_first().filter(|_| self.is_paced()) {
+            bytes = if self.send_byte(*byte).is_some() { rest } else { &[] };
+        }
         self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
+        bytes
+    }
+
+    /// Returns whether the bytes that QEMU reads from the pipe still appear in the log as a port's input.
+    pub(super) fn is_paced(&self) -> bool {
+        let progress = &self.pacer.progress;
+        let is_shared =
+            self.is_stdin && progress.has_guest_read_stdin.get().is_some_and(|has_read| has_read());
+        !is_shared && !progress.is_unlogged.load(Ordering::Relaxed)
     }
 
     /// Sends one byte. Returns `None` if QEMU has exited.
@@ -123,10 +141,10 @@ impl PacedPipe<'_> {
             (&*self.pipe).write_all(&[byte]).ok()?;
         }
         // The byte stays in the pipe for as long as the UART is full.
-        pacer.wait(u64::MAX, || unread(&self.pipe) == 0).then_some(())?;
+        pacer.wait(u64::MAX, || unread(&self.pipe) == 0 || !self.is_paced()).then_some(())?;
         let target = pacer.pipes.lock().read_so_far();
         let polls_max = if self.bypassed_at == Some(pacer.logged()) { 0 } else { UNLOGGED_POLLS };
-        if !pacer.wait(polls_max, || pacer.logged() >= target) {
+        if !pacer.wait(polls_max, || pacer.logged() >= target || !self.is_paced()) {
             let (logged, mut pipes) = (pacer.logged(), pacer.pipes.lock());
             pipes.expected = logged + pipes.unread();
             self.bypassed_at = Some(logged);
@@ -137,7 +155,12 @@ impl PacedPipe<'_> {
 
 impl Drop for PacedPipe<'_> {
     fn drop(&mut self) {
-        self.pacer.pipes.lock().all.retain(|pipe| !Arc::ptr_eq(pipe, &self.pipe));
+        let (logged, mut pipes) = (self.pacer.logged(), self.pacer.pipes.lock());
+        pipes.all.retain(|pipe| !Arc::ptr_eq(pipe, &self.pipe));
+        if !self.is_paced() {
+            // The other ports must not wait for this pipe's last byte.
+            pipes.expected = logged + pipes.unread();
+        }
     }
 }
 

@@ -59,8 +59,15 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     let store = Cluster::in_dir(&data).unwrap().store;
     let heddle =
         |arguments: &[&str]| run(Command::new(program()).arg("--cluster").arg(&data).args(arguments), b"");
-    let line =
-        format!("record qemu --name gpu -- {} -device virtio-gpu-pci -device qxl", files.tick().join(" "));
+    // The tap must also register the debug console inside the stored QEMU's namespaces.
+    let console = format!(
+        "-chardev file,id=d,path={}/debug -device isa-debugcon,chardev=d,iobase=0x402",
+        dir.path().display()
+    );
+    let line = format!(
+        "record qemu --name gpu -- {} -device virtio-gpu-pci -device qxl {console}",
+        files.tick().join(" ")
+    );
     heddle(&line.split(' ').collect::<Vec<_>>()).expect(0);
 
     install(&prefix, &VIRTIO_GPU);
