@@ -142,7 +142,8 @@ impl Rules {
 pub fn needed(path: &str) -> &'static [Role] {
     let method = path.strip_prefix("/heddle.v1.").unwrap_or_default();
     match method.split_once('/').unwrap_or_default() {
-        _ if path == "/healthz" || path == "/readyz" || path.starts_with("/grpc.health.v1.") => &[],
+        _ if matches!(path, "/healthz" | "/readyz" | "/availablez") => &[],
+        _ if path.starts_with("/grpc.health.v1.") => &[],
         _ if path == "/metrics" || path.starts_with("/grpc.reflection.") => &[Role::Reader],
         ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas" | "ProbeArchive") => &[Role::Reader],
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
@@ -167,6 +168,8 @@ pub fn needed(path: &str) -> &'static [Role] {
         ("LogStore", "ListPacks" | "ReadPacks" | "SetArchived" | "Shelve" | "ArchiveObjects") => {
             &[Role::Operator]
         }
+        ("Policies", "ListPolicies") | ("Tunnel", "OpenTunnel") => &[Role::Reader],
+        ("Policies", "SetPolicy" | "PlanPolicy" | "ChangePolicy") => &[Role::Operator],
         ("LogStore", "Scrub") => &[Role::Operator],
         // Operators need this method for backups, which read the coordinator's rows of finished jobs and
         // batches.
@@ -178,7 +181,11 @@ pub fn needed(path: &str) -> &'static [Role] {
 }
 
 /// The methods that read or change data of all recordings, and so are denied to label-scoped callers.
-const CLUSTER_WIDE_METHODS: [&str; 9] = [
+const CLUSTER_WIDE_METHODS: [&str; 13] = [
+    "/ListPolicies",
+    "/SetPolicy",
+    "/PlanPolicy",
+    "/ChangePolicy",
     "/Scrub",
     "/MetaScan",
     "/SetMember",
@@ -279,7 +286,7 @@ mod tests {
 
     #[test]
     fn health_checks_need_no_certificate() {
-        for path in ["/healthz", "/readyz", "/grpc.health.v1.Health/Check"] {
+        for path in ["/healthz", "/readyz", "/availablez", "/grpc.health.v1.Health/Check"] {
             check_with_rules(Rules::default(), &Peer::Nobody, path).unwrap();
         }
         let metrics = |rules| check_with_rules(rules, &Peer::Nobody, "/metrics");

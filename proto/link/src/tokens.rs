@@ -1,17 +1,23 @@
 //! Bearer tokens for callers without a certificate. A token is either static, with its hash listed in a file,
 //! or a JWT from a configured issuer. Both configuration files are in the component's credentials directory.
 
+mod keys;
+mod remote;
+
 use crate::LinkError;
 use crate::access::{Peer, Role};
 use crate::caller::LabelScope;
 use heddle_proto::Hash;
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
+use keys::Keys;
+use remote::RemoteKeys;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::{BTreeSet, HashMap};
+use std::num::NonZeroU32;
 use std::path::Path;
+use std::sync::Arc;
 
 /// The name of the file of static tokens. Each line has a name, roles, the token's hash and an optional label
 /// scope.
@@ -56,7 +62,15 @@ struct IssuerEntry {
     issuer: String,
     audience: String,
     /// The file with the issuer's public keys (a JWK set), relative to the directory.
-    keys: String,
+    keys: Option<String>,
+    /// Whether to fetch the keys through OpenID Connect discovery.
+    #[serde(default)]
+    discovery: bool,
+    /// The URL from which to fetch the keys.
+    jwks_uri: Option<String>,
+    /// The file with the CAs to trust when fetching the keys, relative to the directory.
+    ca_file: Option<String>,
+    refresh_seconds: Option<NonZeroU32>,
     /// The rules that give roles to this issuer's tokens. Each grant is parsed separately, so that an invalid
     /// grant does not invalidate the others.
     grants: Vec<Value>,
@@ -82,8 +96,7 @@ struct Issuer {
     name: String,
     /// The `aud` claim that its tokens must have.
     audience: String,
-    keys_file: String,
-    keys: Vec<Jwk>,
+    keys: Keys,
     /// The rules that give roles to tokens. The first grant that matches a token applies.
     grants: Vec<Grant>,
 }
@@ -103,7 +116,7 @@ impl Tokens {
     /// An invalid file, line or grant admits no caller. Its earlier contents are not used instead, because
     /// they could include a token that has since been removed. The exception is an issuer's file of public
     /// keys, which is usually downloaded. If that file is unreadable, the issuer keeps the keys that it has
-    /// in `previous`.
+    /// in `previous`. Fetched keys are also kept, as long as their source is unchanged.
     pub(crate) fn read(dir: &Path, previous: &Tokens) -> (Tokens, Problems) {
         let (mut tokens, mut problems) = (Tokens::default(), Problems::default());
         let mut text = |name| read_optional(dir, name).map_err(|error| problems.files.push(error)).ok()?;
@@ -119,9 +132,18 @@ impl Tokens {
         }
         match serde_json::from_str::<Vec<IssuerEntry>>(issuers.as_deref().unwrap_or("[]")) {
             Ok(entries) => {
-                let issuers =
-                    entries.into_iter().map(|entry| Issuer::read(dir, entry, previous, &mut problems));
-                tokens.issuers = issuers.collect();
+                for entry in entries {
+                    let known = tokens.issuers.iter().chain(&previous.issuers);
+                    match Keys::read(dir, &entry, known, &mut problems) {
+                        Ok(keys) => tokens.issuers.push(Issuer::new(dir, entry, keys, &mut problems)),
+                        Err(error) => {
+                            // A later entry for the same issuer could give this entry's tokens more access.
+                            problems.files.push(error);
+                            tokens.issuers.clear();
+                            break;
+                        }
+                    }
+                }
             }
             Err(error) => problems.files.push(invalid(dir, ISSUERS, error.to_string())),
         }
@@ -137,16 +159,23 @@ impl Tokens {
         let header = decode_header(token).map_err(|_| unknown())?;
         // Report an expired token as expired even if no key verifies its signature. The issuer has often
         // replaced its key since it signed the token, and the caller needs a new token in any case.
-        let mut reason = if claims_past_expiry(token) { EXPIRED.into() } else { unknown() };
+        let mut reason = if claims_past_expiry(token) {
+            EXPIRED.into()
+        } else if let Some((issuer, _)) = self
+            .remote_issuers_of(token)
+            .find(|(issuer, remote)| remote.is_failing() && !issuer.has_signed(token))
+        {
+            format!("the token's key is unknown, and the server cannot fetch the keys of {}", issuer.name)
+        } else {
+            unknown()
+        };
         for issuer in self.issuers.iter().filter(|_| ALGORITHMS.contains(&header.alg)) {
             let mut rules = Validation::new(header.alg);
             rules.set_issuer(&[&issuer.name]);
             rules.set_audience(&[&issuer.audience]);
             rules.set_required_spec_claims(&["exp", "iss", "aud"]);
             rules.validate_nbf = true;
-            let is_meant = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
-            for key in issuer.keys.iter().filter(is_meant) {
-                let Ok(key) = DecodingKey::from_jwk(key) else { continue };
+            for key in issuer.keys.candidates(header.kid.as_deref()) {
                 match decode::<Map<String, Value>>(token, &key, &rules) {
                     Ok(token) => return issuer.grant(&token.claims),
                     Err(error) => match error.kind() {
@@ -162,6 +191,51 @@ impl Tokens {
         }
         Err(reason)
     }
+
+    /// Fetches the keys of the issuer that a token names, if none of the known keys has signed the token.
+    pub(crate) async fn fetch_keys_for(&self, token: &str) {
+        if claims_past_expiry(token) {
+            return;
+        }
+        // Entries for different audiences share their keys, which need only one fetch.
+        let mut fetched: Vec<&Arc<RemoteKeys>> = vec![];
+        for (issuer, remote) in self.remote_issuers_of(token).collect::<Vec<_>>() {
+            if !issuer.has_signed(token) && !fetched.iter().any(|other| Arc::ptr_eq(other, remote)) {
+                remote.fetch_on_demand(|| issuer.has_signed(token)).await;
+                fetched.push(remote);
+            }
+        }
+    }
+
+    /// Starts the periodic fetches of issuers' keys that are due.
+    pub(crate) fn fetch_due_keys(&self) {
+        self.issuers.iter().filter_map(|issuer| issuer.keys.remote()).for_each(RemoteKeys::fetch_if_due);
+    }
+
+    /// Returns the configured issuers with fetched keys whose name is the token's unverified `iss` claim.
+    fn remote_issuers_of(&self, token: &str) -> impl Iterator<Item = (&Issuer, &Arc<RemoteKeys>)> {
+        let mut rules = signature_only(Algorithm::default());
+        rules.insecure_disable_signature_validation();
+        let claims = decode::<Value>(token, &DecodingKey::from_secret(&[]), &rules).ok();
+        let claims = claims.filter(|token| ALGORITHMS.contains(&token.header.alg)).map(|token| token.claims);
+        let is_named =
+            move |issuer: &&Issuer| claims.as_ref().is_some_and(|claims| claims["iss"] == issuer.name);
+        self.issuers.iter().filter(is_named).filter_map(|issuer| Some((issuer, issuer.keys.remote()?)))
+    }
+}
+
+/// Returns the token in an `Authorization` header. The name of the scheme is case-insensitive (RFC 9110).
+pub(crate) fn bearer(header: &str) -> Option<&str> {
+    let (scheme, token) = header.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())
+}
+
+/// Returns rules that check a token's signature, but none of its claims.
+fn signature_only(algorithm: Algorithm) -> Validation {
+    let mut rules = Validation::new(algorithm);
+    rules.required_spec_claims.clear();
+    (rules.validate_exp, rules.validate_aud) = (false, false);
+    rules
 }
 
 /// Returns whether the expiry time in a token's `exp` claim has passed. This does not verify the signature,
@@ -174,24 +248,8 @@ fn claims_past_expiry(token: &str) -> bool {
 }
 
 impl Issuer {
-    fn read(dir: &Path, entry: IssuerEntry, previous: &Tokens, problems: &mut Problems) -> Issuer {
-        let IssuerEntry { issuer: name, audience, keys: keys_file, grants: entries } = entry;
-        let keys = match read_keys(dir, &keys_file) {
-            Ok(keys) if keys.is_empty() => {
-                problems.files.push(invalid(
-                    dir,
-                    &keys_file,
-                    "the file is missing or has no usable key".into(),
-                ));
-                keys
-            }
-            Ok(keys) => keys,
-            Err(error) => {
-                problems.files.push(error);
-                let same = previous.issuers.iter().find(|old| old.name == name && old.keys_file == keys_file);
-                same.map(|old| old.keys.clone()).unwrap_or_default()
-            }
-        };
+    fn new(dir: &Path, entry: IssuerEntry, keys: Keys, problems: &mut Problems) -> Issuer {
+        let IssuerEntry { issuer: name, audience, grants: entries, .. } = entry;
         let mut grants = vec![];
         for (number, entry) in (1..).zip(&entries) {
             let what = match Grant::parse(entry) {
@@ -215,7 +273,17 @@ impl Issuer {
             let what = format!("grant {number} of {name} is disabled: {what}");
             problems.grants.push(invalid(dir, ISSUERS, what));
         }
-        Issuer { name, audience, keys_file, keys, grants }
+        Issuer { name, audience, keys, grants }
+    }
+
+    /// Returns whether one of the known keys verifies the token's signature.
+    fn has_signed(&self, token: &str) -> bool {
+        let Ok(header) = decode_header(token) else { return false };
+        let rules = signature_only(header.alg);
+        self.keys
+            .candidates(header.kid.as_deref())
+            .iter()
+            .any(|key| decode::<Value>(token, key, &rules).is_ok())
     }
 
     fn grant(&self, claims: &Map<String, Value>) -> Result<Peer, String> {
@@ -260,17 +328,6 @@ fn read_optional(dir: &Path, name: &str) -> Result<Option<String>, LinkError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).map_err(LinkError::file("read", &path)),
     }
-}
-
-/// Reads a JWK set, skipping keys of unknown types. A missing file has no keys.
-fn read_keys(dir: &Path, name: &str) -> Result<Vec<Jwk>, LinkError> {
-    #[derive(Deserialize)]
-    struct KeySet {
-        keys: Vec<Value>,
-    }
-    let Some(text) = read_optional(dir, name)? else { return Ok(vec![]) };
-    let set: KeySet = serde_json::from_str(&text).map_err(|error| invalid(dir, name, error.to_string()))?;
-    Ok(set.keys.iter().filter_map(|key| Jwk::deserialize(key).ok()).collect())
 }
 
 /// Returns whether a claim equals `wanted` or is a list that contains it.

@@ -4,7 +4,9 @@ use clap::CommandFactory;
 use heddle_cli::args::Args;
 use heddle_cli::certificates::issue;
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
+use heddle_coordinator_client::{Entry, JobSpec, Work, batch_messages};
 use heddle_link::access::Role;
+use heddle_proto::archive::Maintenance;
 use heddle_tests::{CommandOutput, Embedded, page, program, run, three_replicas, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -68,6 +70,16 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("archive pull guest", OPERATORS, 0),
     ("archive compact", OPERATORS, 0),
     ("archive sweep", OPERATORS, 0),
+    ("policy set of-{user} -l team=a --audit 1 --dry-run", OPERATORS, 0),
+    ("policy set of-{user} -l team=a --delete-after 9y", OPERATORS, 0),
+    ("policy apply -f policies.yaml", OPERATORS, 0),
+    ("get policies", UNSCOPED, 0),
+    ("describe policy shared", UNSCOPED, 0),
+    ("policy run shared --dry-run", OPERATORS, 0),
+    ("policy run shared --wait", OPERATORS, 0),
+    ("policy pause shared", OPERATORS, 0),
+    ("policy resume shared", OPERATORS, 0),
+    ("policy delete of-{user}", OPERATORS, 0),
     ("scrub --rate 0", OPERATORS, 0),
     ("replica undrain 1", "admin", 0),
 ];
@@ -148,6 +160,8 @@ async fn each_user_gets_the_documented_access() {
     scoped_user_sees_only_its_own_results(&users);
     replayer_cannot_set_reserved_labels(&users);
     every_command(&users);
+    no_client_can_submit_maintenance(&users);
+    only_operators_cancel_the_work_of_policies(&users);
     audit_log_names_users_and_label_changes(&users);
     invalid_credentials_are_named(&users).await;
     expired_component_is_not_ready(&users, &cluster.file().replicas[0]).await;
@@ -179,16 +193,43 @@ fn scoped_user_sees_only_its_own_results(users: &Users) {
     }
 }
 
-/// Returns the raw reply to a `Notes` call. It uses curl because a process can have only one set of credentials.
+fn no_client_can_submit_maintenance(users: &Users) {
+    let plan = Work::new(JobSpec::Maintenance(Maintenance::Compact)).batch_plan(String::new());
+    let messages = batch_messages(&plan, vec![Entry::for_maintenance(Default::default())]);
+    for user in ["operator", "admin"] {
+        let reply = call(users, user, "SubmitBatch", &messages[0]).replace("%20", " ");
+        assert!(reply.contains("grpc-status: 7") && reply.contains("only a policy may"), "{user}: {reply}");
+    }
+}
+
+fn only_operators_cancel_the_work_of_policies(users: &Users) {
+    use heddle_proto::v1::CancelRequest;
+    let batch = CancelRequest { batch: "policy_p_1_audit".into(), ..Default::default() };
+    let job = CancelRequest { job: "policy_p_1_audit.0".into(), ..Default::default() };
+    for (user, is_refused) in [("replayer", true), ("scoped", true), ("operator", false)] {
+        for request in [&batch, &job] {
+            let reply = call(users, user, "Cancel", request);
+            assert_eq!(reply.contains("grpc-status: 7"), is_refused, "{user}: {reply}");
+        }
+    }
+}
+
+/// Returns the raw reply to a `Notes` call.
 fn notes(users: &Users, user: &str, prefix: &str) -> String {
     let request = heddle_proto::v1::NotesRequest { prefix: prefix.into(), ..Default::default() };
-    let request = prost::Message::encode_to_vec(&request);
+    call(users, user, "Notes", &request)
+}
+
+/// Returns the headers and the body of the coordinator's reply to a call. It uses curl because a process can have only
+/// one set of credentials.
+fn call(users: &Users, user: &str, method: &str, request: &impl prost::Message) -> String {
+    let request = request.encode_to_vec();
     let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
     let mut curl = Command::new("curl");
     curl.current_dir(users.dir.join(user));
-    curl.args("-sS --http2 --cacert ca.pem --cert cert.pem --key key.pem --data-binary @-".split(' '));
+    curl.args("-isS --http2 --cacert ca.pem --cert cert.pem --key key.pem --data-binary @-".split(' '));
     curl.args(["-H", "content-type: application/grpc"]);
-    run(curl.arg(format!("{}/heddle.v1.Coordinator/Notes", users.coordinator)), &frame).out
+    run(curl.arg(format!("{}/heddle.v1.Coordinator/{method}", users.coordinator)), &frame).out
 }
 
 fn every_command(users: &Users) {
@@ -213,6 +254,11 @@ fn every_command(users: &Users) {
     for user in ["reader", "replayer"] {
         users.run("admin", &format!("record builtin --until round --name of-{user}")).expect(0);
     }
+    for user in ["reader", "recorder", "replayer"] {
+        users.run("admin", &format!("policy set of-{user} -l team=a --delete-after 8y")).expect(0);
+    }
+    let policies = "policies: [{name: shared, selector: team=a, deleteAfter: 9y}]";
+    std::fs::write(users.dir.join("policies.yaml"), policies).unwrap();
 
     let mut failures = vec![];
     for (template, allowed, code) in COMMANDS {
