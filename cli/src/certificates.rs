@@ -19,6 +19,7 @@ use rcgen::{
     KeyUsagePurpose, PublicKeyData,
 };
 use std::io::Write;
+use std::net::IpAddr;
 use std::path::Path;
 use time::{Duration, OffsetDateTime};
 use x509_parser::pem::Pem;
@@ -41,23 +42,47 @@ pub fn run(command: &Certificate) -> Result<()> {
     let name = command.name.clone().unwrap_or_else(|| default_name(&command.out));
     refuse_foreign_files(authority, &command.out)?;
     issue_to(authority, &command.out, &name, &command.hosts, &command.roles, &only, command.days)?;
+    let scope = describe_scope(&command.scope);
     if is_client(&command.roles) {
         let roles: Vec<String> = command.roles.iter().map(ToString::to_string).collect();
         let (out, roles) = (command.out.display(), roles.join(", "));
         eprintln!(
-            "{out}: issued a user certificate with the role {roles}, valid for {}; use it with --tls {out}",
+            "{out}: issued a user certificate with the role {roles}{scope}, valid for {}; use it with --tls {out}",
             counted(command.days, "day")
         );
         return Ok(());
     }
+    for host in command.hosts.iter().filter(|host| !is_valid_host(host)) {
+        eprintln!(
+            "heddle: warning: --host {host:?} is not a host name or an IP address, so no client will accept the \
+             certificate for it; run the command again with only the host, without a scheme, a port or brackets"
+        );
+    }
     eprintln!(
-        "{}: issued a certificate for {}, valid for {}; start the server with --tls {}",
+        "{}: issued a certificate for {}{scope}, valid for {}; start the server with --tls {}",
         command.out.display(),
         command.hosts.join(", "),
         counted(command.days, "day"),
         command.out.display()
     );
     Ok(())
+}
+
+/// Returns the clause that describes the `--scope` options in a confirmation.
+fn describe_scope(scope: &[String]) -> String {
+    if scope.is_empty() { String::new() } else { format!(", limited to recordings with {}", scope.join(",")) }
+}
+
+/// Returns whether `host` is an IP address, or a DNS name that may start with a wildcard.
+fn is_valid_host(host: &str) -> bool {
+    let name = host.strip_prefix("*.").unwrap_or(host);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
+    };
+    let ends_in_number = name.rsplit('.').next().is_some_and(|last| last.chars().all(|c| c.is_ascii_digit()));
+    host.parse::<IpAddr>().is_ok() || (name.split('.').all(is_label) && !ends_in_number)
 }
 
 /// Writes a key and a certificate for `hosts` (DNS names or IP addresses) to the directory `out`. The CA in
@@ -326,5 +351,15 @@ mod tests {
         issue(&ca, &ours, &[], &[], 1).unwrap();
         assert_eq!(read(&ours.join(AUTHORITY)).unwrap(), bundle);
         assert!(ours.join("key.part").exists());
+    }
+
+    #[test]
+    fn recognizes_invalid_hosts() {
+        for host in ["localhost", "store-1.example.org", "*.example.org", "my_host", "127.0.0.1", "::1"] {
+            assert!(is_valid_host(host), "{host}");
+        }
+        for host in ["127.0.0.1:21400", "https://a.example", "[::1]", "a,b", "", "a..b", "-a", "10.0.0.256"] {
+            assert!(!is_valid_host(host), "{host}");
+        }
     }
 }

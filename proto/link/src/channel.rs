@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Request, Response};
@@ -25,7 +26,7 @@ use tower::{Service, service_fn};
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
 /// The timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for a coordinator to report whether it is the leader. All coordinators are queried
 /// concurrently.
@@ -59,7 +60,7 @@ impl Service<Request<Body>> for Channel {
 }
 
 /// The parsed address of a component.
-enum Target {
+pub(crate) enum Target {
     Tcp { host: String, port: u16, is_secure: bool },
     Unix(String),
 }
@@ -81,25 +82,51 @@ pub fn connect(address: &str) -> Result<Channel, LinkError> {
     }
     let is_secure = targets.iter().all(|(_, target)| matches!(target, Target::Tcp { is_secure: true, .. }));
     let endpoint = first.unwrap_or_else(|| Endpoint::from_static("http://unix.socket"));
+    let targets = Arc::new(targets);
+    Ok(lazy_channel(endpoint, is_secure, CONNECT_TIMEOUT, move || {
+        let targets = targets.clone();
+        Box::pin(async move {
+            match &targets[..] {
+                [(_, target)] => open_stream(target).await,
+                several => open_stream(find_leader(several).await?).await,
+            }
+        })
+    }))
+}
+
+/// Returns a channel that calls `open` whenever it needs a new connection.
+pub(crate) fn lazy_channel(
+    endpoint: Endpoint,
+    is_secure: bool,
+    connect_timeout: Duration,
+    open: impl Fn() -> Pin<Box<dyn Future<Output = io::Result<Io>> + Send>> + Send + 'static,
+) -> Channel {
     let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(connect_timeout)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(4))
         .keep_alive_while_idle(true);
-    let targets = Arc::new(targets);
     let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
-        let targets = targets.clone();
-        async move {
-            match &targets[..] {
-                [(_, target)] => open_stream(target).await,
-                several => open_stream(find_leader(several).await?).await,
-            }
-            .map(TokioIo::new)
-        }
+        let opening = open();
+        async move { opening.await.map(TokioIo::new) }
     }));
-    Ok(Channel { channel, is_secure })
+    Channel { channel, is_secure }
+}
+
+/// Like [`connect`], but if `tls_name` is given, the server's certificate must be valid for that name instead
+/// of the host in `address`.
+pub fn connect_as(address: &str, tls_name: Option<&str>) -> Result<Channel, LinkError> {
+    let Some(name) = tls_name else { return connect(address) };
+    let (endpoint, Target::Tcp { port, is_secure: true, .. }) = parse(address)? else {
+        return connect(address);
+    };
+    let targets = Arc::new((address.to_string(), Target::Tcp { host: name.into(), port, is_secure: true }));
+    Ok(lazy_channel(endpoint, true, CONNECT_TIMEOUT, move || {
+        let targets = targets.clone();
+        Box::pin(async move { secure(Io::tcp(dial_url(&targets.0).await?), &targets.1).await })
+    }))
 }
 
 /// Splits a comma-separated list of addresses. A `unix:` address is never split, because its path may contain
@@ -109,7 +136,7 @@ pub fn each(addresses: &str) -> impl Iterator<Item = &str> {
     addresses.split(move |c| c == ',' && !is_path)
 }
 
-fn parse(address: &str) -> Result<(Endpoint, Target), LinkError> {
+pub(crate) fn parse(address: &str) -> Result<(Endpoint, Target), LinkError> {
     if let Some(path) = address.strip_prefix("unix:") {
         return Ok((Endpoint::from_static("http://unix.socket"), Target::Unix(path.into())));
     }
@@ -127,13 +154,17 @@ fn parse(address: &str) -> Result<(Endpoint, Target), LinkError> {
 
 /// Returns the address of the coordinator that is the leader.
 async fn find_leader(targets: &[(String, Target)]) -> io::Result<&Target> {
-    let checks: Vec<_> =
-        targets.iter().map(|(address, _)| tokio::spawn(check_leadership(address.clone()))).collect();
+    let mut checks = JoinSet::new();
+    for (index, (address, _)) in targets.iter().enumerate() {
+        let check = check_leadership(address.clone());
+        checks.spawn(async move { (index, check.await) });
+    }
     let mut refusal = None;
-    for (check, (_, target)) in checks.into_iter().zip(targets) {
-        match check.await {
-            Ok(Leadership::Yes) => return Ok(target),
-            Ok(Leadership::Refused) => refusal = refusal.or(Some(target)),
+    // Take the answers as they arrive, so that a lost coordinator does not delay every new connection.
+    while let Some(answer) = checks.join_next().await {
+        match answer {
+            Ok((index, Leadership::Yes)) => return Ok(&targets[index].1),
+            Ok((index, Leadership::Refused)) => refusal = refusal.or(Some(&targets[index].1)),
             _ => {}
         }
     }
@@ -171,15 +202,29 @@ fn check_leadership(address: String) -> Pin<Box<dyn Future<Output = Leadership> 
     })
 }
 
-async fn open_stream(target: &Target) -> io::Result<Io> {
-    let (host, port, is_secure) = match target {
-        Target::Unix(path) => return dial_socket(path).await.map(Io::Unix),
-        Target::Tcp { host, port, is_secure } => (host, *port, *is_secure),
+pub(crate) async fn open_stream(target: &Target) -> io::Result<Io> {
+    match target {
+        Target::Unix(path) => dial_socket(path).await.map(Io::Unix),
+        Target::Tcp { host, port, .. } => secure(Io::tcp(dial(host, *port).await?), target).await,
+    }
+}
+
+/// Performs the TLS handshake on a new connection, if the target requires one.
+pub(crate) async fn secure(io: Io, target: &Target) -> io::Result<Io> {
+    match (target, Credentials::ours()) {
+        (Target::Tcp { host, port, is_secure: true }, Some(ours)) => ours.connect(io, host, *port).await,
+        _ => Ok(io),
+    }
+}
+
+/// Opens a TCP connection to the host and port of `url`. It performs no TLS handshake, whatever the URL's scheme.
+pub async fn dial_url(url: &str) -> io::Result<TcpStream> {
+    let (_, Target::Tcp { host, port, .. }) = parse(url).map_err(io::Error::other)? else {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the address is not a TCP address"));
     };
-    let stream = dial(host, port).await?;
-    let Some(ours) = Credentials::ours().filter(|_| is_secure) else { return Ok(Io::tcp(stream)) };
-    let _ = stream.set_nodelay(true);
-    ours.connect(stream, host, port).await
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, port)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 /// Connects to a Unix socket. A refused connection is retried, because the server may be restarting.

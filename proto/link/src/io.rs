@@ -1,4 +1,4 @@
-//! One stream type for TCP, Unix socket and TLS connections, so that the server and client code is compiled
+//! One stream type for TCP, Unix socket, tunnel and TLS connections, so that the server and client code is compiled
 //! only once.
 
 use crate::access::Peer;
@@ -7,8 +7,9 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
@@ -19,8 +20,14 @@ pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) enum Io {
     Tcp(TcpStream),
     Unix(UnixStream),
+    /// A connection through the coordinator.
+    Tunnel {
+        stream: DuplexStream,
+        /// The task that carries the bytes. Dropping it closes the tunnel.
+        _copying: JoinSet<()>,
+    },
     Tls {
-        stream: Box<TlsStream<TcpStream>>,
+        stream: Box<TlsStream<Io>>,
         /// The number of written bytes still to discard, because the TLS handshake code has already sent the
         /// HTTP/2 preface.
         preface_left: usize,
@@ -34,6 +41,12 @@ pub(crate) enum Io {
 pub(crate) struct Connection {
     pub peer: Peer,
     pub certificate: Option<Arc<PeerCertificate>>,
+}
+
+impl From<TcpStream> for Io {
+    fn from(stream: TcpStream) -> Io {
+        Io::tcp(stream)
+    }
 }
 
 impl Io {
@@ -64,6 +77,10 @@ macro_rules! delegate {
                 $call
             }
             Io::Unix(stream) => {
+                let $stream = Pin::new(stream);
+                $call
+            }
+            Io::Tunnel { stream, .. } => {
                 let $stream = Pin::new(stream);
                 $call
             }
@@ -111,6 +128,7 @@ impl AsyncWrite for Io {
         match self {
             Io::Tcp(stream) => stream.is_write_vectored(),
             Io::Unix(stream) => stream.is_write_vectored(),
+            Io::Tunnel { stream, .. } => stream.is_write_vectored(),
             Io::Tls { stream, .. } => stream.is_write_vectored(),
         }
     }
@@ -131,6 +149,7 @@ impl Connected for Io {
         match self {
             // Without TLS, access is controlled by the socket's permissions or the port's reachability.
             Io::Tcp(_) | Io::Unix(_) => Connection { peer: Peer::Trusted, certificate: None },
+            Io::Tunnel { .. } => Connection { peer: Peer::Nobody, certificate: None },
             Io::Tls { stream, monitor, .. } => Connection {
                 peer: match stream.get_ref().1.peer_certificates() {
                     Some([first, ..]) => Peer::from_certificate(first),

@@ -1,5 +1,11 @@
 //! Serves a component's gRPC services, health checks, reflection, metrics and probes on one port.
 
+mod address;
+mod forward;
+
+pub use address::{host_and_port, reachable_url};
+pub use forward::{ForwardTarget, instance_id};
+
 use crate::access::{Peer, check};
 use crate::caller::Caller;
 use crate::io::{Connection, Io};
@@ -11,6 +17,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use forward::Forwarder;
 use std::io;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
@@ -35,6 +42,15 @@ pub enum Listener {
 /// A component's readiness. The error explains why the component cannot serve.
 pub type Ready = Result<(), String>;
 
+/// What a server does besides reporting its readiness.
+#[derive(Clone)]
+enum Mode {
+    /// The server is available while this channel has no error.
+    Single(watch::Receiver<Ready>),
+    /// The server is one of several, of which only the leader serves requests.
+    Standby(Forwarder),
+}
+
 /// The maximum size of an HTTP/2 frame. Each frame costs a system call, so with the default of 16 KiB the
 /// throughput is up to 10% lower.
 const FRAME_BYTES: u32 = 1 << 20;
@@ -56,9 +72,9 @@ pub async fn serve(listener: Listener, routes: Routes) -> Result<(), tonic::tran
     serve_when_ready(listener, routes, "", watch::channel(Ok(())).1).await
 }
 
-/// Like [`serve`], for a component that is not always ready. `/readyz` and the gRPC health check of `service`
-/// report the current value of `ready`. The health check of the empty service name, which stands for the
-/// whole process, always reports `SERVING`.
+/// Like [`serve`], for a component that is not always ready. `/readyz`, `/availablez` and the gRPC health
+/// check of `service` report the current value of `ready`. The health check of the empty service name, which
+/// stands for the whole process, always reports `SERVING`.
 #[boxed]
 pub async fn serve_when_ready(
     listener: Listener,
@@ -66,7 +82,19 @@ pub async fn serve_when_ready(
     service: &'static str,
     ready: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    serve_as(listener, routes, service, ready, false).await
+    serve_when_available(listener, routes, service, ready.clone(), ready).await
+}
+
+/// Like [`serve_when_ready`], but `/availablez` reports the current value of `available`.
+#[boxed]
+pub async fn serve_when_available(
+    listener: Listener,
+    routes: Routes,
+    service: &'static str,
+    ready: watch::Receiver<Ready>,
+    available: watch::Receiver<Ready>,
+) -> Result<(), tonic::transport::Error> {
+    serve_as(listener, routes, service, ready, Mode::Single(available)).await
 }
 
 /// Like [`serve_when_ready`], for a standby that gets its routes when it becomes ready. Until then, calls
@@ -79,7 +107,24 @@ pub async fn serve_standing_by(
     service: &'static str,
     ready: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    serve_as(listener, deferred_routes(routes, ready.clone()), service, ready, true).await
+    let (target, can_lead) = (watch::channel(ForwardTarget::Unknown).1, watch::channel(Ok(())).1);
+    serve_forwarding(listener, routes, service, ready, target, can_lead).await
+}
+
+/// Like [`serve_standing_by`], but passes gRPC connections on to the leader that `target` names, and closes
+/// them when `target` changes. `/availablez` also succeeds while this process can forward to that leader and
+/// `can_lead` has no error.
+#[boxed]
+pub async fn serve_forwarding(
+    listener: Listener,
+    routes: watch::Receiver<Option<Routes>>,
+    service: &'static str,
+    ready: watch::Receiver<Ready>,
+    target: watch::Receiver<ForwardTarget>,
+    can_lead: watch::Receiver<Ready>,
+) -> Result<(), tonic::transport::Error> {
+    let mode = Mode::Standby(Forwarder::new(ready.clone(), target, can_lead));
+    serve_as(listener, deferred_routes(routes, ready.clone()), service, ready, mode).await
 }
 
 async fn serve_as(
@@ -87,8 +132,9 @@ async fn serve_as(
     routes: Routes,
     service: &'static str,
     mut ready: watch::Receiver<Ready>,
-    is_standby: bool,
+    mode: Mode,
 ) -> Result<(), tonic::transport::Error> {
+    crate::tls::start_upkeep();
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
     let reflection = tonic_reflection::server::Builder::configure()
@@ -97,11 +143,17 @@ async fn serve_as(
         .build_v1()
         .expect("the built-in descriptors are valid");
     let is_ready = ready.clone();
-    let readiness = move || async move {
-        match with_certificate(&is_ready) {
-            Ok(()) => (StatusCode::OK, "ready\n".to_string()),
-            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        }
+    let readiness = move || async move { probe_response(is_ready.borrow().clone(), "ready") };
+    let forwarder = match &mode {
+        Mode::Single(_) => None,
+        Mode::Standby(forwarder) => Some(forwarder.clone()),
+    };
+    let availability = move || async move {
+        let available = match mode {
+            Mode::Single(available) => available.borrow().clone(),
+            Mode::Standby(forwarder) => forwarder.availability().await,
+        };
+        probe_response(available, "available")
     };
     let router = routes
         .add_service(health_service)
@@ -109,6 +161,7 @@ async fn serve_as(
         .into_axum_router()
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(readiness))
+        .route("/availablez", get(availability))
         .route("/metrics", get(async || telemetry::text()))
         .layer(from_fn(admit));
     let server = tonic::transport::Server::builder()
@@ -120,7 +173,8 @@ async fn serve_as(
         .http2_keepalive_interval(Some(Duration::from_secs(5)));
     let mut activation = ready.clone();
     let serving = async move {
-        let mut connections = accept(listener);
+        let is_standby = forwarder.is_some();
+        let mut connections = accept(listener, forwarder);
         if is_standby {
             let standby = server
                 .clone()
@@ -139,7 +193,7 @@ async fn serve_as(
         }
         loop {
             ready.mark_unchanged();
-            let is_ready = with_certificate(&ready).is_ok();
+            let is_ready = with_certificate(ready.borrow().clone()).is_ok();
             let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             health.set_service_status(service, status).await;
             tokio::select! {
@@ -154,18 +208,26 @@ async fn serve_as(
     }
 }
 
-/// Returns the value of `ready`, or an error if this process's certificate is invalid. A component with an
+/// Returns the answer to a probe, whose body is either the word `success` or the reason for the failure.
+fn probe_response(state: Ready, success: &str) -> (StatusCode, String) {
+    match with_certificate(state) {
+        Ok(()) => (StatusCode::OK, format!("{success}\n")),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+    }
+}
+
+/// Returns `ready`, or an error if this process's certificate is invalid. A component with an
 /// invalid certificate is not ready, because its peers reject it.
-fn with_certificate(ready: &watch::Receiver<Ready>) -> Ready {
+fn with_certificate(ready: Ready) -> Ready {
     Credentials::ours().map_or(Ok(()), Credentials::check_certificate)?;
-    ready.borrow().clone()
+    ready
 }
 
 /// Authorizes a request by its path before any handler runs, links it to the caller's trace, and audits it.
 async fn admit(mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let path = uri.path();
-    let peer = identify(&request);
+    let peer = identify(request.extensions().get(), request.headers()).await;
     let caller = peer.as_ref().map_or_else(|_| Caller::default(), Caller::new);
     let admitted = check_certificate(&request).and_then(|()| match &peer {
         Ok(peer) => check(peer, path),
@@ -174,6 +236,9 @@ async fn admit(mut request: Request, next: Next) -> Response {
     let is_admitted = admitted.is_ok();
     let answer = match admitted {
         Ok(()) => {
+            if let Ok(peer) = &peer {
+                request.extensions_mut().insert(peer.clone());
+            }
             request.extensions_mut().insert(caller.clone());
             telemetry::traced(request, next).await
         }
@@ -184,7 +249,7 @@ async fn admit(mut request: Request, next: Next) -> Response {
     if audit::should_log(&peer, path, is_admitted) {
         audit::log_call(&peer, &caller, path, &answer);
     }
-    answer
+    crate::tunnel::with_instance_id(answer)
 }
 
 /// Refuses a call if the client's certificate is no longer valid. The status lets the client retry, because
@@ -199,13 +264,11 @@ fn check_certificate(request: &Request) -> Result<(), Status> {
 
 /// Identifies the caller. A bearer token takes precedence over the connection's certificate. If the token is
 /// invalid, the error gives the reason.
-fn identify(request: &Request) -> Result<Peer, String> {
-    let peer = request.extensions().get::<Connection>().map_or(&Peer::Nobody, |connection| &connection.peer);
-    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    match (header.and_then(|header| header.strip_prefix("Bearer ")), Credentials::ours()) {
-        (Some(token), Some(credentials)) if *peer != Peer::Trusted => {
-            credentials.identify_token(token.trim())
-        }
+async fn identify(connection: Option<&Connection>, headers: &axum::http::HeaderMap) -> Result<Peer, String> {
+    let peer = connection.map_or(&Peer::Nobody, |connection| &connection.peer);
+    let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    match (header.and_then(crate::tokens::bearer), Credentials::ours()) {
+        (Some(token), Some(credentials)) if *peer != Peer::Trusted => credentials.authenticate(token).await,
         _ => Ok(peer.clone()),
     }
 }
@@ -226,7 +289,7 @@ fn deferred_routes(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiv
 }
 
 /// Accepts connections in a background task and returns them as a stream.
-fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
+fn accept(listener: Listener, forwarder: Option<Forwarder>) -> ReceiverStream<io::Result<Io>> {
     let (accepted, connections) = mpsc::channel(BACKLOG_MAX);
     tokio::spawn(async move {
         loop {
@@ -243,10 +306,6 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
                 () = accepted.closed() => return,
             };
             let connection = match (next, Credentials::ours(), &listener) {
-                (Ok(Io::Tcp(stream)), Some(credentials), _) => {
-                    tokio::spawn(secure(stream, credentials, accepted.clone()));
-                    continue;
-                }
                 (Ok(Io::Tcp(stream)), None, Listener::Own(_)) => match loopback::admit_same_user(stream) {
                     Some(stream) => Io::Tcp(stream),
                     None => continue,
@@ -258,7 +317,9 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
                     continue;
                 }
             };
-            if accepted.send(Ok(connection)).await.is_err() {
+            if let Io::Tcp(stream) = connection {
+                tokio::spawn(establish(stream, forwarder.clone(), accepted.clone()));
+            } else if accepted.send(Ok(connection)).await.is_err() {
                 return;
             }
         }
@@ -266,9 +327,17 @@ fn accept(listener: Listener) -> ReceiverStream<io::Result<Io>> {
     ReceiverStream::new(connections)
 }
 
-/// Performs the server's TLS handshake. Each handshake runs in its own task, so that a slow client cannot
-/// delay others.
-async fn secure(stream: TcpStream, credentials: &Credentials, accepted: mpsc::Sender<io::Result<Io>>) {
+/// Forwards a TCP connection, or hands it to the server after any TLS handshake. This runs in a task for each
+/// connection, so that a slow client cannot delay others.
+async fn establish(stream: TcpStream, forwarder: Option<Forwarder>, accepted: mpsc::Sender<io::Result<Io>>) {
+    let stream = match forwarder {
+        Some(forwarder) => forwarder.route(stream).await,
+        None => Some(stream),
+    };
+    let Some(stream) = stream else { return };
+    let Some(credentials) = Credentials::ours() else {
+        return drop(accepted.send(Ok(Io::Tcp(stream))).await);
+    };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, credentials.accept(stream)).await {
         Ok(Ok(io)) => drop(accepted.send(Ok(io)).await),
         Ok(Err(error)) => tracing::debug!(%error, "the TLS handshake with a client failed"),

@@ -5,14 +5,17 @@
 //! in HTTPS. The files are reloaded periodically, and changes also apply to open connections. A process that
 //! is only a client may present a token instead of a certificate.
 
+pub(crate) mod external;
 mod files;
 mod handshake;
 mod peer;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 
 pub(crate) use handshake::CertificateRejected;
 pub(crate) use peer::{PeerCertificate, PeerMonitor};
+pub(crate) use upkeep::start_upkeep;
 
 use crate::access::Peer;
 use crate::tokens::Tokens;
@@ -151,9 +154,23 @@ impl Credentials {
         self.server().is_some()
     }
 
-    /// Returns the holder of a token, or the reason why the token is invalid. An unknown token triggers an
-    /// early reload, so that a newly created token works at once.
-    pub(crate) fn identify_token(&self, token: &str) -> Result<Peer, String> {
+    /// Returns the holder of a token, or the reason why the token is invalid. If the token's issuer may have
+    /// rotated its keys, this waits for them to be fetched.
+    pub(crate) async fn authenticate(&self, token: &str) -> Result<Peer, String> {
+        let peer = self.identify_token(token);
+        if peer.is_ok() {
+            return peer;
+        }
+        let tokens = self.now().tokens.clone();
+        tokens.fetch_keys_for(token).await;
+        // Use the current files, because they may have changed during the fetch.
+        let tokens = self.now().tokens.clone();
+        tokens.peer(token)
+    }
+
+    /// Like [`Self::authenticate`], but fetches no keys. An unknown token triggers an early reload, so that a
+    /// newly created token works at once.
+    fn identify_token(&self, token: &str) -> Result<Peer, String> {
         // Clone the token list, so that the lock is not held while a signature is verified.
         let tokens = |age| self.as_of(age).tokens.clone();
         tokens(RELOAD_INTERVAL).peer(token).or_else(|_| tokens(UNKNOWN_TOKEN_RELOAD_INTERVAL).peer(token))

@@ -161,7 +161,8 @@ async fn check_label_scopes(cluster: &LocalCluster, dir: &Path) {
     as_ann(&["record", "builtin", "--name", "more", "--label", "team=kernel"]).await.expect(0);
     let output = as_ann(&["record", "builtin", "--name", "other"]).await;
     assert!(
-        output.code != 0 && output.err.contains("limited to recordings with team=kernel"),
+        output.code != 0
+            && output.err.contains("limited to recordings with team=kernel; pass --label team=kernel"),
         "{}",
         output.err
     );
@@ -244,7 +245,7 @@ async fn call(server: &str, method: &str, tls: &Path, request: Option<Vec<u8>>) 
 
 /// The documented permissions: a service, some roles, and the methods that they may call. Only the cluster's
 /// components may call the other methods.
-const ALLOWED: [(&str, &[&str], &str); 9] = [
+const ALLOWED: [(&str, &[&str], &str); 12] = [
     (
         "LogStore",
         &["reader", "recorder", "replayer", "operator", "admin"],
@@ -266,6 +267,9 @@ const ALLOWED: [(&str, &[&str], &str); 9] = [
     ("Coordinator", &["recorder", "operator", "admin"], "Recording"),
     ("Coordinator", &["replayer", "operator", "admin"], "Cancel Note AcceptFindings"),
     ("Coordinator", &["recorder", "replayer", "operator", "admin"], "Submit SubmitBatch Console"),
+    ("Tunnel", &["reader", "recorder", "replayer", "operator", "admin"], "OpenTunnel"),
+    ("Policies", &["reader", "recorder", "replayer", "operator", "admin"], "ListPolicies"),
+    ("Policies", &["operator", "admin"], "SetPolicy PlanPolicy ChangePolicy"),
 ];
 
 /// Calls every gRPC method with every role, and compares the result with [`ALLOWED`].

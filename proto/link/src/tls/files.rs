@@ -4,6 +4,7 @@
 use super::{AUTHORITY, CERTIFICATE, KEY, REVOKED, TOKEN};
 use crate::LinkError;
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,12 +27,36 @@ const TOKEN_VARIABLE: &str = "HEDDLE_TOKEN";
 
 type Crl = CertificateRevocationListDer<'static>;
 
+/// The validity period of a certificate or CRL. Periods are ordered by their end.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Period {
+    pub end_unix_secs: i64,
+    pub start_unix_secs: i64,
+}
+
 /// The last valid contents of each file.
 #[derive(Clone)]
 pub(super) struct Files {
-    authorities: Arc<RootCertStore>,
-    revocations: Vec<Crl>,
+    authorities: Authorities,
+    revocations: Revocations,
     identity: Identity,
+}
+
+/// The contents of a CA file.
+#[derive(Clone)]
+pub(super) struct Authorities {
+    pub roots: Arc<RootCertStore>,
+    /// The period of the certificate that expires first.
+    period: Option<Period>,
+}
+
+/// The contents of the [`REVOKED`] file.
+#[derive(Clone, Default)]
+struct Revocations {
+    /// The CRLs, newest first: the verifier consults only the first one that covers a certificate.
+    lists: Vec<Crl>,
+    /// Among the newest CRLs of the issuers, the period of the one with the earliest `nextUpdate` time.
+    period: Option<Period>,
 }
 
 /// How this process authenticates itself.
@@ -65,9 +90,9 @@ pub(super) struct Verifiers {
 impl Files {
     /// Reads all files, and fails if any of them is invalid.
     pub fn read(dir: &Path) -> Result<Files, LinkError> {
-        let authorities = read_authorities(dir)?;
+        let authorities = read_authorities(&dir.join(AUTHORITY))?;
         let identity = read_identity(dir)?;
-        Ok(Files { revocations: read_revocations(dir, &authorities)?, authorities, identity })
+        Ok(Files { revocations: read_revocations(dir, &authorities.roots)?, authorities, identity })
     }
 
     /// Reads each file again. An invalid file keeps its previous contents, and its error is returned.
@@ -80,25 +105,37 @@ impl Files {
         };
         let results = [
             identity.map(|identity| self.identity = identity),
-            read_authorities(dir).map(|authorities| self.authorities = authorities),
-            read_revocations(dir, &self.authorities).map(|revocations| self.revocations = revocations),
+            read_authorities(&dir.join(AUTHORITY)).map(|authorities| self.authorities = authorities),
+            read_revocations(dir, &self.authorities.roots).map(|revocations| self.revocations = revocations),
         ];
         results.into_iter().filter_map(Result::err).collect()
+    }
+
+    /// Returns the name of each file that expires, and the validity period in it that ends first.
+    pub fn periods(&self) -> Vec<(&'static str, Period)> {
+        let own = match &self.identity {
+            Identity::Certificate { key, .. } => first_to_expire(&key.cert),
+            Identity::Token(_) => None,
+        };
+        let files =
+            [(CERTIFICATE, own), (AUTHORITY, self.authorities.period), (REVOKED, self.revocations.period)];
+        files.into_iter().filter_map(|(file, period)| Some((file, period?))).collect()
     }
 
     /// Builds the client and server configuration.
     pub fn configs(&self, dir: &Path) -> Result<Configs, LinkError> {
         let provider = Arc::new(ring::default_provider());
-        let clients = WebPkiClientVerifier::builder_with_provider(self.authorities.clone(), provider.clone())
-            .with_crls(self.revocations.clone())
-            // A CA need not publish a CRL.
-            .allow_unknown_revocation_status()
-            // Health probes and clients with a token have no certificate. The module `access` decides what
-            // they may do.
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| invalid(dir, REVOKED, error))?;
-        let servers = server_verifier(dir, &self.authorities, &self.revocations)?;
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(self.authorities.roots.clone(), provider.clone())
+                .with_crls(self.revocations.lists.clone())
+                // A CA need not publish a CRL.
+                .allow_unknown_revocation_status()
+                // Health probes and clients with a token have no certificate. The module `access` decides what
+                // they may do.
+                .allow_unauthenticated()
+                .build()
+                .map_err(|error| invalid(dir, REVOKED, error))?;
+        let servers = server_verifier(dir, &self.authorities.roots, &self.revocations.lists)?;
         let verifiers = Arc::new(Verifiers { clients: clients.clone(), servers: servers.clone() });
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -146,30 +183,57 @@ impl Files {
 }
 
 fn invalid(dir: &Path, name: &str, what: impl ToString) -> LinkError {
-    LinkError::Credentials { path: dir.join(name), what: what.to_string() }
+    invalid_file(&dir.join(name), what)
 }
 
-fn read(dir: &Path, name: &str) -> Result<Vec<u8>, LinkError> {
-    let path = dir.join(name);
-    std::fs::read(&path).map_err(LinkError::file("read", &path))
+fn invalid_file(path: &Path, what: impl ToString) -> LinkError {
+    LinkError::Credentials { path: path.to_path_buf(), what: what.to_string() }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, LinkError> {
+    std::fs::read(path).map_err(LinkError::file("read", path))
 }
 
 /// Returns the certificates of a PEM file. There is at least one.
-fn read_certificates(dir: &Path, name: &str) -> Result<Vec<CertificateDer<'static>>, LinkError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(dir, name)?).collect();
-    let found = found.map_err(|error| invalid(dir, name, error))?;
+pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, LinkError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    let found = found.map_err(|error| invalid_file(path, error))?;
     if found.is_empty() {
-        return Err(invalid(dir, name, "not a PEM certificate: \"BEGIN CERTIFICATE\" is missing"));
+        return Err(invalid_file(path, "not a PEM certificate: \"BEGIN CERTIFICATE\" is missing"));
     }
     Ok(found)
 }
 
-fn read_authorities(dir: &Path) -> Result<Arc<RootCertStore>, LinkError> {
-    let mut authorities = RootCertStore::empty();
-    for certificate in read_certificates(dir, AUTHORITY)? {
-        authorities.add(certificate).map_err(|error| invalid(dir, AUTHORITY, error))?;
+/// Reads the private key of `chain`, which was read from the file `certificate`.
+pub(super) fn read_key(
+    path: &Path,
+    chain: Vec<CertificateDer<'static>>,
+    certificate: &Path,
+) -> Result<CertifiedKey, LinkError> {
+    let key = PrivateKeyDer::from_pem_slice(&read(path)?)
+        .map_err(|error| invalid_file(path, format!("not a valid PEM private key: {error}")))?;
+    let name = certificate.file_name().unwrap_or_default().display();
+    CertifiedKey::from_der(chain, key, &ring::default_provider())
+        .map_err(|error| invalid_file(path, format!("the key does not match {name}: {error}")))
+}
+
+pub(super) fn read_authorities(path: &Path) -> Result<Authorities, LinkError> {
+    let certificates = read_certificates(path)?;
+    let period = first_to_expire(&certificates);
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates {
+        roots.add(certificate).map_err(|error| invalid_file(path, error))?;
     }
-    Ok(Arc::new(authorities))
+    Ok(Authorities { roots: Arc::new(roots), period })
+}
+
+fn first_to_expire(certificates: &[CertificateDer<'_>]) -> Option<Period> {
+    let parsed = certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
+    let periods = parsed.map(|(_, certificate)| Period {
+        end_unix_secs: certificate.validity().not_after.timestamp(),
+        start_unix_secs: certificate.validity().not_before.timestamp(),
+    });
+    periods.min()
 }
 
 fn read_identity(dir: &Path) -> Result<Identity, LinkError> {
@@ -192,20 +256,19 @@ fn read_identity(dir: &Path) -> Result<Identity, LinkError> {
 
 /// Reads the certificate and its key, which are only valid as a pair.
 fn read_certificate(dir: &Path) -> Result<Identity, LinkError> {
-    let chain = read_certificates(dir, CERTIFICATE)?;
+    let path = dir.join(CERTIFICATE);
+    let chain = read_certificates(&path)?;
     let (_, leaf) = X509Certificate::from_der(&chain[0]).map_err(|error| invalid(dir, CERTIFICATE, error))?;
     let validity = leaf.validity().clone();
-    let key = PrivateKeyDer::from_pem_slice(&read(dir, KEY)?)
-        .map_err(|error| invalid(dir, KEY, format!("not a valid PEM private key: {error}")))?;
-    let key = CertifiedKey::from_der(chain, key, &ring::default_provider())
-        .map_err(|error| invalid(dir, KEY, format!("the key does not match {CERTIFICATE}: {error}")))?;
+    let key = read_key(&dir.join(KEY), chain, &path)?;
     Ok(Identity::Certificate { key: Arc::new(key), validity })
 }
 
-/// Returns the CRLs, newest first: the verifier consults only the first one that covers a certificate.
-fn read_revocations(dir: &Path, authorities: &Arc<RootCertStore>) -> Result<Vec<Crl>, LinkError> {
-    let pem = match read(dir, REVOKED) {
-        Err(LinkError::File { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(vec![]),
+fn read_revocations(dir: &Path, authorities: &Arc<RootCertStore>) -> Result<Revocations, LinkError> {
+    let pem = match read(&dir.join(REVOKED)) {
+        Err(LinkError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
+            return Ok(Revocations::default());
+        }
         pem => pem?,
     };
     let mut lists = vec![];
@@ -214,16 +277,23 @@ fn read_revocations(dir: &Path, authorities: &Arc<RootCertStore>) -> Result<Vec<
         let (_, parsed) =
             CertificateRevocationList::from_der(&list).map_err(|error| invalid(dir, REVOKED, error))?;
         let version = (parsed.crl_number().cloned(), parsed.last_update());
-        lists.push((Reverse(version), list));
+        let start_unix_secs = parsed.last_update().timestamp();
+        let period =
+            parsed.next_update().map(|end| Period { end_unix_secs: end.timestamp(), start_unix_secs });
+        let issuer = parsed.issuer().as_raw().to_vec();
+        lists.push((Reverse(version), list, issuer, period));
     }
     if lists.is_empty() {
         return Err(invalid(dir, REVOKED, "not a PEM revocation list: \"BEGIN X509 CRL\" is missing"));
     }
     lists.sort_by(|a, b| a.0.cmp(&b.0));
-    let lists: Vec<Crl> = lists.into_iter().map(|(_, list)| list).collect();
+    let mut issuers = HashSet::new();
+    let newest = lists.iter().filter(|(_, _, issuer, _)| issuers.insert(issuer.clone()));
+    let period = newest.filter_map(|(.., period)| *period).min();
+    let lists: Vec<Crl> = lists.into_iter().map(|(_, list, ..)| list).collect();
     // The verifier rejects some well-formed CRLs, such as delta CRLs.
     server_verifier(dir, authorities, &lists)?;
-    Ok(lists)
+    Ok(Revocations { lists, period })
 }
 
 fn server_verifier(

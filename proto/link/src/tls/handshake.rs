@@ -19,7 +19,7 @@ const UNTRUSTED: &str = "is not signed by a trusted certificate authority";
 /// One side of a connection rejected the other's certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct CertificateRejected(pub(super) String);
+pub(crate) struct CertificateRejected(pub(crate) String);
 
 impl CertificateRejected {
     /// Finds the rejection among the causes of an error.
@@ -31,7 +31,8 @@ impl CertificateRejected {
 
 impl Credentials {
     /// Performs the client's handshake, and waits until the server has accepted the connection.
-    pub(crate) async fn connect(&self, stream: TcpStream, host: &str, port: u16) -> io::Result<Io> {
+    pub(crate) async fn connect(&self, stream: impl Into<Io>, host: &str, port: u16) -> io::Result<Io> {
+        let stream: Io = stream.into();
         let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
         let peer = format!("the server {host}:{port}");
         let connecting = async {
@@ -61,7 +62,7 @@ impl Credentials {
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Io> {
         let config = self.server().ok_or_else(|| io::Error::other("this process has no certificate"))?;
         let peer = format!("the client {}", stream.peer_addr()?);
-        match TlsAcceptor::from(config).accept(stream).await {
+        match TlsAcceptor::from(config).accept(Io::Tcp(stream)).await {
             Ok(stream) => {
                 let monitor = PeerMonitor::new(self, stream.get_ref().1.peer_certificates(), None, peer);
                 Ok(Io::Tls { stream: Box::new(stream.into()), preface_left: 0, monitor })
