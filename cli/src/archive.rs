@@ -1,23 +1,18 @@
-//! Opens, measures and checks archives, for the commands that work with an archive or a backup.
+//! Opens and checks archives, for the commands that work with an archive or a backup.
 
-pub mod cost;
 pub mod holds;
-pub mod notes;
+pub mod progress;
 pub mod restore;
 
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded, coordinator_error};
-use anyhow::Result;
-use heddle_archive::{Archive, Bucket, Catalog};
+use crate::output;
+use anyhow::{Context, Result};
+use heddle_archive::location::SERVICES;
+use heddle_archive::{Archive, Bucket};
 use heddle_proto::v1;
 use std::time::Duration;
 
-/// The key of the note (a metadata entry in the cluster) that holds the archive's size in bytes. With this
-/// note, users can see the size without credentials to list the archive.
-pub const BYTES_NOTE: &str = "archive/bytes";
-
-/// The minimum age at which an unreferenced object is deleted. A newer object may belong to a running upload.
-pub const GRACE_PERIOD: Duration = Duration::from_secs(3600);
 /// How long `get archives` and `label` wait for a replica to check the archive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -25,6 +20,27 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// readable error with an exit code. Other errors are returned as they are.
 pub fn readable_error(error: anyhow::Error) -> anyhow::Error {
     error.downcast().map_or_else(|other| other, coordinator_error)
+}
+
+/// Converts a directory path to a `file:` URL. A URL is returned unchanged.
+pub fn to_url(destination: &str) -> Result<String> {
+    let is_scheme = |scheme| scheme == "file" || SERVICES.contains(&scheme);
+    if destination.contains("://") || destination.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme))
+    {
+        return Ok(destination.into());
+    }
+    // Reject two likely mistakes: a `~` that the shell did not expand, and a remote path in scp's form
+    // `host:/path`.
+    let first = destination.split('/').next().unwrap_or_default();
+    if (first == "~" || first.ends_with(':')) && !std::path::Path::new(first).exists() {
+        return Err(coded(
+            USAGE,
+            format!("{destination} is neither a local directory nor the URL of a bucket"),
+        ));
+    }
+    let path =
+        std::path::absolute(destination).with_context(|| format!("{destination:?} is not a directory"))?;
+    Ok(format!("file:{}", path.display()))
 }
 
 /// Opens the bucket or directory at `url`. If `url` names a directory that does not exist, creates the
@@ -41,10 +57,9 @@ pub async fn open_cluster(cluster: &Cluster) -> Result<Archive> {
     })
 }
 
-/// Measures the archive's size in bytes, stores the size in the cluster's metadata, and returns the size.
-pub async fn measure(catalog: &Catalog, archive: &Archive) -> Result<u64> {
-    let bytes = archive.bytes().await?;
-    catalog.set_note(BYTES_NOTE, &bytes).await.map(|()| bytes)
+/// Prints a warning of the archive library.
+pub fn warn(text: &str) {
+    output::eprint_line(format_args!("heddle: {text}"));
 }
 
 /// Asks a replica to check the archive, because replicas have the archive's credentials and this machine may

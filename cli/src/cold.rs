@@ -4,11 +4,11 @@
 use anyhow::{Context, Result};
 use heddle_archive::history::History;
 use heddle_archive::names::Name;
-use heddle_archive::objects::Objects;
+use heddle_archive::objects::{Objects, is_corruption};
 use heddle_archive::owner::Ownership;
 use heddle_archive::probe::read_first_byte;
 use heddle_proto::{RecordingId, v1};
-use heddle_storage::{Archive, Probing, Reading};
+use heddle_storage::{Archive, Probing, ReadError, Reading};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 
@@ -79,8 +79,16 @@ impl ArchiveReader {
 impl Archive for ArchiveReader {
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a> {
         Box::pin(async move {
-            let read = async { self.opened(settings)?.objects.read(object, from.into(), bytes.into()).await };
-            read.await.map_err(|error| format!("{error:#}"))
+            let opened =
+                self.opened(settings).map_err(|error| ReadError::Unavailable(format!("{error:#}")))?;
+            opened.objects.read(object, from.into(), bytes.into()).await.map_err(|error| {
+                let message = format!("{error:#}");
+                if is_corruption(&error) {
+                    ReadError::Corrupt(message)
+                } else {
+                    ReadError::Unavailable(message)
+                }
+            })
         })
     }
 
@@ -96,5 +104,24 @@ impl Archive for ArchiveReader {
                 ..Default::default()
             })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_archive::Settings;
+
+    #[tokio::test]
+    async fn distinguishes_corrupt_objects_from_unavailable_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings { url: format!("file:{}", dir.path().display()), ..Settings::default() };
+        let (settings, reader) = (serde_json::to_vec(&settings).unwrap(), ArchiveReader::default());
+        assert!(matches!(reader.read(&settings, 1, 0, 8).await, Err(ReadError::Unavailable(_))));
+
+        let path = dir.path().join(Name::Compacted(1).to_string());
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, [0xff; 256]).unwrap();
+        assert!(matches!(reader.read(&settings, 1, 0, 8).await, Err(ReadError::Corrupt(_))));
     }
 }

@@ -1,14 +1,18 @@
 //! Runs archive tasks on a worker node: pushes, pulls and verifies recordings.
 
+pub mod backup;
+pub(crate) mod maintenance;
 pub mod restore;
 
 use crate::backend::TaskContext;
 use crate::blocks::BlockCache;
 use crate::container::blocks_of;
+use crate::metrics::METRICS;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::uploaded;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
+use heddle_archive::quota::QuotaExceeded;
 use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Catalog};
 use heddle_link::boxed;
@@ -19,29 +23,39 @@ use heddle_store::StoreClient;
 /// The number of blocks to read per request.
 const BLOCKS_PER_REQUEST: usize = 1024;
 
-/// Runs one archive step (push, pull or verify) for the recording `id`.
+/// The prefix of the ids of the jobs that policies start.
+const POLICY_JOBS: &str = "policy_";
+
+/// Runs one archive step (push, pull or verify) of the job with the id `job`, for the recording `id`.
 #[boxed]
-pub async fn run(context: &TaskContext, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
-    let (store, catalog) = (&context.store, &context.catalog());
-    match step {
+pub async fn run(context: &TaskContext, job: &str, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
+    let store = &context.store;
+    let catalog = &Catalog { is_for_policy: job.starts_with(POLICY_JOBS), ..context.catalog() };
+    let done = match step {
         ArchiveStep::Push { keeps_here } => {
             let archive = catalog.archive().await?;
             let row = store.get(id).await?;
             let manifest = Manifest::decode(&row.manifest)?;
             let build = context.installed_qemu(&manifest.build).await;
-            let lacks_emulator = !push_emulator(catalog, build.as_slice(), &archive, &manifest).await?;
+            let lacks_emulator = match push_emulator(catalog, build.as_slice(), &archive, &manifest).await {
+                // The quota must not keep a new label or legal hold from reaching an archived recording.
+                Err(error) if error.is::<QuotaExceeded>() && row.archived.is_some() => true,
+                pushed => !pushed?,
+            };
             pack_loose_blocks(store, &context.blocks, &row, manifest).await?;
-            Ok(Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? })
+            Archived { lacks_emulator, ..push(catalog, &archive, id, keeps_here).await? }
         }
         ArchiveStep::Pull => {
             store.shelve(id, true).await?;
             let v1::ArchivedRow { generation, bytes, .. } = store.get(id).await?.archived.unwrap_or_default();
-            Ok(Archived { generation, bytes, moved_bytes: bytes, ..Archived::default() })
+            Archived { generation, bytes, moved_bytes: bytes, ..Archived::default() }
         }
         ArchiveStep::Verify => {
-            verify(catalog, &catalog.archive().await?, &catalog.reachable_backups().await?, id).await
+            verify(catalog, &catalog.archive().await?, &catalog.reachable_backups().await?, id).await?
         }
-    }
+    };
+    METRICS.record_repairs("archive", u64::from(done.mended > 0));
+    Ok(done)
 }
 
 /// Archives the QEMU binary that made a recording. Returns false if the binary cannot be stored, for example

@@ -23,6 +23,33 @@ pub enum ArchiveStep {
     Verify,
 }
 
+/// A pseudo emulator version that marks an archive task as a [`Maintenance`] task, and routes it to nodes that know
+/// such tasks. Only the coordinator's policies may submit them.
+pub const MAINTAINER: &str = "maintenance";
+
+/// A task that a node performs for a policy. Only `CheckLabels` uses the task's recording.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Maintenance {
+    /// Fails if the archive or a backup has a legal hold or newer labels for the recording that the cluster has lost.
+    /// Sets a lost hold again.
+    CheckLabels,
+    /// Copies the cluster's results and accepted findings to the archive, and measures the archive's size.
+    SaveResults,
+    /// Frees the archive's space that deleted recordings used.
+    Sweep,
+    /// Compacts the archive.
+    Compact,
+    /// Backs up the cluster.
+    Backup {
+        /// The location of the backup.
+        url: String,
+        /// Whether to also read the whole backup and repair it.
+        verifies: bool,
+    },
+}
+
 /// The result of an archive task for one recording.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Archived {
@@ -47,6 +74,25 @@ pub const RELEASED_NOTES: &str = "archive/released/";
 /// The key prefix of the coordinator notes that hold an [`AuditAttempt`]. The rest of the key is the
 /// recording's id.
 pub const AUDITED_NOTES: &str = "audited/";
+
+/// The key of the coordinator note that holds the archive's size in bytes, as last measured. With this note, users can
+/// see the size without credentials to list the archive.
+pub const BYTES_NOTE: &str = "archive/bytes";
+/// The key of the coordinator note that holds the start time of the last complete backup, in milliseconds since 1970.
+pub const LAST_BACKUP_NOTE: &str = "archive/last-backup";
+/// The key prefix of the coordinator notes that hold a [`Damaged`]. The rest of the key is the recording's id.
+pub const DAMAGED_NOTES: &str = "archive/damaged/";
+
+/// A record that a recording is damaged in the archive and could not be repaired. A successful verification removes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damaged {
+    /// The recording.
+    pub recording: RecordingId,
+    /// The time at which the repair failed, in milliseconds since 1970.
+    pub at_unix_ms: u64,
+    /// A description of the damage.
+    pub reason: String,
+}
 
 /// The store's record that it deleted a recording. Archive sweeps and backups delete their copy of a
 /// recording only if this record exists.

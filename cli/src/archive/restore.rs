@@ -1,7 +1,7 @@
 //! `heddle archive restore`, which takes over an archive, and `heddle restore`, which copies from a backup or
 //! an archive without changing it.
 
-use super::{measure, notes};
+use super::warn;
 use crate::args::{Format, Restore};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
@@ -17,9 +17,10 @@ use heddle_archive::history::History;
 use heddle_archive::names::{EntryName, OWNERS, new_owner};
 use heddle_archive::objects::Objects;
 use heddle_archive::owner::{self, Ownership};
+use heddle_archive::quota::measure;
 use heddle_archive::settings::NOTE;
 use heddle_archive::verify::verify;
-use heddle_archive::{Archive, Bucket, Settings, entries, location, sweep};
+use heddle_archive::{Archive, Bucket, Settings, entries, location, results, sweep};
 use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
 use heddle_node::qemu::install::uploaded::EMULATOR;
@@ -93,7 +94,7 @@ async fn open_source(url: &str) -> Result<Bucket> {
 pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result<u8> {
     let catalog = &cluster.catalog();
     let archive = claim(cluster, url, takes_back).await?;
-    let has_notes = notes::update_archive(catalog, &archive).await?;
+    let has_notes = results::update_archive(catalog, &archive, warn).await?;
 
     // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
     // archived.
@@ -172,7 +173,7 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     let mut has_notes = true;
     match &command.selector {
         Some(selector) => names = select(&bucket, names, selector).await?,
-        None => has_notes = notes::import(catalog, &bucket).await?,
+        None => has_notes = results::import(catalog, &bucket, warn).await?,
     }
     let (objects, log) = (Objects::new(bucket.clone()), DeletionLog::read(&bucket).await?);
     let mut counts = restore_each(&bucket, &names, async |history, name, entry| {

@@ -7,13 +7,14 @@ mod set;
 mod steps;
 mod sweep;
 
-use crate::archive::{measure, open_cluster, restore};
+use crate::archive::{open_cluster, restore, warn};
 use crate::args::{Archive as Command, Format};
 use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::output::{self, counted};
 use crate::progress::Progress;
 use anyhow::Result;
+use heddle_archive::quota::measure;
 use heddle_archive::sweep::Options;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::view::CompactionView;
@@ -56,17 +57,7 @@ async fn compact(cluster: &Cluster, level: i32, limit: Option<u64>, format: Form
     })
     .await?;
     drop(progress);
-    for object in &done.damaged {
-        output::eprint_line(format_args!(
-            "heddle: object {object} is corrupt and was not compacted; `heddle archive verify` repairs its recordings"
-        ));
-    }
-    if let Some(first) = done.offline.first() {
-        output::eprint_line(format_args!(
-            "heddle: skipped {}: {first}",
-            counted(done.offline.len(), "offline object")
-        ));
-    }
+    done.warn_about_skipped(warn);
     let view = CompactionView {
         objects: done.objects,
         bytes_before: done.bytes_before,

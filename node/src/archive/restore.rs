@@ -174,7 +174,10 @@ pub async fn adopt(
         packs.iter().filter(|pack| pack.object == 0).map(|pack| &pack.pack[..]).collect();
     let new = entry.packs.iter().filter(|part| unplaced.contains(&part.pack.0[..]));
     store.set_packs_archived(new.map(locate).collect::<Result<_>>()?).await?;
-    push(catalog, archive, id, false).await.map(drop)
+    // The recording is in the archive already, so the quota must not keep it from being restored.
+    let mut unlimited = archive.clone();
+    unlimited.settings.quota_bytes = None;
+    push(catalog, &unlimited, id, false).await.map(drop)
 }
 
 /// Applies the label changes in a newer archive entry to a recording, except for changes to the legal hold.

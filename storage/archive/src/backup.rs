@@ -1,5 +1,9 @@
 //! A complete, incremental copy of a store in a location of its own, in the archive's format.
 
+pub mod destination;
+pub(crate) mod runs;
+
+use self::runs::{Runs, label_difference, lost_labels};
 use crate::catalog::Catalog;
 use crate::deletion_log::DeletionLog;
 use crate::fence::Lock;
@@ -14,20 +18,22 @@ use crate::{entries, holds};
 use anyhow::{Result, ensure};
 use heddle_link::clock::unix_ms;
 use heddle_proto::{Hash, RecordingId, v1};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// An open backup, which is updated one recording at a time.
 pub struct Backup<'a> {
     catalog: &'a Catalog,
     archive: &'a Archive,
     lock: Lock<'a>,
+    runs: Runs,
     /// The generation of each recording's newest entry, even if that entry is damaged.
     generations: HashMap<RecordingId, u64>,
     copies: HashMap<RecordingId, RecordingCopy>,
     /// The packs in the backup that passed the checks.
     packs: HashMap<Hash, PackPart>,
-    /// A description of the damage of each recording that has not been repaired.
-    damage: HashMap<RecordingId, String>,
+    /// The damage of each recording that has not been repaired: the first fault of its entry or log, and of each
+    /// object with its packs.
+    damage: HashMap<RecordingId, Vec<String>>,
 }
 
 /// The backup's copy of a recording.
@@ -58,14 +64,15 @@ impl<'a> Backup<'a> {
         entries::read(bucket, names, |name, entry| match entry {
             Ok(entry) if log.has_entry(&name, entry.archived_unix_ms) => {}
             Ok(entry) => read.push((entry, name.owner == archive.settings.owner)),
-            Err(error) => drop(damage.insert(name.recording, error)),
+            Err(error) => drop(damage.insert(name.recording, vec![error])),
         })
         .await?;
         // Sort the entries by the time at which they were written, so that verification rarely has to read an
         // object twice.
         read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
         let (copies, packs) = (HashMap::new(), HashMap::new());
-        let mut backup = Backup { catalog, archive, lock, generations, copies, packs, damage };
+        let runs = Runs::start(catalog).await?;
+        let mut backup = Backup { catalog, archive, lock, runs, generations, copies, packs, damage };
         backup.check(read, verifies).await?;
         Ok(backup)
     }
@@ -92,7 +99,7 @@ impl<'a> Backup<'a> {
             {
                 log = Err(bucket.damage(error).await?);
             }
-            let mut all = log.clone();
+            let (mut faults, mut damaged_objects) = (Vec::from_iter(log.clone().err()), HashSet::new());
             for part in entry.packs_in_stored_order() {
                 if !checked.contains_key(part) {
                     let mut pack = check_length(&part.object, part.from, part.bytes);
@@ -105,9 +112,15 @@ impl<'a> Backup<'a> {
                     self.packs.extend(pack.is_ok().then(|| (part.pack, part.clone())));
                     checked.insert(part.clone(), pack);
                 }
-                all = all.and(checked[part].clone());
+                if let Err(fault) = checked[part].clone()
+                    && damaged_objects.insert(part.object.clone())
+                {
+                    faults.push(fault);
+                }
             }
-            self.damage.extend(all.err().map(|damage| (entry.recording, damage)));
+            if !faults.is_empty() {
+                self.damage.insert(entry.recording, faults);
+            }
             self.copies
                 .insert(entry.recording, RecordingCopy { entry, has_intact_log: log.is_ok(), is_ours });
         }
@@ -144,6 +157,16 @@ impl<'a> Backup<'a> {
                 is_current = self.catalog.hold_released_unix_ms(id).await? < entry.archived_unix_ms;
             }
             holds::reinstate(self.catalog, row, entry).await?;
+            // Write an entry again if a rollback made the cluster forget it. Otherwise a later change of the labels
+            // would look like a loss.
+            if *is_ours && !self.runs.knows(entry) {
+                is_current = false;
+                if self.catalog.is_for_policy
+                    && let Some(difference) = label_difference(entry, row)
+                {
+                    return Err(lost_labels(&self.archive.settings.url, &difference));
+                }
+            }
         }
         if is_current {
             return Ok(BackupResult::default());
@@ -171,13 +194,18 @@ impl<'a> Backup<'a> {
             }
         };
         let entry = build_entry(row, read_unix_ms, parts, log)?;
+        self.runs.extend(self.catalog, read_unix_ms).await;
         let generation = self.generations.entry(id).or_default();
         *generation += 1;
         self.lock.ensure_held().await?;
         bucket.create_sealed(&own_entry(self.archive, id, *generation).into(), &entry.encode()).await?;
         self.packs.extend(entry.packs.iter().map(|part| (part.pack, part.clone())));
         self.copies.insert(id, RecordingCopy { entry, has_intact_log: true, is_ours: true });
-        Ok(BackupResult { bytes, is_repaired: self.damage.remove(&id).is_some() })
+        let faults = self.damage.remove(&id).unwrap_or_default();
+        for fault in &faults {
+            tracing::warn!(recording = %id, "repaired damage in the backup {}: {fault}", self.archive.settings.url);
+        }
+        Ok(BackupResult { bytes, is_repaired: !faults.is_empty() })
     }
 
     /// Fails if the location cannot be reached, or if another cluster or process has taken it over.
@@ -187,7 +215,7 @@ impl<'a> Backup<'a> {
 
     /// Describes the damage of a recording's copy, if it is damaged and has not been repaired.
     pub fn damage(&self, id: RecordingId) -> Option<&str> {
-        self.damage.get(&id).map(String::as_str)
+        self.damage.get(&id)?.first().map(String::as_str)
     }
 
     /// Deletes replaced entries, deleted recordings and their data.

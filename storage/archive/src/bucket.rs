@@ -2,6 +2,7 @@
 
 mod directory;
 mod service;
+mod variables;
 
 use crate::delete::Permit;
 use crate::format::{seal, unseal};
@@ -177,7 +178,7 @@ impl Bucket {
             Backend::Service(service) => service.list(&key).await,
         };
         let (mut listing, now) = (Listing::default(), SystemTime::now());
-        for item in found.with_context(|| format!("cannot list {folder}"))? {
+        for item in found.with_context(|| format!("cannot list the folder {folder}/"))? {
             let (bytes, age) = (item.bytes, now.duration_since(item.modified).unwrap_or_default());
             match Name::parse(&item.name).filter(|_| item.is_file) {
                 Some(name @ Name::Temporary(..)) => listing.temporary.push(ListedObject { name, bytes, age }),

@@ -4,14 +4,16 @@
 use crate::bucket::Bucket;
 use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
 use anyhow::{Context, Result};
+use heddle_link::backoff::Backoff;
 use heddle_link::boxed;
-use heddle_link::channel::Channel;
+use heddle_link::channel::{Channel, is_transient};
 use heddle_proto::archive::{DELETED_NOTES, Deletion, HoldRelease, RELEASED_NOTES};
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::time::Duration;
 
 /// Clients for one cluster.
 #[derive(Clone)]
@@ -20,9 +22,19 @@ pub struct Catalog {
     pub store: StoreClient,
     /// The coordinator, which stores the notes (key-value metadata).
     pub coordinator: CoordinatorClient<Channel>,
+    /// How long a note's read or write is repeated while no coordinator answers. With zero, it is tried once.
+    pub retry_timeout: Duration,
+    /// Whether the operation runs for a policy. It must then not supersede labels that the cluster has lost, because
+    /// only a user can decide which labels are right.
+    pub is_for_policy: bool,
 }
 
 impl Catalog {
+    /// Creates a catalog whose requests fail at once if no coordinator answers.
+    pub fn new(store: StoreClient, coordinator: CoordinatorClient<Channel>) -> Catalog {
+        Catalog { store, coordinator, retry_timeout: Duration::ZERO, is_for_policy: false }
+    }
+
     /// Returns the settings of the cluster's archive, if it has one.
     pub async fn settings(&self) -> Result<Option<Settings>> {
         self.note(NOTE).await
@@ -73,22 +85,40 @@ impl Catalog {
     /// Writes raw bytes to a coordinator note (a key-value pair).
     #[boxed]
     pub async fn set_raw_note(&self, key: String, value: Vec<u8>) -> Result<()> {
-        self.coordinator.clone().note(v1::NoteRequest { key, value: value.into() }).await?;
-        Ok(())
+        let (request, mut backoff) = (v1::NoteRequest { key, value: value.into() }, self.backoff());
+        loop {
+            match self.coordinator.clone().note(request.clone()).await {
+                Err(status) if is_transient(&status) && backoff.wait().await => {}
+                result => return Ok(result.map(drop)?),
+            }
+        }
+    }
+
+    /// Deletes a coordinator note. Writes nothing if the note does not exist.
+    pub async fn delete_note(&self, key: &str) -> Result<()> {
+        let exists = self.notes(key).await?.iter().any(|note| note.key == key);
+        if exists { self.set_raw_note(key.into(), vec![]).await } else { Ok(()) }
     }
 
     /// Returns all coordinator notes (key-value pairs) whose keys start with `prefix`.
     pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-        read_notes(&self.coordinator, prefix).await
+        let mut backoff = self.backoff();
+        loop {
+            match read_notes(&self.coordinator, prefix).await {
+                Err(error) if error.downcast_ref().is_some_and(is_transient) && backoff.wait().await => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).with_timeout(self.retry_timeout)
     }
 }
 
 /// Returns all of the coordinator's notes whose keys start with `prefix`. An error is the coordinator's gRPC status.
 #[boxed]
-pub async fn read_notes(
-    coordinator: &CoordinatorClient<Channel>,
-    prefix: &str,
-) -> Result<Vec<v1::NoteRequest>> {
+async fn read_notes(coordinator: &CoordinatorClient<Channel>, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
     let mut all: Vec<v1::NoteRequest> = vec![];
     loop {
         let after = all.last().map(|note| note.key.clone()).unwrap_or_default();

@@ -9,6 +9,7 @@
 //! A plain object is deleted only after all its packs have been read back from the compacted form, by a
 //! reader that has no cached data and ignores plain objects.
 
+use crate::Warn;
 use crate::bases::{all_bases, layouts};
 use crate::compacted::{Contents, DEPTH_MAX, SplitPack, Writer};
 use crate::delete::{self, Evidence};
@@ -48,6 +49,22 @@ pub struct CompactionProgress {
     pub damaged: Vec<String>,
     /// Objects that were skipped because they are in an offline storage class, each as an error message.
     pub offline: Vec<String>,
+}
+
+impl CompactionProgress {
+    /// Warns about the objects that were skipped.
+    pub fn warn_about_skipped(&self, warn: Warn) {
+        for object in &self.damaged {
+            warn(&format!(
+                "object {object} is corrupt and was not compacted; `heddle archive verify` repairs its recordings"
+            ));
+        }
+        match &self.offline[..] {
+            [] => {}
+            [only] => warn(&format!("skipped 1 offline object: {only}")),
+            [first, ..] => warn(&format!("skipped {} offline objects: {first}", self.offline.len())),
+        }
+    }
 }
 
 /// An uncompacted object that is about to be compacted.

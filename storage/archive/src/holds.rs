@@ -4,12 +4,81 @@
 //! still have them. A hold in an archive entry therefore stays in force, unless the cluster has a record that
 //! a user removed the hold after the entry was written.
 
+use crate::backup::runs::{Runs, label_difference, lost_labels};
 use crate::catalog::Catalog;
 use crate::format::{Entry, labels_of};
 use crate::history::History;
-use anyhow::Result;
+use crate::settings::Archive;
+use anyhow::{Result, bail};
 use heddle_proto::manifest::HOLD;
-use heddle_proto::v1;
+use heddle_proto::{RecordingId, v1};
+
+/// The result of comparing a recording's labels in the cluster with those in the archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LabelCheck {
+    /// The archive has no entry for the recording.
+    NoEntry,
+    /// The cluster has lost nothing.
+    Current,
+    /// The archive has a legal hold that the cluster had lost, or that the cluster has too.
+    Held,
+    /// The archive has newer labels than the cluster.
+    NewerLabels,
+}
+
+/// Checks whether the archive has labels that forbid deleting an expired recording. Sets a lost legal hold again,
+/// unless this is a dry run.
+pub async fn check_labels(
+    catalog: &Catalog,
+    archive: &Archive,
+    row: &v1::RecordingRow,
+    is_dry_run: bool,
+) -> Result<LabelCheck> {
+    let history = History::read(&archive.bucket, RecordingId::from_slice(&row.recording)?).await?;
+    if let Some(entry) = history.held()
+        && (labels_of(&row.manifest).contains_key(HOLD) || lost_hold(catalog, row, entry).await?.is_some())
+    {
+        if !is_dry_run {
+            reinstate(catalog, row, entry).await?;
+        }
+        return Ok(LabelCheck::Held);
+    }
+    Ok(match history.newest_name() {
+        None => LabelCheck::NoEntry,
+        Some(_) if history.has_other_labels(row) => LabelCheck::NewerLabels,
+        Some(_) => LabelCheck::Current,
+    })
+}
+
+/// Fails if a backup has a legal hold or labels for the recording that the cluster has lost, and sets a lost hold
+/// again. Skips the backups that this machine cannot read.
+pub async fn check_backups(catalog: &Catalog, row: &v1::RecordingRow) -> Result<()> {
+    let id = RecordingId::from_slice(&row.recording)?;
+    for backup in catalog.reachable_backups().await? {
+        let url = &backup.settings.url;
+        let history = match History::read(&backup.bucket, id).await {
+            Ok(history) => history,
+            Err(error) => {
+                tracing::warn!(recording = %id, "cannot check the labels in the backup at {url}: {error:#}");
+                continue;
+            }
+        };
+        if let Some(entry) = history.held()
+            && lost_hold(catalog, row, entry).await?.is_some()
+        {
+            reinstate(catalog, row, entry).await?;
+            bail!("the backup at {url} has a legal hold for it, which is now set in the cluster too");
+        }
+        if let Some((name, entry)) = history.current()
+            && name.owner == backup.settings.owner
+            && let Some(difference) = label_difference(entry, row)
+            && !Runs::read(catalog).await?.knows(entry)
+        {
+            return Err(lost_labels(url, &difference));
+        }
+    }
+    Ok(())
+}
 
 /// Sets the recording's legal hold again if the archive `entry` has a hold that the store's `row` has lost.
 pub async fn reinstate(catalog: &Catalog, row: &v1::RecordingRow, entry: &Entry) -> Result<()> {

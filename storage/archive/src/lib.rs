@@ -4,8 +4,11 @@
 //! |---|---|
 //! | [`location`], [`bucket`], [`names`], [`format`], [`compacted`] | where objects are, and what they contain |
 //! | [`settings`], [`owner`] | which archive a cluster uses, and which cluster may change it |
-//! | [`push`], [`backup`], [`notes`], [`holds`] | writing |
+//! | [`push`], [`backup`], [`holds`] | writing recordings |
+//! | [`results`], [`ended`], [`notes`] | saving the results of jobs |
+//! | [`quota`] | measuring and limiting the size of the archive |
 //! | [`objects`], [`entries`], [`history`], [`verify`], [`relocate`] | reading, checking and repairing |
+//! | [`retention`], [`cost`] | deciding which recordings to archive, delete or audit |
 //! | [`compact`], [`sweep`], [`deletion_log`] | deciding which objects are no longer needed |
 //! | `delete`, `fence` | deleting them; no other module can delete an object |
 #![forbid(unsafe_code)]
@@ -17,8 +20,10 @@ mod cache;
 pub mod catalog;
 pub mod compact;
 pub mod compacted;
+pub mod cost;
 mod delete;
 pub mod deletion_log;
+pub mod ended;
 pub mod entries;
 mod fence;
 pub mod format;
@@ -31,9 +36,12 @@ pub mod objects;
 pub mod owner;
 pub mod probe;
 pub mod push;
+pub mod quota;
 mod rate;
 pub mod relocate;
 mod request;
+pub mod results;
+pub mod retention;
 pub mod settings;
 mod similar;
 mod source;
@@ -45,3 +53,6 @@ mod write;
 pub use bucket::Bucket;
 pub use catalog::Catalog;
 pub use settings::{Archive, Settings};
+
+/// Reports a problem that does not stop an operation. A command prints the text, and a node logs it.
+pub type Warn = fn(&str);

@@ -40,6 +40,21 @@ impl Location {
         Ok(Location::Service { scheme: scheme.into(), bucket: bucket.into(), prefix: segments.join("/") })
     }
 
+    fn contains(&self, inner: &Location) -> bool {
+        match (self, inner) {
+            (Location::Directory(outer), Location::Directory(inner)) => inner.starts_with(outer),
+            (
+                Location::Service { scheme, bucket, prefix },
+                Location::Service { scheme: inner_scheme, bucket: inner_bucket, prefix: inner_prefix },
+            ) => {
+                scheme == inner_scheme
+                    && bucket == inner_bucket
+                    && Path::new(inner_prefix).starts_with(prefix)
+            }
+            _ => false,
+        }
+    }
+
     fn resolved(self) -> Location {
         match self {
             Location::Directory(path) => Location::Directory(resolve(&path)),
@@ -54,6 +69,13 @@ pub fn is_same(a: &str, b: &str) -> bool {
         (Ok(a), Ok(b)) => a.resolved() == b.resolved(),
         _ => a == b,
     }
+}
+
+/// Returns whether one of two different locations is inside the other. Follows the symbolic links of this machine.
+pub fn is_nested(a: &str, b: &str) -> bool {
+    let (Ok(a), Ok(b)) = (Location::parse(a), Location::parse(b)) else { return false };
+    let (a, b) = (a.resolved(), b.resolved());
+    a != b && (a.contains(&b) || b.contains(&a))
 }
 
 /// Like `canonicalize`, but also accepts a path that does not exist.
@@ -88,6 +110,22 @@ mod tests {
         assert!(!is_same(&url, &format!("{url}2")));
         for other in ["s3://bucket/team/A", "s3://bucket/team", "gs://bucket/team/a", "s3://other/team/a"] {
             assert!(!is_same("s3://bucket/team/a", other), "{other}");
+        }
+    }
+
+    #[test]
+    fn nesting_compares_whole_segments_in_both_directions() {
+        for (a, b, expected) in [
+            ("s3://b/a", "s3://b//a/data/", true),
+            ("s3://b", "s3://b/a", true),
+            ("file:/missing/a", "file:/missing/x/../a/b", true),
+            ("s3://b/a", "s3://b/a/", false),
+            ("s3://b/a", "s3://b/ab", false),
+            ("s3://b/a", "s3://c/a/b", false),
+            ("s3://b/a", "gs://b/a/b", false),
+            ("file:/missing/a", "file:/missing/ab", false),
+        ] {
+            assert_eq!((is_nested(a, b), is_nested(b, a)), (expected, expected), "{a} and {b}");
         }
     }
 

@@ -320,6 +320,11 @@ impl Objects {
     }
 }
 
+/// Returns whether an error of [`Objects::read`] means that the data is corrupt, and not that a request failed.
+pub fn is_corruption(error: &anyhow::Error) -> bool {
+    failure_of(error).is_none()
+}
+
 impl Log<'_> {
     /// Returns the next chunks, or `None` at the end of the log. Verifies each chunk's hash and its link to
     /// the previous chunk.

@@ -10,8 +10,9 @@ use crate::settings::Archive;
 use crate::source::Source;
 use crate::verify::verify;
 use crate::write::{Damage, own_entry, write};
-use crate::{entries, holds, probe};
+use crate::{entries, holds, probe, quota};
 use anyhow::{Context, Result};
+use heddle_link::boxed;
 use heddle_proto::archive::Archived;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
@@ -31,6 +32,9 @@ const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("the capacity i
 const SEEN_VALID_FOR: Duration = Duration::from_secs(3600);
 
 /// Archives a recording that has ended, unless the archive's copy is current. All its blocks must be in packs.
+///
+/// Fails with [`quota::QuotaExceeded`] if new data does not fit. Repairs and changes of labels ignore the quota.
+#[boxed]
 pub async fn push(
     catalog: &Catalog,
     archive: &Archive,
@@ -47,6 +51,10 @@ pub async fn push(
     // entry.
     let hold = labels_of(&row.manifest).remove(HOLD);
     let mut has_wrong_hold = history.current().is_some_and(|(_, entry)| entry.hold() != hold);
+    // A changed label, and above all a legal hold, must reach the archive even if its quota is used up.
+    let mut ignores_quota = history
+        .current()
+        .is_some_and(|(_, entry)| labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest));
     // Verify a previously archived copy before evicting the local data, because it may have been damaged
     // since and is about to become the only copy.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
@@ -70,9 +78,12 @@ pub async fn push(
                 ..Archived::default()
             };
         }
+        let reservation = match std::mem::replace(&mut ignores_quota, true) {
+            true => None,
+            false => quota::reserve(catalog, archive, id).await?,
+        };
         let (before, _) = store.packs(id).await?;
-        let (written, entry) =
-            write(catalog, &Source { store, id, copies: &[] }, archive, &Damage::default()).await?;
+        let (written, entry) = upload(catalog, archive, id, reservation).await?;
         moved_bytes += written.moved_bytes;
         needs_check = needs_check || !shared_packs_are_intact(archive, &entry, &before).await;
         row = store.get(id).await?;
@@ -97,6 +108,26 @@ pub async fn push(
         store.shelve(id, false).await?;
     }
     Ok(Archived { mended: mended + done.mended, ..done })
+}
+
+/// Writes a recording's missing data and a new entry, and keeps the reservation of their space up to date.
+#[boxed]
+async fn upload(
+    catalog: &Catalog,
+    archive: &Archive,
+    id: RecordingId,
+    reservation: Option<quota::Reservation>,
+) -> Result<(Archived, Entry)> {
+    let (source, damage) = (Source { store: &catalog.store, id, copies: &[] }, Damage::default());
+    let writing = write(catalog, &source, archive, &damage);
+    let Some(reservation) = reservation else { return writing.await };
+    let written = tokio::select! {
+        written = writing => written,
+        never = reservation.renew(catalog) => match never {},
+    };
+    let entry_bytes = written.as_ref().map_or(0, |(_, entry)| entry.encode().len() as u64);
+    reservation.end(catalog, entry_bytes).await;
+    written
 }
 
 /// Returns the names of an entry and its objects, or `None` if any of them is missing.

@@ -1,5 +1,8 @@
 //! Classifies and retries failed requests to an object store.
 
+mod explanation;
+
+use explanation::{element, explain};
 use object_store::Error;
 use object_store::client::{HttpError, HttpErrorKind};
 use std::time::{Duration, Instant};
@@ -61,7 +64,7 @@ impl From<Error> for RequestError {
             Error::Generic { .. } if !message.contains("AccessDenied") => Failure::Other,
             _ => Failure::Refused,
         };
-        RequestError { failure, message }
+        RequestError { failure, message: explain(&message) }
     }
 }
 
@@ -81,9 +84,8 @@ fn offline_class(message: &str) -> Option<&str> {
     if message.contains("BlobArchived") {
         return Some("Archive");
     }
-    let element = |name: &str| message.split_once(&format!("<{name}>"))?.1.split('<').next();
-    let class = || element("AccessTier").or(element("StorageClass")).unwrap_or("GLACIER or DEEP_ARCHIVE");
-    message.contains("InvalidObjectState").then(class)
+    let class = element(message, "AccessTier").or(element(message, "StorageClass"));
+    message.contains("InvalidObjectState").then_some(class.unwrap_or("GLACIER or DEEP_ARCHIVE"))
 }
 
 /// Returns the kind of failure if a request caused this error.

@@ -6,6 +6,7 @@
 //! considered deleted just because the store has no row for it: the cluster may have been restored from an older copy.
 
 mod duplicates;
+mod report;
 mod retire;
 
 use crate::bases::{all_bases, layouts};
@@ -16,12 +17,18 @@ use crate::deletion_log::{DeletionLog, Record};
 use crate::fence::Lock;
 use crate::names::{DATA, DENSE, Name, RECORDINGS};
 use crate::settings::Archive;
+use crate::{Warn, quota};
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use retire::Entries;
 pub use retire::is_deleted;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
+
+/// The minimum age at which an unreferenced object is deleted. A newer object may belong to a running upload.
+pub const GRACE_PERIOD: Duration = Duration::from_secs(3600);
+/// The advice for damage that a sweep finds in the cluster's archive.
+pub const REPAIR_ADVICE: &str = "run `heddle archive verify -l name`, or delete the damaged recordings";
 
 /// The options of a sweep.
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,6 +89,21 @@ pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Re
         false => Some(Lock::take(archive).await?),
     };
     Sweep { catalog, archive, target: Target::Archive, options }.run(lock.as_ref()).await
+}
+
+/// Sweeps a cluster's archive, stores its new size in the cluster, and warns about the items that were kept.
+pub async fn sweep_and_measure(
+    catalog: &Catalog,
+    archive: &Archive,
+    options: Options,
+    warn: Warn,
+) -> Result<SweepReport> {
+    let swept = sweep(catalog, archive, options).await?;
+    if !options.is_dry_run {
+        quota::measure(catalog, archive).await?;
+    }
+    swept.warn_about_kept(&format!("heddle archive restore {}", archive.settings.url), REPAIR_ADVICE, warn);
+    Ok(swept)
 }
 
 pub(crate) struct Sweep<'a> {

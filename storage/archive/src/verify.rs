@@ -5,17 +5,21 @@ use crate::format::Entry;
 use crate::history::History;
 use crate::objects::Objects;
 use crate::owner::Ownership;
+use crate::request::{Failure, failure_of};
 use crate::settings::Archive;
 use crate::source::Source;
 use crate::write::{Damage, own_entry, to_pack_part, write};
 use crate::{entries, holds};
 use anyhow::{Context, Result};
+use heddle_link::boxed;
+use heddle_link::clock::unix_ms;
 use heddle_proto::RecordingId;
-use heddle_proto::archive::Archived;
+use heddle_proto::archive::{Archived, DAMAGED_NOTES, Damaged};
 use std::collections::HashSet;
 
 /// Reads everything that the archive has of a recording. Damaged parts are written again from the backups, from another
-/// entry in the archive, or from the replicas. Fails if none of them has an intact copy.
+/// entry in the archive, or from the replicas. Fails if none of them has an intact copy, and leaves a [`Damaged`] note
+/// in the cluster until a later call succeeds.
 pub async fn verify(
     catalog: &Catalog,
     archive: &Archive,
@@ -35,6 +39,7 @@ pub async fn verify_and_supersede(
     check_and_repair(catalog, archive, backups, id, true).await
 }
 
+#[boxed]
 async fn check_and_repair(
     catalog: &Catalog,
     archive: &Archive,
@@ -45,6 +50,15 @@ async fn check_and_repair(
     let (store, bucket) = (&catalog.store, &archive.bucket);
     let archived = store.get(id).await?.archived.context("the recording is not in the archive")?;
     let (objects, mut damage, mut faults) = (Objects::new(bucket.clone()), Damage::default(), vec![]);
+    // The first fault of the log, and of each object with packs.
+    let mut warnings = vec![];
+    // A server error is a reason to try a repair, but the object may be readable again later.
+    let mut certain_fault = None;
+    let mut note_if_certain = |error: &anyhow::Error| {
+        if failure_of(error) != Some(Failure::Other) {
+            certain_fault.get_or_insert_with(|| format!("{error:#}"));
+        }
+    };
     let read_entry = async {
         let entry = entries::read_one(bucket, &own_entry(archive, id, archived.generation)).await?;
         objects.check_log(&entry).await.map(|()| entry.packs)
@@ -52,7 +66,9 @@ async fn check_and_repair(
     let entry_packs = match read_entry.await {
         Ok(packs) => packs,
         Err(error) => {
+            note_if_certain(&error);
             faults.push(bucket.damage(error).await?);
+            warnings.extend(faults.last().cloned());
             damage.has_log = true;
             vec![]
         }
@@ -65,8 +81,11 @@ async fn check_and_repair(
     for pack in packs.iter().filter(|pack| pack.object > 0) {
         let part = to_pack_part(pack)?;
         if let Err(error) = objects.pack(&part).await {
+            note_if_certain(&error);
             faults.push(bucket.damage(error).await?);
-            damage.objects.insert(pack.object);
+            if damage.objects.insert(pack.object) {
+                warnings.extend(faults.last().cloned());
+            }
         }
         parts.insert(part);
     }
@@ -87,10 +106,27 @@ async fn check_and_repair(
             let copies = copies(locations.collect(), id).await;
             write(catalog, &Source { store, id, copies: &copies }, archive, &damage).await
         };
-        (done, _) = repair.await.with_context(|| match faults.first() {
+        let repaired = Box::pin(repair).await;
+        // The objects of an archive that another cluster has taken over are that cluster's concern.
+        if repaired.is_err()
+            && let Some(reason) = certain_fault
+            && archive.check_ours().await.is_ok()
+        {
+            let note = Damaged { recording: id, at_unix_ms: unix_ms(), reason };
+            if let Err(error) = catalog.set_note(&format!("{DAMAGED_NOTES}{id}"), &note).await {
+                tracing::warn!(recording = %id, "cannot record that the archived copy is damaged: {error:#}");
+            }
+        }
+        (done, _) = repaired.with_context(|| match faults.first() {
             Some(fault) => format!("it is damaged in the archive ({fault}) and cannot be repaired"),
             None => "cannot write a new archive entry for the recording".into(),
         })?;
+        for fault in warnings {
+            tracing::warn!(recording = %id, "repaired damage in the archive {}: {fault}", archive.settings.url);
+        }
+    }
+    if let Err(error) = catalog.delete_note(&format!("{DAMAGED_NOTES}{id}")).await {
+        tracing::warn!(recording = %id, "cannot record that the archived copy is intact: {error:#}");
     }
     Ok(Archived { moved_bytes: bytes, mended: faults.len() as u64, ..done })
 }

@@ -53,6 +53,12 @@ pub(crate) async fn write(
         "the cluster has only part of it, but the archive has the complete recording; run `heddle archive restore {}`",
         archive.settings.url
     );
+    // The check before a policy's deletion relies on the newest entry.
+    ensure!(
+        !(catalog.is_for_policy && history.has_other_labels(&row)),
+        "the archive has newer labels for it than the cluster; run `heddle archive restore {}`",
+        archive.settings.url
+    );
     let ((packs, pack_bytes), (log, log_bytes)) =
         tokio::try_join!(write_packs(source, archive, damage), write_log(source, archive, damage, &row))?;
     let known = match &row.archived {

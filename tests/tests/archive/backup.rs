@@ -76,7 +76,11 @@ fn retention_rules_apply_by_age_and_respect_legal_holds() {
     one.heddle(&["label", "selvedge", "legal-hold=case-7"]).expect(0);
     let apply = |rules: &[&str]| one.heddle(&[&["archive", "apply", "-l", "suite=nightly"], rules].concat());
     apply(&["--after", "0s"]).expect(2);
-    one.heddle(&["archive", "set", &format!("file:{}", dir.path().display()), "--limit", "1G"]).expect(0);
+    let url = format!("file:{}", dir.path().display());
+    let set = one.heddle(&["archive", "set", &url, "--limit", "1G", "--quota", "2G"]).expect(0).err;
+    assert!(set.contains("a quota of 2,147,483,648 bytes and a rate limit of 1,073,741,824"), "{set}");
+    let table = one.heddle(&["get", "archives", "-o", "wide"]).expect(0).out;
+    assert!(table.contains("QUOTA") && table.contains("2,147,483,648"), "{table}");
     let archives = one.heddle(&["get", "archives", "-o", "json"]).expect(0).json();
     assert_eq!(archives[0]["bytes_per_second"], 1 << 30, "{archives}");
     let dry_run = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
@@ -101,7 +105,11 @@ fn retention_rules_apply_by_age_and_respect_legal_holds() {
     let left = listed();
     assert_eq!((left.as_array().unwrap().len(), &left[0]["name"]), (1, &"selvedge".into()), "{left}");
     one.heddle(&["replay", "selvedge"]).expect(0);
-    one.heddle(&["label", "selvedge", "legal-hold-"]).expect(0);
+    one.heddle(&["label", "selvedge", "legal-hold-", "legal_hold=case-7"]).expect(0);
+    // A misspelled hold stops rules and selectors, but not a deletion by name.
+    for skipped in [apply(&["--keep", "0s"]), one.heddle(&["delete", "recordings", "-l", "suite=nightly"])] {
+        assert!(skipped.code == 0 && skipped.err.contains("misspelling of legal-hold"), "{}", skipped.err);
+    }
     one.heddle(&["delete", "recording", "selvedge"]).expect(0);
 }
 
@@ -163,6 +171,7 @@ fn damage_is_repaired_from_replicas_or_backup_or_reported() {
     corrupt_files(&archive.join("data"));
     let lost = heddle.heddle(&["archive", "verify", "warp"]).expect(1).out;
     assert!(lost.contains("warp") && lost.contains("cannot be repaired"), "{lost}");
+    heddle.heddle(&["replay", "warp", "--console"]).expect(5);
 }
 
 #[test]

@@ -174,9 +174,14 @@ fn backup_verify_finds_and_repairs_corrupt_data() {
         fs::write(path, bytes).unwrap();
     }
     let repaired = |flags: &str| {
-        site.heddle(&format!("backup DIR/backup -o json{flags}")).expect(0).json()["repaired"].take()
+        let output = site.heddle(&format!("backup DIR/backup -o json{flags}")).expect(0);
+        let has_warning = output.err.contains("repaired damage in the backup");
+        (output.json()["repaired"].as_u64().unwrap(), has_warning)
     };
-    assert_eq!([repaired(""), repaired(" --verify"), repaired(" --verify")], [0, 1, 0]);
+    assert_eq!(
+        [repaired(""), repaired(" --verify"), repaired(" --verify")],
+        [(0, false), (1, true), (0, false)]
+    );
     let other = Embedded::default();
     site.heddle_in(&other, "restore DIR/backup").expect(0);
     site.heddle_in(&other, "replay warp").expect(0);

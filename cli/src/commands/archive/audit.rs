@@ -2,7 +2,7 @@
 
 use super::steps;
 use crate::archive::readable_error;
-use crate::args::{Audit, Format, Sample};
+use crate::args::{Audit, Format};
 use crate::batch::{self, WaitOptions, with_events};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{INTERRUPTED, OK};
@@ -11,23 +11,13 @@ use crate::output;
 use crate::periodic::run_periodically;
 use crate::recordings::{self, Recording};
 use anyhow::Result;
+use heddle_archive::retention::audit_sample;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_link::clock::unix_ms;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt};
 use heddle_proto::view::RecordingView;
 use std::collections::HashMap;
-
-impl Sample {
-    /// Returns the sample size for `total` recordings. The size is at least 1.
-    fn size(self, total: usize) -> usize {
-        let count = match self {
-            Sample::Count(count) => count,
-            Sample::Fraction(share) => (total as f64 * share).ceil() as usize,
-        };
-        count.clamp(1, total.max(1))
-    }
-}
 
 /// Audits once, or periodically until Ctrl-C. Exits with code 3 if a recording no longer replays to a match.
 pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8> {
@@ -38,17 +28,12 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
     let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
     add_replay_results(cluster, &mut views).await?;
-    // An audit chooses the least recently checked recordings. Count a failed attempt to verify a recording as
-    // a check too, because otherwise every audit would choose the same unverifiable recordings.
     let attempts = last_attempts(cluster).await?;
     let last_checked = |(view, recording): (&RecordingView, Recording)| {
         let verified = view.verified_unix_ms.unwrap_or(0);
         (verified.max(attempts.get(&recording.id()).copied().unwrap_or(0)), recording)
     };
-    let mut by_age: Vec<(u64, Recording)> = views.iter().zip(selected).map(last_checked).collect();
-    by_age.sort_by_key(|(checked, _)| *checked);
-    by_age.truncate(command.sample.size(by_age.len()));
-    let sample: Vec<Recording> = by_age.into_iter().map(|(_, recording)| recording).collect();
+    let sample = audit_sample(views.iter().zip(selected).map(last_checked).collect(), command.sample);
     if command.dry_run {
         return recordings::print_dry_run(&sample, "replayed", format);
     }
@@ -99,23 +84,4 @@ async fn record_attempts(cluster: &Cluster, sample: &[Recording]) -> Result<()> 
         cluster.catalog().set_note(&format!("{AUDITED_NOTES}{recording}"), &attempt).await?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sample_size_is_between_one_and_the_total() {
-        for (sample, all, expected) in
-            [("1%", 1000, 10), ("1%", 20, 1), ("150%", 7, 7), ("5", 3, 3), ("5", 30, 5)]
-        {
-            assert_eq!(
-                sample.parse::<Sample>().map(|sample| sample.size(all)),
-                Ok(expected),
-                "{sample} of {all}"
-            );
-        }
-        assert!(["", "%", "-1%", "0", "x"].iter().all(|bad| bad.parse::<Sample>().is_err()));
-    }
 }

@@ -3,8 +3,7 @@
 
 use super::sweep::sweep_and_report;
 use super::{compact, steps};
-use crate::archive::cost::{Cost, count_fitting};
-use crate::archive::{GRACE_PERIOD, open_cluster};
+use crate::archive::open_cluster;
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
@@ -14,16 +13,13 @@ use crate::recordings::{self, Recording};
 use crate::selection::Purpose;
 use anyhow::Result;
 use heddle_archive::compact::DEFAULT_LEVEL;
-use heddle_archive::format::is_current;
-use heddle_archive::history::History;
-use heddle_archive::holds;
-use heddle_archive::sweep::Options;
+use heddle_archive::cost::Cost;
+use heddle_archive::holds::{LabelCheck, check_labels};
+use heddle_archive::retention::{ArchiveRule, is_expired};
+use heddle_archive::sweep::{GRACE_PERIOD, Options};
 use heddle_link::clock::unix_ms;
-use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
-use heddle_proto::manifest::HOLD;
 use heddle_proto::view::RetentionPlanView;
-use std::time::Duration;
 
 /// Applies the policy once, or periodically until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
@@ -40,7 +36,7 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
     let (to_archive, expired) = choose(cluster, command).await?;
     let to_delete = without_lost_labels(cluster, expired, command.dry_run).await?;
     if command.dry_run {
-        let costs = Cost::measure_each(&cluster.store, to_archive.iter().chain(&to_delete)).await?;
+        let costs = Cost::measure_each(&cluster.store, to_archive.iter().chain(&to_delete).collect()).await?;
         let (archive_costs, delete_costs) = costs.split_at(to_archive.len());
         let names = |recordings: Vec<Recording>| {
             recordings.into_iter().map(|recording| recording.manifest.name).collect()
@@ -89,21 +85,14 @@ async fn without_lost_labels(
 ) -> Result<Vec<Recording>> {
     let (catalog, archive, mut deletable) = (cluster.catalog(), open_cluster(cluster).await?, vec![]);
     for recording in expired {
-        let (history, row) = (History::read(&archive.bucket, recording.id()).await?, &recording.row);
-        if let Some(entry) = history.held()
-            && holds::lost_hold(&catalog, row, entry).await?.is_some()
-        {
-            if !is_dry_run {
-                holds::reinstate(&catalog, row, entry).await?;
-            }
-        } else if history.has_other_labels(row) {
-            output::eprint_line(format_args!(
+        match check_labels(&catalog, &archive, &recording.row, is_dry_run).await? {
+            LabelCheck::NoEntry | LabelCheck::Current => deletable.push(recording),
+            LabelCheck::Held => {}
+            LabelCheck::NewerLabels => output::eprint_line(format_args!(
                 "heddle: {} is not deleted, because the archive has newer labels for it than the cluster; run `heddle archive restore {}`",
                 plain(&recording.manifest.name),
                 archive.settings.url
-            ));
-        } else {
-            deletable.push(recording);
+            )),
         }
     }
     Ok(deletable)
@@ -113,29 +102,16 @@ async fn without_lost_labels(
 async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
     let purpose = Purpose::Retention { deletes: command.keep.is_some() };
     let selected = recordings::selected_for(cluster, &command.selector, purpose).await?;
-    let now = Duration::from_millis(unix_ms());
-    let is_older = |recording: &Recording, age: Option<Duration>| {
-        age.is_some_and(|age| {
-            now.saturating_sub(Duration::from_millis(recording.manifest.created_unix_ms)) > age
-        })
-    };
-    // Recordings under legal hold and stored emulators never expire. A stored emulator is older than the
-    // recordings that need it, so it would otherwise expire before they do.
-    let never_expires = |recording: &Recording| {
-        [HOLD, EMULATOR].iter().any(|label| recording.manifest.labels.contains_key(*label))
-    };
-    let (to_delete, mut to_archive): (Vec<_>, Vec<_>) = selected
-        .into_iter()
-        .partition(|recording| is_older(recording, command.keep) && !never_expires(recording));
-    to_archive.retain(|Recording { row, .. }| {
-        !row.archived.as_ref().is_some_and(|archived| archived.shelved && is_current(row))
-    });
-    let mut kept_local = to_archive.iter().filter(|recording| !is_older(recording, command.after)).count();
-    if let Some(capacity) = command.max_local_size {
-        let costs = Cost::measure_each(&cluster.store, to_archive.iter().rev().take(kept_local)).await?;
-        kept_local = count_fitting(costs.iter().map(|cost| cost.local), capacity);
+    if command.keep.is_some() {
+        for recording in &selected {
+            recordings::report_misspelled_hold(recording);
+        }
     }
-    to_archive.truncate(to_archive.len() - kept_local);
+    let now = unix_ms();
+    let (to_delete, kept) =
+        selected.into_iter().partition(|recording| is_expired(recording, command.keep, now));
+    let rule = ArchiveRule { after: command.after, max_local_bytes: command.max_local_size };
+    let to_archive = rule.choose(&cluster.store, kept, now).await?;
     Ok((to_archive, to_delete))
 }
 

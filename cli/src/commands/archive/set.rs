@@ -1,18 +1,18 @@
 //! `heddle archive set`: configures the cluster's archive, changes its limits, or moves it to another URL.
 
 use super::steps;
-use crate::archive::{notes, open};
+use crate::archive::{open, warn};
 use crate::args::{Format, Scheduling, Set};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::output::{self, counted, plain};
+use crate::output::{self, counted, grouped, plain};
 use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_archive::names::{Name, new_owner};
 use heddle_archive::owner::{self, Ownership};
 use heddle_archive::relocate::{Incomplete, incomplete_recordings};
 use heddle_archive::settings::NOTE;
-use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, location, probe};
+use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, location, probe, results};
 use heddle_proto::RecordingId;
 use heddle_proto::archive::ArchiveStep;
 use std::collections::HashSet;
@@ -32,7 +32,7 @@ pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Resu
         // Store the limits first, so that they apply even if this machine cannot reach the archive.
         catalog.set_note(NOTE, &settings).await?;
         if command.limit.or(command.quota).is_some() {
-            eprintln!("the limits of the archive at {} are set", settings.url);
+            eprintln!("the limits of the archive at {} are set: {}", settings.url, limits(&settings));
             return Ok(OK);
         }
     }
@@ -54,13 +54,29 @@ pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Resu
         Some(old) => relocate(cluster, &old, archive, command.force, format).await,
         None => {
             let archive = archive.claim().await?;
-            notes::start_tracking(catalog, &archive).await?;
+            results::start_tracking(catalog, &archive).await?;
             catalog.set_note(NOTE, &archive.settings).await?;
             warn_unless_replicas_can_read(catalog, &archive).await;
-            eprintln!("the archive is at {url}");
+            print_location(&archive.settings);
             Ok(OK)
         }
     }
+}
+
+/// Confirms the archive's new location, and its limits if it has any.
+fn print_location(settings: &Settings) {
+    match settings.quota_bytes.or(settings.bytes_per_second) {
+        Some(_) => eprintln!("the archive is at {}, with {}", settings.url, limits(settings)),
+        None => eprintln!("the archive is at {}", settings.url),
+    }
+}
+
+/// Describes the archive's quota and rate limit.
+fn limits(settings: &Settings) -> String {
+    let quota = settings.quota_bytes.map(|bytes| format!("a quota of {} bytes", grouped(bytes)));
+    let rate =
+        settings.bytes_per_second.map(|bytes| format!("a rate limit of {} bytes per second", grouped(bytes)));
+    format!("{} and {}", quota.as_deref().unwrap_or("no quota"), rate.as_deref().unwrap_or("no rate limit"))
 }
 
 /// Refuses a location that holds another cluster's recordings.
@@ -146,8 +162,8 @@ async fn relocate(
         catalog.set_note(NOTE, old).await?;
         return Err(error.context(format!("the archive stays at {}", old.url)));
     }
-    notes::update_archive(catalog, &new).await?;
-    eprintln!("the archive is at {url}");
+    results::update_archive(catalog, &new, warn).await?;
+    print_location(&new.settings);
 
     let incomplete = incomplete_recordings(catalog, &new).await?;
     let archived = incomplete.into_iter().filter(|recording| recording.row.archived.is_some());

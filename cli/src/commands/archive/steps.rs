@@ -1,8 +1,8 @@
 //! `heddle archive push`, `pull` and `verify`. Each command submits a batch in which the worker nodes perform
 //! its operation on every selected recording.
 
-use crate::archive::cost::{Cost, count_fitting, show_progress};
-use crate::archive::{measure, notes, open_cluster};
+use crate::archive::progress::show_progress;
+use crate::archive::{open_cluster, warn};
 use crate::args::{ArchiveTargets, Format, Scheduling};
 use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
@@ -10,6 +10,8 @@ use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
 use crate::recordings::{self, Recording};
 use anyhow::Result;
+use heddle_archive::cost::{Cost, count_fitting};
+use heddle_archive::{quota, results};
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::archive::ArchiveStep;
@@ -40,7 +42,7 @@ pub(super) async fn run(
     if !target.batch.dry_run {
         return apply_step(cluster, selected, selected_by, (step, &target.batch.scheduling), format).await;
     }
-    let costs = Cost::measure_each(&cluster.store, selected.iter()).await?;
+    let costs = Cost::measure_each(&cluster.store, selected.iter().collect()).await?;
     let moved = grouped(costs.iter().map(|cost| cost.moved_by(step)).sum());
     let action = match step {
         ArchiveStep::Push { .. } => "archived",
@@ -76,42 +78,60 @@ pub async fn apply_step(
         add_emulators(cluster, &mut selected).await?;
         return run(selected).await;
     }
-    let costs = Cost::measure_each(&cluster.store, selected.iter()).await?;
+    let costs = Cost::measure_each(&cluster.store, selected.iter().collect()).await?;
+    let count = selected.len();
+    let mut planned: Vec<(Recording, Cost)> = selected.into_iter().zip(costs).collect();
     if step != ArchiveStep::Pull {
-        selected.truncate(within_quota(cluster, &costs).await?);
+        planned = within_quota(cluster, planned).await?;
     }
-    let is_complete = selected.len() == costs.len();
-    let moved =
-        selected.iter().zip(costs).map(|(recording, cost)| (recording.id(), cost.moved_by(step))).collect();
+    let is_complete = planned.len() == count;
+    let moved = planned.iter().map(|(recording, cost)| (recording.id(), cost.moved_by(step))).collect();
+    let selected = planned.into_iter().map(|(recording, _)| recording).collect();
     let code = tokio::select! {
         code = run(selected) => code?,
         never = show_progress(&cluster.store, step, moved) => match never {},
     };
     if step != ArchiveStep::Pull {
         let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
-        notes::update_archive(&catalog, &archive).await?;
-        measure(&catalog, &archive).await?;
+        results::update_archive(&catalog, &archive, warn).await?;
+        quota::measure(&catalog, &archive).await?;
     }
     Ok(if code == OK && !is_complete { UNEXPECTED } else { code })
 }
 
-/// Returns how many recordings, taken from the start of the list, fit into the archive's quota. Warns if some
-/// do not fit.
-async fn within_quota(cluster: &Cluster, costs: &[Cost]) -> Result<usize> {
-    let archive = open_cluster(cluster).await?;
-    let Some(quota) = archive.settings.quota_bytes else { return Ok(costs.len()) };
-    let used = archive.bytes().await?;
-    let fit = count_fitting(costs.iter().map(|cost| cost.unarchived), quota.saturating_sub(used));
-    if fit < costs.len() {
+/// Leaves out the recordings at the end of the list that do not fit into the archive's quota, and warns about them.
+///
+/// The nodes enforce the quota. This check gives the first recordings priority, and replaces many errors by one warning.
+async fn within_quota(
+    cluster: &Cluster,
+    mut planned: Vec<(Recording, Cost)>,
+) -> Result<Vec<(Recording, Cost)>> {
+    let catalog = cluster.catalog();
+    let Some(quota) = catalog.settings().await?.and_then(|settings| settings.quota_bytes) else {
+        return Ok(planned);
+    };
+    let fitting =
+        |used| count_fitting(planned.iter().map(|(_, cost)| cost.unarchived), quota.saturating_sub(used));
+    let mut used = quota::estimate(&catalog).await?;
+    if fitting(used) < planned.len() {
+        // The estimate may be too high. It has to do if this machine cannot list the archive.
+        used = async { catalog.archive().await?.bytes().await }.await.unwrap_or(used);
+    }
+    let rest = planned.split_off(fitting(used));
+    // A recording that is already archived may only need its labels updated, which the quota never prevents.
+    let (archived, skipped): (Vec<_>, Vec<_>) =
+        rest.into_iter().partition(|(recording, _)| recording.row.archived.is_some());
+    planned.extend(archived);
+    if !skipped.is_empty() {
         output::eprint_line(format_args!(
             "heddle: skipping {} because of the quota: the archive uses {} of {} bytes. Free space with `heddle archive \
              compact` or `heddle archive sweep`, or raise the quota with `heddle archive set --quota`",
-            output::counted(costs.len() - fit, "recording"),
+            output::counted(skipped.len(), "recording"),
             grouped(used),
             grouped(quota)
         ));
     }
-    Ok(fit)
+    Ok(planned)
 }
 
 /// Adds to `selected` the archived QEMU builds that are needed to replay its recordings.

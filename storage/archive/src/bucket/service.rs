@@ -1,6 +1,7 @@
 //! Objects in S3, Google Cloud Storage or Azure Blob Storage.
 
 use super::Found;
+use super::variables::check_environment;
 use crate::request::{RETRY_TIMEOUT, RequestError, is_interrupted, with_retries};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -41,6 +42,7 @@ impl Service {
         // provider.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let (url, read_timeout) = (format!("{scheme}://{bucket}"), timeout()?);
+        check_environment(scheme).with_context(|| format!("cannot open {url}"))?;
         let request_timeout = read_timeout * TIMEOUTS_PER_REQUEST;
         Ok(Service {
             client: client(scheme, &url, read_timeout, request_timeout)?,

@@ -1,19 +1,12 @@
 //! Computes how many bytes recordings use on the replicas and in the archive, for dry runs, quotas and
 //! progress bars.
 
-use crate::progress::Progress;
-use crate::recordings::Recording;
 use anyhow::Result;
+use heddle_coordinator_client::Recording;
 use heddle_proto::archive::ArchiveStep;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::StoreClient;
-use std::collections::{HashSet, VecDeque};
-use std::convert::Infallible;
-use std::time::Duration;
-
-/// The maximum number of unfinished recordings that one progress update checks.
-const POLLED_MAX: usize = 16;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use std::collections::HashSet;
 
 /// The size of a recording's log and packs (groups of data blocks), split by storage location.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,10 +44,7 @@ impl Cost {
 
     /// Returns the size of each recording. A pack that several recordings share counts only for the first of
     /// them.
-    pub async fn measure_each(
-        store: &StoreClient,
-        recordings: impl Iterator<Item = &Recording>,
-    ) -> Result<Vec<Cost>> {
+    pub async fn measure_each(store: &StoreClient, recordings: Vec<&Recording>) -> Result<Vec<Cost>> {
         let (mut seen, mut costs) = (HashSet::new(), vec![]);
         for recording in recordings {
             costs.push(Cost::measure(store, &recording.row, |pack| seen.insert(pack)).await?);
@@ -75,29 +65,4 @@ impl Cost {
 /// Returns the largest `n` for which the first `n` of `sizes` add up to at most `capacity` bytes.
 pub fn count_fitting(sizes: impl Iterator<Item = u64>, mut capacity: u64) -> usize {
     sizes.map_while(|bytes| capacity.checked_sub(bytes).map(|left| capacity = left)).count()
-}
-
-/// Shows a progress bar for a push or a pull by polling the store, until the future is dropped. `waiting`
-/// lists each recording with the number of bytes to transfer.
-pub async fn show_progress(
-    store: &StoreClient,
-    step: ArchiveStep,
-    mut waiting: VecDeque<(RecordingId, u64)>,
-) -> Infallible {
-    let label = if step == ArchiveStep::Pull { "pulling" } else { "archiving" };
-    let (mut progress, mut finished_bytes) =
-        (Progress::new(label, waiting.iter().map(|(_, bytes)| bytes).sum()), 0);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let (mut index, mut partial_bytes) = (0, 0);
-        while let Some(&(id, bytes)) = waiting.get(index).filter(|_| index < POLLED_MAX) {
-            let cost = async { Cost::measure(store, &store.get(id).await?, |_| true).await };
-            // Ignore errors here, because the batch that transfers the recordings reports them.
-            match cost.await.map_or(0, |cost| cost.moved_by(step)) {
-                0 => finished_bytes += waiting.remove(index).map_or(0, |(_, bytes)| bytes),
-                left => (index, partial_bytes) = (index + 1, partial_bytes + bytes.saturating_sub(left)),
-            }
-        }
-        progress.update_bytes(finished_bytes + partial_bytes);
-    }
 }

@@ -1,10 +1,9 @@
 //! Copies notes, the metadata entries that hold job results and accepted findings, between the cluster and an
 //! archive or a backup.
 
-use crate::output;
+use crate::notes::{self, Note};
+use crate::{Archive, Bucket, Catalog, Warn};
 use anyhow::Result;
-use heddle_archive::notes::{self, Note};
-use heddle_archive::{Archive, Bucket, Catalog};
 use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashSet;
 
@@ -24,8 +23,8 @@ pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
 }
 
 /// Imports the notes in `bucket` that the cluster does not have. If both have a note, the cluster keeps its
-/// own, which is newer. Prints a warning and returns false if the bucket's newest notes are damaged.
-pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
+/// own, which is newer. Warns and returns false if the bucket's newest notes are damaged.
+pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
     let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
     for (key, value) in notes {
@@ -34,20 +33,18 @@ pub async fn import(catalog: &Catalog, bucket: &Bucket) -> Result<bool> {
         }
     }
     if let Some(damage) = &damage {
-        output::eprint_line(format_args!(
-            "heddle: the latest results and accepted findings are not restored: {damage}"
-        ));
+        warn(&format!("the latest results and accepted findings are not restored: {damage}"));
     }
     Ok(damage.is_none())
 }
 
 /// Imports notes that this cluster wrote to the archive, but then lost because the cluster was restored from
 /// an older copy. Without this import, the next [`save`] would remove them from the archive too.
-pub async fn import_forgotten(catalog: &Catalog, archive: &Archive) -> Result<()> {
+pub async fn import_forgotten(catalog: &Catalog, archive: &Archive, warn: Warn) -> Result<()> {
     let Some((number, owner)) = notes::current(&archive.bucket).await? else { return Ok(()) };
     let last_written: Option<u64> = catalog.note(&last_written_key(archive)).await?;
     if owner == archive.settings.owner && last_written.is_some_and(|last| last < number) {
-        import(catalog, &archive.bucket).await?;
+        import(catalog, &archive.bucket, warn).await?;
     }
     Ok(())
 }
@@ -70,11 +67,11 @@ pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<
 
 /// Imports any notes in the archive that the cluster has not seen, and then writes the cluster's notes to the
 /// archive. Returns false if the archive's notes were damaged and so could not be imported completely.
-pub async fn update_archive(catalog: &Catalog, archive: &Archive) -> Result<bool> {
+pub async fn update_archive(catalog: &Catalog, archive: &Archive, warn: Warn) -> Result<bool> {
     archive.ensure_ours().await?;
     let is_complete = match notes::current(&archive.bucket).await? {
-        Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket).await?,
-        _ => import_forgotten(catalog, archive).await.map(|()| true)?,
+        Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket, warn).await?,
+        _ => import_forgotten(catalog, archive, warn).await.map(|()| true)?,
     };
     save(catalog, archive, &read_from_cluster(catalog).await?).await.map(|()| is_complete)
 }

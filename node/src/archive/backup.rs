@@ -1,0 +1,196 @@
+//! Backs up a whole cluster. The command `heddle backup` and policies share this code.
+
+use super::{pack_loose_blocks, store_emulator};
+use crate::blocks::BlockCache;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::uploaded::EMULATOR;
+use anyhow::Result;
+use heddle_archive::backup::{Backup, BackupResult};
+use heddle_archive::sweep::{GRACE_PERIOD, Options};
+use heddle_archive::{Archive, Catalog, Warn, ended, results};
+use heddle_link::clock::unix_ms;
+use heddle_proto::archive::LAST_BACKUP_NOTE;
+use heddle_proto::finding::escape_controls;
+use heddle_proto::view::BackupView;
+use heddle_proto::wire::RecordingState;
+use heddle_proto::wire::notes::ENDED;
+use heddle_proto::{Manifest, RecordingId, v1};
+use heddle_store::StoreError;
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+/// One run of a backup.
+pub struct BackupRun<'a> {
+    /// The cluster to back up.
+    pub catalog: &'a Catalog,
+    /// The backup, as [`heddle_archive::backup::destination::open`] returned it.
+    pub destination: &'a Archive,
+    /// Whether to also read all data in the backup.
+    pub verifies: bool,
+    /// Whether to delete the recordings and objects that the cluster neither has nor remembers deleting.
+    pub removes_unreferenced: bool,
+    /// Receives each warning and each failure.
+    pub warn: Warn,
+}
+
+/// The progress of a backup through the recordings, measured by the size of their logs.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupProgress {
+    /// The size of the recordings that have been handled.
+    pub position: u64,
+    /// The size of all recordings.
+    pub total: u64,
+    /// The number of bytes written so far.
+    pub bytes_written: u64,
+}
+
+/// The result of a backup that ran to its end.
+pub struct BackupReport {
+    /// The totals.
+    pub view: BackupView,
+    /// The first failure, or `None` if the backup is complete and intact.
+    pub failure: Option<String>,
+}
+
+/// The number of recordings that a backup handled, by outcome, and the bytes that it wrote.
+#[derive(Default)]
+struct Totals {
+    recordings: u64,
+    new: u64,
+    repaired: u64,
+    failed: u64,
+    bytes: u64,
+    first_failure: Option<String>,
+}
+
+impl BackupRun<'_> {
+    /// Backs up the cluster's recordings, results and accepted findings. `find_qemu` returns the installed QEMU build
+    /// with a given name.
+    pub async fn run(
+        &self,
+        find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>,
+        progress: impl FnMut(BackupProgress),
+    ) -> Result<BackupReport> {
+        let (catalog, archive, url) = (self.catalog, self.destination, &self.destination.settings.url);
+        let (started, started_unix_ms) = (Instant::now(), unix_ms());
+        let mut backup = Backup::open(catalog, archive, self.verifies).await?;
+        results::import_forgotten(catalog, archive, self.warn).await?;
+        // Read the results before listing the recordings. Each result then belongs to a recording that is in the
+        // list, unless the recording was deleted.
+        let mut notes = results::read_from_cluster(catalog).await?;
+        let ended = ended::rows(&catalog.store).await?;
+        notes.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
+        self.store_emulators(find_qemu).await?;
+        let mut totals = self.add_all(&mut backup, progress).await?;
+        results::save(catalog, archive, &notes).await?;
+
+        let removes_unreferenced = self.removes_unreferenced;
+        let options = Options { grace_period: GRACE_PERIOD, removes_unreferenced, is_dry_run: false };
+        let swept = backup.sweep(options).await?;
+        let repair = format!("run `heddle backup --verify {url}`");
+        swept.warn_about_kept(&format!("heddle restore {url}"), &repair, self.warn);
+        for kept in &swept.unreferenced_recordings {
+            if let Some(damage) = backup.damage(kept.id) {
+                let id = kept.id.short();
+                self.add_failure(
+                    &mut totals,
+                    format!("{id} is damaged in the backup, and there is no other copy of it: {damage}"),
+                );
+            }
+        }
+        let Totals { recordings, new, repaired, failed, bytes, first_failure } = totals;
+        let failure =
+            first_failure.or_else(|| swept.damage.first().map(|damage| format!("{damage}; {repair}")));
+        // The backup is complete even if the coordinator refuses this note.
+        if failure.is_none()
+            && let Err(error) = catalog.set_note(LAST_BACKUP_NOTE, &started_unix_ms).await
+        {
+            (self.warn)(&format!("cannot record the time of this backup in the cluster: {error:#}"));
+        }
+        let view = BackupView {
+            recordings,
+            new,
+            repaired,
+            failed,
+            verified: self.verifies,
+            bytes_written: bytes,
+            bytes_freed: swept.bytes,
+            seconds: started.elapsed().as_secs_f64(),
+            kept: swept.kept_view(),
+        };
+        Ok(BackupReport { view, failure })
+    }
+
+    /// Uploads to the cluster each QEMU binary that made a recording and is installed on this machine, so that the
+    /// backup includes those binaries.
+    async fn store_emulators(&self, find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>) -> Result<()> {
+        let (store, mut known) = (&self.catalog.store, BTreeSet::new());
+        for row in store.list().await? {
+            // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
+            let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
+            let is_emulator = manifest.labels.contains_key(EMULATOR);
+            if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
+                let build = find_qemu(&manifest.build).await;
+                if let Err(error) = store_emulator(store, build.as_slice(), &manifest).await {
+                    (self.warn)(&format!("{} is not in the backup: {error:#}", manifest.build));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Backs up every recording that has ended. A recording that fails is reported and does not stop the others.
+    async fn add_all(
+        &self,
+        backup: &mut Backup<'_>,
+        mut progress: impl FnMut(BackupProgress),
+    ) -> Result<Totals> {
+        let (store, mut totals) = (&self.catalog.store, Totals::default());
+        let (mut rows, blocks) = (store.list().await?, BlockCache::new(store.clone()));
+        rows.retain(|row| row.state != RecordingState::Recording);
+        let size = |row: &v1::RecordingRow| row.bytes_stored.max(1);
+        let mut done = BackupProgress { position: 0, total: rows.iter().map(size).sum(), bytes_written: 0 };
+        progress(done);
+        for row in &rows {
+            let id = RecordingId::from_slice(&row.recording)?;
+            let add = async {
+                if !backup.has(row) {
+                    pack_loose_blocks(store, &blocks, row, Manifest::decode(&row.manifest)?).await?;
+                }
+                backup.add(row).await
+            };
+            match add.await {
+                Ok(BackupResult { bytes, is_repaired }) => {
+                    totals.recordings += 1;
+                    totals.bytes += bytes;
+                    totals.new += u64::from(bytes > 0);
+                    totals.repaired += u64::from(is_repaired);
+                }
+                Err(error) => match store.get(id).await {
+                    // The recording was deleted in the meantime.
+                    Err(StoreError::NotFound(_)) => {}
+                    Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
+                    _ => {
+                        backup.ensure_usable().await?;
+                        let name = Manifest::decode(&row.manifest)
+                            .map(|manifest| escape_controls(&manifest.name))
+                            .unwrap_or_default();
+                        self.add_failure(
+                            &mut totals,
+                            format!("{name} ({}) is not backed up: {error:#}", id.short()),
+                        );
+                    }
+                },
+            }
+            (done.position, done.bytes_written) = (done.position + size(row), totals.bytes);
+            progress(done);
+        }
+        Ok(totals)
+    }
+
+    fn add_failure(&self, totals: &mut Totals, failure: String) {
+        (self.warn)(&failure);
+        totals.failed += 1;
+        totals.first_failure.get_or_insert(failure);
+    }
+}
