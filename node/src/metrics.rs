@@ -22,6 +22,7 @@ pub(crate) struct Metrics {
     outbox: Gauge<u64>,
     paused: Gauge<u64>,
     divergences: Counter<u64>,
+    repairs: Counter<u64>,
 }
 
 impl Metrics {
@@ -40,6 +41,10 @@ impl Metrics {
             ),
             verdicts: counter("heddle.replay.verdicts", "Replays, by outcome"),
             divergences: counter("heddle.replay.divergences", "Replays that diverged, by kind of divergence"),
+            repairs: counter(
+                "heddle.node.repairs",
+                "Recordings whose damaged copy was repaired, by location",
+            ),
             paused: meter()
                 .u64_gauge("heddle.record.paused")
                 .with_description("Guests that are paused until the store accepts their recorded data")
@@ -68,6 +73,11 @@ impl Metrics {
                 self.divergences.add(1, &[KeyValue::new("kind", divergence.kind.to_string())]);
             }
         }
+    }
+
+    /// Records that a task repaired this many recordings in `location`, which is `archive` or `backup`.
+    pub(crate) fn record_repairs(&self, location: &'static str, recordings: u64) {
+        self.repairs.add(recordings, &[KeyValue::new("location", location)]);
     }
 
     /// Records whether this recorder's guest is paused, waiting for the store.

@@ -1,27 +1,223 @@
-//! The coordinator's metrics: the amount of pending work, and the nodes and slots available for it.
+//! The leading coordinator's metrics: pending work and the nodes available for it, policies, the archive, backups and
+//! audits.
 
+mod archive;
+mod notes;
+mod policies;
+
+pub(super) use notes::NoteSummary;
+
+use super::notes::row_key;
+use super::{Coordinator, store_unavailable};
 use crate::schedule::Scheduler;
+use heddle_link::clock::unix_ms;
 use heddle_link::telemetry::meter;
+use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
+use notes::Problem;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;
-use std::sync::LazyLock;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
 
-/// The metric instruments. They are created on first use, because telemetry must be initialized first.
-pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+/// The interval between updates of the metrics.
+const INTERVAL: Duration = Duration::from_secs(2);
 
-pub(crate) struct Metrics {
+/// A gauge whose series can disappear, for example when a policy is deleted.
+#[derive(Clone, Copy, PartialEq)]
+enum Metric {
+    ArchiveState,
+    ArchiveSize,
+    ArchiveQuota,
+    ArchiveBacklog,
+    LastBackup,
+    LastAudit,
+    Damaged,
+    Unreplayable,
+    PolicyInterval,
+    PolicyState,
+    PolicyResult,
+    PolicySuccess,
+    PolicyWaitingSince,
+}
+
+/// The name, unit and description of each [`Metric`].
+const GAUGES: [(Metric, &str, &str, &str); 13] = [
+    (Metric::ArchiveState, "heddle.archive.state", "", "1 for the archive's current state"),
+    (Metric::ArchiveSize, "heddle.archive.size", "By", "Size of the archive, as last measured"),
+    (Metric::ArchiveQuota, "heddle.archive.quota", "By", "Maximum size of the archive"),
+    (Metric::ArchiveBacklog, "heddle.archive.backlog", "", "Recordings that a policy has yet to archive"),
+    (Metric::LastBackup, "heddle.backup.last.timestamp", "s", "Start of the last complete backup"),
+    (Metric::LastAudit, "heddle.audit.last.timestamp", "s", "Start of the last audit"),
+    (Metric::Damaged, "heddle.recordings.damaged", "", "Recordings with unrepaired damage in the archive"),
+    (Metric::Unreplayable, "heddle.recordings.unreplayable", "", "Recordings that are unreplayable"),
+    (Metric::PolicyInterval, "heddle.policy.interval", "s", "Time between the starts of a policy's runs"),
+    (Metric::PolicyState, "heddle.policy.state", "", "1 for the policy's current state"),
+    (Metric::PolicyResult, "heddle.policy.last_result", "", "1 for the result of the policy's last run"),
+    (Metric::PolicySuccess, "heddle.policy.last_success.timestamp", "s", "Last success of a step, or 0"),
+    (
+        Metric::PolicyWaitingSince,
+        "heddle.policy.waiting_since.timestamp",
+        "s",
+        "Last success of a step, or the time at which the step was added",
+    ),
+];
+
+/// The current value of one series.
+struct Point {
+    metric: Metric,
+    labels: Vec<KeyValue>,
+    value: u64,
+}
+
+impl Point {
+    fn new(metric: Metric, value: u64) -> Point {
+        Point { metric, labels: vec![], value }
+    }
+
+    fn with(mut self, label: &'static str, value: &str) -> Point {
+        self.labels.push(KeyValue::new(label, value.to_string()));
+        self
+    }
+}
+
+/// The values that are exported.
+#[derive(Default)]
+struct Points {
+    policies: Vec<Point>,
+    archive: Vec<Point>,
+    archive_state: Vec<Point>,
+    recordings: Vec<Point>,
+}
+
+/// Creates the gauges, which export `points` until it is dropped.
+fn export(points: &Arc<Mutex<Points>>) {
+    for (metric, name, unit, description) in GAUGES {
+        let (meter, points) = (meter(), Arc::downgrade(points));
+        let gauge = meter.u64_observable_gauge(name).with_unit(unit).with_description(description);
+        let gauge = gauge.with_callback(move |observer| {
+            let Some(points) = points.upgrade() else { return };
+            let points = points.lock();
+            let all = points
+                .policies
+                .iter()
+                .chain(&points.archive)
+                .chain(&points.archive_state)
+                .chain(&points.recordings);
+            for point in all.filter(|point| point.metric == metric) {
+                observer.observe(point.value, &point.labels);
+            }
+        });
+        gauge.build();
+    }
+}
+
+impl Coordinator {
+    /// Updates the metrics until this coordinator stops.
+    pub(super) async fn update_metrics(self) {
+        let (work, points) = (WorkMetrics::new(), Arc::<Mutex<Points>>::default());
+        export(&points);
+        let from_memory = async {
+            loop {
+                // The alert rules assume that a coordinator which exports its slots also exports its policies.
+                let policies = self.policy_views().iter().flat_map(policies::points).collect();
+                points.lock().policies = policies;
+                work.record(&self.scheduler(), self.now(), self.lease_ms);
+                tokio::time::sleep(INTERVAL).await;
+            }
+        };
+        // After an error, the previous values stay. Each loop sleeps first, which spares the short-lived coordinator of
+        // an embedded cluster the reads.
+        let log = |status: Status| tracing::debug!(error = status.message(), "cannot update the metrics");
+        let of_archive = async {
+            loop {
+                tokio::time::sleep(INTERVAL).await;
+                self.archive_points().await.map_or_else(log, |new| points.lock().archive = new);
+            }
+        };
+        let of_recordings = async {
+            loop {
+                tokio::time::sleep(INTERVAL).await;
+                self.recording_points().await.map_or_else(log, |new| points.lock().recordings = new);
+            }
+        };
+        tokio::select! {
+            _ = self.stopped() => {}
+            () = from_memory => {}
+            () = of_archive => {}
+            () = self.watch_archive_state(|new| points.lock().archive_state = new) => {}
+            () = of_recordings => {}
+        }
+    }
+
+    async fn archive_points(&self) -> Result<Vec<Point>, Status> {
+        let last_backup = self.read_number(LAST_BACKUP_NOTE).await?;
+        let mut points = Vec::from_iter(last_backup.map(|ms| Point::new(Metric::LastBackup, ms / 1000)));
+        if let Some(settings) = self.archive_settings().await? {
+            let size = self.read_number(BYTES_NOTE).await?;
+            points.extend(size.map(|bytes| Point::new(Metric::ArchiveSize, bytes)));
+            points.extend(settings.quota_bytes.map(|bytes| Point::new(Metric::ArchiveQuota, bytes)));
+        }
+        Ok(points)
+    }
+
+    async fn read_number(&self, note: &str) -> Result<Option<u64>, Status> {
+        Ok(self.read_row(&row_key(note)).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    async fn recording_points(&self) -> Result<Vec<Point>, Status> {
+        let summary = self.commits.note_summary();
+        if !summary.lock().is_loaded() {
+            for prefix in notes::PREFIXES {
+                self.load_notes(&row_key(prefix)).await?;
+            }
+            summary.lock().finish_loading();
+        }
+        let checks = summary.lock().next_checks().into_iter().map(|case| (case, case.1)).collect();
+        self.read_recordings(checks, |case, recording| {
+            summary.lock().set_exists(case, recording.is_some());
+            Ok(())
+        })
+        .await?;
+        let summary = summary.lock();
+        let mut points = vec![
+            Point::new(Metric::Damaged, summary.count(Problem::Damaged)),
+            Point::new(Metric::Unreplayable, summary.count(Problem::Unreplayable)),
+        ];
+        points.extend(summary.last_audit_unix_ms().map(|ms| Point::new(Metric::LastAudit, ms / 1000)));
+        Ok(points)
+    }
+
+    /// Adds the rows whose keys consist of `prefix` and a recording's id to the summary.
+    async fn load_notes(&self, prefix: &str) -> Result<(), Status> {
+        let mut after = String::new();
+        loop {
+            let (mut rows, has_more) =
+                self.store.meta_page(prefix, &after).await.map_err(store_unavailable)?;
+            self.commits.note_summary().lock().load(&rows, unix_ms());
+            match rows.pop() {
+                Some(last) if has_more => after = last.key,
+                _ => return Ok(()),
+            }
+        }
+    }
+}
+
+/// The gauges of the pending work, and of the nodes and slots available for it.
+struct WorkMetrics {
     tasks: Gauge<u64>,
     slots: Gauge<u64>,
     nodes: Gauge<u64>,
     remaining: Gauge<f64>,
 }
 
-impl Metrics {
-    fn new() -> Metrics {
+impl WorkMetrics {
+    fn new() -> WorkMetrics {
         let gauge = |name: &'static str, description: &'static str| {
             meter().u64_gauge(name).with_description(description).build()
         };
-        Metrics {
+        WorkMetrics {
             tasks: gauge("heddle.coordinator.tasks", "Tasks of running jobs, by state"),
             slots: gauge("heddle.coordinator.slots", "Total task slots on ready nodes"),
             nodes: gauge("heddle.coordinator.nodes", "Nodes, by state"),
@@ -35,7 +231,7 @@ impl Metrics {
 
     /// Records the scheduler's current state. A node counts as lost if it is quarantined or has sent no
     /// heartbeat for `lease_ms`.
-    pub(crate) fn record(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
+    fn record(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
         let (waiting, leased) = scheduler.tasks();
         let is_live = |last_heartbeat: u64| now < last_heartbeat + lease_ms;
         let (ready, lost): (Vec<_>, Vec<_>) = scheduler

@@ -1,6 +1,7 @@
 //! Checks of the repository itself: its structure and its manual.
 #![allow(clippy::unwrap_used)]
 
+mod alerts;
 mod layers;
 mod manual;
 mod tidy;
