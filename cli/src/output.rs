@@ -1,6 +1,7 @@
 //! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
 pub mod divergence;
+pub mod policy;
 pub mod table;
 
 pub use heddle_proto::finding::{escape_controls as plain, shell_quote as quoted};

@@ -6,12 +6,14 @@
 //! | [`work`] | jobs, batches and their tasks | nothing |
 //! | [`schedule`] | decides which node runs which task | `work` |
 //! | [`findings`] | groups a batch's divergences by cause | nothing |
+//! | [`policies`] | decides when a policy runs and which step is next | nothing |
 //! | [`service`] | the gRPC service; stores each change before it replies | all of the above |
 //!
 //! Only [`service`] does I/O or reads a clock.
 #![forbid(unsafe_code)]
 
 pub mod findings;
+pub mod policies;
 pub mod schedule;
 pub mod service;
 pub mod work;

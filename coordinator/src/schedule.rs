@@ -245,6 +245,12 @@ impl Scheduler {
         if left == 0 { Some(0.0) } else { (speed > 0.0).then(|| left as f64 / speed) }
     }
 
+    /// Returns whether any node has registered and has not shut down. A node that has crashed still counts.
+    pub fn has_nodes(&self) -> bool {
+        // A late report of a node that has shut down creates an entry without builds.
+        self.nodes.values().any(|node| !node.builds.is_empty())
+    }
+
     /// Returns whether a single node that is not quarantined offers all of `builds`.
     pub fn is_offered(&self, builds: &[&str]) -> bool {
         let mut nodes = self.nodes.values().filter(|node| !node.is_quarantined);
@@ -258,6 +264,9 @@ impl Scheduler {
     pub fn explain_unoffered(&self, build: &str, against: &str) -> String {
         if is_faulty_qemu(against) {
             return FAULT_NEEDS_BUILTIN.into();
+        }
+        if !self.has_nodes() {
+            return format!("no node offers build {against}, because no node is running; start a node");
         }
         let builds = match (self.is_offered(&[build]), self.is_offered(&[against])) {
             (_, false) => format!("build {against}"),

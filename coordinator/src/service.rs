@@ -4,12 +4,13 @@
 mod build_finder;
 mod commits;
 mod console;
-pub mod ended;
+mod ended;
 mod findings;
 mod idle_nodes;
 mod leadership;
 mod metrics;
 mod notes;
+mod policies;
 mod recorders;
 mod rows;
 mod rpc;
@@ -17,6 +18,7 @@ mod scope;
 mod stored;
 mod submissions;
 mod submit;
+mod tunnel;
 
 use crate::schedule::{Scheduler, SurplusRun};
 use crate::work::batch::{self, Batch};
@@ -27,16 +29,17 @@ use commits::Commits;
 use heddle_link::boxed;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
-use heddle_link::serve::Ready;
+use heddle_link::serve::{ForwardTarget, Ready};
 use heddle_proto::manifest::{HOLD, Manifest};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::v1::coordinator_server::CoordinatorServer;
+use heddle_proto::v1::policies_server::PoliciesServer;
+use heddle_proto::v1::tunnel_server::TunnelServer;
 use heddle_proto::wire::{BatchState, JobState, RecordingState};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use idle_nodes::IdleNodes;
 use leadership::Leadership;
-use metrics::METRICS;
 use parking_lot::{Mutex, MutexGuard};
 use recorders::Recorders;
 use std::collections::{HashMap, HashSet};
@@ -45,11 +48,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use submissions::Submissions;
 use tokio::sync::watch;
+use tokio::task::AbortHandle;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// The interval between updates of the metrics.
-const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The maximum number of trace contexts to remember. At this limit all of them are dropped.
 const TRACES_MAX: usize = 10_000;
@@ -104,37 +106,66 @@ pub struct Coordinator {
     recorders: Arc<tokio::sync::Mutex<Recorders>>,
     commits: Commits,
     idle_nodes: IdleNodes,
+    policies: Arc<policies::Policies>,
     submissions: Submissions,
+    tunnels: tunnel::Tunnels,
     build_finder: Arc<OnceLock<BuildFinder>>,
     /// The W3C trace context of each traced job or batch, by id.
     traces: Arc<Mutex<HashMap<String, String>>>,
     /// The reason why this coordinator must stop, or `None` while it is running.
     stopping: Arc<watch::Sender<Option<String>>>,
+    /// The task that writes the leader's heartbeat, if this coordinator has standbys.
+    heartbeat: Option<AbortHandle>,
+    /// The name to verify in the certificate of a node that advertises an IP address.
+    node_tls_name: Option<Arc<str>>,
 }
 
 impl Coordinator {
-    /// Waits until no other coordinator is the leader. Meanwhile, `ready` names the current leader.
-    pub async fn stand_by(config: &CoordinatorConfig, ready: &watch::Sender<Ready>) {
+    /// Waits until no other coordinator is the leader. Meanwhile, `ready` and `target` name the current
+    /// leader, and `store_state` reports whether the store answers.
+    pub async fn stand_by(
+        config: &CoordinatorConfig,
+        ready: &watch::Sender<Ready>,
+        target: &watch::Sender<ForwardTarget>,
+        store_state: &watch::Sender<Ready>,
+    ) {
         let store = StoreClient::new(config.replicas.clone());
-        leadership::stand_by(&store, ready).await;
+        leadership::stand_by(&store, ready, target, store_state).await;
+    }
+
+    /// Lets a standby take over immediately. The process must exit afterwards.
+    #[boxed]
+    pub async fn resign(&self) {
+        if let Some(heartbeat) = &self.heartbeat {
+            heartbeat.abort();
+            leadership::resign(&self.store, self.epoch).await;
+        }
     }
 
     /// Takes over as coordinator: acquires a new epoch, loads the unfinished work from the store and starts
     /// the background tasks.
-    #[boxed]
     pub async fn start(config: CoordinatorConfig) -> Result<Coordinator> {
+        Coordinator::start_with(config, false).await
+    }
+
+    /// Like [`Coordinator::start`]. With `pauses_policies`, stores every policy as paused before any of them runs.
+    #[boxed]
+    pub async fn start_with(config: CoordinatorConfig, pauses_policies: bool) -> Result<Coordinator> {
         let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
+        let tunnels = tunnel::Tunnels::start(&store);
         let epoch = leadership::warn_if_slow(&store, store.meta_acquire(&config.name)).await;
         let epoch = epoch.context("cannot take over as coordinator")?;
         let stopping = Arc::new(watch::channel(None).0);
         let is_store_full = Arc::<AtomicBool>::default();
+        let mut heartbeat = None;
         if let Some(address) = &config.address {
             // Start the leader's heartbeat first, because loading the jobs can take a long time.
             let leadership = Leadership::announce(&store, epoch, address, is_store_full.clone())
                 .await
                 .context("cannot write the leader's heartbeat")?;
             let stopping = stopping.clone();
-            tokio::spawn(async move { drop(stopping.send_replace(Some(leadership.run().await))) });
+            let beating = async move { drop(stopping.send_replace(Some(leadership.run().await))) };
+            heartbeat = Some(tokio::spawn(beating).abort_handle());
         }
         let started_unix_ms = unix_ms();
         let mut scheduler = Scheduler::new(config.lease_ms);
@@ -149,12 +180,21 @@ impl Coordinator {
             scheduler: Arc::new(Mutex::new(scheduler)),
             recorders: Arc::default(),
             idle_nodes: IdleNodes::default(),
+            policies: Arc::default(),
             submissions: Submissions::default(),
+            tunnels,
             build_finder: Arc::default(),
             traces: Arc::default(),
             stopping,
+            heartbeat,
+            node_tls_name: None,
         };
         coordinator.take_over().await?;
+        coordinator.load_policies().await?;
+        if pauses_policies {
+            coordinator.pause_policies().await.context("cannot pause the policies")?;
+        }
+        tokio::spawn(coordinator.clone().run_policies());
         tokio::spawn(coordinator.clone().expire_leases());
         tokio::spawn(coordinator.clone().truncate_abandoned_recordings(is_store_full));
         tokio::spawn(coordinator.clone().update_metrics());
@@ -223,7 +263,10 @@ impl Coordinator {
 
     /// Adds the coordinator's gRPC service to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
-        routes.add_service(CoordinatorServer::new(self.clone()))
+        routes
+            .add_service(CoordinatorServer::new(self.clone()))
+            .add_service(PoliciesServer::new(self.clone()))
+            .add_service(TunnelServer::new(self.clone()))
     }
 
     /// Returns a channel that reports whether the coordinator is ready, which requires a majority of the
@@ -352,14 +395,6 @@ impl Coordinator {
                 let now = self.now();
                 self.apply_and_wake(|scheduler| scheduler.expire(now));
             }
-        }
-    }
-
-    /// Updates the metrics periodically.
-    async fn update_metrics(self) {
-        loop {
-            METRICS.record(&self.scheduler(), self.now(), self.lease_ms);
-            tokio::time::sleep(METRICS_INTERVAL).await;
         }
     }
 

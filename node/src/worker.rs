@@ -8,8 +8,8 @@ mod memory;
 
 use crate::backend::{Emulators, TaskContext};
 use crate::control::Control;
+use crate::error::Unsupported;
 use crate::guest::GuestConsoles;
-use crate::qemu::doctor::Unsupported;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::slots::Slots;
@@ -17,7 +17,7 @@ use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_link::channel;
 use heddle_link::serve::Ready;
-use heddle_proto::archive::ARCHIVER;
+use heddle_proto::archive::{ARCHIVER, MAINTAINER};
 use heddle_proto::qemu::BROUGHT;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
@@ -31,7 +31,7 @@ use memory::MemoryBudget;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -89,9 +89,9 @@ impl NodeConfig {
     }
 
     /// Returns the names that the node offers but `heddle get nodes` does not list: those that release 0.4.0 may have
-    /// given to the node's QEMU builds, and [`FOLLOWER`].
+    /// given to the node's QEMU builds, [`FOLLOWER`] and [`MAINTAINER`].
     fn former_builds(&self) -> Vec<String> {
-        self.qemu.former_names().into_iter().chain([FOLLOWER.to_string()]).collect()
+        self.qemu.former_names().into_iter().chain([FOLLOWER, MAINTAINER].map(String::from)).collect()
     }
 }
 
@@ -113,6 +113,8 @@ pub struct Worker {
     slots: Slots,
     /// Limits the number of open recordings that the node follows at once. Following takes none of `slots`.
     followers: Arc<Semaphore>,
+    /// The number of leased groups of maintenance tasks that have not ended. They take none of `slots` either.
+    maintenance_groups: Arc<AtomicU32>,
     /// Whether the node is shutting down and leases no more tasks.
     is_leaving: Arc<AtomicBool>,
     /// The progress of the replays that the shutdown interrupted.
@@ -143,6 +145,7 @@ impl Worker {
             screens: GuestConsoles::default(),
             slots: Slots::new(config.slots.max(1)),
             followers: Arc::new(Semaphore::new(config.slots.max(1) as usize)),
+            maintenance_groups: Arc::default(),
             is_leaving: Arc::default(),
             handed_off: Arc::default(),
             heartbeat_lock: Arc::default(),

@@ -13,6 +13,7 @@ pub mod finding;
 pub mod id;
 pub mod manifest;
 pub mod pack;
+pub mod policy;
 pub mod qemu;
 pub mod report;
 pub mod run;

@@ -7,6 +7,7 @@ mod archive;
 mod batch;
 mod job;
 mod node;
+mod policy;
 mod recording;
 mod replica;
 
@@ -17,6 +18,7 @@ pub use archive::{
 pub use batch::BatchView;
 pub use job::{JobDetails, JobView};
 pub use node::NodeView;
+pub use policy::{PolicyOverlapView, PolicyPlanView, PolicyView};
 pub use recording::{ArchivedView, RecordingDetails, RecordingView, SnapshotView, Snapshots};
 pub use replica::{ReplicaView, ScrubView, ShardView};
 

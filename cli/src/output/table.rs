@@ -80,6 +80,7 @@ impl Row for RecordingView {
         wide("RESULT", |view| view.result.map(String::from).unwrap_or_default()),
         wide("PROVED BY", |view| view.verified_by.as_deref().map(plain).unwrap_or_default()),
         wide("EPOCH", |view| grouped(view.epoch)),
+        wide("DAMAGED", |view| if view.archive_damage.is_some() { "yes".into() } else { String::new() }),
         column("VERIFIED", |view| view.verified.map_or_else(|| "unknown".into(), |state| state.to_string())),
     ];
 }
@@ -165,7 +166,9 @@ impl Row for ArchiveView {
         column("STATE", |view| plain(&view.state)),
         wide("OWNER", |view| plain(&view.owner)),
         wide("EPOCH", |view| grouped(view.epoch)),
+        wide("QUOTA", |view| view.quota_bytes.map_or_else(|| "none".into(), grouped)),
         wide("ERROR", |view| view.error.as_deref().map(plain).unwrap_or_default()),
+        column("DAMAGED", |view| grouped(view.damaged as u64)),
     ];
 }
 

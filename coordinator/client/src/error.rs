@@ -54,6 +54,21 @@ pub enum Error {
         /// The parser's error.
         error: serde_json::Error,
     },
+    /// The coordinator is too old to store policies.
+    #[error("the coordinator runs release 0.5.0 or older, which has no policies; upgrade the coordinator")]
+    PoliciesUnsupported,
+    /// No policy has this name.
+    #[error("no policy {0:?}; run `heddle get policies` to list them")]
+    PolicyNotFound(String),
+    /// A valid policy cannot be used in this cluster. The text is the coordinator's explanation.
+    #[error("{0}")]
+    PolicyRefused(String),
+    /// The coordinator returned a policy or a plan that is not JSON of the expected structure.
+    #[error("cannot parse the coordinator's policy: {0}; the coordinator may be newer than this client")]
+    InvalidPolicyReply(serde_json::Error),
+    /// A queued run of the policy with this name will not start.
+    #[error("the run did not start, because policy {0} was paused or changed")]
+    RunDropped(String),
     /// No recording has this name or id prefix.
     #[error("no recording {0:?}; run `heddle get recordings` to list them")]
     RecordingNotFound(String),

@@ -57,7 +57,7 @@ pub async fn accept(coordinator: &Connection, batch: &str, undo: bool) -> Result
 /// With roles enabled, a coordinator of release 0.5.0 answers an unknown method with `PermissionDenied`
 /// instead of `Unimplemented`, because it assumes that only the cluster's own components may call that
 /// method. Its message is one of the two below. The second is for callers with a label scope.
-fn is_unknown_method(status: &Status) -> bool {
+pub(crate) fn is_unknown_method(status: &Status) -> bool {
     let is_refusal_of_0_5_0 = ["needs the role part", "this is of all recordings"]
         .iter()
         .any(|text| status.message().contains(text));

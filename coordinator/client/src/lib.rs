@@ -14,6 +14,7 @@ pub mod batches;
 mod error;
 pub mod findings;
 mod follow;
+pub mod policies;
 pub mod recordings;
 mod submit;
 mod work;
@@ -21,7 +22,7 @@ mod work;
 pub use error::{Error, Result};
 pub use follow::{Follower, Update};
 pub use recordings::Recording;
-pub use submit::submit;
+pub use submit::{batch_messages, submit};
 pub use work::{Entry, JobSpec, Request, Work, new_job_id};
 
 use heddle_link::backoff::Backoff;

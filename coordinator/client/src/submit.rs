@@ -40,7 +40,7 @@ async fn retry<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -
 
 /// Splits a batch into gRPC messages. Only the first message carries the plan. Each build name is sent once, in the
 /// first message that uses it, and entries refer to builds by index.
-fn batch_messages(plan: &v1::BatchPlan, mut entries: Vec<Entry>) -> Vec<v1::BatchRequest> {
+pub fn batch_messages(plan: &v1::BatchPlan, mut entries: Vec<Entry>) -> Vec<v1::BatchRequest> {
     // The coordinator starts the longest recordings first, and stores the results of adjacent entries in one
     // row. Sorting by length therefore makes the jobs that share a row finish at about the same time.
     entries.sort_by_key(|entry| Reverse(entry.instructions));

@@ -2,7 +2,7 @@
 
 use crate::Recording;
 use bytes::Bytes;
-use heddle_proto::archive::{ARCHIVER, ArchiveStep};
+use heddle_proto::archive::{ARCHIVER, ArchiveStep, MAINTAINER, Maintenance};
 use heddle_proto::finding::ReplayOptions;
 use heddle_proto::run::{RunPlan, files_key};
 use heddle_proto::verdict::Overrides;
@@ -32,6 +32,8 @@ pub enum JobSpec {
     Record(Box<RunPlan>),
     /// Copies the recording to or from the archive, or verifies its archived copy.
     Archive(ArchiveStep),
+    /// Performs a task of a policy. The coordinator accepts this work only from its own policies.
+    Maintenance(Maintenance),
 }
 
 impl JobSpec {
@@ -42,7 +44,7 @@ impl JobSpec {
             JobSpec::Hunt { .. } => JobKind::Hunt,
             JobSpec::Index { .. } => JobKind::Index,
             JobSpec::Record(_) => JobKind::Record,
-            JobSpec::Archive(_) => JobKind::Archive,
+            JobSpec::Archive(_) | JobSpec::Maintenance(_) => JobKind::Archive,
         }
     }
 }
@@ -105,6 +107,7 @@ impl Work {
             // The coordinator accepts these kinds of job only in a batch.
             JobSpec::Record(_) => return batch_of_one(Entry::new(recording, against)),
             JobSpec::Archive(_) => return batch_of_one(Entry::for_archive(recording)),
+            JobSpec::Maintenance(_) => return batch_of_one(Entry::for_maintenance(recording.id())),
         }
         Request::Job(job)
     }
@@ -131,6 +134,7 @@ impl Work {
             JobSpec::Index { snapshots } => plan.snapshots = *snapshots,
             JobSpec::Record(guest) => plan.guest = json_bytes(serde_json::to_vec(guest)),
             JobSpec::Archive(step) => plan.guest = json_bytes(serde_json::to_vec(step)),
+            JobSpec::Maintenance(task) => plan.guest = json_bytes(serde_json::to_vec(task)),
         }
         plan
     }
@@ -198,8 +202,17 @@ impl Entry {
 
     /// Creates an entry for an archive job, which needs a node with access to the archive but no emulator.
     pub fn for_archive(recording: &Recording) -> Entry {
-        let (build, against) = (ARCHIVER.to_string(), ARCHIVER.to_string());
-        Entry { recording: recording.id(), build, against, instructions: 0, can_split: false, files: 0 }
+        Entry::without_emulator(recording.id(), ARCHIVER)
+    }
+
+    /// Creates an entry for a maintenance job. A job that concerns no single recording uses the default id.
+    pub fn for_maintenance(recording: RecordingId) -> Entry {
+        Entry::without_emulator(recording, MAINTAINER)
+    }
+
+    fn without_emulator(recording: RecordingId, pseudo_build: &str) -> Entry {
+        let (build, against) = (pseudo_build.into(), pseudo_build.into());
+        Entry { recording, build, against, instructions: 0, can_split: false, files: 0 }
     }
 }
 

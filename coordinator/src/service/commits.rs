@@ -2,9 +2,11 @@
 //! new changes collect in the next group.
 
 use crate::schedule::Changes;
+use crate::service::metrics::NoteSummary;
 use crate::service::notes::{replay_result_rows, verification_row};
 use crate::work::batch::{self, ResultsRow, encode_results};
 use crate::work::job::Job;
+use heddle_link::clock::unix_ms;
 use heddle_proto::v1;
 use heddle_store::{StoreClient, StoreError};
 use parking_lot::Mutex;
@@ -71,6 +73,7 @@ pub(super) struct Commits {
     write_error: Arc<watch::Sender<Option<String>>>,
     /// The reason why this coordinator must stop, or `None` while it is running.
     stopping: Arc<watch::Sender<Option<String>>>,
+    note_summary: Arc<Mutex<NoteSummary>>,
 }
 
 impl Commits {
@@ -87,6 +90,7 @@ impl Commits {
             written: Arc::new(watch::channel(0).0),
             write_error: Arc::new(watch::channel(None).0),
             stopping,
+            note_summary: Arc::default(),
         };
         tokio::spawn(commits.clone().write());
         commits
@@ -164,6 +168,11 @@ impl Commits {
         self.written.subscribe()
     }
 
+    /// Returns the summary of the notes, which every write updates.
+    pub(super) fn note_summary(&self) -> &Mutex<NoteSummary> {
+        &self.note_summary
+    }
+
     async fn write(self) {
         loop {
             self.wake.notified().await;
@@ -230,6 +239,7 @@ impl Commits {
             self.stopping.send_replace(Some(reason));
             return false;
         }
+        self.note_summary.lock().apply_write(&puts, &deletes, unix_ms());
         self.write_error.send_if_modified(|write_error| write_error.take().is_some());
         true
     }

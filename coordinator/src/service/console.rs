@@ -4,14 +4,22 @@ use super::Coordinator;
 use crate::work::batch;
 use crate::work::job::TaskState;
 use heddle_link::channel;
+use heddle_link::serve::host_and_port;
 use heddle_proto::v1;
 use heddle_proto::v1::node_client::NodeClient;
 use heddle_proto::wire::JobState;
+use std::net::IpAddr;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 impl Coordinator {
+    /// Sets the DNS name for which a node's certificate must be valid if the node advertises an IP address.
+    /// By default, the certificate must be valid for that address.
+    pub fn with_node_tls_name(self, name: Option<String>) -> Coordinator {
+        Coordinator { node_tls_name: name.map(Into::into), ..self }
+    }
+
     /// Waits until the job is leased, and returns the address of its node.
     async fn wait_for_node_address(&self, job: &str) -> Result<String, Status> {
         let mut written = self.commits.subscribe();
@@ -58,7 +66,10 @@ impl Coordinator {
             .await?
             .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
         let address = self.wait_for_node_address(&first.job).await?;
-        let node = channel::connect(&address).map_err(|error| Status::unavailable(error.to_string()))?;
+        let is_ip = host_and_port(&address).is_some_and(|(host, _)| host.parse::<IpAddr>().is_ok());
+        let tls_name = self.node_tls_name.as_deref().filter(|_| is_ip);
+        let node = channel::connect_as(&address, tls_name)
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         let (sender, forwarded) = mpsc::channel(16);
         tokio::spawn(async move {
             let mut next = Some(first);
@@ -72,7 +83,16 @@ impl Coordinator {
             // output.
             sender.closed().await;
         });
-        let reply = NodeClient::new(node).console(ReceiverStream::new(forwarded)).await?;
+        let reply = NodeClient::new(node).console(ReceiverStream::new(forwarded)).await;
+        let reply = reply.inspect_err(|status| {
+            if channel::is_transient(status) {
+                tracing::warn!(
+                    address,
+                    error = status.message(),
+                    "cannot reach a node's console; check the node's --advertise and, with TLS, --node-tls-name"
+                );
+            }
+        })?;
         let (sender, printed) = mpsc::channel(16);
         tokio::spawn(async move {
             let mut replies = reply.into_inner();

@@ -218,7 +218,7 @@ impl Coordinator {
     }
 
     /// Returns the value of the row with exactly this key.
-    async fn read_row(&self, key: &str) -> Result<Option<Vec<u8>>, Status> {
+    pub(super) async fn read_row(&self, key: &str) -> Result<Option<Vec<u8>>, Status> {
         let (rows, _) = self.store.meta_page(key, "").await.map_err(store_unavailable)?;
         Ok(rows.first().filter(|row| row.key == key).map(|row| row.value.to_vec()))
     }

@@ -1,10 +1,10 @@
 //! Leader election among coordinators.
 //!
 //! The coordinator with the newest epoch is the leader, and writes a heartbeat to the store every second.
-//! Standby coordinators take over when the heartbeat stops. If two coordinators are briefly active, the store
-//! accepts writes only from the newer epoch.
+//! Standby coordinators take over when the heartbeat stops, or when the leader resigns by deleting it. If two
+//! coordinators are briefly active, the store accepts writes only from the newer epoch.
 
-use heddle_link::serve::Ready;
+use heddle_link::serve::{ForwardTarget, Ready, instance_id};
 use heddle_proto::v1;
 use heddle_store::{StoreClient, StoreError};
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,10 @@ use tokio::time::Instant;
 
 /// The key of the row that holds the leader's heartbeat.
 const KEY: &str = "coordinator";
-/// The interval at which the leader writes its heartbeat and standbys read it.
+/// The interval at which the leader writes its heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which standbys read the heartbeat. It bounds the delay after the leader has resigned.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(250);
 /// A standby takes over after this long without a heartbeat. A leader that cannot write for this long steps
 /// down.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -27,11 +29,20 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Leader {
-    /// The leader's address, which is only displayed.
+    /// The leader's address, to which standbys forward connections.
     address: String,
+    /// The id of the leader's process. Releases that accept no forwarded connections do not write it.
+    instance: Option<u64>,
     epoch: u64,
     /// A counter that increases with each heartbeat.
     beat: u64,
+}
+
+impl Leader {
+    fn forward_target(&self) -> ForwardTarget {
+        let url = self.address.clone();
+        self.instance.map_or(ForwardTarget::Unsupported, |instance| ForwardTarget::Leader { url, instance })
+    }
 }
 
 /// The writer of the leader's heartbeat.
@@ -50,7 +61,7 @@ impl Leadership {
         address: &str,
         is_store_full: Arc<AtomicBool>,
     ) -> Result<Leadership, StoreError> {
-        let leader = Leader { address: address.into(), epoch, beat: 0 };
+        let leader = Leader { address: address.into(), instance: Some(instance_id()), epoch, beat: 0 };
         let mut leadership =
             Leadership { store: store.with_patience(HEARTBEAT_INTERVAL), leader, is_store_full };
         leadership.beat().await?;
@@ -87,17 +98,45 @@ impl Leadership {
     }
 }
 
-/// Waits until there is no live leader. Meanwhile, `ready` names the current leader.
-pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) {
+/// Deletes the heartbeat, so that a standby takes over without waiting for the timeout. The store refuses
+/// this if another coordinator has already taken over.
+pub(crate) async fn resign(store: &StoreClient, epoch: u64) {
+    match tokio::time::timeout(STORE_TIMEOUT, store.meta_write(epoch, vec![], vec![KEY.into()])).await {
+        Ok(Ok(()) | Err(StoreError::Fenced(_))) => tracing::info!("resigned as the leading coordinator"),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot resign as the leading coordinator"),
+        Err(_) => tracing::warn!("cannot resign as the leading coordinator: the store does not answer"),
+    }
+}
+
+/// Waits until there is no live leader. Meanwhile, `ready` and `target` name the current leader, and
+/// `store_state` reports whether the store answers.
+pub(crate) async fn stand_by(
+    store: &StoreClient,
+    ready: &watch::Sender<Ready>,
+    target: &watch::Sender<ForwardTarget>,
+    store_state: &watch::Sender<Ready>,
+) {
+    let set_target = |new: ForwardTarget| {
+        target.send_if_modified(|known| std::mem::replace(known, new.clone()) != new);
+    };
     let (mut last_change, mut last) = (Instant::now(), None);
     loop {
-        let reason = match warn_if_slow(store, store.meta_scan(KEY)).await {
+        let mut scan = std::pin::pin!(warn_if_slow(store, store.meta_scan(KEY)));
+        let scanned = if let Ok(scanned) = tokio::time::timeout(STORE_TIMEOUT, &mut scan).await {
+            scanned
+        } else {
+            let _before = store_state.send_replace(Err("the coordinator is waiting for the store".into()));
+            scan.await
+        };
+        let _before = store_state.send_replace(scanned.as_ref().map(|_| ()).map_err(waiting_message));
+        let reason = match scanned {
             Ok(rows) => {
                 let row = rows.into_iter().find(|row| row.key == KEY);
                 let Some(leader) = row.and_then(|row| serde_json::from_slice::<Leader>(&row.value).ok())
                 else {
-                    return;
+                    break;
                 };
+                set_target(leader.forward_target());
                 let reason = format!("this coordinator stands by for {}", leader.address);
                 if last.as_ref() != Some(&leader) {
                     (last_change, last) = (Instant::now(), Some(leader));
@@ -106,20 +145,22 @@ pub(crate) async fn stand_by(store: &StoreClient, ready: &watch::Sender<Ready>) 
                         silent = last.unwrap_or_default().address,
                         "the leader's heartbeat has stopped; taking over as coordinator"
                     );
-                    return;
+                    break;
                 }
                 reason
             }
             // Restart the timeout, because the leader cannot write its heartbeat while the store is
-            // unavailable.
+            // unavailable. Keep forwarding, because the leader may still reach the store.
             Err(error) => {
                 last_change = Instant::now();
                 waiting_message(&error)
             }
         };
         let _before = ready.send_replace(Err(reason));
-        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        tokio::time::sleep(STANDBY_INTERVAL).await;
     }
+    set_target(ForwardTarget::Unknown);
+    let _before = ready.send_replace(Err("this coordinator is taking over as the leader".into()));
 }
 
 /// Reports in `ready` whether the store answers. Never returns.

@@ -6,7 +6,7 @@ use crate::service::ended::is_result;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::{AUDITED_NOTES, DELETED_NOTES, RELEASED_NOTES};
+use heddle_proto::archive::{AUDITED_NOTES, DAMAGED_NOTES, DELETED_NOTES, RELEASED_NOTES};
 use heddle_proto::report::LastReplay;
 use heddle_proto::verification::VerificationNote;
 use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY, VERIFIED};
@@ -23,7 +23,7 @@ const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// another cluster.
 const OPERATOR_PREFIXES: [&str; 4] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED];
 /// The key prefixes of the results that belong to one recording, whose id is the rest of the key.
-const RECORDING_PREFIXES: [&str; 4] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES];
+const RECORDING_PREFIXES: [&str; 5] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES, DAMAGED_NOTES];
 /// The maximum size of a note.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
@@ -60,6 +60,11 @@ fn recording_of(key: &str) -> Option<&str> {
 /// Returns the key of the store's row that holds a note.
 pub(super) fn row_key(note: &str) -> String {
     format!("{KEY}{note}")
+}
+
+/// Returns the key of the note that a row of the store holds, or `None` if the row is not a note.
+pub(super) fn note_key(row: &str) -> Option<&str> {
+    row.strip_prefix(KEY)
 }
 
 /// Returns the error for a label-scoped caller that asks for a note about all recordings.

@@ -6,6 +6,8 @@ use crate::schedule::Scheduler;
 use crate::service::rows::{job_row, page};
 use crate::work::batch;
 use crate::work::job::Job;
+use heddle_coordinator_client::policies::policy_of_batch;
+use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::telemetry;
 use heddle_proto::v1::coordinator_server::Coordinator as Service;
@@ -344,11 +346,21 @@ impl Service for Coordinator {
         if job.is_empty() && batch.is_empty() {
             return Err(Status::invalid_argument("the request must name a job or a batch to cancel"));
         }
-        caller.touches(if batch.is_empty() { &job } else { &batch });
+        let name = if batch.is_empty() { &job } else { &batch };
+        caller.touches(name);
+        let manages_policies = caller.has(Role::Operator) && caller.only().is_none();
+        if !manages_policies && policy_of_batch(name).is_some() {
+            return Err(Status::permission_denied(format!(
+                "{name} belongs to a policy, so cancelling it needs the role {} without a label scope",
+                Role::Operator
+            )));
+        }
         let scope = self.scope(&caller).await?;
         let is_selected = |other: &Job| {
             let is_named = if batch.is_empty() { other.id == job } else { other.batch == batch };
-            is_named && in_scope(&scope, other.recording)
+            is_named
+                && in_scope(&scope, other.recording)
+                && (manages_policies || policy_of_batch(&other.batch).is_none())
         };
         let cancelled = self.change(|scheduler| {
             // A caller without access to all of a batch's recordings cancels only the running jobs that it
@@ -494,6 +506,6 @@ impl Service for Coordinator {
 
     async fn info(&self, _: Request<v1::InfoRequest>) -> Result<Response<v1::InfoReply>, Status> {
         let replicas = self.store.addresses();
-        Ok(Response::new(v1::InfoReply { replicas, epoch: self.epoch }))
+        Ok(self.tunnels.with_instances(Response::new(v1::InfoReply { replicas, epoch: self.epoch })))
     }
 }

@@ -2,7 +2,7 @@
 
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
-use heddle_proto::archive::ArchiveStep;
+use heddle_proto::archive::{ArchiveStep, MAINTAINER};
 use heddle_proto::manifest::{EMULATOR, HOLD};
 use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::wire::JobKind;
@@ -32,6 +32,12 @@ pub(super) fn authorize_job(caller: &Caller, request: &v1::SubmitRequest) -> Res
 /// Fails unless the caller's role and label scope allow it to submit this batch.
 pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) -> Result<(), Status> {
     let plan = requests.first().and_then(|part| part.plan.as_ref());
+    // Such a task covers the whole cluster, whatever recording the entry names.
+    if requests.iter().flat_map(|part| &part.builds).any(|build| build.starts_with(MAINTAINER)) {
+        return Err(Status::permission_denied(
+            "only a policy may start maintenance tasks; use `heddle policy run`",
+        ));
+    }
     // Refuse a guest plan that cannot be parsed, because the labels in it cannot be checked.
     let guest = match plan.filter(|plan| plan.kind == JobKind::Record && !plan.guest.is_empty()) {
         Some(plan) => serde_json::from_slice(&plan.guest).map_err(|error| {

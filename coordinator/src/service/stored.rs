@@ -3,6 +3,7 @@
 use super::{Coordinator, DAY_MS, Retention, store_unavailable};
 use crate::work::batch::{self, decode_results};
 use crate::work::job::Job;
+use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_link::clock::unix_ms;
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobState};
@@ -103,7 +104,8 @@ impl Coordinator {
         }
     }
 
-    /// Deletes the results that exceed the retention policy's age or count.
+    /// Deletes the results that exceed the retention policy's age or count. The results of policies are counted
+    /// separately, so that they never displace those of users.
     pub async fn sweep_once(&self, retention: Retention) -> Result<(), Status> {
         /// A finished job or batch: its end time, its id, whether it is a batch, and its number of results.
         type Ended = (u64, String, bool, u64);
@@ -125,25 +127,31 @@ impl Coordinator {
         self.sweep_notes(retention.days).await?;
         ended.sort_unstable();
         let oldest = unix_ms().saturating_sub(u64::from(retention.days) * DAY_MS);
-        let mut kept = 0;
+        let current_steps = self.current_policy_batches();
+        let (mut of_users, mut of_policies) = (0_u64, 0_u64);
         for (at, id, is_batch, results) in ended.into_iter().rev() {
-            kept += results;
-            if at >= oldest && kept <= retention.results {
+            let kept = if policy_of_batch(&id).is_some() { &mut of_policies } else { &mut of_users };
+            *kept += results;
+            if (at >= oldest && *kept <= retention.results) || current_steps.contains(&id) {
                 continue;
             }
-            let mut keys = vec![];
-            if is_batch {
-                // Delete the batch's own row last, so that the next coordinator can finish an interrupted
-                // deletion.
-                for prefix in [batch::entries_prefix(&id), batch::results_prefix(&id)] {
-                    let rows = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
-                    keys.extend(rows.into_iter().map(|row| row.key));
-                }
-                self.commits.written(self.commits.delete(keys.drain(..))).await?;
+            match is_batch {
+                true => self.delete_batch(&id).await?,
+                false => self.commits.written(self.commits.delete([format!("job/{id}")].into_iter())).await?,
             }
-            let key = if is_batch { format!("{}{id}", batch::KEY) } else { format!("job/{id}") };
-            self.commits.written(self.commits.delete([key].into_iter())).await?;
         }
         Ok(())
+    }
+
+    /// Deletes the rows of a batch that has ended.
+    pub(super) async fn delete_batch(&self, id: &str) -> Result<(), Status> {
+        let mut keys = vec![];
+        for prefix in [batch::entries_prefix(id), batch::results_prefix(id)] {
+            let rows = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
+            keys.extend(rows.into_iter().map(|row| row.key));
+        }
+        self.commits.written(self.commits.delete(keys.into_iter())).await?;
+        // Delete the batch's own row last, so that the next coordinator can finish an interrupted deletion.
+        self.commits.written(self.commits.delete([format!("{}{id}", batch::KEY)].into_iter())).await
     }
 }

@@ -64,6 +64,16 @@ impl Coordinator {
         recordings: Vec<(K, RecordingId)>,
         mut each: impl FnMut(K, Option<(v1::RecordingRow, Manifest)>) -> Result<(), Status>,
     ) -> Result<(), Status> {
+        self.read_recordings_or_errors(recordings, move |key, recording| each(key, recording.ok())).await
+    }
+
+    /// Like [`Self::read_recordings`], but `each` receives the error `NotFound` for a recording that was deleted, and
+    /// `DataLoss` for one that is corrupt.
+    pub(super) async fn read_recordings_or_errors<K: Send + 'static>(
+        &self,
+        recordings: Vec<(K, RecordingId)>,
+        mut each: impl FnMut(K, Result<(v1::RecordingRow, Manifest), Status>) -> Result<(), Status>,
+    ) -> Result<(), Status> {
         let (mut reads, mut recordings) = (JoinSet::new(), recordings.into_iter());
         loop {
             while reads.len() < READS
@@ -74,9 +84,9 @@ impl Coordinator {
             }
             let Some(read) = reads.join_next().await else { return Ok(()) };
             match read.map_err(|error| Status::internal(error.to_string()))? {
-                (key, Ok(recording)) => each(key, Some(recording))?,
+                (key, Ok(recording)) => each(key, Ok(recording))?,
                 (key, Err(status)) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
-                    each(key, None)?
+                    each(key, Err(status))?
                 }
                 (_, Err(status)) => return Err(status),
             }

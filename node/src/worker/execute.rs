@@ -6,6 +6,7 @@ use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
+use heddle_proto::archive::MAINTAINER;
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::verification::FOLLOWER;
 use heddle_proto::wire::{RecordingState, TaskKind};
@@ -53,13 +54,22 @@ impl Worker {
                 let _slot = control.acquire_slot().await;
                 Ok(TaskResult::Recorded(guest::run(&template, &self.screens, task, control).await?))
             }
+            TaskKind::Archive if task.build == MAINTAINER => {
+                let maintenance = serde_json::from_slice(&task.guest)
+                    .context("cannot parse the maintenance task; upgrade this node")?;
+                let running = archive::maintenance::run(&self.context, id, maintenance);
+                control.unless_cancelled(running).await.map(TaskResult::Archived)
+            }
             TaskKind::Archive => {
                 // An archive step mostly waits for the network. It therefore waits for a slot as other tasks
                 // do, but frees the slot at once so that another task can use it.
                 drop(control.acquire_slot().await);
                 let step =
                     serde_json::from_slice(&task.guest).context("cannot parse the task's archive step")?;
-                Ok(TaskResult::Archived(archive::run(&self.context, id, step).await?))
+                control
+                    .unless_cancelled(archive::run(&self.context, &task.job, id, step))
+                    .await
+                    .map(TaskResult::Archived)
             }
         }
     }

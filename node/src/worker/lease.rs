@@ -7,10 +7,12 @@ use crate::metrics::METRICS;
 use anyhow::anyhow;
 use heddle_link::backoff::Backoff;
 use heddle_link::{channel, telemetry};
+use heddle_proto::archive::MAINTAINER;
 use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::v1;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::verification::FOLLOWER;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -23,6 +25,14 @@ const LEASE_WAIT: Duration = Duration::from_secs(5);
 const TASKS_PER_LEASE_MAX: u32 = 64;
 /// How long a node keeps trying to report results, so that a coordinator restart does not lose them.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of long maintenance tasks that a cluster runs at once: one for the archive and one for backups. A node
+/// runs this many groups of maintenance tasks, plus one for each slot, so the long tasks never hold up the short ones.
+const LONG_MAINTENANCE_MAX: u32 = 2;
+
+/// Returns whether a task runs beside the node's slots, because it may take hours.
+fn takes_no_slot(task: &v1::Task) -> bool {
+    task.build == FOLLOWER || task.build == MAINTAINER
+}
 
 impl Worker {
     /// Leases and runs tasks until `is_replaced` returns true. The worker runs one such loop for each slot.
@@ -53,7 +63,7 @@ impl Worker {
         wait: Duration,
         pending_report: &mut Option<JoinHandle<()>>,
     ) -> Result<(), Status> {
-        let request = v1::LeaseRequest {
+        let mut request = v1::LeaseRequest {
             node: self.config.name.clone(),
             builds: self.config.builds(),
             wait_ms: wait.as_millis() as u64,
@@ -64,14 +74,22 @@ impl Worker {
         if self.is_leaving.load(Ordering::Relaxed) {
             return std::future::pending().await;
         }
+        if self.maintenance_groups.load(Ordering::Relaxed) >= self.config.slots.max(1) + LONG_MAINTENANCE_MAX
+        {
+            // Ask again soon, because a waiting request cannot be changed when one of the groups ends.
+            request.former_builds.retain(|build| build != MAINTAINER);
+            request.wait_ms = request.wait_ms.min(RETRY_DELAY.as_millis() as u64);
+        }
         let reply = self.context.coordinator.clone().lease(request).await?.into_inner();
         let tasks: Vec<v1::Task> = reply.task.into_iter().chain(reply.more).collect();
         let Some(first) = tasks.first() else { return Ok(()) };
-        if first.build == FOLLOWER {
-            // Following a guest takes no slot, so this loop goes on leasing.
-            let worker = self.clone();
+        if takes_no_slot(first) {
+            // These tasks run in the background, so this loop goes on leasing.
+            let (worker, groups) = (self.clone(), u32::from(first.build == MAINTAINER));
+            self.maintenance_groups.fetch_add(groups, Ordering::Relaxed);
             tokio::spawn(async move {
                 let (reports, span) = worker.run_tasks(tasks).await;
+                worker.maintenance_groups.fetch_sub(groups, Ordering::Relaxed);
                 worker.report(reports).instrument(span).await;
             });
             return Ok(());
@@ -97,7 +115,12 @@ impl Worker {
             }
             // Register every task now, so that heartbeats also renew the leases of those that have not started.
             let control = Control::default();
-            self.running.lock().insert(lease_key(&task.job, task.index, task.attempt), control.clone());
+            let key = lease_key(&task.job, task.index, task.attempt);
+            // A new coordinator counts the attempts of a batch's tasks from the start, so it may reuse the key of a
+            // lease that this node has lost.
+            if let Some(lost) = self.running.lock().insert(key, control.clone()) {
+                lost.cancel.store(true, Ordering::Relaxed);
+            }
             controls.push(control);
         }
         let (mut reports, mut first_span) = (vec![], None);
@@ -109,9 +132,15 @@ impl Worker {
             };
             telemetry::follow(&span, &task.traceparent);
             first_span.get_or_insert_with(|| span.clone());
-            match self.run_task(task, control, span).await {
+            match self.run_task(task, control.clone(), span).await {
                 Some(report) => reports.push(report),
-                None => drop(self.running.lock().remove(&key)),
+                None => {
+                    let mut running = self.running.lock();
+                    if running.get(&key).is_some_and(|current| Arc::ptr_eq(&current.cancel, &control.cancel))
+                    {
+                        running.remove(&key);
+                    }
+                }
             }
         }
         (reports, first_span.unwrap_or_else(Span::none))
@@ -132,7 +161,7 @@ impl Worker {
         let result = tokio::spawn(execution.instrument(span)).await;
         let result = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
         let started = ticket.started_at();
-        if task.build != FOLLOWER {
+        if !takes_no_slot(&task) {
             self.slots.record_duration(started.elapsed());
         }
         METRICS.record_task(started, &result);

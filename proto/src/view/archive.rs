@@ -22,6 +22,8 @@ pub struct ArchiveView {
     /// The number of archived recordings whose data was evicted from the replicas.
     #[serde(rename = "shelved")]
     pub evicted: usize,
+    /// The number of archived recordings with damage that could not be repaired.
+    pub damaged: usize,
     /// The archive's size when it was last measured, or `None` if it has never been measured.
     pub bytes: Option<u64>,
     /// The number of recordings that are not archived.

@@ -48,10 +48,10 @@ pub struct RecordingView {
     pub created_unix_ms: u64,
     /// The recording's copy in the archive, if it has one.
     pub archived: Option<ArchivedView>,
-    /// The outcome of the most recent replay. [`RecordingView::set_last_replay`] sets it.
+    /// The outcome of the most recent replay. [`RecordingView::set_replay_results`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub result: Option<JobOutcome>,
-    /// The emulator build of the most recent matching replay. [`RecordingView::set_last_match`] sets it.
+    /// The emulator build of the most recent matching replay. [`RecordingView::set_replay_results`] sets it.
     #[serde(rename = "proved_by", skip_serializing_if = "Option::is_none")]
     pub verified_by: Option<String>,
     /// The time of the most recent matching replay in milliseconds since the Unix epoch.
@@ -61,12 +61,15 @@ pub struct RecordingView {
     #[serde(rename = "proved_seconds", skip_serializing_if = "Option::is_none")]
     pub verified_seconds: Option<f64>,
     /// Whether the recording's own emulator replays it, or `None` if the replay results were not read.
-    /// [`RecordingView::set_verification`] sets it.
+    /// [`RecordingView::set_replay_results`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified: Option<VerificationState>,
     /// The reason why the recording is unreplayable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreplayable_reason: Option<String>,
+    /// The damage to the archived copy that the last verification could not repair. It is read with the replay results.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive_damage: Option<String>,
 }
 
 impl RecordingView {
@@ -99,6 +102,23 @@ impl RecordingView {
         "role",
         "wish",
     ];
+
+    /// The selector keys of the fields that come from the coordinator: `archive_damage`, and those that
+    /// [`RecordingView::set_replay_results`] sets.
+    pub const RESULT_FIELDS: [&str; 7] = [
+        Self::RESULT,
+        Self::VERIFIED,
+        "unreplayable_reason",
+        "archive_damage",
+        "proved_by",
+        "proved_unix_ms",
+        "proved_seconds",
+    ];
+
+    /// Returns whether `selector` uses one of [`RecordingView::RESULT_FIELDS`].
+    pub fn needs_replay_results(selector: &Selector) -> bool {
+        Self::RESULT_FIELDS.iter().any(|key| selector.is_about(key))
+    }
 
     /// Creates the view from a recording's row and decoded manifest, without replay results.
     ///
@@ -138,24 +158,23 @@ impl RecordingView {
             verified_seconds: None,
             verified: None,
             unreplayable_reason: None,
+            archive_damage: None,
         }
     }
 
-    /// Adds the most recent replay, which the coordinator stores in the note `judged/ID`.
-    pub fn set_last_replay(&mut self, replay: &LastReplay) {
-        self.result = Some(replay.outcome);
-    }
-
-    /// Adds the most recent matching replay, which the coordinator stores in the note `proved/ID`.
-    pub fn set_last_match(&mut self, replay: &LastReplay) {
-        self.verified_by = Some(replay.emulator.clone());
-        self.verified_unix_ms = Some(replay.at_unix_ms);
-        self.verified_seconds = Some(replay.seconds);
-    }
-
-    /// Adds the note `verified/ID`. Call this after [`RecordingView::set_last_match`]: older coordinators write no such
-    /// note, so without one the recording counts as verified if its last match was on its own emulator.
-    pub fn set_verification(&mut self, note: Option<&VerificationNote>) {
+    /// Adds the most recent replay, the most recent matching replay and the verification, which the coordinator stores
+    /// in the notes `judged/ID`, `proved/ID` and `verified/ID`. Older coordinators store no verification, so without
+    /// one the recording counts as verified if its last match was on its own emulator.
+    pub fn set_replay_results(
+        &mut self,
+        last_replay: Option<&LastReplay>,
+        last_match: Option<&LastReplay>,
+        note: Option<&VerificationNote>,
+    ) {
+        self.result = last_replay.map(|replay| replay.outcome);
+        self.verified_by = last_match.map(|replay| replay.emulator.clone());
+        self.verified_unix_ms = last_match.map(|replay| replay.at_unix_ms);
+        self.verified_seconds = last_match.map(|replay| replay.seconds);
         self.verified = Some(match note {
             Some(note) => note.state,
             None if self.verified_by.as_ref() == Some(&self.build) => VerificationState::Yes,
@@ -208,6 +227,7 @@ impl View for RecordingView {
             Self::RESULT => self.result?.to_string(),
             Self::VERIFIED => self.verified?.to_string(),
             "unreplayable_reason" => self.unreplayable_reason.clone()?,
+            "archive_damage" => self.archive_damage.clone()?,
             "proved_by" => self.verified_by.clone()?,
             "proved_unix_ms" => self.verified_unix_ms?.to_string(),
             "proved_seconds" => Value::from(self.verified_seconds?).to_string(),
@@ -327,6 +347,7 @@ mod tests {
             verified_seconds: Some(11.0),
             verified: Some(VerificationState::Unreplayable),
             unreplayable_reason: Some("stall".into()),
+            archive_damage: Some("a pack is missing".into()),
         }
     }
 

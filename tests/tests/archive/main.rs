@@ -4,5 +4,7 @@
 mod backup;
 mod crashes;
 mod lifecycle;
+mod maintenance;
 mod model;
 mod operations;
+mod policies;

@@ -10,7 +10,8 @@
 mod accidents;
 mod commands;
 mod expected;
-mod recordings;
+mod policies;
+pub mod recordings;
 mod world;
 
 use expected::Model;
@@ -35,6 +36,10 @@ enum Step {
     Sweep,
     Compact,
     Backup,
+    /// A policy archives one recording, and then sweeps and compacts the archive.
+    PolicyPush,
+    PolicyExpire,
+    PolicyBackup,
     /// `heddle archive restore` on the cluster's own archive.
     Resync,
     /// `heddle restore` into a scratch cluster.
@@ -64,7 +69,7 @@ use Step::*;
 
 /// Fixed sequences of steps, called episodes. In each, an operator accident precedes the commands that it
 /// could break. Every run includes each episode once.
-const EPISODES: [&[Step]; 10] = [
+const EPISODES: [&[Step]; 12] = [
     &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
     &[Record, Push, Hold, TakeOver, Expire, Sweep],
@@ -75,16 +80,20 @@ const EPISODES: [&[Step]; 10] = [
     &[Record, Push, Backup, LoseObject, LoseObject, Sweep, Compact],
     &[Record, Crash, Push, Push, Crash, Compact, Delete, Crash, Sweep, Crash, Backup],
     &[Record, Push, Compact, TakeOverAndBack, Sweep],
+    &[Record, PolicyPush, CopyCluster, Hold, RollBack, PolicyExpire, Resync],
+    &[AllowDeletes, Record, PolicyPush, PolicyBackup, PolicyExpire, Crash, PolicyBackup],
 ];
 
 /// The individual steps that are chosen at random between the fixed sequences in [`EPISODES`]. A step that is
 /// listed more than once is chosen more often.
-const SINGLE_STEPS: [Step; 28] = [
+const SINGLE_STEPS: [Step; 30] = [
     Record,
     Record,
     Push,
     Push,
-    Push,
+    PolicyPush,
+    PolicyExpire,
+    PolicyBackup,
     Pull,
     Label,
     Label,
@@ -160,6 +169,9 @@ impl Model {
             Sweep => self.clean_up(&["archive", "sweep", "--older-than", "0s"]).await,
             Compact => self.clean_up(&["archive", "compact", "--level", "1"]).await,
             Backup => self.backup().await,
+            PolicyPush => self.push_by_policy().await,
+            PolicyExpire => self.expire_by_policy().await,
+            PolicyBackup => self.backup_by_policy().await,
             Resync => self.restore_archive(&[]).await,
             RestoreBackup => self.restore_backup().await,
             TakeOver => self.take_over().await,

@@ -85,6 +85,12 @@ impl Model {
         let rule = ["archive", "apply", "-l", &selector, "--keep", "1d", "--after", "1000y"];
         let by_hand = ["delete", "recording", &name];
         self.world.heddle(if by_rule { &rule } else { &by_hand }).await;
+        self.check_deletion(index, by_rule).await;
+    }
+
+    /// If a recording is gone from the cluster, checks that it was allowed to go, and updates the model.
+    pub async fn check_deletion(&mut self, index: usize, by_rule: bool) {
+        let name = &self.recordings[index].name;
         if self.world.client.store.get(self.recordings[index].id).await.is_ok() {
             return;
         }

@@ -3,8 +3,9 @@
 use heddle_archive::Bucket;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_proto::policy::Run;
 use heddle_proto::v1;
-use heddle_tests::google::{Crash, Google};
+use heddle_tests::google::{Crash, Google, State};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
 use heddle_tests::{CommandOutput, Embedded, program, run, three_replicas, until};
@@ -108,10 +109,29 @@ impl World {
                 err: text(output.stderr),
             });
         }
-        // Remove the crashed command's deletion lease, instead of waiting 40 s for it to expire.
-        state.objects.retain(|key, bytes| !key.contains("/rounds/") || bytes.starts_with(b"foreign"));
+        remove_deletion_leases(&mut state);
         self.log.push(format!("  {} crashed at request {requests_left}", arguments.join(" ")));
         None
+    }
+
+    /// Sets a policy, waits for its first run, and deletes it. Returns the run, and whether the node lost its access to
+    /// the object store meanwhile.
+    pub async fn run_policy(&mut self, options: &str) -> (Run, bool) {
+        self.google.state().crash =
+            self.crash_after.take().map(|requests_left| Crash { requests_left, process: None });
+        let arguments = Vec::from_iter(["policy", "set", "model"].into_iter().chain(options.split(' ')));
+        self.heddle_without_crash(&arguments).expect(0);
+        let policies = self.client.policies().unwrap();
+        let run =
+            until("the policy's run to end", async || policies.find("model").await.unwrap().runs.pop()).await;
+        policies.delete("model").await.unwrap();
+        let mut state = self.google.state();
+        let has_crashed = state.crash.take().is_some_and(|crash| crash.requests_left == 0);
+        if has_crashed {
+            remove_deletion_leases(&mut state);
+        }
+        self.log.push(format!("  crashed: {has_crashed}; {run:?}"));
+        (run, has_crashed)
     }
 
     pub fn heddle_without_crash(&mut self, arguments: &[&str]) -> CommandOutput {
@@ -157,6 +177,11 @@ impl World {
         }
         (Bucket::open(&format!("file:{}", dir.path().display())).unwrap(), dir)
     }
+}
+
+/// Removes the deletion lease of a crashed process, instead of waiting 40 s for it to expire.
+fn remove_deletion_leases(state: &mut State) {
+    state.objects.retain(|key, bytes| !key.contains("/rounds/") || bytes.starts_with(b"foreign"));
 }
 
 async fn start_cluster(dir: PathBuf, objects: &ObjectStore) -> (LocalCluster, Cluster) {

@@ -1,0 +1,319 @@
+//! Decides when a policy runs and which step comes next. `service/policies.rs` carries the steps out.
+//!
+//! A policy's [`Record`] is stored as the row `policy/NAME` after each change. A step can be repeated safely, and the
+//! id of its batch is derived from the run. A new leader therefore continues a run at its current step.
+
+mod retention;
+
+pub use retention::Retention;
+
+use heddle_archive::location;
+use heddle_proto::archive::Maintenance;
+use heddle_proto::policy::{DELETIONS_ALWAYS_ALLOWED, Policy, Run, RunResult, Step, StepReport};
+use heddle_proto::selector::Selector;
+use heddle_proto::view::{PolicyView, RecordingView};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The key prefix of the rows that hold policies.
+pub const KEY: &str = "policy/";
+/// The maximum number of policies in a cluster.
+pub const POLICIES_MAX: usize = 200;
+/// The state of a policy whose row this release cannot parse.
+pub const UNREADABLE: &str = "unreadable";
+/// The reason why a step waits while the cluster has no node.
+pub const NO_NODE: &str = "no node is running";
+/// The time for which a step waits for a build that none of the running nodes offers.
+const BUILD_WAIT: Duration = Duration::from_secs(60);
+/// The number of ended runs that a policy remembers.
+const RUNS_KEPT: usize = 10;
+/// The delay before a failed run is repeated, if the policy's interval is longer. It doubles with each failure.
+const RETRY_MS: u64 = 5 * 60 * 1000;
+/// The interval of the steps that list the whole archive, while the policy itself does not change the archive.
+const IDLE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
+
+/// The stored state of a policy.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Record {
+    /// The settings.
+    pub policy: Policy,
+    /// The name of the file or tool that manages the policy.
+    pub owner: Option<String>,
+    /// The number of recordings that were due for the archive but not archived, as of the latest run.
+    pub archive_backlog: u64,
+    /// Whether the deletion limit has stopped a run, and nothing has resolved that since.
+    #[serde(default)]
+    pub is_deletion_stopped: bool,
+    /// Whether this record only stands for a row that cannot be parsed. Such a record must not be stored.
+    #[serde(skip)]
+    pub is_unreadable: bool,
+    created_unix_ms: u64,
+    is_paused: bool,
+    /// Whether the settings have changed since the last run started.
+    has_new_settings: bool,
+    last_success_unix_ms: BTreeMap<Step, u64>,
+    /// The steps that must follow a change to the archive, and have not succeeded since.
+    pending: Vec<Step>,
+    /// The confirmed deletions of the run that a user has requested while another was in progress.
+    queued_run: Option<u64>,
+    /// The idempotency keys of the latest requests for a run.
+    request_keys: Vec<String>,
+    current_run: Option<Run>,
+    runs: Vec<Run>,
+}
+
+impl Record {
+    /// Creates the record of a new policy, which is due at once.
+    pub fn new(policy: Policy, now: u64) -> Record {
+        Record { policy, created_unix_ms: now, ..Record::default() }
+    }
+
+    /// Creates the placeholder for a row that cannot be parsed. It has no settings and is never due.
+    pub fn unreadable(name: &str, json: &[u8], now: u64) -> Record {
+        let row: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
+        let policy = Policy { name: name.into(), ..Policy::default() };
+        Record {
+            is_unreadable: true,
+            is_paused: row["is_paused"].as_bool().unwrap_or(false),
+            ..Record::new(policy, row["created_unix_ms"].as_u64().unwrap_or(now))
+        }
+    }
+
+    /// Replaces the settings, and returns whether they differ. If so, cancels the current run and makes the policy due.
+    pub fn set(&mut self, policy: Policy, now: u64) -> bool {
+        if self.is_unreadable {
+            *self = Record { is_paused: self.is_paused, ..Record::new(policy, now) };
+            return true;
+        }
+        if policy == self.policy {
+            return false;
+        }
+        self.cancel_run(now);
+        if policy.backup != self.policy.backup {
+            self.last_success_unix_ms.retain(|step, _| !matches!(step, Step::Backup | Step::VerifyBackup));
+        }
+        self.last_success_unix_ms.retain(|step, _| policy.has_step(*step));
+        (self.policy, self.has_new_settings, self.archive_backlog) = (policy, true, 0);
+        self.is_deletion_stopped = false;
+        true
+    }
+
+    /// Pauses or resumes the policy. Pausing cancels the current run.
+    pub fn set_paused(&mut self, is_paused: bool, now: u64) {
+        if is_paused {
+            self.cancel_run(now);
+        }
+        self.is_paused = is_paused;
+    }
+
+    /// Returns the run that is in progress.
+    pub fn current_run(&self) -> Option<&Run> {
+        self.current_run.as_ref()
+    }
+
+    /// Returns the start time of the next run, or `None` while the policy is running, paused or unreadable.
+    pub fn next_run(&self, now: u64) -> Option<u64> {
+        if self.is_paused || self.is_unreadable || self.current_run.is_some() {
+            return None;
+        }
+        // A run that seems to have started in the future means that the clock was set back.
+        let last =
+            self.runs.last().filter(|last| !self.has_new_settings && last.started_unix_ms <= now + RETRY_MS);
+        let Some(last) = last else { return Some(now) };
+        let regular = last.started_unix_ms.saturating_add(self.policy.every_seconds.saturating_mul(1000));
+        let failures = self.runs.iter().rev().take_while(|run| needs_retry(run)).count();
+        let retry =
+            failures.checked_sub(1).map(|earlier| last.ended_unix_ms.unwrap_or(now) + (RETRY_MS << earlier));
+        Some(retry.map_or(regular, |retry| retry.min(regular)))
+    }
+
+    /// Handles a user's request for a run, unless it repeats an earlier request with the same `key`.
+    pub fn request_run(&mut self, key: Option<&str>, confirmed_deletions: u64, now: u64) {
+        if let Some(key) = key {
+            if self.request_keys.iter().any(|known| known == key) {
+                return;
+            }
+            self.request_keys.insert(0, key.into());
+            self.request_keys.truncate(RUNS_KEPT);
+        }
+        self.start_run(confirmed_deletions, now);
+    }
+
+    /// Starts a run, or queues it if one is in progress. The run may delete `confirmed_deletions` recordings in any case.
+    pub fn start_run(&mut self, confirmed_deletions: u64, now: u64) {
+        if self.current_run.is_some() {
+            self.queued_run = self.queued_run.max(Some(confirmed_deletions));
+            return;
+        }
+        // The start time identifies the run, so it must differ from that of every run that is remembered.
+        let is_unused = |time: &u64| self.runs.iter().all(|run| run.started_unix_ms != *time);
+        let started_unix_ms = (now..).find(is_unused).unwrap_or(now);
+        self.current_run = Some(Run { started_unix_ms, confirmed_deletions, ..Run::default() });
+        self.has_new_settings = false;
+        self.advance(now);
+    }
+
+    /// Records the end of the current step, and moves on to the next step or ends the run.
+    pub fn end_step(&mut self, report: StepReport, now: u64) {
+        let Some(run) = &mut self.current_run else { return };
+        if report.result == RunResult::Ok {
+            self.last_success_unix_ms.insert(report.step, now);
+            self.pending.retain(|step| *step != report.step);
+        }
+        let follow_ups: &[Step] = match report.step {
+            Step::Archive if report.succeeded > 0 => &[Step::SaveResults, Step::Compact],
+            // The count omits the recordings that a previous leader deleted.
+            Step::Delete if report.succeeded > 0 || report.batch.is_some() => &[Step::Sweep],
+            _ => &[],
+        };
+        self.pending.retain(|step| !follow_ups.contains(step));
+        self.pending.extend(follow_ups);
+        if report.step == Step::Archive && report.batch.is_some() {
+            self.archive_backlog = report.failed;
+        }
+        run.steps.push(report);
+        self.advance(now);
+    }
+
+    fn advance(&mut self, now: u64) {
+        let Some(run) = &self.current_run else { return };
+        let next =
+            Step::ALL.into_iter().find(|step| Some(*step) > run.current_step && self.is_due(*step, now));
+        match (next, &mut self.current_run) {
+            (Some(step), Some(run)) => run.current_step = Some(step),
+            _ => self.end_run(RunResult::Ok, now),
+        }
+    }
+
+    fn is_due(&self, step: Step, now: u64) -> bool {
+        let is_older =
+            |ms: u64| self.last_success_unix_ms.get(&step).is_none_or(|last| now.abs_diff(*last) >= ms);
+        self.policy.has_step(step)
+            && match step {
+                // Compaction is the whole purpose of a policy that does not archive.
+                Step::Compact if !self.policy.archives() => true,
+                Step::SaveResults | Step::Sweep | Step::Compact => {
+                    self.pending.contains(&step) || is_older(IDLE_INTERVAL_MS)
+                }
+                Step::VerifyBackup => {
+                    is_older(self.policy.verify_backup_every_seconds.unwrap_or(0).saturating_mul(1000))
+                }
+                _ => true,
+            }
+    }
+
+    fn cancel_run(&mut self, now: u64) {
+        // A confirmation applies only to the settings that the user has reviewed.
+        self.queued_run = None;
+        let Some(run) = &self.current_run else { return };
+        // The interrupted step may already have changed the archive.
+        if matches!(run.current_step, Some(Step::Delete | Step::Archive)) {
+            self.pending = vec![Step::SaveResults, Step::Sweep, Step::Compact];
+        }
+        self.end_run(RunResult::Cancelled, now);
+    }
+
+    fn end_run(&mut self, result: RunResult, now: u64) {
+        let Some(run) = self.current_run.take() else { return };
+        let result = run.steps.iter().map(|report| report.result).fold(result, Ord::max);
+        self.runs.push(Run { ended_unix_ms: Some(now), result: Some(result), current_step: None, ..run });
+        if let Some(confirmed_deletions) = self.queued_run.take() {
+            self.start_run(confirmed_deletions, now);
+        }
+    }
+
+    /// Forgets the oldest runs, and returns the ids of their batches that are no longer of interest. A batch of failed
+    /// replays is not among them, because it has findings.
+    pub fn forget_old_runs(&mut self) -> Vec<String> {
+        let forgotten = self.runs.drain(..self.runs.len().saturating_sub(RUNS_KEPT));
+        let reports = forgotten.flat_map(|run| run.steps);
+        reports.filter(|report| !has_failed_replays(report)).filter_map(|report| report.batch).collect()
+    }
+
+    /// Returns the view that clients and metrics see.
+    pub fn view(&self, now: u64) -> PolicyView {
+        let state = match (&self.current_run, self.is_paused) {
+            _ if self.is_unreadable => UNREADABLE,
+            (Some(_), _) => "running",
+            (None, true) => "paused",
+            (None, false) => "waiting",
+        };
+        PolicyView {
+            policy: self.policy.clone(),
+            state: state.into(),
+            result: if self.is_unreadable {
+                Some(RunResult::Failed)
+            } else {
+                self.runs.last().and_then(|run| run.result)
+            },
+            created_unix_ms: self.created_unix_ms,
+            next_run_unix_ms: self.next_run(now),
+            owner: self.owner.clone(),
+            last_success_unix_ms: self.last_success_unix_ms.clone(),
+            archive_backlog: self.archive_backlog,
+            current_run: self.current_run.clone(),
+            runs: self.runs.clone(),
+        }
+    }
+}
+
+fn has_failed_replays(report: &StepReport) -> bool {
+    report.result == RunResult::Failed && matches!(report.step, Step::Verify | Step::Audit)
+}
+
+/// Returns whether a run should be repeated early. Repeating an audit or a verification would only check other
+/// recordings, and its success would hide the failure.
+fn needs_retry(run: &Run) -> bool {
+    let is_check = |step| matches!(step, Step::Verify | Step::AuditArchive | Step::Audit);
+    run.steps.iter().any(|report| report.result == RunResult::Failed && !is_check(report.step))
+}
+
+/// Returns the number of recordings that a run may delete without a confirmation. After a stop, the policy's share no
+/// longer applies, because new recordings would raise it until it covers the deletions that nobody has confirmed.
+pub fn unconfirmed_limit(policy: &Policy, selected: u64, is_stopped: bool) -> u64 {
+    if is_stopped { DELETIONS_ALWAYS_ALLOWED } else { policy.deletion_limit(selected) }
+}
+
+/// Returns the number of recordings that a run may delete if a user has confirmed `confirmed` deletions. It has a margin
+/// for those that have expired since the user counted, which is at most the policy's limit and at most `confirmed`.
+pub fn confirmed_limit(policy: &Policy, selected: u64, confirmed: u64) -> u64 {
+    confirmed.saturating_add(policy.deletion_limit(selected).min(confirmed))
+}
+
+/// Returns whether `selector` may delete only recordings that have the label `verified`. A term such as `verified=yes`
+/// also matches the built-in field of that name, which a user who deletes by their own label does not expect.
+pub fn needs_verified_label(selector: &Selector) -> bool {
+    let mut terms = selector.terms().iter();
+    terms.any(|term| {
+        term.key() == RecordingView::VERIFIED && !term.is_negative() && term.values() != ["unreplayable"]
+    })
+}
+
+/// Returns the id of a step's batch. It cannot collide with a client's id, because those cannot contain underscores.
+pub fn batch_id(policy: &str, run_started_unix_ms: u64, step: Step) -> String {
+    format!("policy_{policy}_{run_started_unix_ms}_{step}")
+}
+
+/// Returns the reason why a step must not start its batch yet, in which a job fails at once if no node offers its build.
+/// `nodes_running_for` is the part of the step's wait in which the cluster has had a node, or `None` if it has none now.
+///
+/// The wait for a missing build is limited, because a recording whose emulator is gone must not block the others.
+pub fn waiting_reason(nodes_running_for: Option<Duration>, missing_build: Option<&str>) -> Option<String> {
+    let Some(waited) = nodes_running_for else { return Some(NO_NODE.into()) };
+    missing_build.filter(|_| waited < BUILD_WAIT).map(|build| format!("no node offers build {build}"))
+}
+
+/// Returns whether `task` must wait for the running task `other`. A sweep, compaction or backup revokes the lock of any
+/// other one at the same location.
+pub fn must_wait_for(task: &Maintenance, other: &Maintenance) -> bool {
+    use Maintenance::{Backup, Compact, SaveResults, Sweep};
+    match (task, other) {
+        (SaveResults | Sweep | Compact, SaveResults | Sweep | Compact) => true,
+        (Backup { url, .. }, Backup { url: other_url, .. }) => location::is_same(url, other_url),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,175 @@
+//! Tests the schedule and the order of a policy's steps.
+
+use super::*;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn retention() -> Record {
+    let policy = Policy {
+        every_seconds: 3600,
+        archive_after_seconds: Some(10),
+        delete_after_seconds: Some(20),
+        compact: true,
+        ..Policy::default()
+    };
+    Record::new(policy, 0)
+}
+
+/// Performs a whole run, in which the steps in `work` handle one recording and the steps in `failing` fail. Returns the
+/// names of the steps.
+fn run(record: &mut Record, now: u64, work: &[Step], failing: &[Step]) -> String {
+    record.start_run(0, now);
+    let mut steps = vec![];
+    while let Some(step) = record.current_run().and_then(|run| run.current_step) {
+        let result = if failing.contains(&step) { RunResult::Failed } else { RunResult::Ok };
+        let batch = (step != Step::Delete || work.contains(&step)).then(|| batch_id("p", now, step));
+        let succeeded = work.contains(&step).into();
+        record.end_step(StepReport { result, succeeded, batch, ..StepReport::new(step) }, now);
+        // Each step may be the first one of a new leader.
+        *record = serde_json::from_slice(&serde_json::to_vec(record).unwrap()).unwrap();
+        steps.push(step.as_str());
+    }
+    steps.join(" ")
+}
+
+#[test]
+fn lists_the_archive_only_after_a_change_or_once_a_day() {
+    let (mut record, all) = (retention(), "delete archive save-results sweep compact");
+    assert_eq!(run(&mut record, 0, &[], &[]), all);
+    assert_eq!(run(&mut record, HOUR_MS, &[], &[]), "delete archive");
+    assert_eq!(run(&mut record, 2 * HOUR_MS, &[Step::Delete], &[]), "delete archive sweep");
+    let archived = run(&mut record, 3 * HOUR_MS, &[Step::Archive], &[Step::Compact]);
+    assert_eq!(archived, "delete archive save-results compact");
+    assert_eq!(run(&mut record, 4 * HOUR_MS, &[], &[]), "delete archive compact");
+    assert_eq!(run(&mut record, 28 * HOUR_MS, &[], &[]), all);
+}
+
+#[test]
+fn failed_runs_are_retried_with_backoff_up_to_the_interval() {
+    let (mut record, mut now, mut delays) = (retention(), 0, vec![]);
+    for _ in 0..6 {
+        run(&mut record, now, &[], &[Step::Archive]);
+        let next = record.next_run(now).unwrap();
+        delays.push((next - now) / 60_000);
+        now = next;
+    }
+    assert_eq!(delays, [5, 10, 20, 40, 60, 60]);
+    assert_eq!(record.view(now).result, Some(RunResult::Failed));
+}
+
+#[test]
+fn failed_audit_is_not_retried_early_and_keeps_its_batch() {
+    let audit = Some("1%".parse().unwrap());
+    let mut record = Record::new(Policy { every_seconds: 3600, audit, ..Policy::default() }, 0);
+    run(&mut record, 0, &[], &[Step::Audit]);
+    assert_eq!(record.next_run(0), Some(HOUR_MS));
+    for hour in 1..=RUNS_KEPT as u64 {
+        run(&mut record, hour * HOUR_MS, &[], &[]);
+    }
+    assert_eq!(record.forget_old_runs(), ["policy_p_0_audit-archive"]);
+}
+
+#[test]
+fn pausing_or_changing_cancels_the_run() {
+    let mut record = retention();
+    record.start_run(0, 5);
+    assert!(!record.set(record.policy.clone(), 6) && record.current_run().is_some());
+    record.set_paused(true, 7);
+    let view = record.view(7);
+    assert_eq!(
+        (view.state.as_str(), view.result, view.next_run_unix_ms),
+        ("paused", Some(RunResult::Cancelled), None)
+    );
+    record.set_paused(false, 8);
+    assert_eq!(record.next_run(8), Some(5 + HOUR_MS));
+    assert!(record.set(Policy { compact: false, ..record.policy.clone() }, 9));
+    assert_eq!(record.next_run(9), Some(9));
+}
+
+#[test]
+fn requested_run_waits_for_the_current_one_and_starts_once() {
+    let finish = |record: &mut Record| {
+        let ended = record.runs.len();
+        while record.runs.len() == ended {
+            record.end_step(StepReport::new(record.current_run().unwrap().current_step.unwrap()), 1);
+        }
+        record.current_run().map(|run| run.confirmed_deletions)
+    };
+    let mut record = retention();
+    record.start_run(0, 0);
+    record.request_run(Some("a"), 30, 0);
+    assert_eq!(finish(&mut record), Some(30));
+    record.request_run(Some("a"), 30, 1);
+    assert_eq!(finish(&mut record), None);
+
+    record.start_run(0, 2);
+    record.request_run(Some("b"), 30, 2);
+    record.set(Policy { delete_after_seconds: Some(11), ..record.policy.clone() }, 3);
+    record.start_run(0, 3);
+    assert_eq!((record.current_run().unwrap().confirmed_deletions, finish(&mut record)), (0, None));
+}
+
+#[test]
+fn runs_again_after_the_clock_was_set_back() {
+    let mut record = retention();
+    run(&mut record, 1000 * HOUR_MS, &[], &[]);
+    assert_eq!(record.next_run(HOUR_MS), Some(HOUR_MS));
+}
+
+#[test]
+fn steps_that_lock_one_location_exclude_each_other() {
+    let backup = |url: &str, verifies| Maintenance::Backup { url: url.into(), verifies };
+    let (first, sweep) = (backup("s3://backups/a", false), Maintenance::Sweep);
+    assert!(must_wait_for(&Maintenance::Compact, &sweep));
+    assert!(!must_wait_for(&first, &sweep) && !must_wait_for(&Maintenance::CheckLabels, &sweep));
+    assert!(must_wait_for(&first, &backup("s3://backups/a", true)));
+    assert!(!must_wait_for(&first, &backup("s3://backups/b", false)));
+}
+
+#[test]
+fn step_waits_for_any_node_but_only_briefly_for_a_build() {
+    let reason = |seconds: Option<u64>, build| waiting_reason(seconds.map(Duration::from_secs), build);
+    assert_eq!(reason(None, Some("archive")).as_deref(), Some("no node is running"));
+    assert_eq!(reason(Some(59), Some("qemu-1")).as_deref(), Some("no node offers build qemu-1"));
+    assert_eq!((reason(Some(60), Some("qemu-1")), reason(Some(0), None)), (None, None));
+}
+
+#[test]
+fn stopped_deletion_outlasts_growth_but_not_new_settings() {
+    let mut record = Record { is_deletion_stopped: true, ..retention() };
+    let limit = |record: &Record| unconfirmed_limit(&record.policy, 4800, record.is_deletion_stopped);
+    run(&mut record, 0, &[], &[]);
+    record.set(record.policy.clone(), 1);
+    assert_eq!(limit(&record), 10);
+    record.set(Policy { delete_after_seconds: Some(30), ..record.policy.clone() }, 2);
+    assert_eq!(limit(&record), 1200);
+}
+
+#[test]
+fn paused_and_unreadable_policies_keep_recordings() {
+    let mut paused = retention();
+    paused.set_paused(true, 0);
+    let kept = Retention::of(&paused).unwrap();
+    assert_eq!([20_000, 20_001].map(|age_ms| kept.keeps(age_ms)), [true, false]);
+    let unknown = Retention::of(&Record::unreadable("p", b"{", 0)).unwrap();
+    assert!(unknown.keeps(u64::MAX) && unknown.selector.terms().is_empty());
+    assert_eq!(Retention::of(&Record::new(Policy { verify: true, ..Policy::default() }, 0)), None);
+}
+
+#[test]
+fn confirmation_has_a_bounded_margin() {
+    let limits = [0, 1, 1200, u64::MAX].map(|count| confirmed_limit(&Policy::default(), 4000, count));
+    assert_eq!(limits, [0, 2, 2200, u64::MAX]);
+}
+
+#[test]
+fn unreadable_policy_is_listed_but_runs_only_once_it_is_set() {
+    for (json, next_run) in [("{", Some(2)), (r#"{"is_paused": true}"#, None)] {
+        let mut record = Record::unreadable("p", json.as_bytes(), 1);
+        let view = record.view(1);
+        assert_eq!((view.policy.name.as_str(), view.state.as_str()), ("p", UNREADABLE));
+        assert_eq!((view.result, view.next_run_unix_ms), (Some(RunResult::Failed), None));
+        assert!(record.set(retention().policy, 2));
+        assert_eq!((record.view(2).result, record.next_run(2)), (None, next_run));
+    }
+}

@@ -1,0 +1,265 @@
+//! Runs the policies: starts each run when it is due, performs its steps in order, and stores the progress.
+
+mod backup_location;
+mod deletion;
+mod rpc;
+mod selection;
+mod steps;
+
+use super::Coordinator;
+use crate::policies::{KEY, NO_NODE, Record, Retention, batch_id};
+use anyhow::{Context, Result};
+use heddle_coordinator_client::policies::policy_of_batch;
+use heddle_link::clock::unix_ms;
+use heddle_proto::policy::{Policy, RunResult, Step, StepReport};
+use heddle_proto::view::PolicyView;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// The maximum interval between checks whether a policy is due or a batch has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The delay before a step is repeated, after the store or the nodes were unavailable.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of times that a step is tried before it counts as failed.
+const ATTEMPTS: u32 = 30;
+
+/// The policies of the leading coordinator.
+#[derive(Default)]
+pub(super) struct Policies {
+    records: Mutex<BTreeMap<String, Record>>,
+    /// The reasons why steps wait for a node before they start their batches, by batch id.
+    waiting: Mutex<BTreeMap<String, String>>,
+    /// Held while a step checks for a conflicting batch and starts its own.
+    starting: tokio::sync::Mutex<()>,
+}
+
+/// The step that a run is at.
+#[derive(Clone, PartialEq)]
+struct ActiveStep {
+    policy: Policy,
+    run_started_unix_ms: u64,
+    confirmed_deletions: u64,
+    step: Step,
+}
+
+impl ActiveStep {
+    fn of(record: &Record) -> Option<ActiveStep> {
+        let run = record.current_run()?;
+        Some(ActiveStep {
+            policy: record.policy.clone(),
+            run_started_unix_ms: run.started_unix_ms,
+            confirmed_deletions: run.confirmed_deletions,
+            step: run.current_step?,
+        })
+    }
+}
+
+impl Coordinator {
+    /// Loads the stored policies. A policy that this release does not fully understand is listed, but never runs.
+    pub(super) async fn load_policies(&self) -> Result<()> {
+        for row in self.store.meta_scan(KEY).await.context("cannot read the policies")? {
+            let record = parse_record(&row.value).unwrap_or_else(|error| {
+                tracing::error!(key = row.key, "cannot parse a policy, so it will not run: {error:#}");
+                Record::unreadable(&row.key[KEY.len()..], &row.value, unix_ms())
+            });
+            self.policies.records.lock().insert(record.policy.name.clone(), record);
+        }
+        self.cancel_orphaned_batches();
+        Ok(())
+    }
+
+    /// Cancels the batches of runs that have ended. The previous leader may have stopped before it could do that.
+    fn cancel_orphaned_batches(&self) {
+        let current = self.current_policy_batches();
+        let mut orphans: Vec<String> = self.scheduler().batches.keys().cloned().collect();
+        orphans.retain(|id| policy_of_batch(id).is_some() && !current.contains(id));
+        for id in orphans {
+            tracing::info!(batch = id, "cancelling the batch of a policy's run that has ended");
+            // Do not wait for the write, because a coordinator must start even if the store is full.
+            self.apply_and_wake(|scheduler| scheduler.cancel_batch(&id));
+        }
+    }
+
+    /// Returns the batch ids of the steps that are in progress.
+    pub(super) fn current_policy_batches(&self) -> HashSet<String> {
+        let records = self.policies.records.lock();
+        records.values().filter_map(ActiveStep::of).map(|active| active.batch_id()).collect()
+    }
+
+    /// Pauses every policy, and cancels the batches that the policies had started. Call this before any policy runs.
+    pub(super) async fn pause_policies(&self) -> Result<(), Status> {
+        let mut records = self.policies.records.lock().clone();
+        records.retain(|_, record| !record.is_unreadable);
+        for name in records.into_keys() {
+            self.update_policy(&name, |record, now| record.set_paused(true, now)).await?;
+            tracing::warn!(policy = name, "paused a policy because of --pause-policies");
+        }
+        self.cancel_orphaned_batches();
+        Ok(())
+    }
+
+    /// Returns all policies, ordered by name.
+    pub(super) fn policy_views(&self) -> Vec<PolicyView> {
+        let mut views: Vec<PolicyView> =
+            self.policies.records.lock().values().map(|record| record.view(unix_ms())).collect();
+        for view in &mut views {
+            if let Some(run) = &mut view.current_run
+                && let Some(step) = run.current_step
+            {
+                run.waiting_reason =
+                    self.explain_wait(&batch_id(&view.policy.name, run.started_unix_ms, step));
+            }
+        }
+        views
+    }
+
+    /// Returns the reason why a step's batch waits for a node, either before it has started or afterwards.
+    fn explain_wait(&self, batch: &str) -> Option<String> {
+        let before_start = self.policies.waiting.lock().get(batch).cloned();
+        let scheduler = self.scheduler();
+        let is_stalled = scheduler.slots() == 0 && scheduler.batches.contains_key(batch);
+        before_start.or_else(|| is_stalled.then(|| NO_NODE.into()))
+    }
+
+    /// Starts runs and performs their steps until this coordinator stops. Each policy has at most one task at a time.
+    pub(super) async fn run_policies(self) {
+        let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
+        let mut written = self.commits.subscribe();
+        while self.stopping.borrow().is_none() {
+            wait_for_change(&mut written).await;
+            tasks.retain(|_, task| !task.is_finished());
+            let now = unix_ms();
+            for (name, record) in self.policies.records.lock().iter() {
+                let is_due = record.next_run(now).is_some_and(|next| next <= now);
+                if (is_due || record.current_run().is_some()) && !tasks.contains_key(name) {
+                    tasks.insert(name.clone(), tokio::spawn(self.clone().run_policy(name.clone())));
+                }
+            }
+        }
+    }
+
+    async fn run_policy(self, name: String) {
+        let start_if_due = |record: &mut Record, now| {
+            if record.next_run(now).is_some_and(|next| next <= now) {
+                record.start_run(0, now);
+            }
+        };
+        // An error means that the policy is gone or that the store accepts no writes. The caller tries again.
+        let mut stored = self.update_policy(&name, start_if_due).await;
+        while let (Ok(_), Some(active)) = (&stored, self.active_step(&name)) {
+            let report = self.perform_with_retries(&active).await;
+            if self.stopping.borrow().is_some() {
+                // The next leader continues the step.
+                return;
+            }
+            if let Some(error) = report.error.as_ref().filter(|_| report.result >= RunResult::Failed) {
+                tracing::warn!(policy = name, step = %active.step, error, "a policy's step did not succeed");
+            }
+            let end_step = |record: &mut Record, now| {
+                if ActiveStep::of(record).as_ref() == Some(&active) {
+                    record.end_step(report, now);
+                }
+            };
+            stored = self.update_policy(&name, end_step).await;
+        }
+    }
+
+    async fn perform_with_retries(&self, active: &ActiveStep) -> StepReport {
+        let mut attempts = 0;
+        loop {
+            let status = match self.perform(active).await {
+                Ok(report) => return report,
+                Err(status) => status,
+            };
+            // Nodes have one lease period to register with a new leader.
+            attempts += u32::from(!self.is_starting_up());
+            if status.code() != Code::Unavailable || attempts >= ATTEMPTS || !self.is_active(active) {
+                let error = Some(status.message().into());
+                return StepReport { result: RunResult::Failed, error, ..StepReport::new(active.step) };
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns whether the deletion limit has stopped a stored policy that has exactly these settings.
+    fn is_deletion_stopped(&self, policy: &Policy) -> bool {
+        let records = self.policies.records.lock();
+        records.get(&policy.name).is_some_and(|record| record.is_deletion_stopped && record.policy == *policy)
+    }
+
+    fn stored_policies(&self) -> Vec<Record> {
+        self.policies.records.lock().values().cloned().collect()
+    }
+
+    /// Returns the retentions of all stored policies except the one with this name.
+    fn other_retentions(&self, name: &str) -> Vec<Retention> {
+        let records = self.policies.records.lock();
+        records.values().filter(|record| record.policy.name != name).filter_map(Retention::of).collect()
+    }
+
+    fn active_step(&self, name: &str) -> Option<ActiveStep> {
+        self.policies.records.lock().get(name).and_then(ActiveStep::of)
+    }
+
+    /// Returns whether the step should continue: this coordinator still leads, and no user has ended the run.
+    fn is_active(&self, active: &ActiveStep) -> bool {
+        self.stopping.borrow().is_none() && self.active_step(&active.policy.name).as_ref() == Some(active)
+    }
+
+    /// Changes a policy, waits until the change is durable, and returns the policy's new view.
+    async fn update_policy(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut Record, u64),
+    ) -> Result<PolicyView, Status> {
+        self.commits.can_write()?;
+        let (view, old_batches, group) = {
+            let (mut records, now) = (self.policies.records.lock(), unix_ms());
+            let record = records.get_mut(name).ok_or_else(|| not_found(name))?;
+            if record.is_unreadable {
+                return Err(unreadable(name));
+            }
+            change(record, now);
+            let old_batches = record.forget_old_runs();
+            (record.view(now), old_batches, self.store_policy(record))
+        };
+        self.commits.written(group).await?;
+        for id in old_batches {
+            if let Err(status) = self.delete_batch(&id).await {
+                tracing::debug!(batch = id, error = status.message(), "cannot delete a policy's old batch");
+            }
+        }
+        Ok(view)
+    }
+
+    /// Queues a policy's row and returns its commit group. Call this while the records are locked, so that rows are
+    /// written in the order of the changes.
+    fn store_policy(&self, record: &Record) -> u64 {
+        let json = serde_json::to_vec(record).expect("cannot encode a policy as JSON");
+        self.commits.add_encoded([(format!("{KEY}{}", record.policy.name), json)].into_iter())
+    }
+}
+
+/// Waits until the coordinator has written to the store, but at most for [`POLL_INTERVAL`].
+async fn wait_for_change(written: &mut tokio::sync::watch::Receiver<u64>) {
+    let _timed_out = tokio::time::timeout(POLL_INTERVAL, written.changed()).await;
+}
+
+fn parse_record(json: &[u8]) -> Result<Record> {
+    let value: serde_json::Value = serde_json::from_slice(json)?;
+    Policy::from_json(value["policy"].to_string().as_bytes())?;
+    Ok(serde_json::from_slice(json)?)
+}
+
+fn not_found(name: &str) -> Status {
+    Status::not_found(format!("no policy {name:?}; run `heddle get policies` to list them"))
+}
+
+fn unreadable(name: &str) -> Status {
+    Status::failed_precondition(format!(
+        "cannot parse the stored policy {name:?}, which a newer release may have written; upgrade the coordinator, \
+         replace the policy with `heddle policy set`, or run `heddle policy delete {name}`"
+    ))
+}

@@ -1,0 +1,270 @@
+//! Performs one step of a policy's run: plans its batch, waits for the batch, and summarizes the results.
+
+use super::{ActiveStep, POLL_INTERVAL, wait_for_change};
+use crate::policies::{batch_id, must_wait_for, waiting_reason};
+use crate::service::Coordinator;
+use crate::service::build_finder::waiting_builds;
+use crate::service::notes::row_key;
+use crate::work::batch::{Batch, JOBS_MAX};
+use crate::work::job::Job;
+use heddle_coordinator_client::policies::policy_of_batch;
+use heddle_coordinator_client::{Entry, JobSpec, Recording, Work, batch_messages};
+use heddle_proto::RecordingId;
+use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt, Maintenance};
+use heddle_proto::policy::{RunResult, Step, StepReport};
+use heddle_proto::report::JobResult;
+use heddle_proto::wire::{BatchState, JobOutcome};
+use std::collections::{BTreeSet, HashSet};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+/// The user to whom the batches of policies belong.
+const USER: &str = "policy";
+/// The maximum number of characters of an error that a policy's row keeps.
+const ERROR_CHARS_MAX: usize = 1000;
+
+/// The operation and the entries of a step's batch.
+pub(super) struct StepBatch(JobSpec, Vec<Entry>);
+
+impl StepBatch {
+    fn replay(recordings: &[Recording]) -> StepBatch {
+        let entries = recordings.iter().map(|recording| Entry::new(recording, None));
+        StepBatch(JobSpec::Replay { spans: 0 }, entries.collect())
+    }
+
+    fn archive(step: ArchiveStep, recordings: &[Recording]) -> StepBatch {
+        StepBatch(JobSpec::Archive(step), recordings.iter().map(Entry::for_archive).collect())
+    }
+
+    pub(super) fn maintenance(
+        task: Maintenance,
+        recordings: impl IntoIterator<Item = RecordingId>,
+    ) -> StepBatch {
+        StepBatch(JobSpec::Maintenance(task), recordings.into_iter().map(Entry::for_maintenance).collect())
+    }
+}
+
+impl ActiveStep {
+    pub(super) fn batch_id(&self) -> String {
+        batch_id(&self.policy.name, self.run_started_unix_ms, self.step)
+    }
+}
+
+impl Coordinator {
+    /// Performs a step, or continues it if its batch exists. The error `Unavailable` means that it should be repeated.
+    pub(super) async fn perform(&self, active: &ActiveStep) -> Result<StepReport, Status> {
+        let unreadable = match active.step {
+            Step::Verify | Step::Audit | Step::Delete | Step::Archive => {
+                self.unreadable_recordings(&active.policy).await?
+            }
+            _ => vec![],
+        };
+        let mut report = self.perform_on_readable(active).await?;
+        if matches!(report.result, RunResult::Ok | RunResult::Failed) {
+            for error in unreadable {
+                report.add_failure(error.chars().take(ERROR_CHARS_MAX).collect());
+            }
+        }
+        Ok(report)
+    }
+
+    async fn perform_on_readable(&self, active: &ActiveStep) -> Result<StepReport, Status> {
+        if active.step == Step::Delete {
+            return self.delete_expired(active).await;
+        }
+        if !self.has_batch(active).await? {
+            let batch = self.plan_step(active).await?;
+            if !self.start_step_batch(active, batch).await? {
+                return Ok(StepReport::new(active.step));
+            }
+        }
+        Ok(self.wait_for_step_batch(active).await?.0)
+    }
+
+    pub(super) async fn has_batch(&self, active: &ActiveStep) -> Result<bool, Status> {
+        // An earlier attempt may have queued the batch's rows.
+        self.read_durable(|_| ()).await?;
+        Ok(self.batch_row(&active.batch_id()).await?.is_some())
+    }
+
+    async fn plan_step(&self, active: &ActiveStep) -> Result<StepBatch, Status> {
+        let policy = &active.policy;
+        let once = |task| StepBatch::maintenance(task, [RecordingId::default()]);
+        let backup =
+            |verifies| Maintenance::Backup { url: policy.backup.clone().unwrap_or_default(), verifies };
+        Ok(match active.step {
+            Step::Verify => {
+                let unverified =
+                    self.select(policy).await?.into_iter().filter(|selected| selected.is_unverified());
+                StepBatch::replay(&Vec::from_iter(unverified.map(|selected| selected.recording)))
+            }
+            Step::AuditArchive => {
+                let mut sample = self.record_audit_sample(active).await?;
+                sample.retain(|recording| recording.row.archived.is_some());
+                StepBatch::archive(ArchiveStep::Verify, &sample)
+            }
+            Step::Audit => StepBatch::replay(&self.record_audit_sample(active).await?),
+            Step::Archive => {
+                let selected =
+                    self.select(policy).await?.into_iter().map(|selected| selected.recording).collect();
+                let due = self.choose_for_archive(policy, selected).await?;
+                self.update_policy(&policy.name, |record, _| record.archive_backlog = due.len() as u64)
+                    .await?;
+                StepBatch::archive(ArchiveStep::Push { keeps_here: false }, &due)
+            }
+            Step::Sweep if self.archive_settings().await?.is_none() => {
+                StepBatch::maintenance(Maintenance::Sweep, [])
+            }
+            Step::Sweep => once(Maintenance::Sweep),
+            Step::SaveResults => once(Maintenance::SaveResults),
+            Step::Compact => once(Maintenance::Compact),
+            Step::Backup | Step::VerifyBackup => {
+                // The archive may have moved since the policy was set.
+                self.check_backup_location(policy, &self.stored_policies()).await?;
+                once(backup(active.step == Step::VerifyBackup))
+            }
+            Step::Delete => unreachable!("`perform` handles deletion"),
+        })
+    }
+
+    /// Chooses the run's audit sample and stores the choice, so that both audit steps get the same sample.
+    async fn record_audit_sample(&self, active: &ActiveStep) -> Result<Vec<Recording>, Status> {
+        let (selected, at_unix_ms) = (self.select(&active.policy).await?, active.run_started_unix_ms);
+        let sample = self.choose_for_audit(&active.policy, &selected, at_unix_ms).await?;
+        let rows = sample.iter().map(Recording::id).map(|recording| {
+            let note = serde_json::to_vec(&AuditAttempt { recording, at_unix_ms });
+            (row_key(&format!("{AUDITED_NOTES}{recording}")), note.expect("cannot encode an audit as JSON"))
+        });
+        let group = self.commits.add_encoded(rows);
+        self.commits.written(group).await.map(|()| sample)
+    }
+
+    /// Starts a step's batch as soon as nodes can run it and no conflicting batch runs. Returns false if the batch would
+    /// be empty, or if the run has ended.
+    pub(super) async fn start_step_batch(
+        &self,
+        active: &ActiveStep,
+        batch: StepBatch,
+    ) -> Result<bool, Status> {
+        let StepBatch(spec, mut entries) = batch;
+        if entries.is_empty() {
+            return Ok(false);
+        }
+        // The next run handles the rest.
+        entries.truncate(JOBS_MAX);
+        let work = Work { user: USER.into(), priority: active.policy.priority, ..Work::new(spec) };
+        let mut plan = work.batch_plan(format!("policy {}: {}", active.policy.name, active.step));
+        plan.id = active.batch_id();
+        let messages = batch_messages(&plan, entries);
+        // `start_batch` reports an invalid batch.
+        let builds = Batch::new(&messages, 0).map(|batch| waiting_builds(&batch)).unwrap_or_default();
+        while self.wait_for_nodes(active, &builds).await {
+            let starting = self.policies.starting.lock().await;
+            if !self.has_conflicting_batch(&work.spec) {
+                return self.start_batch(messages, Default::default()).await.map(|()| true);
+            }
+            drop(starting);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    /// Waits until a step has no [`waiting_reason`]. Returns false if the run has ended.
+    async fn wait_for_nodes(&self, active: &ActiveStep, builds: &BTreeSet<String>) -> bool {
+        let (id, mut nodes_since) = (active.batch_id(), None::<Instant>);
+        while self.is_active(active) {
+            let reason = {
+                let scheduler = self.scheduler();
+                nodes_since = scheduler.has_nodes().then(|| nodes_since.unwrap_or_else(Instant::now));
+                let missing =
+                    builds.iter().map(String::as_str).find(|build| !scheduler.is_offered(&[*build]));
+                waiting_reason(nodes_since.as_ref().map(Instant::elapsed), missing)
+            };
+            let Some(reason) = reason else { break };
+            self.policies.waiting.lock().insert(id.clone(), reason);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.policies.waiting.lock().remove(&id);
+        self.is_active(active)
+    }
+
+    fn has_conflicting_batch(&self, spec: &JobSpec) -> bool {
+        let JobSpec::Maintenance(task) = spec else { return false };
+        let running: Vec<Maintenance> = {
+            let scheduler = self.scheduler();
+            let batches = scheduler.batches.iter().filter(|(id, _)| policy_of_batch(id).is_some());
+            batches.filter_map(|(_, batch)| serde_json::from_slice(&batch.plan().guest).ok()).collect()
+        };
+        // Comparing locations may access the file system, so the scheduler must not be locked.
+        running.iter().any(|other| must_wait_for(task, other))
+    }
+
+    /// Waits until a step's batch has ended, and cancels it if the run ends first. Returns the report, and the
+    /// recordings whose jobs succeeded.
+    pub(super) async fn wait_for_step_batch(
+        &self,
+        active: &ActiveStep,
+    ) -> Result<(StepReport, HashSet<RecordingId>), Status> {
+        let (id, mut written) = (active.batch_id(), self.commits.subscribe());
+        let mut is_cancelled = false;
+        while self.scheduler().batches.contains_key(&id) {
+            if let Some(reason) = self.stopping.borrow().clone() {
+                return Err(Status::unavailable(reason));
+            }
+            if !is_cancelled && !self.is_active(active) {
+                self.change(|scheduler| scheduler.cancel_batch(&id)).await?;
+                is_cancelled = true;
+            }
+            wait_for_change(&mut written).await;
+        }
+        self.read_durable(|_| ()).await?;
+        let row = self.batch_row(&id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
+        let (mut succeeded, mut failed, mut next_row) = (HashSet::new(), vec![], 0);
+        loop {
+            let rows = self.stored_results(&id, next_row).await?;
+            let Some((last, _)) = rows.last() else { break };
+            next_row = last + 1;
+            for job in rows.into_iter().flat_map(|(_, jobs)| jobs).flatten() {
+                match job.outcome == JobOutcome::Match {
+                    true => drop(succeeded.insert(job.recording)),
+                    false => failed.push((describe_failure(&job), job.recording)),
+                }
+            }
+        }
+        let mut report =
+            StepReport { batch: Some(id), succeeded: succeeded.len() as u64, ..StepReport::new(active.step) };
+        if row.state == BatchState::Cancelled {
+            (report.result, report.failed) = (RunResult::Cancelled, u64::from(row.jobs) - report.succeeded);
+            return Ok((report, succeeded));
+        }
+        let (of_cluster, failed): (Vec<_>, _) =
+            failed.into_iter().partition(|(_, id)| *id == RecordingId::default());
+        of_cluster.into_iter().for_each(|(error, _)| report.add_failure(error));
+        let failed: Vec<((String, RecordingId), RecordingId)> =
+            failed.into_iter().map(|(error, id)| ((error, id), id)).collect();
+        self.read_recordings_or_errors(failed, |(error, id), recording| {
+            match recording {
+                Ok((_, manifest)) => {
+                    report.add_failure(format!("{} ({}): {error}", manifest.name, id.short()))
+                }
+                // A job for a recording that a user has deleted in the meantime is not a failure.
+                Err(status) if status.code() == Code::NotFound => {}
+                Err(status) => {
+                    report.add_failure(format!("cannot read recording {}: {}", id.short(), status.message()))
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        Ok((report, succeeded))
+    }
+}
+
+fn describe_failure(job: &Job) -> String {
+    let text = match (&job.result, &job.judgement) {
+        (JobResult::Failed { error, .. }, _) => error.clone(),
+        (_, Some(judgement)) => judgement.to_string(),
+        _ => job.outcome.clone(),
+    };
+    text.chars().take(ERROR_CHARS_MAX).collect()
+}

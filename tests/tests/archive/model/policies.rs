@@ -1,0 +1,52 @@
+//! The policies of the model test. Each runs once, and gives the same guarantees as the command that it replaces.
+
+use super::expected::Model;
+use super::world::BACKUP_URL;
+use heddle_proto::policy::{Run, RunResult, Step, StepReport};
+
+fn report(run: &Run, step: Step) -> &StepReport {
+    run.steps.iter().find(|report| report.step == step).unwrap()
+}
+
+impl Model {
+    pub async fn push_by_policy(&mut self) {
+        let Some((index, name)) = self.choose() else { return };
+        let (run, has_crashed) =
+            self.world.run_policy(&format!("-l name={name} --archive-after 1d --compact")).await;
+        let report = report(&run, Step::Archive);
+        assert!(
+            report.result == RunResult::Ok || has_crashed || !self.is_healthy(index),
+            "{name} was not archived"
+        );
+        if report.succeeded > 0 {
+            self.in_archive.insert(index);
+            self.held_in_archive.extend(self.held_in_cluster.get(&index));
+        }
+    }
+
+    pub async fn expire_by_policy(&mut self) {
+        let Some((index, name)) = self.choose() else { return };
+        let (run, has_crashed) = self.world.run_policy(&format!("-l name={name} --delete-after 1d")).await;
+        let StepReport { result, error, .. } = report(&run, Step::Delete);
+        // `archive restore` does not bring back a hold that only the backup has.
+        let is_held =
+            error.as_ref().is_some_and(|error| error.contains(&format!("{BACKUP_URL} has a legal hold")));
+        assert!(
+            *result == RunResult::Ok || is_held || has_crashed || !self.is_healthy(index),
+            "{name} did not expire"
+        );
+        self.check_deletion(index, true).await;
+    }
+
+    pub async fn backup_by_policy(&mut self) {
+        // A policy never takes over a backup, so an operator has to do that first.
+        if self.needs_backup_takeover {
+            return self.backup().await;
+        }
+        let (run, has_crashed) = self.world.run_policy(&format!("--backup {BACKUP_URL}")).await;
+        let is_promised =
+            |index: &usize| run.result == Some(RunResult::Ok) || (!has_crashed && self.is_healthy(*index));
+        let promised: Vec<usize> = self.in_cluster.iter().copied().filter(is_promised).collect();
+        self.in_backup.extend(promised);
+    }
+}
