@@ -18,6 +18,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends qemu-system-x86
 COPY --from=build /out /
 COPY --from=build --chown=65532:65532 /data /var/lib/heddle
 USER 65532:65532
+ENV HOME=/tmp
 ENTRYPOINT ["/usr/bin/heddle"]
 
 FROM scratch

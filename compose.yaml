@@ -31,7 +31,7 @@ services:
     ports: ["127.0.0.1:7400:7400"]
   node:
     <<: *component
-    command: [serve, node, --name=node, --slots=2, "--listen=0.0.0.0:7402", "--coordinator=http://coordinator:7400", "--replica=http://store-0:7401", "--replica=http://store-1:7401", "--replica=http://store-2:7401"]
+    command: [serve, node, --name=node, --slots=2, "--listen=0.0.0.0:7402", "--advertise=http://node:7402", "--coordinator=http://coordinator:7400", "--replica=http://store-0:7401", "--replica=http://store-1:7401", "--replica=http://store-2:7401"]
   heddle:
     <<: *component
     profiles: [commands]

@@ -1,3 +1,9 @@
+{{/*
+`helm upgrade --reuse-values` renders these templates with the values.yaml of the installed chart. A value that
+release 0.5.0 lacks may therefore be missing, and so may its parent. Write `(.Values.parent).key`, and repeat any
+default that is not empty. tests/chart checks this.
+*/}}
+
 {{- define "heddle.name" -}}
 {{- if contains .Chart.Name .Release.Name }}{{ .Release.Name | trunc 40 | trimSuffix "-" }}{{ else }}{{ printf "%s-%s" .Release.Name .Chart.Name | trunc 40 | trimSuffix "-" }}{{ end }}
 {{- end }}
@@ -14,8 +20,37 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{- define "heddle.tag" -}}
+{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
 {{- define "heddle.image" -}}
-{{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{ printf "%s:%s" .Values.image.repository (include "heddle.tag" .) }}
+{{- end }}
+
+{{/* "true" if image.tag names release 0.4 or 0.5, which have no policies, no forwarding and no /availablez. */}}
+{{- define "heddle.isOldImage" -}}
+{{ if regexMatch `^v?0\.[45]\.[0-9]+($|[-@])` (include "heddle.tag" .) }}true{{ end }}
+{{- end }}
+
+{{/* The nodes' image. It follows image.tag if it has no tag, or the tag of an older Heddle release. */}}
+{{- define "heddle.nodeImage" -}}
+{{- $image := .Values.node.image | default (include "heddle.image" .) -}}
+{{- $tag := include "heddle.tag" . | splitList "@" | first -}}
+{{- $own := regexFind `:[^:/]+$` $image | trimPrefix ":" -}}
+{{- $pattern := `^v?(0|[1-9][0-9]*)\.(0|[1-9][0-9]*)\.(0|[1-9][0-9]*)` -}}
+{{- $ownRelease := regexFind $pattern $own -}}
+{{- $release := regexFind $pattern $tag -}}
+{{- if or (not .Values.node.image) (contains "@" $image) -}}
+{{ $image }}
+{{- else if not $own -}}
+{{ $image }}:{{ $tag }}
+{{- else if and $ownRelease (semverCompare (printf ">=0.4.0, <%s" ($release | default .Chart.AppVersion)) $ownRelease) -}}
+{{- $variant := trimPrefix $ownRelease $own -}}
+{{ trimSuffix $own $image }}{{ if $variant }}{{ $release | default $tag }}{{ $variant }}{{ else }}{{ $tag }}{{ end }}
+{{- else -}}
+{{ $image }}
+{{- end }}
 {{- end }}
 
 {{- define "heddle.scheme" -}}
@@ -24,6 +59,47 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 
 {{- define "heddle.secret" -}}
 {{ if eq .Values.tls.mode "secret" }}{{ required "tls.existingSecret must be set when tls.mode is secret" .Values.tls.existingSecret }}{{ else }}{{ include "heddle.name" . }}-tls{{ end }}
+{{- end }}
+
+{{- define "heddle.coordinator" -}}
+{{ include "heddle.scheme" . }}://{{ include "heddle.name" . }}-coordinator:7400
+{{- end }}
+
+{{- define "heddle.appProtocol" -}}
+{{ if eq .Values.tls.mode "none" }}kubernetes.io/h2c{{ else }}https{{ end }}
+{{- end }}
+
+{{/* The kind of the external address, or nothing if the cluster is not published. */}}
+{{- define "heddle.external" -}}
+{{ with (.Values.external).type }}{{ if ne . "None" }}{{ . }}{{ end }}{{ end }}
+{{- end }}
+
+{{/*
+"true" if the components serve /metrics without authentication although they use TLS. The metrics share their port with
+the API, so an external address would publish them.
+*/}}
+{{- define "heddle.hasOpenMetrics" -}}
+{{ if and .Values.tls.openMetrics (or (not (include "heddle.external" .)) .Values.external.allowOpenMetrics) }}true{{ end }}
+{{- end }}
+
+{{/* The user's additions to the certificate, as YAML with the lists `names` and `addresses`. */}}
+{{- define "heddle.extraHosts" -}}
+{{- $names := list -}}{{- $addresses := list -}}
+{{- range append (.Values.tls.extraHosts | default list) (.Values.external).host | compact | uniq | sortAlpha -}}
+{{- if regexMatch `^[0-9.]+$|:` . }}{{ $addresses = append $addresses . }}{{ else }}{{ $names = append $names . }}{{ end -}}
+{{- end -}}
+{{ toYaml (dict "names" $names "addresses" $addresses) }}
+{{- end }}
+
+{{/* The policies, including the backup, as a YAML list. */}}
+{{- define "heddle.policies" -}}
+{{- $policies := .Values.policies | default list -}}
+{{- if (.Values.backup).url -}}
+{{- $backup := dict "name" "backup" "backup" .Values.backup.url "every" (.Values.backup.every | default "1d") -}}
+{{- with dig "verifyEvery" "30d" .Values.backup }}{{ $_ := set $backup "verifyBackupEvery" . }}{{ end -}}
+{{- $policies = append $policies $backup -}}
+{{- end -}}
+{{ toYaml $policies }}
 {{- end }}
 
 {{/* The DNS names of the components, as a YAML list. */}}
@@ -43,86 +119,5 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- $root := . -}}
 {{- range $i := until (int .Values.store.founders) }}
 - --replica={{ include "heddle.scheme" $root }}://{{ include "heddle.name" $root }}-store-{{ $i }}.{{ include "heddle.name" $root }}-store:7401
-{{- end }}
-{{- end }}
-
-{{- define "heddle.environment" -}}
-- name: POD_NAME
-  valueFrom: {fieldRef: {fieldPath: metadata.name}}
-{{- if ne .Values.tls.mode "none" }}
-- {name: HEDDLE_TLS, value: /etc/heddle/tls}
-{{- if .Values.tls.requireRoles }}
-- {name: HEDDLE_REQUIRE_ROLES, value: "true"}
-{{- end }}
-{{- if .Values.tls.openMetrics }}
-- {name: HEDDLE_OPEN_METRICS, value: "true"}
-{{- end }}
-{{- end }}
-{{- if .Values.audit }}
-- {name: HEDDLE_AUDIT, value: "-"}
-{{- end }}
-{{- if .Values.otlp.endpoint }}
-- {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ .Values.otlp.endpoint | quote }}}
-- {name: OTEL_RESOURCE_ATTRIBUTES, value: "k8s.namespace.name={{ .Release.Namespace }},k8s.pod.name=$(POD_NAME)"}
-{{- end }}
-{{- end }}
-
-{{- define "heddle.mounts" -}}
-- {name: tmp, mountPath: /tmp}
-{{- if ne .Values.tls.mode "none" }}
-- {name: tls, mountPath: /etc/heddle/tls, readOnly: true}
-{{- end }}
-{{- end }}
-
-{{- define "heddle.volumes" -}}
-- {name: tmp, emptyDir: {}}
-{{- if ne .Values.tls.mode "none" }}
-- name: tls
-  projected:
-    defaultMode: 0440
-    sources:
-      - secret:
-          name: {{ include "heddle.secret" . }}
-          items:
-            - {key: ca.crt, path: ca.pem}
-            - {key: tls.crt, path: cert.pem}
-            - {key: tls.key, path: key.pem}
-      {{- with .Values.tls.accessSecret }}
-      # Optional files: crl.pem, tokens, issuers.json and the issuers' keys.
-      - secret: {name: {{ . }}}
-      {{- end }}
-{{- end }}
-{{- end }}
-
-{{- define "heddle.probes" -}}
-{{- $scheme := include "heddle.scheme" . | upper -}}
-startupProbe:
-  httpGet: {path: /healthz, port: heddle, scheme: {{ $scheme }}}
-  periodSeconds: 2
-  failureThreshold: 300
-livenessProbe:
-  httpGet: {path: /healthz, port: heddle, scheme: {{ $scheme }}}
-  periodSeconds: 10
-  timeoutSeconds: 5
-readinessProbe:
-  httpGet: {path: /readyz, port: heddle, scheme: {{ $scheme }}}
-  periodSeconds: 5
-  timeoutSeconds: 3
-{{- end }}
-
-{{/* Settings shared by all pods. The argument is a list of the root context and the component's values. */}}
-{{- define "heddle.pod" -}}
-{{- $root := index . 0 -}}{{- $part := index . 1 -}}
-serviceAccountName: {{ include "heddle.name" $root }}
-automountServiceAccountToken: false
-securityContext: {{ toYaml $root.Values.podSecurityContext | nindent 2 }}
-{{- with $root.Values.imagePullSecrets }}
-imagePullSecrets: {{ toYaml . | nindent 2 }}
-{{- end }}
-{{- with $part.nodeSelector }}
-nodeSelector: {{ toYaml . | nindent 2 }}
-{{- end }}
-{{- with $part.tolerations }}
-tolerations: {{ toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}

@@ -8,27 +8,63 @@ metadata:
   annotations: {{ toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false
-{{- if and .Values.tls.requireRoles (has .Values.tls.mode (list "helm" "none")) }}
-{{- fail "tls.requireRoles needs certificates with roles; set tls.mode to certManager or secret" }}
+{{- if include "heddle.hasWorkloadIdentity" . }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-object-store
+  labels: {{ include "heddle.labels" . | nindent 4 }}
+  {{- with merge dict (.Values.objectStore.workloadIdentity.annotations | default dict) (.Values.serviceAccount.annotations | default dict) }}
+  annotations: {{ toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
 {{- end }}
+{{- if or .Values.tls.issuers .Values.tls.issuerKeys }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-issuers
+  labels: {{ include "heddle.labels" . | nindent 4 }}
+data:
+  {{- with .Values.tls.issuers }}
+  issuers.json: {{ toJson . | quote }}
+  {{- end }}
+  {{- range $file, $keys := .Values.tls.issuerKeys }}
+  {{ quote $file }}: {{ kindIs "string" $keys | ternary $keys (toJson $keys) | quote }}
+  {{- end }}
+{{- end }}
+{{- $extra := include "heddle.extraHosts" . | fromYaml }}
+{{- $hosts := concat (include "heddle.hosts" . | fromYamlArray) $extra.names | uniq }}
+{{- $addresses := prepend $extra.addresses "127.0.0.1" | uniq }}
 {{- if eq .Values.tls.mode "helm" }}
 {{- $secret := include "heddle.secret" . }}
 {{- $known := lookup "v1" "Secret" .Release.Namespace $secret }}
+{{- $extraHosts := concat $extra.names $extra.addresses | join "," }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $secret }}
   labels: {{ include "heddle.labels" . | nindent 4 }}
-  annotations: {"helm.sh/resource-policy": keep}
+  annotations:
+    helm.sh/resource-policy: keep
+    # A template cannot parse a certificate, so this annotation tells an upgrade whether it must issue a new one.
+    heddle/extra-hosts: {{ quote $extraHosts }}
 type: kubernetes.io/tls
 data:
-  {{- if $known }}
+  {{- if and $known (eq (dig "metadata" "annotations" "heddle/extra-hosts" "" $known) $extraHosts) }}
   {{- toYaml $known.data | nindent 2 }}
   {{- else }}
-  {{- $authority := genCA (printf "%s authority" $name) (int .Values.tls.days) }}
-  {{- $hosts := include "heddle.hosts" . | fromYamlArray }}
-  {{- $certificate := genSignedCert "heddle part" (list "127.0.0.1") $hosts (int .Values.tls.days) $authority }}
+  {{- $authority := "" }}
+  {{- if $known }}
+  {{- $key := required (printf "cannot add hosts to the certificate, because the Secret %s has no ca.key" $secret) (get $known.data "ca.key") }}
+  {{- $authority = buildCustomCert (get $known.data "ca.crt") $key }}
+  {{- else }}
+  {{- $authority = genCA (printf "%s authority" $name) (int .Values.tls.days) }}
+  {{- end }}
+  {{- $certificate := genSignedCert "heddle part" $addresses $hosts (int .Values.tls.days) $authority }}
   ca.crt: {{ $authority.Cert | b64enc }}
   ca.key: {{ $authority.Key | b64enc }}
   tls.crt: {{ $certificate.Cert | b64enc }}
@@ -69,8 +105,8 @@ spec:
   renewBefore: 720h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, server auth, client auth]
-  dnsNames: {{ include "heddle.hosts" . | nindent 4 }}
-  ipAddresses: [127.0.0.1]
+  dnsNames: {{ toYaml $hosts | nindent 4 }}
+  ipAddresses: {{ toYaml $addresses | nindent 4 }}
   issuerRef: {name: {{ $name }}, kind: Issuer}
 {{- end }}
 {{- if .Values.networkPolicy.enabled }}

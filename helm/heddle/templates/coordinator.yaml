@@ -1,4 +1,5 @@
 {{- $name := include "heddle.name" . }}
+{{- $pod := dict "root" . "component" "coordinator" "values" .Values.coordinator "objectStore" false "topology" "kubernetes.io/hostname" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,7 +9,7 @@ metadata:
 spec:
   selector: {{ include "heddle.selector" . | nindent 4 }}
     app.kubernetes.io/component: coordinator
-  ports: [{name: heddle, port: 7400, targetPort: heddle, appProtocol: {{ if eq (include "heddle.scheme" .) "https" }}https{{ else }}kubernetes.io/h2c{{ end }}}]
+  ports: [{name: heddle, port: 7400, targetPort: heddle, appProtocol: {{ include "heddle.appProtocol" . }}}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -18,40 +19,58 @@ metadata:
     app.kubernetes.io/component: coordinator
 spec:
   replicas: {{ .Values.coordinator.replicas }}
-  # A standby is never ready, so an upgrade must not wait for every pod to become ready.
+  {{- if include "heddle.isOldImage" . }}
+  # A standby of this release is never ready, so an upgrade must not wait for every pod to become ready.
   strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 100%, maxSurge: 0}}
+  {{- else }}
+  # If another coordinator can take over, an upgrade does not depend on room for an additional pod.
+  strategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ if gt (int .Values.coordinator.replicas) 1 }}1{{ else }}0{{ end }}, maxSurge: 1}}
+  {{- end }}
   selector:
     matchLabels: {{ include "heddle.selector" . | nindent 6 }}
       app.kubernetes.io/component: coordinator
   template:
-    metadata:
-      labels: {{ include "heddle.labels" . | nindent 8 }}
-        app.kubernetes.io/component: coordinator
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toYaml . | nindent 8 }}
-      {{- end }}
-    spec: {{ include "heddle.pod" (list . .Values.coordinator) | nindent 6 }}
-      {{- with .Values.coordinator.affinity }}
-      affinity: {{ toYaml . | nindent 8 }}
-      {{- end }}
+    metadata: {{ include "heddle.podMetadata" $pod | nindent 6 }}
+    spec: {{ include "heddle.pod" $pod | nindent 6 }}
+      {{- include "heddle.spread" $pod | nindent 6 }}
       containers:
         - name: coordinator
           image: {{ include "heddle.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve
             - coordinator
             - --listen=0.0.0.0:7400
             - --lease-ms={{ int .Values.coordinator.leaseMs }}
             - --standby
+            {{- if include "heddle.isOldImage" . }}
             # Only the leader is ready, so the Service sends all clients to the leader.
-            - --address={{ include "heddle.scheme" . }}://{{ $name }}-coordinator:7400
+            - --address={{ include "heddle.coordinator" . }}
+            {{- else }}
+            # The Service sends clients to any coordinator, and a standby passes them on to the leader's pod.
+            - --forward
+            - --address={{ include "heddle.scheme" . }}://$(POD_IP):7400
+            {{- if ne .Values.tls.mode "none" }}
+            # Nodes advertise their pod's IP address, which no certificate has. All components share a certificate.
+            - --node-tls-name={{ $name }}-coordinator
+            {{- end }}
+            {{- end }}
             {{- include "heddle.replicas" . | nindent 12 }}
-          env: {{ include "heddle.environment" . | nindent 12 }}
+            {{- range .Values.coordinator.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
           ports: [{name: heddle, containerPort: 7400}]
-          {{- include "heddle.probes" . | nindent 10 }}
-          securityContext: {{ toYaml .Values.securityContext | nindent 12 }}
-          resources: {{ toYaml .Values.coordinator.resources | nindent 12 }}
-          volumeMounts: {{ include "heddle.mounts" . | nindent 12 }}
-      volumes: {{ include "heddle.volumes" . | nindent 8 }}
+          {{- include "heddle.probes" $pod | nindent 10 }}
+          {{- include "heddle.container" $pod | nindent 10 }}
+{{- if and (gt (int .Values.coordinator.replicas) 1) (not (include "heddle.isOldImage" .)) }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}-coordinator
+  labels: {{ include "heddle.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{ include "heddle.selector" . | nindent 6 }}
+      app.kubernetes.io/component: coordinator
+{{- end }}

@@ -13,7 +13,14 @@ spec:
       path: /metrics
       interval: {{ .Values.monitoring.interval }}
       scheme: {{ include "heddle.scheme" . }}
-      {{- if ne .Values.tls.mode "none" }}
+      {{- if .Values.monitoring.tokenSecret }}
+      authorization:
+        credentials: {name: {{ quote .Values.monitoring.tokenSecret }}, key: token}
+      # Prometheus must verify a pod before it sends the token. All components share a certificate.
+      tlsConfig:
+        ca: {secret: {name: {{ include "heddle.secret" . }}, key: ca.crt}}
+        serverName: {{ $name }}-coordinator
+      {{- else if ne .Values.tls.mode "none" }}
       # Prometheus connects to pod IP addresses, which are not in the certificates.
       tlsConfig: {insecureSkipVerify: true}
       {{- end }}
@@ -25,7 +32,15 @@ kind: PrometheusRule
 metadata:
   name: {{ $name }}
   labels: {{ include "heddle.labels" . | nindent 4 }}
-spec: {{ .Files.Get "files/rules.yaml" | nindent 2 }}
+{{- $rules := .Files.Get "files/rules.yaml" | fromYaml }}
+{{- with $url := .Values.monitoring.runbookUrl }}
+{{- range $rules.groups }}{{ range .rules }}
+{{- if hasPrefix "docs/" ((.annotations).runbook_url | default "") }}
+{{- $_ := set .annotations "runbook_url" (printf "%s/%s" (trimSuffix "/" $url) (trimPrefix "docs/" .annotations.runbook_url)) }}
+{{- end }}
+{{- end }}{{ end }}
+{{- end }}
+spec: {{ toYaml $rules | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---

@@ -1,4 +1,16 @@
 {{- $name := include "heddle.name" . }}
+{{- $pod := dict "root" . "component" "node" "values" .Values.node "objectStore" true "topology" "kubernetes.io/hostname" }}
+{{- $emulators := (.Values.node.emulators).selector }}
+{{- if $emulators }}
+{{- /* The runtime's default profiles forbid the namespaces and mounts of the emulators' sandbox. */}}
+{{- $context := mergeOverwrite (deepCopy (.Values.securityContext | default dict)) (dict "seccompProfile" (dict "type" "Unconfined")) }}
+{{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+{{- $_ := set $context "appArmorProfile" (dict "type" "Unconfined") }}
+{{- else }}
+{{- $_ := set $pod "annotations" (dict "container.apparmor.security.beta.kubernetes.io/node" "unconfined") }}
+{{- end }}
+{{- $_ := set $pod "securityContext" (mergeOverwrite $context (.Values.node.emulators.securityContext | default dict)) }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -13,43 +25,32 @@ spec:
     matchLabels: {{ include "heddle.selector" . | nindent 6 }}
       app.kubernetes.io/component: node
   template:
-    metadata:
-      labels: {{ include "heddle.labels" . | nindent 8 }}
-        app.kubernetes.io/component: node
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toYaml . | nindent 8 }}
-      {{- end }}
-    spec: {{ include "heddle.pod" (list . .Values.node) | nindent 6 }}
-      {{- with .Values.node.affinity }}
-      affinity: {{ toYaml . | nindent 8 }}
-      {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ include "heddle.selector" . | nindent 14 }}
-              app.kubernetes.io/component: node
+    metadata: {{ include "heddle.podMetadata" $pod | nindent 6 }}
+    spec: {{ include "heddle.pod" $pod | nindent 6 }}
+      {{- include "heddle.spread" $pod | nindent 6 }}
       containers:
         - name: node
-          image: {{ .Values.node.image | default (include "heddle.image" .) }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          image: {{ include "heddle.nodeImage" . }}
           args:
             - serve
             - node
             - --name=$(POD_NAME)
             - --listen=0.0.0.0:7402
             - --slots={{ .Values.node.slots }}
-            - --coordinator={{ include "heddle.scheme" . }}://{{ $name }}-coordinator:7400
+            - --coordinator={{ include "heddle.coordinator" . }}
+            {{- if not (include "heddle.isOldImage" .) }}
+            - --advertise={{ include "heddle.scheme" . }}://$(POD_IP):7402
+            {{- end }}
+            {{- with $emulators }}
+            - {{ printf "--allow-emulators=%s" . | quote }}
+            {{- end }}
             {{- include "heddle.replicas" . | nindent 12 }}
-          env: {{ include "heddle.environment" . | nindent 12 }}
+            {{- range .Values.node.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
           ports: [{name: heddle, containerPort: 7402}]
-          {{- include "heddle.probes" . | nindent 10 }}
-          securityContext: {{ toYaml .Values.securityContext | nindent 12 }}
-          resources: {{ toYaml .Values.node.resources | nindent 12 }}
-          volumeMounts: {{ include "heddle.mounts" . | nindent 12 }}
-      volumes: {{ include "heddle.volumes" . | nindent 8 }}
+          {{- include "heddle.probes" $pod | nindent 10 }}
+          {{- include "heddle.container" $pod | nindent 10 }}
 {{- if .Values.node.autoscaling.enabled }}
 ---
 apiVersion: autoscaling/v2

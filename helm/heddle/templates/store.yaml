@@ -1,8 +1,15 @@
 {{- $name := include "heddle.name" . }}
 {{- $scheme := include "heddle.scheme" . }}
-{{- if eq (mod (int .Values.store.founders) 2) 0 }}{{ fail "store.founders must be odd: an even number tolerates no more failures than one replica fewer" }}{{ end }}
-{{- if and .Release.IsInstall (lt (int .Values.store.replicas) (int .Values.store.founders)) }}
-{{- fail "store.replicas must be at least store.founders, or the cluster would wait for the missing founders" }}
+{{- $pod := dict "root" . "component" "store" "values" .Values.store "objectStore" true "topology" "topology.kubernetes.io/zone" }}
+{{- /*
+With --replace, an empty replica waits for the cluster instead of founding it. So pass the flag only in an upgrade, and
+only once a replica has been ready: the upgrade may be the retry of an installation whose pods never started.
+*/}}
+{{- $replace := and .Values.store.replace .Release.IsUpgrade }}
+{{- if $replace }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-store" $name) }}
+{{- $replace = or (.status).readyReplicas (has "--replace" (first .spec.template.spec.containers).args) }}
+{{- end }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -16,7 +23,7 @@ spec:
   publishNotReadyAddresses: true
   selector: {{ include "heddle.selector" . | nindent 4 }}
     app.kubernetes.io/component: store
-  ports: [{name: heddle, port: 7401, targetPort: heddle, appProtocol: {{ if eq $scheme "https" }}https{{ else }}kubernetes.io/h2c{{ end }}}]
+  ports: [{name: heddle, port: 7401, targetPort: heddle, appProtocol: {{ include "heddle.appProtocol" . }}}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -27,25 +34,19 @@ metadata:
 spec:
   serviceName: {{ $name }}-store
   replicas: {{ .Values.store.replicas }}
-  # Start all replicas at once. An upgrade still restarts one at a time, and waits until each is ready.
+  # Start all replicas at once. An upgrade still restarts one at a time, and waits until each has caught up.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
   selector:
     matchLabels: {{ include "heddle.selector" . | nindent 6 }}
       app.kubernetes.io/component: store
   template:
-    metadata:
-      labels: {{ include "heddle.labels" . | nindent 8 }}
-        app.kubernetes.io/component: store
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{ toYaml . | nindent 8 }}
-      {{- end }}
-    spec: {{ include "heddle.pod" (list . .Values.store) | nindent 6 }}
+    metadata: {{ include "heddle.podMetadata" $pod | nindent 6 }}
+    spec: {{ include "heddle.pod" $pod | nindent 6 }}
       # A replica needs time to transfer the leadership of its shards before it stops.
       terminationGracePeriodSeconds: 30
+      {{- if not .Values.store.affinity }}
       affinity:
-        {{- if .Values.store.affinity }}{{ toYaml .Values.store.affinity | nindent 8 }}{{ else }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -54,18 +55,11 @@ spec:
                 labelSelector:
                   matchLabels: {{ include "heddle.selector" . | nindent 20 }}
                     app.kubernetes.io/component: store
-        {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ include "heddle.selector" . | nindent 14 }}
-              app.kubernetes.io/component: store
+      {{- end }}
+      {{- include "heddle.spread" $pod | nindent 6 }}
       containers:
         - name: store
           image: {{ include "heddle.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - serve
             - storage
@@ -77,17 +71,16 @@ spec:
             {{- range $i := until (int .Values.store.founders) }}
             - --peer={{ add1 $i }}={{ $scheme }}://{{ $name }}-store-{{ $i }}.{{ $name }}-store:7401
             {{- end }}
-            {{- if .Values.store.replace }}
+            {{- if and $replace (not (has "--replace" (.Values.store.extraArgs | default list))) }}
             - --replace
             {{- end }}
-          env: {{ include "heddle.environment" . | nindent 12 }}
+            {{- range .Values.store.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
           ports: [{name: heddle, containerPort: 7401}]
-          {{- include "heddle.probes" . | nindent 10 }}
-          securityContext: {{ toYaml .Values.securityContext | nindent 12 }}
-          resources: {{ toYaml .Values.store.resources | nindent 12 }}
-          volumeMounts: {{ include "heddle.mounts" . | nindent 12 }}
+          {{- include "heddle.probes" $pod | nindent 10 }}
+          {{- include "heddle.container" $pod | nindent 10 }}
             - {name: data, mountPath: /var/lib/heddle}
-      volumes: {{ include "heddle.volumes" . | nindent 8 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

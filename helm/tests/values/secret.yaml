@@ -1,2 +1,3 @@
 tls: {mode: secret, existingSecret: mine}
 networkPolicy: {clients: []}
+external: {type: Ingress, host: heddle.example.org, className: nginx}
