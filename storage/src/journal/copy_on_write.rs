@@ -1,5 +1,5 @@
-//! Detects copy-on-write file systems. On these, overwriting a file allocates new space, so filling a segment
-//! file with zeros does not reserve disk space for later writes.
+//! Detects copy-on-write file systems. On these, overwriting a file allocates new space, so preallocating a
+//! segment file does not reserve disk space for later writes.
 
 use rustix::fs::{FsWord, IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 use std::fs::File;
@@ -22,6 +22,12 @@ pub(crate) fn disable_copy_on_write(dir: &File) {
     {
         tracing::warn!(%error, "cannot disable copy-on-write for the journal; checking free space before each write");
     }
+}
+
+/// Returns whether writes to space that `fallocate` has reserved succeed on a full disk. On btrfs, the first such
+/// write needs new metadata, for which the file system keeps no reserve.
+pub(crate) fn is_fallocate_sufficient(file: &File) -> bool {
+    kind(file) != BTRFS
 }
 
 /// Returns whether the file is overwritten in place, so that overwriting it cannot run out of space.

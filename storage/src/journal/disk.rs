@@ -2,9 +2,10 @@
 //! that loses, tears and rejects writes.
 
 use crate::error::{Error, IoContext};
-use crate::journal::copy_on_write::{disable_copy_on_write, overwrites_in_place};
+use crate::journal::copy_on_write::{disable_copy_on_write, is_fallocate_sufficient, overwrites_in_place};
+use crate::journal::write_buffer::{ALIGNMENT, WriteBuffer};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -13,8 +14,6 @@ use std::sync::{Arc, OnceLock};
 
 /// The size of each write, in bytes, when a file is filled with zeros.
 const ZEROS: usize = 1 << 20;
-/// The alignment that direct I/O requires of file offsets, lengths and buffer addresses, in bytes.
-const ALIGNMENT: usize = 4 << 10;
 
 /// A directory of files.
 pub trait Disk: Send + Sync + std::fmt::Debug {
@@ -22,7 +21,7 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn path(&self, name: &str) -> PathBuf;
     /// Returns the names of all files in the directory.
     fn list(&self) -> Result<Vec<String>, Error>;
-    /// Durably creates a file that contains `bytes` zeros.
+    /// Durably creates a file that reads as `bytes` zeros, and reserves its disk space.
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> Result<Arc<dyn DiskFile>, Error>;
@@ -84,20 +83,21 @@ impl Disk for Directory {
     fn create(&self, name: &str, bytes: u64) -> Result<(), Error> {
         let path = self.path(name);
         let part = path.with_extension("part");
-        let fill = || {
+        let allocate = || {
             File::create(&part)?;
             let file = RealFile::open(&part)?;
-            let mut zeros = Aligned::default();
-            let zeros = zeros.gather(&[IoSlice::new(&vec![0; ZEROS])]);
-            for at in (0..bytes).step_by(ZEROS) {
-                let n = (bytes - at).min(ZEROS as u64) as usize;
-                file.write_aligned(&zeros[..n], at)?;
+            // Some file systems, such as NFS before version 4.2, do not support `fallocate`. If it fails for
+            // another reason, such as a full disk, writing the zeros reports that error.
+            if !is_fallocate_sufficient(&file.file)
+                || fallocate(&file.file, FallocateFlags::empty(), 0, bytes).is_err()
+            {
+                file.fill_with_zeros(bytes)?;
             }
             file.file.sync_all()
         };
-        if let Err(error) = fill() {
+        if let Err(error) = allocate() {
             let _ = fs::remove_file(&part);
-            return Err(error).at("write zeros to", &part);
+            return Err(error).at("allocate space for", &part);
         }
         fs::rename(&part, &path).at("rename a file to", &path)?;
         self.sync()
@@ -127,7 +127,7 @@ impl Disk for Directory {
 
 /// A file that is read through the page cache, but written with direct I/O if the file system supports it.
 ///
-/// Segments are written once and rarely read, so caching them is wasteful: under load, copying zeros into
+/// Segments are written once and rarely read, so caching them is wasteful: under load, copying data into
 /// fresh cache pages took half of all CPU time.
 #[derive(Debug)]
 struct RealFile {
@@ -136,38 +136,22 @@ struct RealFile {
     /// The direct I/O descriptor. It is opened by the first write, so read-only use needs only one
     /// descriptor.
     direct: OnceLock<Option<File>>,
-    buffer: Mutex<Aligned>,
-}
-
-/// A buffer whose start address is a multiple of 4 KiB, as direct I/O requires.
-#[derive(Debug, Default)]
-struct Aligned {
-    bytes: Vec<u8>,
-    start: usize,
-}
-
-impl Aligned {
-    /// Concatenates `parts` in the aligned buffer and returns the result.
-    fn gather(&mut self, parts: &[IoSlice<'_>]) -> &[u8] {
-        let len: usize = parts.iter().map(|part| part.len()).sum();
-        if self.bytes.len() < len + ALIGNMENT {
-            self.bytes = vec![0; len + ALIGNMENT];
-            let address = self.bytes.as_ptr() as usize;
-            self.start = address.next_multiple_of(ALIGNMENT) - address;
-        }
-        let mut at = self.start;
-        for part in parts {
-            self.bytes[at..at + part.len()].copy_from_slice(part);
-            at += part.len();
-        }
-        &self.bytes[self.start..at]
-    }
+    buffer: Mutex<WriteBuffer>,
 }
 
 impl RealFile {
     fn open(path: &Path) -> io::Result<RealFile> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         Ok(RealFile { file, path: path.to_path_buf(), direct: OnceLock::new(), buffer: Mutex::default() })
+    }
+
+    fn fill_with_zeros(&self, bytes: u64) -> io::Result<()> {
+        let zeros = vec![0; ZEROS];
+        for at in (0..bytes).step_by(ZEROS) {
+            let n = (bytes - at).min(ZEROS as u64) as usize;
+            self.write(&[IoSlice::new(&zeros[..n])], at)?;
+        }
+        Ok(())
     }
 
     /// Writes from an aligned buffer. Uses direct I/O if the file offset and the length are aligned too.
@@ -192,9 +176,12 @@ impl DiskFile for RealFile {
         self.file.read_exact_at(into, at)
     }
 
-    fn write(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<()> {
-        let mut buffer = self.buffer.lock();
-        self.write_aligned(buffer.gather(parts), at)
+    fn write(&self, parts: &[IoSlice<'_>], mut at: u64) -> io::Result<()> {
+        self.buffer.lock().gather(parts, |piece| {
+            self.write_aligned(piece, at)?;
+            at += piece.len() as u64;
+            Ok(())
+        })
     }
 
     fn sync(&self) -> io::Result<()> {

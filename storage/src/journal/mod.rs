@@ -1,8 +1,8 @@
 //! The journal: a write-ahead log that holds the Raft entries and hard states of all of a replica's groups.
 //!
-//! The journal consists of segment files that are filled with zeros in advance and later recycled. Each group
-//! commit takes one write and one `fdatasync`. Chunks and blocks are stored only here: catalog rows point at
-//! their bytes inside the entry frames.
+//! The journal consists of segment files that are preallocated and later recycled. Each group commit takes one
+//! `fdatasync`. Chunks and blocks are stored only here: catalog rows point at their bytes inside the entry
+//! frames.
 //!
 //! Writes use direct I/O (`O_DIRECT`) where the file system supports it, to save CPU time. With buffered
 //! writes and three replicas on two cores, copying into the page cache took half of the CPU time. Throughput
@@ -27,10 +27,13 @@ mod location;
 mod scan;
 mod space;
 mod window;
+mod write_buffer;
+mod zero_ahead;
 
 pub use frame::{DATA_BYTES_MAX, FRAME_BYTES, Frame, FrameKind, bulk_frame};
 pub use location::{Location, object_of};
 pub use scan::Scanned;
+pub use write_buffer::allocate_write_buffer;
 
 use crate::error::{Error, IoContext};
 use crate::journal::disk::{Disk, DiskFile};
@@ -46,6 +49,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use zero_ahead::{ZERO_BLOCK, ZeroAhead};
 
 /// The default length of a segment, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
@@ -235,13 +239,13 @@ impl Segments {
     }
 
     /// Prepares segment `number` for writing, by reusing a recycled file or creating a new one.
-    fn prepare(&self, number: u64) -> Result<Arc<dyn DiskFile>, Error> {
+    fn prepare(&self, number: u64) -> Result<Prepared, Error> {
         self.prepare_sized(number, self.regular_length(number), self.reserve_bytes())
     }
 
     /// Like [`Segments::prepare`], but if a new file must be created, it is `bytes` long and must leave
     /// `reserve_bytes` of the disk free.
-    fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Arc<dyn DiskFile>, Error> {
+    fn prepare_sized(&self, number: u64, bytes: u64, reserve_bytes: u64) -> Result<Prepared, Error> {
         let name = segment_name(number);
         let mut pool = self.pool.lock();
         // Prefer a recycled file that already has the new segment's name. If another file were renamed to
@@ -250,6 +254,8 @@ impl Segments {
         let same = pool.iter().position(|old| *old == name).map(|at| pool.swap_remove(at));
         let recycled = same.or_else(|| pool.pop());
         drop(pool);
+        // A file that already has the right name was prepared before a restart, and may never have been used.
+        let is_reused = recycled.as_ref().is_some_and(|old| *old != name);
         let mut created_bytes = 0;
         match recycled {
             Some(old) if old == name => {}
@@ -271,16 +277,24 @@ impl Segments {
         file.write(&[IoSlice::new(&segment_header(number))], 0).at("write to", &path)?;
         file.sync().at("sync", &path)?;
         self.bytes.fetch_add(created_bytes, Ordering::AcqRel);
-        Ok(file)
+        Ok(Prepared { file, is_reused })
     }
+}
+
+/// A segment that has a header but no batches yet.
+#[derive(Debug)]
+struct Prepared {
+    file: Arc<dyn DiskFile>,
+    /// Whether the file held an earlier segment, so that most of its blocks have been written before.
+    is_reused: bool,
 }
 
 /// The state of the segment that will follow the current one.
 #[derive(Debug)]
 enum NextSegment {
     None,
-    Preparing(JoinHandle<Result<Arc<dyn DiskFile>, Error>>),
-    Ready(Arc<dyn DiskFile>),
+    Preparing(JoinHandle<Result<Prepared, Error>>),
+    Ready(Prepared),
 }
 
 /// The writing end of the journal. Each replica has exactly one.
@@ -298,6 +312,7 @@ pub struct Journal {
     is_closed: bool,
     /// Whether the current segment is overwritten in place, so that its space is already allocated.
     overwrites_in_place: bool,
+    zero_ahead: ZeroAhead,
     next: NextSegment,
     next_lsn: u64,
     synced_lsn: u64,
@@ -391,8 +406,8 @@ impl Journal {
         match &self.next {
             NextSegment::Ready(_) => self.next_failed = false,
             NextSegment::Preparing(_) => {}
-            // Do not prepare the next segment until the current one is half used, so that a small store never
-            // pays for zero-filling a second segment.
+            // Do not prepare the next segment until the current one is half used, so that a small store does
+            // not take the disk space of a second segment.
             NextSegment::None
                 if self.remaining_capacity() > self.capacity / 2 && !self.next_failed && !is_short => {}
             NextSegment::None if self.config.in_background => self.start_preparing_next(),
@@ -453,8 +468,8 @@ impl Journal {
     fn roll(&mut self) -> Result<(), Error> {
         self.sync()?;
         self.join_next()?;
-        let file = match std::mem::replace(&mut self.next, NextSegment::None) {
-            NextSegment::Ready(file) => file,
+        let Prepared { file, is_reused } = match std::mem::replace(&mut self.next, NextSegment::None) {
+            NextSegment::Ready(prepared) => prepared,
             _ => self.segments.prepare(self.number + 1)?,
         };
         let opening = Opening {
@@ -467,10 +482,18 @@ impl Journal {
         self.number += 1;
         self.capacity = file.len().at("inspect", &self.segments.disk.path(&segment_name(self.number)))?;
         lock(&self.segments.files).insert(self.number, self.capacity, Some(file.clone()));
-        self.overwrites_in_place = file.overwrites_in_place();
         (self.file, self.end, self.is_closed) = (file, BLOCK as u64, false);
+        self.start_segment(is_reused);
         self.segments.current.store(self.number, Ordering::Release);
         self.write_batch(&[opening.frame()], &mut vec![])
+    }
+
+    /// Adapts the writes to the file of the current segment.
+    fn start_segment(&mut self, is_reused: bool) {
+        self.overwrites_in_place = self.file.overwrites_in_place();
+        // On a copy-on-write file system, every sync commits metadata, so zeros would not help.
+        let needs_zeros = self.overwrites_in_place && !is_reused;
+        self.zero_ahead.start_segment(if needs_zeros { self.capacity } else { 0 });
     }
 
     fn write_batch(&mut self, frames: &[Frame], locations: &mut Vec<Location>) -> Result<(), Error> {
@@ -506,8 +529,9 @@ impl Journal {
             }
         }
         let end = head.end(self.end as usize);
-        let padding = [0; BLOCK];
-        parts.push(IoSlice::new(&padding[..end - at]));
+        parts.push(IoSlice::new(&ZERO_BLOCK[..end - at]));
+        let zeros = self.zero_ahead.after_batch(self.end, end as u64);
+        parts.extend(std::iter::repeat_n(IoSlice::new(&ZERO_BLOCK), zeros as usize / BLOCK));
         let path = self.segments.disk.path(&segment_name(self.number));
         self.file.write(&parts, self.end).at("write to", &path)?;
         self.end = end as u64;

@@ -4,6 +4,7 @@ use super::files::lock;
 use super::frame::{BLOCK, BatchHeader, Frame, FrameKind};
 use super::space::Space;
 use super::window::{ReadData, Window};
+use super::zero_ahead::ZeroAhead;
 use super::{
     Journal, JournalConfig, Location, NextSegment, Opening, Segments, is_partial_segment, parse_segment_name,
     segment_name,
@@ -141,10 +142,11 @@ pub(super) fn open(
         visit(Scanned { frame, at: Location::NONE, is_intact: true, is_read: true });
     }
     segments.current.store(newest.number, Ordering::Release);
-    Ok(Journal {
+    let mut journal = Journal {
         segments,
         config,
-        overwrites_in_place: newest.file.overwrites_in_place(),
+        overwrites_in_place: false,
+        zero_ahead: ZeroAhead::default(),
         file: newest.file,
         number: newest.number,
         capacity: bytes,
@@ -158,7 +160,9 @@ pub(super) fn open(
         next_failed: false,
         is_dirty: false,
         measured_in: 0,
-    })
+    };
+    journal.start_segment(false);
+    Ok(journal)
 }
 
 /// Creates an empty journal, either for a new replica or because the existing journal's first batch never
@@ -169,14 +173,15 @@ fn create_empty(config: JournalConfig, segments: Segments) -> Result<Journal, Er
         segments.disk.remove(&name)?;
     }
     segments.bytes.store(0, Ordering::Release);
-    let file = segments.prepare(1)?;
+    let file = segments.prepare(1)?.file;
     segments.current.store(1, Ordering::Release);
     let capacity = file.len().at("inspect", &segments.disk.path(&segment_name(1)))?;
     lock(&segments.files).insert(1, capacity, Some(file.clone()));
     let mut journal = Journal {
         segments,
         config,
-        overwrites_in_place: file.overwrites_in_place(),
+        overwrites_in_place: false,
+        zero_ahead: ZeroAhead::default(),
         file,
         number: 1,
         capacity,
@@ -191,6 +196,7 @@ fn create_empty(config: JournalConfig, segments: Segments) -> Result<Journal, Er
         is_dirty: false,
         measured_in: 0,
     };
+    journal.start_segment(false);
     journal.append(&[Opening { previous_end: 0, scan_from: 1, hard_states: vec![] }.frame()])?;
     Ok(journal)
 }

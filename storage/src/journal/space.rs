@@ -84,7 +84,7 @@ impl Segments {
     }
 
     /// Returns the length of segment `number` if the disk is not full. A store's first segments are shorter,
-    /// so that a small store is created quickly.
+    /// so that a small store takes little disk space.
     pub(super) fn regular_length(&self, number: u64) -> u64 {
         (FIRST_SEGMENT_BYTES << number.saturating_sub(1).min(16)).min(self.segment_bytes)
     }
@@ -125,11 +125,11 @@ impl Journal {
         let fits = (bytes + BLOCK) as u64 <= length - length / 8;
         let regular = self.segments.prepare(self.number + 1);
         self.next_failed = matches!(regular, Err(Error::Full { .. }));
-        let file = match regular {
+        let prepared = match regular {
             Err(Error::Full { .. }) if fits => self.segments.prepare_sized(self.number + 1, length, floor),
             prepared => prepared,
         };
-        self.next = NextSegment::Ready(file?);
+        self.next = NextSegment::Ready(prepared?);
         Ok(())
     }
 

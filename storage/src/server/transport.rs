@@ -8,13 +8,14 @@ use crate::raft::handle::Handle;
 use crate::raft::snapshot::{Page, PageRow};
 use crate::raft::{Envelope, Input};
 use crate::repair::reader;
+use crate::server::batch_stream::send_batches;
 use crate::server::known_peers::KnownPeers;
 use crate::server::run_history::Run;
 use crate::state::catalog::Catalog;
 use crate::state::levels::{LEVEL, highest_level};
 use crate::state::schema::{Key, VALUE_BYTES_MAX};
 use bytes::Bytes;
-use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect};
+use heddle_link::channel::{Channel, connect};
 use heddle_proto::v1;
 use heddle_proto::v1::raft_transport_client::RaftTransportClient;
 use heddle_proto::v1::raft_transport_server::RaftTransport;
@@ -28,7 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 /// The base capacity of each stream's queue. Messages that do not fit are dropped, and Raft resends them.
@@ -228,7 +228,7 @@ async fn exchange(
     messages: &mut mpsc::Receiver<(u32, Envelope)>,
 ) -> Ended {
     let Identity { cluster, me, incarnation, is_founder, run: life } = &context.identity;
-    let mut client = RaftTransportClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let mut client = RaftTransportClient::new(channel.clone());
     let greeting = v1::GreetRequest {
         cluster: *cluster,
         from: *me,
@@ -277,7 +277,7 @@ async fn exchange(
         return Ended::Lost;
     }
     let (sender, batches) = mpsc::channel::<RaftBatch>(4);
-    let stream = client.stream(ReceiverStream::new(batches));
+    let stream = send_batches(channel, batches);
     let pump = async {
         while let Some(first) = messages.recv().await {
             if is_old && !highest_level(&context.catalog, context.groups).is_ok_and(|level| level == 0) {

@@ -1,11 +1,17 @@
-//! Tests costs that must not grow with the size of a store or a log: the memory and reads of a restart, each
-//! replica's share of the reads, and the memory of commands. The measurements come from `/proc`.
+//! Tests costs that must not grow with the size of a store or a log: the memory and reads of a restart, the
+//! writes of the journal, each replica's share of the reads, and the memory of commands. The measurements come
+//! from `/proc`.
 
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
+use heddle_storage::journal::disk::Directory;
+use heddle_storage::journal::{Journal, JournalConfig, bulk_frame};
 use heddle_store::StoreClient;
 use heddle_tests::stores::Stores;
 use heddle_tests::{Processes, copy, new_id, pages, until};
+use rand::RngCore;
+use std::os::unix::fs::MetadataExt;
 use std::process::{Child, Stdio};
+use std::sync::Arc;
 
 const MIB: u64 = 1 << 20;
 
@@ -57,6 +63,35 @@ async fn restart_uses_little_memory_and_reads_little_after_a_clean_stop() {
     let (read, _) = restart(&mut stores).await;
     // The restart reads the newest segment twice, and the preallocated segment once.
     assert!(read < 3 * 64 * MIB + 8 * MIB);
+}
+
+#[test]
+fn growing_journal_reserves_its_space_and_writes_data_once() {
+    let written_by_thread = || {
+        let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        text.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let config = JournalConfig { segment_bytes: 8 * MIB, reserve_bytes: 0, in_background: false };
+    let open = || Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap();
+    let before = written_by_thread();
+    let (mut journal, mut stored) = (open(), vec![]);
+    // The run of small frames makes the journal write some zeros. The last frame needs several writes.
+    for kib in [&[8; 12][..], &[64, 1000, 5000]].concat().repeat(2) {
+        let mut data = vec![0; kib << 10];
+        rand::thread_rng().fill_bytes(&mut data);
+        stored.push((journal.append(&[bulk_frame(0, data.clone().into())]).unwrap()[0], data));
+    }
+    let written = written_by_thread() - before;
+    let payload: u64 = stored.iter().map(|(_, data)| data.len() as u64).sum();
+    assert!(written < payload * 115 / 100, "{written} bytes were written for {payload} bytes of data");
+    drop(journal);
+    let segments = open().segments();
+    assert_eq!(segments.numbers(), [1, 2]);
+    assert!(stored.iter().all(|(at, data)| segments.read(*at).unwrap() == *data));
+    for file in std::fs::read_dir(dir.path()).unwrap() {
+        assert!(file.unwrap().metadata().unwrap().blocks() * 512 >= 8 * MIB, "a segment has holes");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
