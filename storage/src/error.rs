@@ -91,6 +91,14 @@ pub enum Error {
     /// Evicted data cannot be read from the archive.
     #[error("{0}")]
     Archive(String),
+    /// Evicted data was read from the archive, but is corrupt.
+    #[error("the archive's object {object:016x}: {what}")]
+    CorruptArchive {
+        /// The number of the object that was read.
+        object: u64,
+        /// A description of the damage.
+        what: String,
+    },
     /// The replica has stopped.
     #[error("the replica has stopped")]
     Stopped,

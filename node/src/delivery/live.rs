@@ -6,6 +6,7 @@ use crate::delivery::chunker::Chunker;
 use crate::delivery::heartbeat::Heartbeat;
 use crate::delivery::outbox::Outbox;
 use crate::delivery::rewrite::{FEW_CHUNKS, compact};
+use crate::delivery::suggest_labels;
 use crate::delivery::upload::Uploader;
 use crate::delivery::writer::RecordingWriter;
 use anyhow::{Context, Result, bail};
@@ -196,8 +197,11 @@ impl LiveRecording {
     ) -> Result<LiveRecording> {
         let token: [u8; 16] = rand::random();
         let id = manifest.id;
-        let opened =
-            store.open(id, &token, &manifest.encode(), false).await.context("cannot open the recording")?;
+        let opened = store
+            .open(id, &token, &manifest.encode(), false)
+            .await
+            .map_err(suggest_labels)
+            .context("cannot open the recording")?;
         let outbox = Outbox::create(outbox_dir, id, token, outbox_bytes)?;
         let chunker = Chunker::new(ChunkBuilder::new(id), outbox);
         let uploader = Uploader {

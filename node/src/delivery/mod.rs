@@ -16,7 +16,7 @@ pub mod writer;
 use crate::console::Cutoff;
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
-use heddle_store::StoreClient;
+use heddle_store::{StoreClient, StoreError};
 
 /// The summary of a finished recording.
 #[derive(Clone, Debug)]
@@ -70,7 +70,20 @@ impl DiskWrites {
 /// Stores and seals a recording without events, such as a guest template or an uploaded emulator.
 pub(crate) async fn store_empty(store: &StoreClient, manifest: &Manifest) -> Result<()> {
     let token: [u8; 16] = rand::random();
-    let opened =
-        store.open(manifest.id, &token, &manifest.encode(), false).await.context("cannot store the guest")?;
+    let opened = store
+        .open(manifest.id, &token, &manifest.encode(), false)
+        .await
+        .map_err(suggest_labels)
+        .context("cannot store the guest")?;
     store.seal(manifest.id, opened.epoch, 0, Hash::ZERO, false).await.context("cannot store the guest")
+}
+
+/// Adds the missing options to the store's refusal of a new recording that is outside the caller's label scope.
+fn suggest_labels(error: StoreError) -> StoreError {
+    if let StoreError::Denied(message) = &error
+        && let Some(scope) = message.strip_prefix("the caller is limited to recordings with ")
+    {
+        return StoreError::Denied(format!("{message}; pass --label {}", scope.replace(',', " --label ")));
+    }
+    error
 }

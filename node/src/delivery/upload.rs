@@ -23,6 +23,8 @@ const FIRST_CREDIT_BYTES: u64 = 1 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// A stream counts as broken if the store does not respond for this long while chunks are in flight.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time after which an unreachable store is reported. The election of a new leader takes less.
+const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Uploads the chunks of one recording.
 pub struct Uploader {
@@ -45,10 +47,13 @@ impl Uploader {
         // The time at which the store first reported being full, and the number of committed events at that
         // time.
         let mut full: Option<(tokio::time::Instant, u64)> = None;
+        // The start of the current outage, the number of committed events at that time, and whether it was reported.
+        let mut outage: Option<(tokio::time::Instant, u64, bool)> = None;
         loop {
             // Keep flushing events to the outbox file even while no replica is reachable.
             self.chunker.flush(false);
             let tried = self.store.tried(self.recording);
+            let started = tokio::time::Instant::now();
             match self.stream().await {
                 // The leader's disk is full. Retry for a while, because the leader will hand over to a
                 // replica that has free space, if there is one.
@@ -67,6 +72,20 @@ impl Uploader {
                 Err(StreamError::Retry(status)) => {
                     tracing::debug!(%status, "the append stream broke");
                     self.store.redirect(self.recording, tried, &status);
+                    let committed = self.committed.load(Ordering::Relaxed);
+                    // The stream worked if it delivered events, or if it lasted although an idle guest had none.
+                    outage.take_if(|(_, before, _)| {
+                        *before != committed || started.elapsed() > OUTAGE_WARNING_DELAY
+                    });
+                    let (since, _, is_reported) =
+                        outage.get_or_insert((tokio::time::Instant::now(), committed, false));
+                    if since.elapsed() > OUTAGE_WARNING_DELAY && !std::mem::replace(is_reported, true) {
+                        tracing::warn!(
+                            "the store does not answer ({}); the recorder keeps its events on disk and waits for \
+                             the store",
+                            status.message()
+                        );
+                    }
                 }
                 Ok(()) => {}
             }

@@ -12,8 +12,9 @@ mod writes;
 
 use crate::wire::ARCHIVE_PREFIX;
 use bytes::Bytes;
-use heddle_link::boxed;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, is_transient};
+use heddle_link::tunnel::Tunnel;
+use heddle_link::{LinkError, boxed};
 use heddle_proto::v1::log_store_client::LogStoreClient;
 use heddle_proto::{Hash, RecordingId, v1};
 use parking_lot::{Mutex, RwLock};
@@ -138,6 +139,7 @@ pub struct StoreClient {
     /// The recording whose blocks this client reads, as a hint for the store.
     reads: Option<RecordingId>,
     session: Arc<writes::Session>,
+    tunnel: Option<Tunnel>,
 }
 
 impl StoreClient {
@@ -158,7 +160,13 @@ impl StoreClient {
             recent_packs: packs::RecentPacks::default(),
             reads: None,
             session: Arc::new(writes::Session::new()),
+            tunnel: None,
         }
+    }
+
+    /// Returns a clone that reaches the replicas through a coordinator, as far as the tunnel's mode asks for that.
+    pub fn with_tunnel(&self, tunnel: Tunnel) -> StoreClient {
+        StoreClient { tunnel: Some(tunnel), channels: Arc::default(), ..self.clone() }
     }
 
     /// Returns a clone that retries each request for at most `retry_timeout`.
@@ -189,7 +197,7 @@ impl StoreClient {
         let channel = match channels.get(address) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = connect(address).map_err(|e| StoreError::Invalid(e.to_string()))?;
+                let channel = self.connect(address).map_err(|e| StoreError::Invalid(e.to_string()))?;
                 channels.insert(address.to_string(), channel.clone());
                 channel
             }
@@ -202,6 +210,19 @@ impl StoreClient {
     /// Returns a raw client for the replica that is presumed to be the leader for `route`.
     pub fn leader(&self, route: impl Into<Route>) -> Result<Client, StoreError> {
         self.replica(self.tried(route))
+    }
+
+    /// Returns a new channel to a replica. Every connection of this client starts here.
+    fn connect(&self, address: &str) -> Result<Channel, LinkError> {
+        self.tunnel.as_ref().map_or_else(|| connect(address), |tunnel| tunnel.connect(address))
+    }
+
+    /// Awaits a request that may have to connect first. The limit is extended if the connection needs a tunnel.
+    async fn within<T>(&self, address: &str, limit: Duration, request: impl Future<Output = T>) -> Option<T> {
+        match &self.tunnel {
+            Some(tunnel) => tunnel.timeout(address, limit, request).await,
+            None => tokio::time::timeout(limit, request).await.ok(),
+        }
     }
 
     fn replica(&self, index: usize) -> Result<Client, StoreError> {

@@ -33,8 +33,8 @@ pub(crate) struct Reclaiming {
     /// The current segment at the last check.
     current_segment: u64,
     /// Whether the replica is quiet: it started no new segment between the last two checks, or it is about to
-    /// stop. A quiet replica deletes its recycled segment files. A busy replica keeps them, because reusing a
-    /// file is cheaper than filling a new one with zeros.
+    /// stop. A quiet replica deletes its recycled segment files. A busy replica keeps them, because syncs are
+    /// faster in a reused file than in a new one.
     is_quiet: bool,
     /// For each segment that was chosen for compaction, its number of live bytes at that time. If the number
     /// is still the same later, compaction moved nothing, as happens with corrupt data. Such a segment does

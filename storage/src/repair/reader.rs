@@ -24,7 +24,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Read access to the archive. A replica knows the locations of evicted data, but not the archive's format.
 pub trait Archive: Send + Sync + std::fmt::Debug {
     /// Reads `bytes` bytes of an object, starting at offset `from`. `settings` is the metadata value stored
-    /// under [`SETTINGS`]. An error is a message for the user.
+    /// under [`SETTINGS`].
     fn read<'a>(&'a self, settings: &'a [u8], object: u64, from: u32, bytes: u32) -> Reading<'a>;
 
     /// Drops all cached data of an object, because a read from it failed its checksum.
@@ -38,7 +38,16 @@ pub trait Archive: Send + Sync + std::fmt::Debug {
 pub type Probing<'a> = Pin<Box<dyn Future<Output = v1::ProbeArchiveReply> + Send + 'a>>;
 
 /// The pending result of [`Archive::read`].
-pub type Reading<'a> = Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + 'a>>;
+pub type Reading<'a> = Pin<Box<dyn Future<Output = Result<Bytes, ReadError>> + Send + 'a>>;
+
+/// The reason why [`Archive::read`] failed, with a message for the user.
+#[derive(Debug)]
+pub enum ReadError {
+    /// The object was read, but is corrupt or truncated.
+    Corrupt(String),
+    /// The object was not read, for example because of an outage, missing permissions or an unmounted disk.
+    Unavailable(String),
+}
 
 /// The metadata key that holds the archive's location and settings.
 pub const SETTINGS: &str = "note/archive/settings";
@@ -97,7 +106,10 @@ impl Reader {
             }
             self.archive.iter().for_each(|archive| archive.forget(object));
         }
-        Err(Error::Archive(format!("the archive's object {object:016x} is corrupt at byte {}", at.offset)))
+        Err(Error::CorruptArchive {
+            object,
+            what: format!("the data at byte {} has a wrong checksum", at.offset),
+        })
     }
 
     /// Returns this process's access to the archive, and the cluster's settings for it.
@@ -106,7 +118,7 @@ impl Reader {
             .archive
             .as_ref()
             .ok_or_else(|| Error::Archive("this replica has no access to an archive".into()))?;
-        let settings = self.catalog.meta(SETTINGS)?.into_iter().next();
+        let settings = self.catalog.meta(SETTINGS, "")?.into_iter().next();
         let (_, settings) =
             settings.ok_or_else(|| Error::Archive("the cluster has no archive configured".into()))?;
         Ok((&**archive, self.segments.read(settings)?))
@@ -115,8 +127,11 @@ impl Reader {
     async fn read_object(&self, object: u64, from: u32, bytes: u32) -> Result<Bytes, Error> {
         let (archive, settings) = self.archive()?;
         let read = archive.read(&settings, object, from, bytes).await;
-        read.map_err(|error| {
-            Error::Archive(format!("cannot read the archive's object {object:016x}: {error}"))
+        read.map_err(|error| match error {
+            ReadError::Corrupt(what) => Error::CorruptArchive { object, what },
+            ReadError::Unavailable(why) => {
+                Error::Archive(format!("cannot read the archive's object {object:016x}: {why}"))
+            }
         })
     }
 

@@ -1,6 +1,8 @@
 //! Runs a replica as a server: opens its data directory, starts its threads and provides its gRPC services.
 
 mod atomic_file;
+mod available;
+mod batch_stream;
 mod identity;
 mod known_peers;
 mod layout;
@@ -88,6 +90,7 @@ pub struct Replica {
     known: Arc<KnownPeers>,
     run: Arc<Run>,
     is_ready: watch::Receiver<Ready>,
+    is_available: watch::Receiver<Ready>,
     dir: PathBuf,
     _lock: File,
 }
@@ -163,6 +166,8 @@ impl Replica {
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = service.reader.segments.clone();
         tokio::spawn(ready::watch(service.replica.clone(), segments, life.clone(), readiness));
+        let (availability, is_available) = watch::channel(Err("the replica has just started".to_string()));
+        tokio::spawn(available::watch(service.replica.clone(), availability));
         Ok(Replica {
             service,
             cluster,
@@ -174,6 +179,7 @@ impl Replica {
             known,
             run: life,
             is_ready,
+            is_available,
             dir,
             _lock: lock,
         })
@@ -214,6 +220,12 @@ impl Replica {
     /// Returns the replica's readiness. It is ready when it may vote and every shard has a leader.
     pub fn is_ready(&self) -> watch::Receiver<Ready> {
         self.is_ready.clone()
+    }
+
+    /// Returns the replica's availability. It is available when it is a voter that has caught up in every
+    /// shard.
+    pub fn is_available(&self) -> watch::Receiver<Ready> {
+        self.is_available.clone()
     }
 
     /// Waits until the replica has stopped, and returns the reason.

@@ -188,7 +188,7 @@ impl StoreService {
         }
         // Wait for the latest committed metadata, because the archive settings may have just changed.
         self.read_index(0).await?;
-        if self.catalog.meta(SETTINGS).map_err(internal)?.is_empty() {
+        if self.catalog.meta(SETTINGS, "").map_err(internal)?.is_empty() {
             return Ok(v1::ProbeArchiveReply { state: "none".into(), ..Default::default() });
         }
         Ok(match self.reader.archive() {

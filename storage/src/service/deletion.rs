@@ -88,7 +88,7 @@ impl StoreService {
         self.read_index(0).await?;
         let mut has_copies = false;
         for prefix in SETTINGS {
-            has_copies |= !self.catalog.meta(prefix).map_err(internal)?.is_empty();
+            has_copies |= !self.catalog.meta(prefix, "").map_err(internal)?.is_empty();
         }
         if !has_copies {
             return Ok(());

@@ -327,20 +327,23 @@ impl LogStore for StoreService {
         request: Request<v1::MetaScanRequest>,
     ) -> Result<Response<v1::MetaScanReply>, Status> {
         self.read_index(0).await?;
-        let v1::MetaScanRequest { prefix, after } = request.into_inner();
+        let v1::MetaScanRequest { prefix, mut after } = request.into_inner();
         let (mut rows, mut bytes) = (vec![], 0);
-        for (key, at) in self.catalog.meta(&prefix).map_err(internal)? {
-            if key <= after {
-                continue;
+        loop {
+            let found = self.catalog.meta(&prefix, &after).map_err(internal)?;
+            let Some((last, _)) = found.last() else {
+                return Ok(Response::new(v1::MetaScanReply { rows, more: false }));
+            };
+            after = last.clone();
+            for (key, at) in found {
+                if bytes > LISTED_BYTES {
+                    return Ok(Response::new(v1::MetaScanReply { rows, more: true }));
+                }
+                let value = self.reader.read(&Key::meta(&key).0, at).await.map_err(internal)?;
+                bytes += key.len() + value.len();
+                rows.push(v1::MetaRow { key, value });
             }
-            if bytes > LISTED_BYTES {
-                return Ok(Response::new(v1::MetaScanReply { rows, more: true }));
-            }
-            let value = self.reader.read(&Key::meta(&key).0, at).await.map_err(internal)?;
-            bytes += key.len() + value.len();
-            rows.push(v1::MetaRow { key, value });
         }
-        Ok(Response::new(v1::MetaScanReply { rows, more: false }))
     }
 
     async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {

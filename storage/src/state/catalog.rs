@@ -200,15 +200,17 @@ impl Catalog {
         Ok(low)
     }
 
-    /// Returns the key and location of each metadata value whose key starts with `prefix`.
-    pub fn meta(&self, prefix: &str) -> Result<Vec<(String, Location)>, Error> {
+    /// Returns the keys and locations of the first metadata values whose keys start with `prefix` and sort after
+    /// `after`. The list is empty only if there are no such values.
+    pub fn meta(&self, prefix: &str, after: &str) -> Result<Vec<(String, Location)>, Error> {
+        let (from, to) = Key::meta(prefix).span();
+        let mut next = Some(from.max(Key::meta(&format!("{after}\0")).0));
         let mut rows = vec![];
-        self.visit(Key::meta(prefix).span(), |key, value| {
-            let name = String::from_utf8_lossy(Key::rest(key)).into_owned();
-            rows.push((name, decode(key, value)?));
-            Ok(())
-        })?;
-        Ok(rows)
+        while let Some(from) = next.filter(|from| rows.is_empty() && *from <= to) {
+            (rows, next) = self.range(&from, &to, SCAN_ROWS)?;
+        }
+        let name = |key: &[u8]| String::from_utf8_lossy(Key::rest(key)).into_owned();
+        rows.iter().map(|(key, value)| Ok((name(key), decode(key, value)?))).collect()
     }
 
     /// Returns all replicas that the cluster knows of, including removed ones.

@@ -289,12 +289,15 @@ impl Proposal {
 
 /// Encodes proposals as the data of one Raft entry.
 pub fn encode<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Bytes {
-    let mut out = BytesMut::new();
+    let head_of = |command| postcard::to_stdvec(command).expect("serializing to memory cannot fail");
+    let proposals = Vec::from_iter(proposals.into_iter().map(|one| (one, head_of(&one.command))));
+    // Allocate the exact size. A growing buffer would copy the bulk data again, and its unused capacity would
+    // stay allocated while the entry is cached.
+    let bytes: usize = proposals.iter().map(|(one, head)| 8 + head.len() + one.bulk.len()).sum();
+    let mut out = BytesMut::with_capacity(PREFIX + bytes);
     out.put_slice(&[VERSION_OF_LEVEL_0, 0, 0, 0, 0, 0, 0, 0]);
     let mut count = 0u32;
-    for proposal in proposals {
-        let head = postcard::to_stdvec(&proposal.command).expect("serializing to memory cannot fail");
-        out.reserve(8 + head.len() + proposal.bulk.len());
+    for (proposal, head) in proposals {
         out.put_u32_le(head.len() as u32);
         out.put_u32_le(proposal.bulk.len() as u32);
         out.put_slice(&head);

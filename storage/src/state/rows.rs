@@ -8,12 +8,15 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The maximum size of sled's cache, in bytes.
 const CACHE_BYTES: u64 = 64 << 20;
 /// The flush timeout. A flush that takes longer is assumed to be stuck on a failed background write.
 const FLUSH_SECONDS_MAX: u32 = 120;
+
+/// The maximum time to wait for the previous user of the database to release it.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -67,6 +70,7 @@ impl SledRows {
     /// Opens the store in `dir`. If sled cannot read it, replaces it with an empty store for rebuilding.
     pub fn open(dir: &Path) -> Result<SledRows, Error> {
         fs::create_dir_all(dir).at("create", dir)?;
+        wait_until_unlocked(&dir.join("db"));
         // Keep sled's background thread enabled, or the file grows without limit as rows are replaced.
         let open = || sled::Config::default().path(dir).cache_capacity(CACHE_BYTES).open();
         let rows = |tree| {
@@ -242,9 +246,34 @@ impl Rows for MemRows {
     }
 }
 
+/// Waits until sled's lock on `path` is free. A replica that has stopped can hold the lock until its process has
+/// exited, and sled reports a held lock in the same way as a damaged file.
+fn wait_until_unlocked(path: &Path) {
+    let Ok(file) = File::open(path) else { return };
+    let deadline = Instant::now() + UNLOCK_TIMEOUT;
+    while matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    // Unlock explicitly, because a child process that another thread is starting may have a copy of the descriptor.
+    let _unlocked = file.unlock();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn open_keeps_the_rows_of_a_database_that_is_still_being_closed() {
+        let dir = tempfile::tempdir().unwrap();
+        let previous = SledRows::open(dir.path()).unwrap();
+        previous.apply(&BTreeMap::from([(vec![1], Some(vec![7]))])).unwrap();
+        previous.sync().unwrap();
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(100));
+            drop(previous);
+        });
+        assert_eq!(SledRows::open(dir.path()).unwrap().get(&[1]).unwrap(), Some(vec![7]));
+    }
 
     #[test]
     fn failed_large_write_is_a_fault_and_does_not_block_drop() {

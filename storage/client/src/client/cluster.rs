@@ -131,9 +131,9 @@ impl StoreClient {
     /// Like `status`, but returns a refusal or a certificate error instead of treating it as no response.
     async fn try_status(&self, address: &str) -> Result<Option<v1::ReplicasReply>, tonic::Status> {
         let Ok(mut client) = self.at(address) else { return Ok(None) };
-        match tokio::time::timeout(STATUS_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await {
-            Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
-            Ok(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Err(status),
+        match self.within(address, STATUS_TIMEOUT, client.replicas(v1::ReplicasRequest {})).await {
+            Some(Ok(reply)) => Ok(Some(reply.into_inner())),
+            Some(Err(status)) if is_denied(&status) || is_certificate_error(&status) => Err(status),
             _ => Ok(None),
         }
     }

@@ -3,7 +3,7 @@
 
 use super::{Client, FULL_PATIENCE, RETRY_DELAY, RETRY_TIMEOUT, Route, StoreClient, StoreError};
 use crate::wire::LEADER_KEY;
-use heddle_link::channel::{answers, connect, is_transient};
+use heddle_link::channel::{answers, is_transient};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,17 +92,19 @@ impl StoreClient {
         let is_alive = async {
             // Use a new connection, because the check could be queued behind large requests on the existing
             // one.
-            match connect(&self.address(replica)) {
-                Ok(channel) => answers(channel, check_timeout).await,
-                Err(_) => true,
-            }
+            let address = self.address(replica);
+            let Ok(channel) = self.connect(&address) else { return true };
+            let check = answers(channel, attempt - check_timeout);
+            self.within(&address, check_timeout, check).await.unwrap_or(false)
         };
         tokio::select! {
             biased;
             answer = &mut answer => return answer,
             is_alive = is_alive => if !is_alive {
                 self.mark_unresponsive(replica);
-                return Err(Status::unavailable("the replica is unresponsive"));
+                let unsupported = self.tunnel.as_ref().and_then(|tunnel| tunnel.check_support().err());
+                let hint = unsupported.map(|error| format!(", and {error}")).unwrap_or_default();
+                return Err(Status::unavailable(format!("the replica is unresponsive{hint}")));
             }
         }
         tokio::time::timeout_at(deadline, answer).await.map_err(late)?
