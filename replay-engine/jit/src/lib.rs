@@ -1,0 +1,29 @@
+//! A just-in-time compiler (JIT) for the built-in machine.
+//!
+//! The machine translates the basic blocks of one RAM page into [`ir`] and passes them to [`Jit::compile`].
+//! [`Jit::run`] then executes them, and follows jumps into other compiled pages. Native code handles only the
+//! common case of each instruction. In every other case it returns before the instruction has had any effect,
+//! and the machine interprets the instruction. Native code therefore never traps or accesses a device.
+//!
+//! The interface is safe for any input. Native code accesses only the registers in [`Guest`], and RAM pages
+//! that it finds in a [`Tlb`], which accepts only pages inside the guest's RAM.
+//!
+//! Only the module `x86` knows the host's instruction set.
+
+#![deny(clippy::undocumented_unsafe_blocks)]
+
+mod code_buffer;
+mod frame;
+mod groups;
+pub mod ir;
+mod jit;
+mod peephole;
+mod tlb;
+mod x86;
+
+pub use frame::{ExecutedBlock, FloatMode, Guest};
+pub use jit::{Error, Exit, Instrumentation, Jit};
+pub use tlb::{Access, MmuIndex, TLB_ENTRIES, Tlb};
+
+/// The size of a guest page in bytes.
+const PAGE: usize = 4096;
