@@ -9,7 +9,7 @@
 //! Each decision is a [`ChaosAction`] in the log. A replay never runs this module, so its heuristics can
 //! change without a new machine version.
 
-use crate::machine::chaos::{ChaosAction, SCALE_MAX, STARVATION_MAX};
+use crate::machine::cpu::chaos::{ChaosAction, SCALE_MAX, STARVATION_MAX};
 use crate::machine::{Communication, Machine};
 use crate::queue::AsyncQueue;
 use crate::schedule::SeededRng;

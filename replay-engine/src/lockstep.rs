@@ -7,8 +7,9 @@ pub use effect::first_effect;
 
 use crate::emulator::{Emulator, Step};
 use crate::machine::debug_hook::{DebugHook, Search};
-use crate::machine::disasm::{float_register_name, register_name};
 use crate::machine::hart::Hart;
+use crate::machine::isa::disasm::{float_register_name, register_name};
+use crate::machine::observe::RegisterTrace;
 use crate::replayer::ReplayEnd;
 use crate::role;
 use crate::schedule::advance;
@@ -53,30 +54,31 @@ impl Pair {
     fn next_instruction(&mut self) -> (u64, String) {
         let a = &mut self.a;
         let icount = a.machine.icount();
-        a.machine.debug_hook = Some(Box::new(DebugHook::new(Search::Immediate, vec![], vec![], None)));
+        a.machine.attach(DebugHook::new(Search::Immediate, vec![], vec![], None));
         while !a.has_ended() && a.machine.icount() == icount && !a.machine.is_stopped_by_debugger() {
             if role::enter(Role::Vcpu, || a.replay_vcpu(1)) == Step::Wait {
                 role::enter(Role::Iothread, || a.replay_iothread());
             }
         }
-        a.machine.debug_hook = None;
+        a.machine.detach::<DebugHook>();
         let pc = a.machine.hart().pc;
         (pc, a.machine.instruction_at(pc))
     }
 
     /// Makes both machines checksum their registers before every instruction from now on.
     fn trace(&mut self) {
-        self.a.machine_mut().trace = Some(0);
-        self.b.machine_mut().trace = Some(0);
+        self.a.machine_mut().attach(RegisterTrace::default());
+        self.b.machine_mut().attach(RegisterTrace::default());
     }
 
     fn is_traced(&self) -> bool {
-        self.a.machine().trace.is_some()
+        self.a.machine().observer::<RegisterTrace>().is_some()
     }
 
     fn registers_equal(&self) -> bool {
         let (a, b) = (self.a.machine(), self.b.machine());
-        let (traces_equal, same_hart) = (a.trace == b.trace, a.current_hart() == b.current_hart());
+        let traces_equal = a.observer::<RegisterTrace>() == b.observer::<RegisterTrace>();
+        let same_hart = a.current_hart() == b.current_hart();
         let (a, b) = (a.hart(), b.hart());
         let floats_equal = a.f == b.f && a.fcsr == b.fcsr;
         traces_equal

@@ -4,7 +4,7 @@
 //! and with the vCPU at its recorded icount. Any mismatch between the emulator and the log is reported as a
 //! divergence.
 
-use crate::machine::chaos::ChaosAction;
+use crate::machine::cpu::chaos::ChaosAction;
 use crate::role;
 use heddle_proto::verdict::Side;
 use heddle_proto::{

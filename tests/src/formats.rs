@@ -10,6 +10,7 @@
 
 mod archive;
 mod elf;
+mod guest_code;
 mod machine;
 pub mod mutate;
 mod qemu;
@@ -65,6 +66,7 @@ pub const FORMATS: &[Format] = &[
     Format { name: "snapshot", check: machine::check_snapshot, seeds: machine::snapshot_seeds, cost: 4 },
     Format { name: "patches", check: machine::check_patches, seeds: machine::patches_seeds, cost: 4 },
     Format { name: "virtio", check: machine::check_virtio, seeds: machine::virtio_seeds, cost: 4 },
+    Format { name: "guest-code", check: guest_code::check, seeds: guest_code::seeds, cost: 10 },
     Format { name: "qemu-log", check: qemu::check_log, seeds: qemu::log_seeds, cost: 1 },
     Format { name: "vm-state", check: qemu::check_vm_state, seeds: qemu::vm_state_seeds, cost: 1 },
     Format { name: "qcow2", check: qemu::check_qcow2, seeds: qemu::qcow2_seeds, cost: 10 },

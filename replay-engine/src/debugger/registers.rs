@@ -1,7 +1,7 @@
 //! Lists a hart's registers by name, for display.
 
-use crate::machine::disasm::{float_register_name, register_name};
 use crate::machine::hart::Hart;
+use crate::machine::isa::disasm::{float_register_name, register_name};
 use crate::machine::pmp;
 
 /// Returns the ABI names and values of x0 to x31.

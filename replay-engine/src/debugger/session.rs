@@ -251,7 +251,7 @@ impl Session {
             let is_held = machine.is_stopped_by_debugger();
             self.is_settled = is_held || machine.icount() == here;
             if is_held {
-                let found = machine.debug_hook.as_ref().and_then(|lookout| lookout.hit());
+                let found = machine.observer().and_then(DebugHook::hit);
                 return Ok(found.map_or(Stop::Reached, |(_, found)| Stop::Found(found)));
             }
             if self.icount() == next && !self.emulator.has_ended() {
@@ -276,15 +276,13 @@ impl Session {
     fn start_search(&mut self, search: Search) {
         let StopPoints { breakpoints, watchpoints, only_hart: only } = &self.points;
         let breakpoints = breakpoints.iter().copied().collect();
-        let lookout = DebugHook::new(search, breakpoints, watchpoints.clone(), *only);
-        self.emulator.machine_mut().debug_hook = Some(Box::new(lookout));
+        self.emulator.machine_mut().attach(DebugHook::new(search, breakpoints, watchpoints.clone(), *only));
     }
 
     /// Ends the search for breakpoints and watchpoints, and returns the icount and cause of the hit, if there
     /// was one.
     fn end_search(&mut self) -> Option<(u64, Hit)> {
-        let lookout = self.emulator.machine_mut().debug_hook.take();
-        lookout.and_then(|lookout| lookout.hit())
+        self.emulator.machine_mut().detach::<DebugHook>()?.hit()
     }
 }
 

@@ -51,4 +51,6 @@ pub struct Replay {
     /// The addresses of executed code, if the options requested them. See
     /// [`Machine::executed`](crate::machine::Machine::executed).
     pub executed: Vec<u64>,
+    /// The number of instructions that ran as native code, or `None` if the replay is stuck inside a step.
+    pub native_instructions: Option<u64>,
 }

@@ -8,6 +8,7 @@ use super::options::{Replay, ReplayOptions};
 use super::watchdog::{Vitals, Watchdog, stuck_verdict};
 use crate::controls::Cutoff;
 use crate::emulator::{Emulator, Step};
+use crate::machine::observe::ConsoleIcounts;
 use crate::queue::AsyncQueue;
 use crate::role;
 use crate::state::Snapshot;
@@ -235,6 +236,8 @@ pub struct Recording {
     pub exit_code: u16,
     /// The reason why the recorder ended the guest, if it did.
     pub cutoff: Option<Cutoff>,
+    /// The number of instructions that ran as native code.
+    pub native_instructions: u64,
     /// The sink that received the recording's output.
     pub sink: Box<dyn RecordSink>,
     /// The stopped machine. Dropping it frees the guest's RAM, which takes a few milliseconds, so the caller
@@ -268,8 +271,10 @@ pub fn record(
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
     let cutoff = state.emulator.cutoff();
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
+    let native_instructions = state.emulator.machine().native_instructions();
     drop(state);
-    Ok(Recording { position, digest, exit_code, cutoff, sink, machine: StoppedMachine { _machine: shared } })
+    let machine = StoppedMachine { _machine: shared };
+    Ok(Recording { position, digest, exit_code, cutoff, native_instructions, sink, machine })
 }
 
 /// Joins both threads, even if the first one panicked.
@@ -424,8 +429,8 @@ pub fn replay_into(
     emulator: Emulator,
     options: &ReplayOptions,
     sink: Box<dyn RecordSink>,
-) -> Result<Verdict, String> {
-    Ok(replay_to(emulator, options, Some(sink))?.verdict)
+) -> Result<Replay, String> {
+    replay_to(emulator, options, Some(sink))
 }
 
 fn replay_to(
@@ -434,7 +439,7 @@ fn replay_to(
     sink: Option<Box<dyn RecordSink>>,
 ) -> Result<Replay, String> {
     if options.collect_console_icounts {
-        emulator.machine_mut().track_console_icounts();
+        emulator.machine_mut().attach(ConsoleIcounts::default());
     }
     let from = emulator.position();
     let shared = Shared::new(emulator, AsyncQueue::default(), sink, options.handoff.clone());
@@ -450,6 +455,7 @@ fn replay_to(
             console_icounts: vec![],
             snapshots: vec![],
             executed: vec![],
+            native_instructions: None,
         });
     }
     join(threads)?;
@@ -462,14 +468,10 @@ fn replay_to(
     state.deliver();
     let snapshots = std::mem::take(&mut state.snapshots);
     let executed = if options.collect_executed { state.emulator.machine().executed_blocks() } else { vec![] };
-    let console_at = state.emulator.machine_mut().take_console_icounts();
-    Ok(Replay {
-        verdict,
-        console: std::mem::take(&mut state.console),
-        console_icounts: console_at,
-        snapshots,
-        executed,
-    })
+    let ConsoleIcounts(console_icounts) = state.emulator.machine_mut().detach().unwrap_or_default();
+    let native_instructions = Some(state.emulator.machine().native_instructions());
+    let console = std::mem::take(&mut state.console);
+    Ok(Replay { verdict, console, console_icounts, snapshots, executed, native_instructions })
 }
 
 /// Monitors a replay that started at `from` until both threads have exited. Returns a stall verdict if a thread

@@ -3,18 +3,10 @@
 //! The hook runs after any pending interrupt has been taken. It can stop the run, but it never modifies the
 //! machine and is not stored in snapshots.
 
-use super::hart::Hart;
-
-/// The kind of memory access that triggers a watchpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AccessKind {
-    /// Loads only.
-    Read,
-    /// Stores only.
-    Write,
-    /// Both loads and stores.
-    Any,
-}
+use super::Machine;
+use super::isa::decode::decode;
+pub use super::isa::op::AccessKind;
+use super::observe::{Interest, Observer};
 
 /// A watched range of virtual addresses. An access that faults still triggers the watchpoint, but a write by
 /// a device does not.
@@ -72,34 +64,26 @@ impl DebugHook {
         DebugHook { search, breakpoints, watchpoints, only_hart, has_stopped: false, hit: None }
     }
 
-    /// Returns whether the hook stopped the run before the instruction at pc.
-    pub(crate) fn has_stopped(&self) -> bool {
-        self.has_stopped
-    }
-
     /// Returns the icount at which the debugger should stop, and the breakpoint or watchpoint that was hit.
     /// Forward execution stops before the instruction that caused the hit. For a watchpoint, reverse
     /// execution stops after that instruction, because it arrives there from later icounts.
     pub(crate) fn hit(&self) -> Option<(u64, Hit)> {
         self.hit
     }
+}
 
-    /// Returns whether the hook needs each instruction's encoding, which only watchpoints require.
-    pub(super) fn needs_instruction_bits(&self) -> bool {
-        !self.watchpoints.is_empty()
+impl Observer for DebugHook {
+    fn interest(&self) -> Interest {
+        Interest { instructions: true, ..Interest::default() }
     }
 
-    /// Checks the instruction that hart `number` is about to execute. Returns whether to stop before it.
-    pub(super) fn before_instruction(
-        &mut self,
-        icount: u64,
-        number: usize,
-        hart: &Hart,
-        bits: Option<u32>,
-    ) -> bool {
-        let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == number);
+    fn stops_before_instruction(&mut self, machine: &Machine) -> bool {
+        let (icount, hart) = (machine.icount(), machine.hart());
+        let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == machine.current_hart());
         let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
-        let access = bits.filter(|_| is_selected).and_then(|bits| Access::decode(bits, &hart.x[..]));
+        let is_watching = is_selected && !self.watchpoints.is_empty();
+        let bits = if is_watching { machine.view().instruction_bits(hart.pc) } else { None };
+        let access = bits.and_then(|bits| Access::decode(bits, &hart.x[..]));
         let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.triggers(w)));
         match self.search {
             Search::Immediate => self.has_stopped = true,
@@ -126,6 +110,13 @@ impl DebugHook {
     }
 }
 
+impl Machine {
+    /// Returns whether the debug hook stopped the run before the instruction at pc.
+    pub(crate) fn is_stopped_by_debugger(&self) -> bool {
+        self.observer::<DebugHook>().is_some_and(|hook| hook.has_stopped)
+    }
+}
+
 /// The memory access that an instruction is about to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Access {
@@ -136,58 +127,17 @@ struct Access {
 
 impl Access {
     /// Returns the memory access that the instruction with the encoding `bits` makes, given the integer
-    /// registers `x`. This function reads the raw encoding instead of the decoded operation, so it reports
-    /// floating-point loads and stores even if the machine cannot execute them.
+    /// registers `x`.
     fn decode(bits: u32, x: &[u64]) -> Option<Access> {
-        if bits & 3 == 3 { Access::decode_32(bits, x) } else { Access::decode_compressed(bits, x) }
-    }
-
-    fn decode_32(bits: u32, x: &[u64]) -> Option<Access> {
-        let base = x[(bits >> 15 & 31) as usize];
-        let bytes = 1 << (bits >> 12 & 3);
-        let load_offset = (bits as i32 >> 20) as i64 as u64;
-        let store_offset = ((bits as i32 >> 25 << 5) | (bits >> 7 & 31) as i32) as i64 as u64;
-        let (offset, kind) = match bits & 0x7f {
-            0x03 | 0x07 => (load_offset, AccessKind::Read),
-            0x23 | 0x27 => (store_offset, AccessKind::Write),
-            0x2f => match bits >> 27 {
-                0x02 => (0, AccessKind::Read),
-                0x03 => (0, AccessKind::Write),
-                _ => (0, AccessKind::Any),
-            },
-            _ => return None,
-        };
-        Some(Access { address: base.wrapping_add(offset), bytes, kind })
-    }
-
-    fn decode_compressed(bits: u32, x: &[u64]) -> Option<Access> {
-        // Extracts `count` instruction bits starting at bit `from`, and moves them to bit `to` of the offset.
-        let field = |from: u32, count: u32, to: u32| u64::from(bits >> from & ((1 << count) - 1)) << to;
-        let (is_stack, function) = (bits & 3 == 2, bits >> 13 & 7);
-        if bits & 3 == 1 {
-            return None;
-        }
-        let (offset, bytes) = match (is_stack, function) {
-            (false, 2 | 6) => (field(10, 3, 3) | field(6, 1, 2) | field(5, 1, 6), 4),
-            (false, 1 | 3 | 5 | 7) => (field(10, 3, 3) | field(5, 2, 6), 8),
-            (true, 2) => (field(12, 1, 5) | field(4, 3, 2) | field(2, 2, 6), 4),
-            (true, 1 | 3) => (field(12, 1, 5) | field(5, 2, 3) | field(2, 3, 6), 8),
-            (true, 6) => (field(9, 4, 2) | field(7, 2, 6), 4),
-            (true, 5 | 7) => (field(10, 3, 3) | field(7, 3, 6), 8),
-            _ => return None,
-        };
-        let base = if is_stack { x[2] } else { x[8 + (bits >> 7 & 7) as usize] };
-        let kind = if function < 4 { AccessKind::Read } else { AccessKind::Write };
-        Some(Access { address: base.wrapping_add(offset), bytes, kind })
+        let op = decode(bits);
+        let (bytes, kind) = op.memory_access()?;
+        Some(Access { address: x[usize::from(op.rs1)].wrapping_add_signed(op.imm.into()), bytes, kind })
     }
 
     fn triggers(&self, watchpoint: &Watchpoint) -> bool {
         let overlaps = watchpoint.address.wrapping_sub(self.address) < self.bytes
             || self.address.wrapping_sub(watchpoint.address) < watchpoint.bytes;
-        let kind_matches = self.kind == watchpoint.kind
-            || self.kind == AccessKind::Any
-            || watchpoint.kind == AccessKind::Any;
-        overlaps && kind_matches
+        overlaps && self.kind.overlaps(watchpoint.kind)
     }
 }
 

@@ -30,10 +30,10 @@ where
 
 #[cfg(test)]
 mod tests {
+    use super::super::devices::plic::Plic;
+    use super::super::devices::uart::Uart;
+    use super::super::devices::virtqueue::Virtqueue;
     use super::super::hart::{Hart, TLB_ENTRIES, TlbEntry};
-    use super::super::plic::Plic;
-    use super::super::uart::Uart;
-    use super::super::virtqueue::Virtqueue;
     use crate::machine::MachineVersion;
     use crate::stored::{Stored, decode, encode};
     use serde_json::json;

@@ -2,11 +2,13 @@
 //!
 //! These functions have no side effects on the TLB, the page tables or devices.
 
+use super::cpu::mode::Mode;
+use super::cpu::page_table::{self, Access, AccessRules, Leaf, PPN, pte};
 use super::hart::{Hart, Trap};
-use super::mode::Mode;
-use super::page_table::{self, Access, Leaf, PPN, pte};
+use super::isa::decode;
+use super::isa::disasm;
 use super::pmp::Regions;
-use super::{Machine, RAM_BASE, decode, disasm};
+use super::{Machine, RAM_BASE};
 
 /// A read-only view of memory that uses one hart's page table and PMP settings.
 #[derive(Clone, Copy)]
@@ -19,7 +21,7 @@ pub struct MemoryView<'a> {
 impl Machine {
     /// Returns the memory view of the currently scheduled hart.
     pub fn view(&self) -> MemoryView<'_> {
-        MemoryView { machine: self, hart: &self.hart, regions: &self.regions }
+        MemoryView { machine: self, hart: &self.hart, regions: &self.exec.regions }
     }
 
     /// Returns the memory view of the hart with the given number, if it exists.
@@ -31,7 +33,7 @@ impl Machine {
     /// Returns the physical start addresses of the executed basic blocks that are still in the code cache.
     /// The list can be incomplete, because the cache drops overwritten code and is flushed when it is full.
     pub fn executed_blocks(&self) -> Vec<u64> {
-        self.code_cache.block_starts().into_iter().map(|at| RAM_BASE + at).collect()
+        self.exec.code_cache.block_starts().into_iter().map(|at| RAM_BASE + at).collect()
     }
 
     /// Disassembles the instruction at `pc` for the current hart, without side effects.

@@ -8,59 +8,52 @@
 //! host-side buffers are not guest state.
 
 mod board;
-mod cpu;
+pub(crate) mod cpu;
 pub mod debug_hook;
 mod devices;
+mod exec;
 mod hex_format;
-mod interpreter;
+pub mod isa;
 mod memory_view;
+pub mod observe;
+mod outputs;
 mod race_hints;
 mod trap_loop;
 mod version;
 mod wake;
 
-use board::{disk, rom};
 pub use board::{fdt, loader, ram, symbols};
-pub(crate) use cpu::{chaos, scheduler};
-use cpu::{fast_tlb, mode, page_table};
 pub use cpu::{float, hart, pmp};
-use devices::{
-    clint, htif, output_checksum, plic, rtc, semihosting, uart, virtio, virtio_block, virtio_console,
-    virtio_net, virtio_rng, virtio_slots, virtqueue,
-};
-use interpreter::{bitmanip, code_cache, op, operations, pairs, run, threaded};
-pub use interpreter::{decode, disasm};
 
-pub use disk::{BaseImage, Disk, ReadImage, SECTOR};
+pub use board::disk::{BaseImage, Disk, ReadImage, SECTOR};
+pub use devices::virtio_net::FRAME_BYTES_MAX;
+pub(crate) use devices::virtio_slots::VirtioDevice;
+pub use exec::native::Execution;
 pub use memory_view::MemoryView;
 pub(crate) use race_hints::Communication;
 pub use trap_loop::TrapLoop;
 pub use version::MachineVersion;
-pub use virtio_net::FRAME_BYTES_MAX;
-pub(crate) use virtio_slots::VirtioDevice;
 pub(crate) use wake::WakeSources;
 
 use crate::stored::stored;
 use crate::timer::Timers;
-use clint::Clint;
-use code_cache::CodeCache;
-use debug_hook::DebugHook;
-use fast_tlb::FastTlb;
+use board::rom::Rom;
+use cpu::scheduler::Scheduler;
+use devices::clint::Clint;
+use devices::htif::Htif;
+use devices::plic::Plic;
+use devices::rtc::Rtc;
+use devices::semihosting::Semihosting;
+use devices::uart::Uart;
+use devices::virtio_block::VirtioBlock;
+use exec::Exec;
 use hart::Hart;
+use heddle_jit::Access;
 use heddle_proto::ClockKind;
-use htif::Htif;
-use page_table::NO_PAGE;
-use plic::Plic;
-use pmp::Regions;
+use observe::Observers;
+use outputs::Outputs;
 use ram::Ram;
-use rom::Rom;
-use rtc::Rtc;
-use run::Bounds;
-use scheduler::Scheduler;
-use semihosting::Semihosting;
 use serde::Serialize;
-use uart::Uart;
-use virtio_block::VirtioBlock;
 
 /// The guest-physical address at which RAM starts.
 pub const RAM_BASE: u64 = 0x8000_0000;
@@ -164,25 +157,15 @@ pub(crate) struct Drive {
 /// field, so the stalls do not depend on where the machine is allocated.
 #[repr(C, align(4096))]
 pub struct Machine {
+    exec: Exec,
+
+    // Guest state.
     /// The total number of instructions executed by all harts.
     pub(crate) icount: u64,
-    /// The virtual page number of the code cache's current page, or `NO_PAGE` if it is unknown.
-    code_vpn: u64,
-    /// The instruction budget that was left when the inner loop last returned.
-    remaining: u64,
-    /// A lower limit for the remaining instruction budget. Once the budget has fallen to this value, the
-    /// inner loop returns to the outer loop instead of starting another block.
-    chain_limit: u64,
-    fast_tlb: FastTlb,
     pub(crate) ram: Ram,
-    /// Whether the run loop must check for interrupts and exit conditions before the next instruction.
-    check_requested: bool,
-    /// Whether the run loop must return [`Exit::Work`] when it next checks its exit conditions.
-    work_pending: bool,
     /// The currently scheduled hart. The other harts are stored in `scheduler`.
     pub(crate) hart: Hart,
     scheduler: Scheduler,
-    rom: Rom,
     pub(crate) clint: Clint,
     pub(crate) plic: Plic,
     pub(crate) uart: Uart,
@@ -195,47 +178,27 @@ pub struct Machine {
     pub(crate) next_bottom_half: u64,
     pub(crate) next_request: u64,
     pub(crate) shutdown: Option<u16>,
-    /// The ids of block requests submitted since the host last took this list. Not stored in snapshots.
-    pub(crate) submitted: Vec<u64>,
-    /// Output of the UART and the virtio console that the host has not taken yet, in order. Not stored in
-    /// snapshots.
-    pub(crate) console: Vec<u8>,
-    /// The icount of each console byte, if the host has enabled tracking. Not stored in snapshots.
-    console_icounts: Option<Vec<u64>>,
-    /// The console bytes that an input script has not seen yet, each with its icount, if the recording has a
-    /// script. Not stored in snapshots.
-    printed: Option<Vec<(u64, u8)>>,
-    /// Network frames that the guest has sent and the host has not taken yet. Not stored in snapshots.
-    pub(crate) frames: Vec<Vec<u8>>,
-    /// If tracing is enabled, a running checksum to which the machine adds the registers before every
-    /// instruction. It reveals a register that differs from the recording only briefly, between two state
-    /// checks in the log. Not stored in snapshots.
-    pub(crate) trace: Option<u64>,
-    /// The breakpoints and watchpoints of an attached debugger. Not stored in snapshots.
-    pub(crate) debug_hook: Option<Box<DebugHook>>,
+    /// The state of chaos scheduling, if it is on. Stored in snapshots, but not covered by digests.
+    chaos: Option<Box<cpu::chaos::Chaos>>,
+
+    // The configuration, which follows from the manifest.
+    version: MachineVersion,
+    rom: Rom,
     /// The HTIF device, if the guest's ELF file defines `tohost`. Its registers are stored in guest RAM.
     htif: Option<Htif>,
-    /// Semihosting support, which is enabled only for guests without firmware. Not stored in snapshots.
+    /// Semihosting support, which is enabled only for guests without firmware.
     semihosting: Option<Semihosting>,
-    /// The first trap of the current hart's latest chain of traps, used to diagnose trap loops. Not stored in
-    /// snapshots.
+
+    // Information for the host, which the guest cannot observe.
+    outputs: Outputs,
+    observers: Observers,
+    /// The first trap of the current hart's latest chain of traps, used to diagnose trap loops.
     first_trap: Option<trap_loop::FirstTrap>,
-    /// Whether the guest shut down by requesting a reset. Not stored in snapshots.
+    /// Whether the guest shut down by requesting a reset.
     wants_reset: bool,
-    /// The number of instructions that have faulted since this `Machine` was created. Not stored in
-    /// snapshots.
+    /// The number of instructions that have faulted since this `Machine` was created.
     faults: u64,
-    code_cache: CodeCache,
-    /// The address ranges decoded from the current hart's PMP registers.
-    regions: Regions,
-    /// The privilege mode with which data accesses are translated and checked, or `None` if they need
-    /// neither.
-    data_paging: Option<hart::Mode>,
-    /// The machine version being emulated.
-    version: MachineVersion,
-    /// The state of chaos scheduling, if it is on. Stored in snapshots, but not covered by digests.
-    chaos: Option<Box<chaos::Chaos>>,
-    /// The code that has run, if a recorder with chaos scheduling tracks it. Not stored in snapshots.
+    /// The code that has run, if a recorder with chaos scheduling tracks it.
     seen_code: Option<Box<race_hints::SeenCode>>,
 }
 
@@ -253,9 +216,8 @@ impl Machine {
         shift: u32,
         disks: Vec<Disk>,
     ) -> Machine {
-        let pages = ram.len() / ram::PAGE;
-        let regions = Regions::new(&hart.pmp);
         let mut machine = Machine {
+            exec: Exec::new(&ram, &hart, Execution::default()),
             hart,
             scheduler: Scheduler::single_hart(),
             ram,
@@ -273,27 +235,13 @@ impl Machine {
             next_request: 0,
             icount: 0,
             shutdown: None,
-            submitted: vec![],
-            console: vec![],
-            console_icounts: None,
-            printed: None,
-            frames: vec![],
-            trace: None,
-            debug_hook: None,
+            outputs: Outputs::default(),
+            observers: Observers::default(),
             htif: None,
             semihosting: None,
             first_trap: None,
             wants_reset: false,
             faults: 0,
-            code_cache: CodeCache::new(pages),
-            code_vpn: NO_PAGE,
-            remaining: 0,
-            chain_limit: 0,
-            fast_tlb: FastTlb::new(),
-            check_requested: true,
-            work_pending: false,
-            regions,
-            data_paging: None,
             version,
             chaos: None,
             seen_code: None,
@@ -337,12 +285,12 @@ impl Machine {
 
     /// Rebuilds the caches and other derived data after guest state has been restored.
     pub(crate) fn rebuild_derived_state(&mut self) {
-        self.code_cache = CodeCache::new(self.ram.len() / ram::PAGE);
-        self.code_vpn = NO_PAGE;
+        let Exec { native_instructions, work_pending, .. } = self.exec;
+        self.exec =
+            Exec { native_instructions, work_pending, ..Exec::new(&self.ram, &self.hart, self.execution()) };
         self.register_tohost_watch();
-        self.regions = Regions::new(&self.hart.pmp);
-        self.fast_tlb.flush();
         self.rebuild_parked_harts();
+        self.apply_interest();
         self.update_paging();
     }
 
@@ -353,7 +301,7 @@ impl Machine {
 
     /// Returns the RAM pages written since the last call, and marks them clean.
     pub(crate) fn take_dirty(&mut self) -> Vec<u32> {
-        self.fast_tlb.flush_stores();
+        self.fast_tlbs().for_each(|tlb| tlb.flush_table(Access::Store));
         self.ram.take_dirty()
     }
 
@@ -383,93 +331,6 @@ impl Machine {
             || self.drives.iter().any(|drive| !drive.controller.in_flight.is_empty())
     }
 
-    /// Executes guest code until the icount reaches `until` or another [`Exit`] condition occurs.
-    ///
-    /// The caller must first handle any pending kick with [`Machine::take_kick`].
-    pub fn run(&mut self, until: u64, host: &mut dyn HostInterface) -> Exit {
-        self.run_within(Bounds { until, target: until }, host)
-    }
-
-    /// Runs like [`Machine::run`], but stops at the first end of a basic block at or after icount `target`.
-    /// This is cheaper than stopping in the middle of a block. The run never goes past icount `until`.
-    pub(crate) fn run_approximately(
-        &mut self,
-        target: u64,
-        until: u64,
-        host: &mut dyn HostInterface,
-    ) -> Exit {
-        self.run_within(Bounds { until, target: target.min(until) }, host)
-    }
-
-    fn run_within(&mut self, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
-        assert!(
-            !self.hart.kick_pending,
-            "cannot run guest code before take_kick() has handled the iothread's kick"
-        );
-        if self.icount >= bounds.target {
-            return Exit::Budget;
-        }
-        self.check_requested = true;
-        match (&self.trace, &self.debug_hook) {
-            (None, None) => self.run_loop::<false>(bounds, host),
-            _ => self.run_loop::<true>(bounds, host),
-        }
-    }
-
-    /// Passes the next instruction to the debug hook. Returns whether to stop before that instruction.
-    fn call_debug_hook(&mut self) -> bool {
-        let Some(hook) = &self.debug_hook else { return false };
-        let bits =
-            if hook.needs_instruction_bits() { self.view().instruction_bits(self.hart.pc) } else { None };
-        let (icount, number, hart) = (self.icount, self.current_hart(), &self.hart);
-        self.debug_hook.as_mut().is_some_and(|hook| hook.before_instruction(icount, number, hart, bits))
-    }
-
-    /// Returns whether the debug hook stopped the run before the instruction at pc.
-    pub(crate) fn is_stopped_by_debugger(&self) -> bool {
-        self.debug_hook.as_ref().is_some_and(|hook| hook.has_stopped())
-    }
-
-    /// Handles pending events between blocks: invalidates stale code, switches or wakes harts, and takes
-    /// interrupts. Returns an [`Exit`] if the run must end. Polls the host for a stop request only if
-    /// `poll_host` is set.
-    #[cold]
-    fn poll_events(
-        &mut self,
-        code: &mut CodeCache,
-        host: &mut dyn HostInterface,
-        poll_host: bool,
-    ) -> Option<Exit> {
-        self.check_requested = false;
-        if self.ram.has_stale_code() {
-            code.invalidate_pages(self.ram.take_stale_code());
-            self.code_vpn = NO_PAGE;
-        }
-        if poll_host && host.must_stop() {
-            return Some(Exit::Stopped);
-        }
-        if self.shutdown.is_some() {
-            return Some(Exit::Shutdown);
-        }
-        if std::mem::take(&mut self.work_pending) {
-            return Some(Exit::Work);
-        }
-        self.reschedule();
-        if self.hart.is_idle {
-            if !self.hart.has_wakeup() {
-                return Some(Exit::Idle);
-            }
-            self.hart.is_idle = false;
-        }
-        if let Some(cause) = self.hart.pending_interrupt() {
-            let cause = 1 << 63 | cause;
-            self.record_trap(hart::Trap { cause, tval: 0 }, self.icount);
-            self.hart.enter_trap(cause, 0);
-            self.update_paging();
-        }
-        None
-    }
-
     /// Handles a pending kick, which is the iothread's request to reread the interrupt lines. This updates
     /// the lines of all harts and clears the current hart's LR/SC reservation.
     pub fn take_kick(&mut self) {
@@ -484,54 +345,5 @@ impl Machine {
     /// Returns an id that is greater than the id of every bottom half and block request created so far.
     pub fn next_async_id(&self) -> u64 {
         self.next_bottom_half.max(self.next_request)
-    }
-
-    /// Starts tracking the icount at which each console byte is written.
-    pub fn track_console_icounts(&mut self) {
-        self.console_icounts = Some(vec![]);
-    }
-
-    /// Stops tracking console output. Returns, for each byte, the icount after the instruction that wrote it.
-    pub fn take_console_icounts(&mut self) -> Vec<u64> {
-        self.console_icounts.take().unwrap_or_default()
-    }
-
-    /// Appends guest output to the console buffer.
-    fn write_console(&mut self, bytes: &[u8]) {
-        self.console.extend_from_slice(bytes);
-        if let Some(icounts) = &mut self.console_icounts {
-            icounts.extend(bytes.iter().map(|_| self.icount + 1));
-        }
-        if let Some(printed) = &mut self.printed {
-            printed.extend(bytes.iter().map(|byte| (self.icount + 1, *byte)));
-            self.request_work_exit();
-        }
-    }
-
-    /// Makes every run end after an instruction that prints, so that the host can react to the output before
-    /// the next instruction. The guest cannot observe this.
-    pub(crate) fn stop_after_printing(&mut self) {
-        self.printed = Some(vec![]);
-    }
-
-    /// Returns the icount and value of each byte printed since the last call. Returns nothing unless
-    /// [`Machine::stop_after_printing`] was called.
-    pub(crate) fn take_printed(&mut self) -> Vec<(u64, u8)> {
-        self.printed.as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    /// Returns the console output written since the last call.
-    pub fn take_console(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.console)
-    }
-
-    /// Returns whether any block requests or network frames are waiting for the host to take them.
-    pub(crate) fn has_pending_output(&self) -> bool {
-        !self.submitted.is_empty() || !self.frames.is_empty()
-    }
-
-    /// Returns the ids of the block requests submitted since the last call.
-    pub fn take_submitted(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.submitted)
     }
 }

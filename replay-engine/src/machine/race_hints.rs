@@ -3,10 +3,10 @@
 //!
 //! Only a recorder uses these hints, and the guest cannot observe them. They are not guest state.
 
-use super::decode::decode;
+use super::cpu::page_table::NO_PAGE;
 use super::devices::bus::map;
-use super::op::Code;
-use super::page_table::NO_PAGE;
+use super::isa::decode::decode;
+use super::isa::op::{AccessKind, Code};
 use super::{Machine, RAM_BASE};
 use std::collections::HashSet;
 
@@ -62,8 +62,8 @@ impl Machine {
     pub(crate) fn forget_current_code(&mut self) {
         let offset = self.view().translate(self.hart.pc).map(|address| address.wrapping_sub(RAM_BASE));
         if let Some(offset) = offset.filter(|offset| *offset < self.ram.len() as u64) {
-            self.code_cache.invalidate_pages(vec![(offset >> 12) as u32]);
-            self.code_vpn = NO_PAGE;
+            self.exec.code_cache.invalidate_pages(vec![(offset >> 12) as u32]);
+            self.exec.code_vpn = NO_PAGE;
         }
     }
 
@@ -96,13 +96,11 @@ impl Machine {
             Code::Wfi => (self.hart.mie != 0).then_some(Communication::Sleep),
             Code::Csrrc | Code::Csrrci => Some(Communication::Mask),
             _ if is_between(Code::LrW, Code::AmomaxuD) => Some(Communication::Write(base)),
-            _ if is_between(Code::Lb, Code::Lwu) || is_between(Code::Flw, Code::Fld) => {
-                is_shared.then_some(Communication::Read(address))
-            }
-            _ if is_between(Code::Sb, Code::Sd) || is_between(Code::Fsw, Code::Fsd) => {
-                is_shared.then_some(Communication::Write(address))
-            }
-            _ => None,
+            _ if !is_shared => None,
+            _ => op.memory_access().map(|(_, kind)| match kind {
+                AccessKind::Read => Communication::Read(address),
+                _ => Communication::Write(address),
+            }),
         }
     }
 }

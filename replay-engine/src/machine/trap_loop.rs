@@ -3,8 +3,8 @@
 //! If a guest has no trap handler, its first trap jumps to an address whose instruction also traps, and this
 //! repeats forever.
 
+use super::cpu::mode::Mode;
 use super::hart::{Hart, Trap, status};
-use super::mode::Mode;
 use super::{Machine, WakeSources};
 use std::fmt;
 
@@ -50,6 +50,11 @@ impl Machine {
     /// cannot recover, because interrupts are disabled and it repeats the same faulting instruction.
     pub fn trap_loop(&self) -> Option<TrapLoop> {
         self.trap_loop_of(0).filter(|_| self.hart_count() == 1)
+    }
+
+    /// Returns whether every hart executes a jump to itself that no interrupt can leave.
+    pub fn is_spinning(&self) -> bool {
+        self.all_harts().enumerate().all(|(number, hart)| self.jumps_to_itself(number, hart))
     }
 
     /// Returns the original trap of the first hart that is in a trap loop, if no hart can make progress.

@@ -4,8 +4,8 @@
 //! JSON values, for display.
 
 use super::ControlState;
+use crate::machine::cpu::scheduler::TimeSlice;
 use crate::machine::hart::{Hart, TLB_ENTRIES};
-use crate::machine::scheduler::TimeSlice;
 use crate::machine::{BottomHalf, Machine, MachineVersion, VirtioDevice};
 use crate::stored::{Stored, decode, encode, stored};
 use serde::Serialize;
@@ -198,8 +198,10 @@ fn restore_hart(machine: &mut Machine, number: usize, name: &str, bytes: &[u8]) 
     if hart.tlb.len() != TLB_ENTRIES {
         return Err(format!("{name} has a TLB of size {}, expected {TLB_ENTRIES}", hart.tlb.len()));
     }
-    if hart.pc % 2 != 0 {
-        return Err(format!("the snapshot has a misaligned pc for {name}: {:#x}", hart.pc));
+    for (register, address) in [("pc", hart.pc), ("mepc", hart.mepc), ("sepc", hart.sepc)] {
+        if address % 2 != 0 {
+            return Err(format!("the snapshot has a misaligned {register} for {name}: {address:#x}"));
+        }
     }
     *machine
         .hart_at_mut(number)

@@ -5,6 +5,7 @@
 use heddle_proto::Hash;
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, DivergenceKind, Event, Position, Role, Verdict};
+use heddle_replay_engine::machine::Execution;
 use heddle_replay_engine::page_tree::Blocks;
 use heddle_replay_engine::schedule::{self, SeededRng};
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, Fault, LogEnd, Replayer, guest};
@@ -24,9 +25,14 @@ struct Recorded {
 }
 
 fn record(seed: u64, rounds: u64) -> Recorded {
+    record_with(Execution::default(), seed, rounds)
+}
+
+fn record_with(execution: Execution, seed: u64, rounds: u64) -> Recorded {
     let queue = AsyncQueue::default();
     let sleep = if seed % 4 == 3 { Sleep::Off } else { Sleep::On };
     let mut emulator = Emulator::record(guest::short(rounds, 1).unwrap(), positions(), sleep, queue.clone());
+    emulator.machine_mut().set_execution(execution);
     let input = vec![b"he".to_vec(), b"ddle\n".to_vec(), vec![b'x'; 40]];
     let events = schedule::record(&mut emulator, &queue, seed, input, STEPS_MAX);
     assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
@@ -389,4 +395,16 @@ fn mutated_log_never_panics_or_hangs() {
     }
     eprintln!("{diverged} diverged, {matched} matched");
     assert!(diverged > changes * 8 / 10);
+}
+
+/// The recorder may end a time slice at any block boundary, so this also checks that those boundaries are the same.
+#[test]
+fn recording_has_the_same_events_with_and_without_the_jit() {
+    for seed in seeds(8) {
+        let interpreted = record_with(Execution::Interpreter, seed, 2);
+        for execution in [Execution::Jit, Execution::EagerJit { code_bytes: 1 << 24 }] {
+            let compiled = record_with(execution, seed, 2);
+            assert!(compiled.events == interpreted.events, "seed {seed} with {execution:?}");
+        }
+    }
 }

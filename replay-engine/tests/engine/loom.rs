@@ -188,7 +188,7 @@ fn replay_pauses_while_snapshot_sink_is_full() {
     // A pause that exceeds the stall timeout must not be reported as a stall.
     let slow = SlowSink::new(Duration::from_millis(1500));
     let options = ReplayOptions { stall_timeout: Duration::from_secs(1), ..ReplayOptions::default() };
-    let verdict = io::replay_into(replay(), &options, Box::new(slow.clone())).unwrap();
+    let verdict = io::replay_into(replay(), &options, Box::new(slow.clone())).unwrap().verdict;
     assert_eq!((verdict.is_match(), verdict.digest), (true, plain.verdict.digest));
     let seen = slow.seen.lock().unwrap();
     assert_eq!((&seen.0, seen.2), (&roots, 2));

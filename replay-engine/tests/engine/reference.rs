@@ -6,15 +6,15 @@
 mod atomics;
 mod bits;
 mod compressed;
-mod encoding;
+pub mod encoding;
 mod floats;
-mod instructions;
+pub mod instructions;
 mod interpreter;
-mod program;
+pub mod program;
 
 use heddle_replay_engine::machine::hart::{Hart, status};
 use heddle_replay_engine::machine::ram::Ram;
-use heddle_replay_engine::machine::{Exit, Machine, NullHost};
+use heddle_replay_engine::machine::{Execution, Exit, Machine, NullHost};
 use interpreter::{CLOCK_SHIFT, Interpreter, Unsupported};
 use program::{RAM_BYTES, program};
 use rand::Rng;
@@ -23,11 +23,14 @@ use rand_chacha::rand_core::SeedableRng;
 
 const STEPS_MAX: u64 = 600;
 
-/// Runs one program on both implementations and returns the number of executed instructions.
+/// Runs one program on both implementations and returns the number of executed instructions. One in five programs
+/// runs as native code.
 fn check(seed: u64) -> u64 {
     let before = program(seed);
-    run(&before, step_sizes(seed)).unwrap_or_else(|found| {
-        let single = run(&before, || 1).err();
+    let execution =
+        [Execution::Interpreter, Execution::EagerJit { code_bytes: 1 << 20 }][(seed % 5 / 4) as usize];
+    run(&before, execution, step_sizes(seed)).unwrap_or_else(|found| {
+        let single = run(&before, execution, || 1).err();
         let single = single.unwrap_or_else(|| "there is no difference".into());
         panic!("HEDDLE_SEED={seed}: {found}\n\nOne instruction at a time:\n{single}");
     })
@@ -43,8 +46,13 @@ fn step_sizes(seed: u64) -> impl FnMut() -> u64 {
 
 /// Runs the interpreter and the machine in lockstep. Returns the number of executed instructions, or a
 /// description of the first difference.
-fn run(before: &Interpreter, mut step_size: impl FnMut() -> u64) -> Result<u64, String> {
+fn run(
+    before: &Interpreter,
+    execution: Execution,
+    mut step_size: impl FnMut() -> u64,
+) -> Result<u64, String> {
     let (mut machine, mut reference) = (machine(before), before.clone());
+    machine.set_execution(execution);
     loop {
         let (pc, from) = (reference.pc, reference.icount);
         let to = (from + step_size()).min(STEPS_MAX);

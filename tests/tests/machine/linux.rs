@@ -2,8 +2,9 @@
 //!
 //! The tests are skipped if `tests/riscv-guest` has not built the guest's files.
 
+use heddle_replay_engine::machine::Execution::{self, Interpreter, Jit};
 use heddle_tests::lan::Neighbour;
-use heddle_tests::{Embedded, Processes, root, run, skip};
+use heddle_tests::{CommandOutput, Embedded, JIT_LOG, Processes, count, root, run, skip};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -40,6 +41,16 @@ fn boot(command: &mut Command, initrd: &str, append: &str, more: &[&str]) -> boo
     }
     command.args(more);
     true
+}
+
+/// Runs a command with the given execution, and checks that it succeeded and really used that execution.
+fn run_with(execution: Execution, command: &mut Command, input: &str) -> CommandOutput {
+    command.env("RUST_LOG", JIT_LOG).env_remove("HEDDLE_INTERPRET");
+    command.args((execution == Interpreter).then_some("--interpret"));
+    let output = run(command, input.as_bytes()).expect(0);
+    assert_eq!(output.has_used_jit(), execution == Jit && Execution::check_jit().is_ok(), "{}", output.err);
+    assert!(!output.err.contains("a bug in the JIT"), "{}", output.err);
+    output
 }
 
 fn expect_console(console: &str, ending: &str) {
@@ -93,13 +104,13 @@ fn linux_boots_takes_commands_writes_its_disk_and_replays() {
     if !boot(&mut record, "initrd.gz", APPEND, &["--label", "kind=linux"]) {
         return;
     }
-    let recorded = run(&mut record, format!("{TYPED}poweroff -f\n").as_bytes()).expect(0);
+    let recorded = run_with(Jit, &mut record, &format!("{TYPED}poweroff -f\n"));
     expect_console(&recorded.out, "reboot: Power down");
     assert!(std::fs::read(&disk).ok() == before, "the drive's file was written");
 
-    let replayed = embedded.heddle(&["replay", "linux", "--console"]).expect(0);
+    let replayed = run_with(Interpreter, embedded.command().args(["replay", "linux", "--console"]), "");
     assert!(replayed.out == recorded.out, "the replay printed different console output:\n{}", replayed.out);
-    let whole = embedded.heddle(&["replay", "linux", "-o", "json"]).expect(0).json();
+    let whole = run_with(Jit, embedded.command().args(["replay", "linux", "-o", "json"]), "").json();
     expect_match(&whole, 1);
     assert!(whole["instructions"].as_u64().unwrap() > 400_000_000, "{whole}");
 
@@ -125,21 +136,34 @@ const WEFT: &str = "f2b053b6632d9734c8b0477706f646f1a719d1a65babe5c306181944be67
 
 #[test]
 fn linux_writes_its_disk_from_four_harts_and_replays_whole_and_in_spans() {
+    record_and_replay_four_harts(Jit, Interpreter);
+    if count(0, 1) == 1 {
+        record_and_replay_four_harts(Interpreter, Jit);
+    }
+}
+
+/// Records with `recorder`, replays the whole recording with `replayer`, and replays its spans with the JIT.
+fn record_and_replay_four_harts(recorder: Execution, replayer: Execution) {
     let embedded = Embedded::default();
     let mut record = embedded.command();
     if !boot(&mut record, "initrd", APPEND, &["--harts", "4"]) {
         return;
     }
-    let recorded = run(&mut record, format!("{TYPED}{TYPED_TO_FOUR}").as_bytes()).expect(0);
+    let recorded = run_with(recorder, &mut record, &format!("{TYPED}{TYPED_TO_FOUR}"));
     expect_console(&recorded.out, "reboot: Power down");
     let lines: BTreeSet<&str> = recorded.out.lines().map(str::trim).collect();
     for line in ["4", "0-3", "woven-11", "woven-22", "woven-33", "woven-44", WEFT, "processors-4"] {
         assert!(lines.contains(line), "{line:?} is not on the console:\n{}", recorded.out);
     }
-    expect_match(&embedded.heddle(&["replay", "linux", "-o", "json"]).expect(0).json(), 1);
+    expect_match(
+        &run_with(replayer, embedded.command().args(["replay", "linux", "-o", "json"]), "").json(),
+        1,
+    );
     let recording = embedded.heddle(&["describe", "recording", "linux", "-o", "json"]).expect(0).json();
     let spans = all_spans(&recording);
-    let replayed = embedded.heddle(&["replay", "linux", "--spans", &spans, "-o", "json"]).expect(0).json();
+    let replayed =
+        run_with(Jit, embedded.command().args(["replay", "linux", "--spans", &spans, "-o", "json"]), "")
+            .json();
     expect_spans(&replayed, &recording);
 }
 
@@ -164,7 +188,7 @@ fn linux_replays_network_entropy_and_virtio_console() {
         return;
     }
     let neighbour = Neighbour::new(peer);
-    let recorded = run(&mut record, TYPED_AT_HVC0.as_bytes()).expect(0);
+    let recorded = run_with(Interpreter, &mut record, TYPED_AT_HVC0);
     let frames = neighbour.stop();
     assert!(!nic_socket.exists(), "the NIC's socket must be removed when recording ends");
     for text in ["/dev/hvc0", "3 packets received", "reboot: Power down"] {
@@ -173,7 +197,9 @@ fn linux_replays_network_entropy_and_virtio_console() {
 
     let recording = embedded.heddle(&["describe", "recording", "linux", "-o", "json"]).expect(0).json();
     let spans = all_spans(&recording);
-    let replayed = embedded.heddle(&["replay", "linux", "--spans", &spans, "-o", "json"]).expect(0).json();
+    let replayed =
+        run_with(Jit, embedded.command().args(["replay", "linux", "--spans", &spans, "-o", "json"]), "")
+            .json();
     expect_spans(&replayed, &recording);
 
     let logged = |kind: &str, body: &str| -> Vec<Vec<u8>> {

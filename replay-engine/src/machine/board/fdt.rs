@@ -222,7 +222,7 @@ fn soc(fdt: &mut FdtWriter, harts: u32) -> Result<(), Error> {
     fdt.property_null("interrupt-controller")?;
     fdt.property_u32("#interrupt-cells", 1)?;
     fdt.property_u32("#address-cells", 0)?;
-    fdt.property_u32("riscv,ndev", crate::machine::plic::SOURCES as u32 - 1)?;
+    fdt.property_u32("riscv,ndev", crate::machine::devices::plic::SOURCES as u32 - 1)?;
     fdt.property_u32("phandle", PLIC_PHANDLE)?;
     fdt.end_node(plic)?;
 

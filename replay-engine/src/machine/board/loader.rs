@@ -9,9 +9,9 @@
 //! ```
 
 use crate::machine::MachineVersion;
+use crate::machine::board::rom::{ROM, Rom};
 use crate::machine::hart::{Hart, envcfg};
 use crate::machine::ram::Ram;
-use crate::machine::rom::{ROM, Rom};
 use crate::machine::{BaseImage, Disk, Machine, RAM_BASE, fdt};
 use bytes::Bytes;
 use elf::section::SectionHeader;

@@ -82,6 +82,8 @@ pub struct Ram {
     stale_code: Vec<u32>,
     /// The images loaded at boot, keyed by start offset. They do not overlap.
     loaded: BTreeMap<usize, Bytes>,
+    /// The byte ranges that devices have written, if an observer may want them.
+    pub(in crate::machine) device_writes: Option<Vec<Range<u64>>>,
 }
 
 impl Ram {
@@ -97,7 +99,7 @@ impl Ram {
         let pages = Pages::zeroed(bytes)?;
         let (flags, code) = (vec![0; pages.len()], vec![[0; 2]; pages.len()]);
         let (dirty, stale_code, loaded) = (vec![], vec![], BTreeMap::new());
-        Some(Ram { pages, flags, dirty, code, watched: 0..0, stale_code, loaded })
+        Some(Ram { pages, flags, dirty, code, watched: 0..0, stale_code, loaded, device_writes: None })
     }
 
     /// Makes the host allocate all pages now instead of on first access. If the host cannot, the pages are
@@ -130,17 +132,17 @@ impl Ram {
         Some(read_le(self.slice(at, N)?.first_chunk::<N>()?))
     }
 
-    /// Loads an aligned `N`-byte value from RAM page `page`, at the page offset of `va`.
-    #[inline(always)]
-    pub(in crate::machine) fn load_aligned<const N: usize>(&self, page: usize, va: u64) -> Option<u64> {
-        let bytes = &self.pages.get(page)?[(va as usize % PAGE) & !(N - 1)..];
-        Some(read_le(bytes.first_chunk::<N>()?))
-    }
-
     /// Stores an `N`-byte little-endian value. Returns `None` if the address is out of range or the store
     /// crosses a page boundary.
-    #[inline(always)]
     pub fn store<const N: usize>(&mut self, at: u64, value: u64) -> Option<()> {
+        self.store_by_hart::<N>(at, value)?;
+        self.note_device_write(at, N);
+        Some(())
+    }
+
+    /// Stores like [`Ram::store`], but does not count as a write by a device.
+    #[inline(always)]
+    pub(in crate::machine) fn store_by_hart<const N: usize>(&mut self, at: u64, value: u64) -> Option<()> {
         let at = usize::try_from(at).ok()?;
         let to = self.pages.get_mut(at / PAGE)?.get_mut(at % PAGE..at % PAGE + N)?;
         *to.first_chunk_mut::<N>()? = *value.to_le_bytes().first_chunk::<N>()?;
@@ -150,23 +152,17 @@ impl Ram {
         Some(())
     }
 
-    /// Stores an aligned `N`-byte value in RAM page `page`, at the page offset of `va`. The write is not
-    /// tracked, so [`Ram::allows_fast_stores`] must be true for the page.
+    /// Returns all of RAM.
     #[inline(always)]
-    pub(in crate::machine) fn store_aligned<const N: usize>(
-        &mut self,
-        page: usize,
-        va: u64,
-        value: u64,
-    ) -> bool {
-        let to = self.pages.get_mut(page).map(|page| &mut page[(va as usize % PAGE) & !(N - 1)..]);
-        match (to.and_then(|to| to.first_chunk_mut::<N>()), value.to_le_bytes().first_chunk::<N>()) {
-            (Some(to), Some(from)) => {
-                *to = *from;
-                true
-            }
-            _ => false,
-        }
+    pub(in crate::machine) fn bytes(&self) -> &[u8] {
+        &self.pages.0
+    }
+
+    /// Returns all of RAM for writes that are not tracked. The caller may write only to pages for which
+    /// [`Ram::allows_fast_stores`] is true.
+    #[inline(always)]
+    pub(in crate::machine) fn untracked_bytes(&mut self) -> &mut [u8] {
+        &mut self.pages.0
     }
 
     /// Returns whether stores to a page can skip write tracking, because the page is already dirty, has no
@@ -174,6 +170,12 @@ impl Ram {
     /// [`Ram::mark_code`] or [`Ram::watch`].
     pub(in crate::machine) fn allows_fast_stores(&self, page: usize) -> bool {
         self.flags.get(page) == Some(&FAST_STORES)
+    }
+
+    fn note_device_write(&mut self, at: u64, len: usize) {
+        if let Some(writes) = &mut self.device_writes {
+            writes.push(at..at + len as u64);
+        }
     }
 
     /// Updates the write tracking for a written byte range, which must be within one page.
@@ -197,7 +199,7 @@ impl Ram {
     /// Returns `len` bytes at offset `at`, or `None` if the range extends past the end of RAM.
     pub fn slice(&self, at: u64, len: usize) -> Option<&[u8]> {
         let at = usize::try_from(at).ok()?;
-        self.pages.as_flattened().get(at..at.checked_add(len)?)
+        self.bytes().get(at..at.checked_add(len)?)
     }
 
     /// Writes bytes that may span several pages. Returns `None` if the range extends past the end of RAM.
@@ -206,6 +208,7 @@ impl Ram {
         let to = self.pages.as_flattened_mut().get_mut(at..at.checked_add(from.len())?)?;
         to.copy_from_slice(from);
         if !from.is_empty() {
+            self.note_device_write(at as u64, from.len());
             let end = at + from.len();
             for page in at / PAGE..=(end - 1) / PAGE {
                 if self.flags[page] != FAST_STORES {

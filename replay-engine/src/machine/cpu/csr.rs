@@ -1,9 +1,9 @@
 //! Reads and writes of the control and status registers (CSRs).
 
 use crate::machine::Machine;
+use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::page_table::{SV39, SV48, SV57};
 use crate::machine::hart::{Hart, envcfg, inhibit, irq, status};
-use crate::machine::mode::Mode;
-use crate::machine::page_table::{SV39, SV48, SV57};
 
 /// The value of `misa`: RV64 with extensions A, B, C, D, F, I and M, plus supervisor and user mode.
 const MISA: u64 = 2 << 62 | 1 | 1 << 1 | 1 << 2 | 1 << 3 | 1 << 5 | 1 << 8 | 1 << 12 | 1 << 18 | 1 << 20;

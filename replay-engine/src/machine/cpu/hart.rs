@@ -1,8 +1,8 @@
 //! The architectural state of a hart: registers, CSRs, TLB and LR/SC reservation.
 
 use crate::machine::MachineVersion;
-pub use crate::machine::mode::Mode;
-use crate::machine::op::SINK;
+pub use crate::machine::cpu::mode::Mode;
+use crate::machine::isa::op::SINK;
 use crate::machine::pmp::Pmp;
 use crate::stored::{Stored, stored};
 use serde::{Serialize, Serializer};
@@ -76,6 +76,7 @@ pub struct Trap {
 
 /// The number of TLB entries. The TLB is direct-mapped by the low bits of the virtual page number.
 pub const TLB_ENTRIES: usize = 256;
+const _: () = assert!(TLB_ENTRIES == heddle_jit::TLB_ENTRIES, "the fast TLB copies this TLB slot by slot");
 
 /// A cached address translation. Snapshots include the TLB, because a guest can observe stale entries until
 /// it executes `sfence.vma`.
@@ -464,12 +465,14 @@ impl Hart {
         self.fetch_page = None;
     }
 
-    /// Invalidates the TLB entries for the page that contains `va`. A superpage can have many entries.
-    pub fn flush_page(&mut self, va: u64) {
+    /// Invalidates the TLB entries for the page that contains `va`, and passes the virtual page number of each to
+    /// `flushed`. A superpage can have many entries.
+    pub fn flush_page(&mut self, va: u64, mut flushed: impl FnMut(u64)) {
         let vpn = va >> 12;
         for entry in &mut self.tlb {
             let differs = (entry.vpn ^ vpn).checked_shr(9 * u32::from(entry.level));
             if differs == Some(0) {
+                flushed(entry.vpn);
                 *entry = TlbEntry::EMPTY;
             }
         }

@@ -4,33 +4,49 @@
 //! translation is off. A page that contains a PMP region boundary is never cached, so every access to it is
 //! checked.
 
-use crate::machine::fast_tlb::MmuIndex;
+use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::page_table::{Access, AccessRules, Leaf, NO_PAGE, pte};
 use crate::machine::hart::{Hart, TLB_ENTRIES, TlbEntry, Trap, envcfg, status};
-use crate::machine::mode::Mode;
-use crate::machine::page_table::{Access, Leaf, NO_PAGE, pte};
 use crate::machine::pmp::Regions;
 use crate::machine::ram::PAGE;
 use crate::machine::{HostInterface, Machine, RAM_BASE};
+use heddle_jit::MmuIndex;
 
 impl Machine {
     /// Recomputes how data accesses are translated. Call this after `mstatus`, `satp` or the privilege mode
     /// changes.
     pub(in crate::machine) fn update_paging(&mut self) {
         let mode = self.hart.data_mode();
-        let is_unchecked = mode == Mode::Machine && !self.regions.can_deny_machine();
-        self.data_paging = (!is_unchecked).then_some(mode);
-        let has = |bit| self.hart.mstatus & bit != 0;
-        self.fast_tlb.set_mmu_index(MmuIndex::new(self.data_paging, has(status::SUM), has(status::MXR)));
+        let is_unchecked = mode == Mode::Machine && !self.exec.regions.can_deny_machine();
+        self.exec.data_paging = (!is_unchecked).then_some(mode);
+        let data_index = match self.mmu_index(mode) {
+            MmuIndex::Bare => MmuIndex::Bare,
+            _ if self.hart.mstatus & status::MXR != 0 => MmuIndex::Uncached,
+            MmuIndex::Supervisor if self.hart.mstatus & status::SUM != 0 => MmuIndex::SupervisorSum,
+            index => index,
+        };
+        self.exec.fast_tlb.select(data_index, self.mmu_index(self.hart.mode));
         if self.hart.fetch_page.is_none() {
-            self.code_vpn = NO_PAGE;
+            self.exec.code_vpn = NO_PAGE;
         }
-        self.check_requested = true;
+        self.exec.check_requested = true;
+    }
+
+    /// Returns the set of the fast TLB for accesses with the privileges of `mode`.
+    fn mmu_index(&self, mode: Mode) -> MmuIndex {
+        match mode {
+            Mode::User => MmuIndex::User,
+            Mode::Supervisor => MmuIndex::Supervisor,
+            // The architectural TLB has no M-mode entries to copy, so PMP must check every access.
+            Mode::Machine if self.exec.regions.can_deny_machine() => MmuIndex::Uncached,
+            Mode::Machine => MmuIndex::Bare,
+        }
     }
 
     /// Rebuilds the PMP regions after a PMP register changes, and flushes the TLB because it caches PMP
     /// permissions.
     pub(in crate::machine) fn update_pmp(&mut self) {
-        self.regions = Regions::new(&self.hart.pmp);
+        self.exec.regions = Regions::new(&self.hart.pmp);
         self.flush_translations();
         self.update_paging();
     }
@@ -38,7 +54,7 @@ impl Machine {
     /// Returns the physical address for a data access of `len` bytes, which must be within one page.
     #[inline(always)]
     pub(in crate::machine) fn translate(&mut self, va: u64, access: Access, len: u64) -> Result<u64, Trap> {
-        match self.data_paging {
+        match self.exec.data_paging {
             None => Ok(va),
             Some(Mode::Machine) => self.walk(va, access, len, Mode::Machine),
             Some(mode) => self.translate_paged(va, access, len, mode),
@@ -48,7 +64,7 @@ impl Machine {
     /// Returns the physical address for fetching two instruction bytes at `va`.
     fn translate_fetch(&mut self, va: u64) -> Result<u64, Trap> {
         match self.hart.mode {
-            Mode::Machine if !self.regions.can_deny_machine() => Ok(va),
+            Mode::Machine if !self.exec.regions.can_deny_machine() => Ok(va),
             Mode::Machine => self.walk(va, Access::Fetch, 2, Mode::Machine),
             mode => self.translate_paged(va, Access::Fetch, 2, mode),
         }
@@ -67,22 +83,36 @@ impl Machine {
     /// After a successful access at RAM offset `at`, adds its page to the fast TLB if the same kind of access
     /// would succeed anywhere in that page. That is the case if the access needs no permission check, or if
     /// the page's entry in the architectural TLB allows the access.
-    fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
-        let vpn = va >> 12;
-        let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
-        let is_cacheable = self.data_paging.is_none_or(|mode| {
-            entry.vpn == vpn && self.hart.allows(u64::from(entry.permissions), access, mode)
-        });
-        let (page, is_store) = (at as usize / PAGE, access == Access::Store);
-        if is_cacheable && (!is_store || self.ram.allows_fast_stores(page)) {
-            self.fast_tlb.insert(va, page, is_store);
+    pub(in crate::machine) fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
+        let (vpn, page) = (va >> 12, at as usize / PAGE);
+        let ppn = (RAM_BASE + at) >> 12;
+        let paging = if access == Access::Fetch { Some(self.hart.mode) } else { self.exec.data_paging };
+        let allows = |access: Access| match paging {
+            // If PMP must check M-mode, the selected set is `Uncached`, and `insert` does nothing.
+            None | Some(Mode::Machine) => vpn == ppn,
+            Some(mode) => {
+                let entry = &self.hart.tlb[vpn as usize % TLB_ENTRIES];
+                (entry.vpn, entry.ppn) == (vpn, ppn)
+                    && self.hart.allows(entry.permissions.into(), access, mode)
+            }
+        };
+        // Native code also loads through an entry for stores.
+        let can_store = || self.ram.allows_fast_stores(page) && allows(Access::Load);
+        if allows(access) && (access != Access::Store || can_store()) {
+            let is_watched = self.interest().watches_page(va, RAM_BASE + at, access);
+            self.exec.fast_tlb.insert(va, page, access, is_watched);
         }
+    }
+
+    /// Flushes the translations of the page that contains `va` from both the architectural TLB and the fast TLB.
+    pub(in crate::machine) fn flush_page(&mut self, va: u64) {
+        self.hart.flush_page(va, |vpn| self.exec.fast_tlb.flush_entry(vpn));
     }
 
     /// Flushes both the architectural TLB and the fast TLB.
     pub(in crate::machine) fn flush_translations(&mut self) {
         self.hart.flush_tlb();
-        self.fast_tlb.flush();
+        self.exec.fast_tlb.flush();
     }
 
     /// Handles a TLB miss: walks the page table, checks PMP, and fills the TLB if the permissions apply to
@@ -92,9 +122,9 @@ impl Machine {
         let mut entry =
             if self.hart.is_bare(mode) { bare_page(va, mode) } else { self.walk_table(va, access, mode)? };
         let pa = entry.ppn << 12 | va & 0xfff;
-        let page_permissions = self.regions.permissions(entry.ppn << 12, entry.ppn << 12 | 0xfff, mode);
+        let page_permissions = self.exec.regions.permissions(entry.ppn << 12, entry.ppn << 12 | 0xfff, mode);
         let permissions =
-            page_permissions.or_else(|| self.regions.permissions(pa, pa + (len - 1), mode)).unwrap_or(0);
+            page_permissions.or_else(|| self.exec.regions.permissions(pa, pa + (len - 1), mode)).unwrap_or(0);
         if u64::from(permissions) & access.permission() == 0 {
             return Err(access.access_fault(va));
         }
@@ -104,7 +134,7 @@ impl Machine {
         if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
             entry.permissions &= permissions | pte::U as u8;
             self.hart.tlb[entry.vpn as usize % TLB_ENTRIES] = entry;
-            self.fast_tlb.flush_entry(entry.vpn);
+            self.exec.fast_tlb.flush_entry(entry.vpn);
         }
         Ok(pa)
     }
@@ -123,7 +153,8 @@ impl Machine {
             }
             self.view().check_pte_access(at, Access::Store).ok_or(access.access_fault(va))?;
             self.ram.store::<8>(at, updated).ok_or(access.access_fault(va))?;
-            self.check_requested |= self.ram.has_stale_code();
+            self.report_device_writes();
+            self.exec.check_requested |= self.ram.has_stale_code();
         }
         let (vpn, ppn) = (va >> 12, leaf.address(va) >> 12);
         let mut permissions = (updated & (pte::R | pte::X | pte::U)) as u8;
@@ -133,19 +164,18 @@ impl Machine {
         Ok(TlbEntry { vpn, ppn, permissions, level })
     }
 
-    /// Loads an aligned `N`-byte value, zero-extended, through the fast TLB. Returns `None` on a miss.
+    /// Loads an `N`-byte value, zero-extended, through the fast TLB. Returns `None` on a miss.
     #[inline(always)]
     pub(in crate::machine) fn load_fast<const N: usize>(&self, va: u64) -> Option<u64> {
-        self.ram.load_aligned::<N>(self.fast_tlb.find::<N>(va, false)?, va)
+        self.ram.load::<N>(self.exec.fast_tlb.find::<N>(va, Access::Load)?)
     }
 
-    /// Stores an aligned `N`-byte value through the fast TLB. Returns `false` on a miss.
+    /// Stores an `N`-byte value through the fast TLB. Returns `false` on a miss.
     #[inline(always)]
     pub(in crate::machine) fn store_fast<const N: usize>(&mut self, va: u64, value: u64) -> bool {
-        match self.fast_tlb.find::<N>(va, true) {
-            Some(page) => self.ram.store_aligned::<N>(page, va, value),
-            None => false,
-        }
+        let at = self.exec.fast_tlb.find::<N>(va, Access::Store);
+        let to = at.and_then(|at| self.ram.untracked_bytes().get_mut(at as usize..)?.first_chunk_mut::<N>());
+        to.zip(value.to_le_bytes().first_chunk::<N>()).map(|(to, from)| *to = *from).is_some()
     }
 
     /// Loads an `N`-byte value, zero-extended, from virtual address `va`.
@@ -167,13 +197,15 @@ impl Machine {
         }
         let pa = self.translate(va, Access::Load, N as u64)?;
         let at = pa.wrapping_sub(RAM_BASE);
-        match self.ram.load::<N>(at) {
+        let value = match self.ram.load::<N>(at) {
             Some(value) => {
                 self.fill_fast_tlb(va, at, Access::Load);
-                Ok(value)
+                value
             }
-            None => self.load_device(va, pa, N, host),
-        }
+            None => self.load_device(va, pa, N, host)?,
+        };
+        self.report_access(Access::Load, va, pa, N, value);
+        Ok(value)
     }
 
     /// Stores the low `N` bytes of `value` at virtual address `va`.
@@ -201,16 +233,17 @@ impl Machine {
         }
         let pa = self.translate(va, Access::Store, N as u64)?;
         let at = pa.wrapping_sub(RAM_BASE);
-        match self.ram.store::<N>(at, value) {
+        match self.ram.store_by_hart::<N>(at, value) {
             Some(()) => {
                 self.fill_fast_tlb(va, at, Access::Store);
                 if self.ram.has_stale_code() {
                     self.handle_tracked_store(pa, N);
                 }
-                Ok(())
             }
-            None => self.store_device(va, pa, N, value, host),
+            None => self.store_device(va, pa, N, value, host)?,
         }
+        self.report_access(Access::Store, va, pa, N, value);
+        Ok(())
     }
 
     /// Performs a load that crosses a page boundary. Both pages are translated before any byte is read. On a
@@ -223,6 +256,7 @@ impl Machine {
             let byte = self.ram.load::<1>(pa.wrapping_sub(RAM_BASE));
             value |= byte.ok_or(Access::Load.access_fault(va.wrapping_add(i as u64)))? << (8 * i);
         }
+        self.report_split_access(Access::Load, va, &addresses[..len], value);
         Ok(value)
     }
 
@@ -235,12 +269,13 @@ impl Machine {
             return Err(Access::Store.access_fault(va.wrapping_add(i as u64)));
         }
         for (i, pa) in addresses.into_iter().take(len).enumerate() {
-            let stored = self.ram.store::<1>(pa.wrapping_sub(RAM_BASE), value >> (8 * i));
+            let stored = self.ram.store_by_hart::<1>(pa.wrapping_sub(RAM_BASE), value >> (8 * i));
             stored.expect("the store failed although its address is in RAM");
             if self.ram.has_stale_code() {
                 self.handle_tracked_store(pa, 1);
             }
         }
+        self.report_split_access(Access::Store, va, &addresses[..len], value);
         Ok(())
     }
 
@@ -265,7 +300,7 @@ impl Machine {
             return Ok(ppn);
         }
         let ppn = self.translate_fetch(pc)? >> 12;
-        self.hart.fetch_page = self.regions.is_uniform_page(ppn, self.hart.mode).then_some((vpn, ppn));
+        self.hart.fetch_page = self.exec.regions.is_uniform_page(ppn, self.hart.mode).then_some((vpn, ppn));
         Ok(ppn)
     }
 

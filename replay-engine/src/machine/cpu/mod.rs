@@ -2,7 +2,6 @@
 
 pub(crate) mod chaos;
 pub(in crate::machine) mod csr;
-pub(in crate::machine) mod fast_tlb;
 pub mod float;
 pub mod hart;
 pub(in crate::machine) mod memory;

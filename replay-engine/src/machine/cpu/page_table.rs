@@ -1,6 +1,7 @@
 //! Page-table entries for Sv39, Sv48 and Sv57, and the permission that each kind of access requires.
 
 use crate::machine::hart::Trap;
+pub(in crate::machine) use heddle_jit::Access;
 
 /// A sentinel that differs from every page number, because page numbers have at most 52 bits.
 pub(in crate::machine) const NO_PAGE: u64 = u64::MAX;
@@ -32,32 +33,32 @@ pub(in crate::machine) fn levels(satp: u64) -> u32 {
     }
 }
 
-/// The type of a memory access.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::machine) enum Access {
-    Fetch,
-    Load,
-    Store,
+/// The permission that a kind of memory access requires, and the traps that it can raise.
+pub(in crate::machine) trait AccessRules {
+    /// Returns the PTE permission bit that this access requires. Decoded PMP regions use the same bits.
+    fn permission(self) -> u64;
+    fn page_fault(self, va: u64) -> Trap;
+    fn access_fault(self, va: u64) -> Trap;
+    fn misaligned(self, va: u64) -> Trap;
 }
 
-impl Access {
-    pub(in crate::machine) fn page_fault(self, va: u64) -> Trap {
-        Trap { cause: [12, 13, 15][self as usize], tval: va }
+impl AccessRules for Access {
+    fn page_fault(self, va: u64) -> Trap {
+        Trap { cause: [13, 15, 12][self as usize], tval: va }
     }
-    /// Returns the PTE permission bit that this access requires. Decoded PMP regions use the same bits.
     #[inline(always)]
-    pub(in crate::machine) fn permission(self) -> u64 {
+    fn permission(self) -> u64 {
         match self {
             Access::Fetch => pte::X,
             Access::Load => pte::R,
             Access::Store => pte::W,
         }
     }
-    pub(in crate::machine) fn access_fault(self, va: u64) -> Trap {
-        Trap { cause: [1, 5, 7][self as usize], tval: va }
+    fn access_fault(self, va: u64) -> Trap {
+        Trap { cause: [5, 7, 1][self as usize], tval: va }
     }
-    pub(in crate::machine) fn misaligned(self, va: u64) -> Trap {
-        Trap { cause: [0, 4, 6][self as usize], tval: va }
+    fn misaligned(self, va: u64) -> Trap {
+        Trap { cause: [4, 6, 0][self as usize], tval: va }
     }
 }
 

@@ -5,7 +5,7 @@
 //! access that crosses a page boundary is checked byte by byte. If no entry matches, the access is allowed in
 //! M-mode and denied in S-mode and U-mode. The `mseccfg` register is not implemented.
 
-use crate::machine::mode::Mode;
+use crate::machine::cpu::mode::Mode;
 use crate::stored::stored;
 use serde::Serialize;
 

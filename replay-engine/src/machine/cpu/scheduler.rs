@@ -18,12 +18,12 @@
 //! With chaos scheduling, `chaos.rs` chooses the harts and their time slices instead.
 
 use crate::machine::Machine;
-use crate::machine::fast_tlb::FastTlb;
+use crate::machine::cpu::page_table::NO_PAGE;
 use crate::machine::hart::Hart;
-use crate::machine::page_table::NO_PAGE;
 use crate::machine::pmp::Regions;
 use crate::machine::trap_loop::FirstTrap;
 use crate::stored::stored;
+use heddle_jit::Tlb;
 use heddle_proto::manifest;
 use serde::Serialize;
 
@@ -40,7 +40,7 @@ pub(crate) const QUANTUM: u64 = 20_000;
 /// A hart that is not running, together with its cached data.
 struct ParkedHart {
     hart: Hart,
-    fast_tlb: FastTlb,
+    fast_tlb: Tlb,
     regions: Regions,
     first_trap: Option<FirstTrap>,
 }
@@ -99,7 +99,7 @@ impl Machine {
     pub fn add_hart(&mut self, hart: Hart) {
         assert!(self.hart_count() < HARTS_MAX, "cannot add a hart: the limit is {HARTS_MAX} harts");
         let regions = Regions::new(&hart.pmp);
-        let parked = ParkedHart { hart, fast_tlb: FastTlb::new(), regions, first_trap: None };
+        let parked = ParkedHart { hart, fast_tlb: Tlb::new(self.ram.bytes()), regions, first_trap: None };
         self.scheduler.parked.push(Some(Box::new(parked)));
         self.scheduler.slice_end = self.icount + QUANTUM;
         self.clint.add_hart();
@@ -131,7 +131,7 @@ impl Machine {
     pub(in crate::machine) fn hart_and_regions(&self, number: usize) -> Option<(&Hart, &Regions)> {
         match self.scheduler.parked.get(number)? {
             Some(parked) => Some((&parked.hart, &parked.regions)),
-            None => Some((&self.hart, &self.regions)),
+            None => Some((&self.hart, &self.exec.regions)),
         }
     }
 
@@ -154,6 +154,12 @@ impl Machine {
             Some(parked) => &parked.hart,
             None => &self.hart,
         })
+    }
+
+    /// Returns the fast TLBs of all harts.
+    pub(in crate::machine) fn fast_tlbs(&mut self) -> impl Iterator<Item = &mut Tlb> {
+        let parked = self.scheduler.parked.iter_mut().flatten().map(|parked| &mut parked.fast_tlb);
+        parked.chain([&mut self.exec.fast_tlb])
     }
 
     /// Switches to the next runnable hart if the time slice has ended or the current hart is in WFI. Changes
@@ -198,8 +204,8 @@ impl Machine {
     fn make_current(&mut self, number: usize) {
         let Some(mut next) = self.scheduler.parked.get_mut(number).and_then(Option::take) else { return };
         std::mem::swap(&mut self.hart, &mut next.hart);
-        std::mem::swap(&mut self.fast_tlb, &mut next.fast_tlb);
-        std::mem::swap(&mut self.regions, &mut next.regions);
+        std::mem::swap(&mut self.exec.fast_tlb, &mut next.fast_tlb);
+        std::mem::swap(&mut self.exec.regions, &mut next.regions);
         let resumed = next.first_trap.map(|trap| trap.resumed(self.icount));
         next.first_trap =
             std::mem::replace(&mut self.first_trap, resumed).map(|trap| trap.paused(self.icount));
@@ -207,10 +213,7 @@ impl Machine {
         self.scheduler.parked[previous] = Some(next);
         // Forget the current code page, because its virtual address belongs to the previous hart's address
         // space.
-        self.code_vpn = NO_PAGE;
-        // Flush the fast TLB's entries for stores, which bypass write tracking. While this hart was not
-        // running, the machine may have started to track writes to some of those pages.
-        self.fast_tlb.flush_stores();
+        self.exec.code_vpn = NO_PAGE;
         self.update_paging();
     }
 
@@ -220,7 +223,7 @@ impl Machine {
         if self.hart_count() > 1 {
             self.scheduler.slice_end = self.icount + 1;
             self.yield_with_chaos();
-            self.check_requested = true;
+            self.exec.check_requested = true;
         }
     }
 
@@ -229,7 +232,7 @@ impl Machine {
     pub(in crate::machine) fn rebuild_parked_harts(&mut self) {
         for parked in self.scheduler.parked.iter_mut().flatten() {
             parked.regions = Regions::new(&parked.hart.pmp);
-            parked.fast_tlb.flush();
+            parked.fast_tlb = Tlb::new(self.ram.bytes());
         }
     }
 

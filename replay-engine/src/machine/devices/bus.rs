@@ -2,11 +2,12 @@
 //!
 //! The memory map is that of QEMU's `virt` board.
 
-use crate::machine::clint::{ClintWrite, TICK_NS};
+use crate::machine::cpu::page_table::{Access, AccessRules};
+use crate::machine::devices::clint::{ClintWrite, TICK_NS};
+use crate::machine::devices::rtc::{AlarmTimer, Rtc};
+use crate::machine::devices::virtio_block;
 use crate::machine::hart::{Hart, Trap, irq};
-use crate::machine::page_table::Access;
-use crate::machine::rtc::{AlarmTimer, Rtc};
-use crate::machine::{HostInterface, Machine, virtio_block};
+use crate::machine::{HostInterface, Machine};
 use crate::role;
 use crate::timer::{TimerClock, TimerId};
 use heddle_proto::{AsyncEvent, ClockKind, Role};
@@ -109,7 +110,7 @@ impl Machine {
                     }
                     _ => None,
                 };
-                self.check_requested = true;
+                self.exec.check_requested = true;
                 Some(())
             }
             map::VIRTIO..=0x1000_8fff if size == 4 => {
@@ -217,8 +218,8 @@ impl Machine {
 
     /// Makes `Machine::run` return `Exit::Work` after the current instruction.
     pub(in crate::machine) fn request_work_exit(&mut self) {
-        self.work_pending = true;
-        self.check_requested = true;
+        self.exec.work_pending = true;
+        self.exec.check_requested = true;
     }
 
     /// Returns the `mip` bits that the devices are currently driving for a hart.
@@ -261,7 +262,7 @@ impl Machine {
         match role::current() {
             Role::Vcpu => {
                 self.sync_hart_lines();
-                self.check_requested = true;
+                self.exec.check_requested = true;
             }
             Role::Iothread => self.hart.kick_pending = true,
         }

@@ -19,9 +19,9 @@
 //!
 //! HTIF has no guest state of its own: `tohost` is in RAM, and the delay is an ordinary timer.
 
-use crate::machine::chaos;
+use crate::machine::cpu::chaos;
+use crate::machine::cpu::scheduler::QUANTUM;
 use crate::machine::ram::PAGE;
-use crate::machine::scheduler::QUANTUM;
 use crate::machine::{Machine, RAM_BASE};
 use crate::timer::{TimerClock, TimerId};
 
@@ -60,7 +60,7 @@ impl Machine {
     pub(in crate::machine) fn register_tohost_watch(&mut self) {
         if let Some(htif) = &self.htif {
             self.ram.watch(htif.tohost, WORD);
-            self.fast_tlb.flush_stores();
+            self.fast_tlbs().for_each(|tlb| tlb.flush_table(heddle_jit::Access::Store));
         }
     }
 
@@ -71,6 +71,11 @@ impl Machine {
         self.shutdown.map(|code| full_code.unwrap_or(code.into()))
     }
 
+    /// Returns whether the guest has powered off with an HTIF request.
+    pub fn has_exited_through_htif(&self) -> bool {
+        self.htif.as_ref().is_some_and(|htif| htif.exit.is_some())
+    }
+
     /// Returns and clears the error message if an invalid HTIF request powered off the machine.
     pub fn take_htif_error(&mut self) -> Option<String> {
         self.htif.as_mut()?.error.take()
@@ -79,7 +84,7 @@ impl Machine {
     /// Handles a store of `len` bytes at physical address `pa` that overwrote decoded code or `tohost`.
     #[cold]
     pub(in crate::machine) fn handle_tracked_store(&mut self, pa: u64, len: usize) {
-        self.check_requested = true;
+        self.exec.check_requested = true;
         let Some(htif) = &self.htif else { return };
         let request = self.ram.load::<WORD>(htif.tohost).unwrap_or(0);
         let offset = pa.wrapping_sub(RAM_BASE).wrapping_sub(htif.tohost);

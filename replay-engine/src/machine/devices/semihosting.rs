@@ -87,7 +87,7 @@ impl Machine {
     /// input.
     pub(in crate::machine) fn handle_semihosting_call(&mut self, host: &mut dyn HostInterface) -> u64 {
         let (pc, operation, argument) = (self.hart.pc, self.x(10), self.x(11));
-        self.check_requested = true;
+        self.exec.check_requested = true;
         match self.run_semihosting_operation(operation, argument, host) {
             Some(result) => {
                 self.set_x(10, result);

@@ -1,7 +1,7 @@
 //! The 16550 UART, which serves as the guest's console. As in QEMU, transmission is instantaneous.
 
 use crate::machine::MachineVersion;
-use crate::machine::output_checksum::OutputChecksum;
+use crate::machine::devices::output_checksum::OutputChecksum;
 use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;

@@ -4,8 +4,8 @@
 //! specification, the device sets `DEVICE_NEEDS_RESET`, raises a configuration interrupt, and ignores
 //! requests until the driver resets it.
 
+use crate::machine::devices::virtqueue::{Chain, DriverError, QUEUE_MAX, Virtqueue};
 use crate::machine::ram::Ram;
-use crate::machine::virtqueue::{Chain, DriverError, QUEUE_MAX, Virtqueue};
 use crate::stored::stored;
 use serde::Serialize;
 

@@ -3,9 +3,9 @@
 //! Input arrives in async events and is buffered until the driver provides receive buffers. As in QEMU, a
 //! bottom half sends the guest's output.
 
-use crate::machine::output_checksum::OutputChecksum;
+use crate::machine::devices::output_checksum::OutputChecksum;
+use crate::machine::devices::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::machine::ram::Ram;
-use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::stored::stored;
 use serde::Serialize;
 use std::collections::VecDeque;

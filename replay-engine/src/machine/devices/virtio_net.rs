@@ -3,9 +3,9 @@
 //! Each incoming frame is an async event that contains the frame's bytes. A bottom half collects outgoing
 //! frames. A recording sends them to the network, whereas a replay only adds them to the output checksum.
 
-use crate::machine::output_checksum::OutputChecksum;
+use crate::machine::devices::output_checksum::OutputChecksum;
+use crate::machine::devices::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::machine::ram::Ram;
-use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::stored::stored;
 use serde::Serialize;
 

@@ -4,9 +4,9 @@
 //! requests. As in QEMU, the thread that runs the bottom half then completes each request immediately. The
 //! random bytes for each request are recorded as an event.
 
+use crate::machine::devices::virtio::{FEATURE_VERSION_1, Identity, Transport};
+use crate::machine::devices::virtqueue::Chain;
 use crate::machine::ram::Ram;
-use crate::machine::virtio::{FEATURE_VERSION_1, Identity, Transport};
-use crate::machine::virtqueue::Chain;
 use crate::stored::stored;
 use serde::Serialize;
 

@@ -6,14 +6,16 @@
 //! other devices   from slot 7 downwards, in manifest order, as in QEMU
 //! ```
 
-use crate::machine::output_checksum::OutputChecksum;
-use crate::machine::virtio::{Identity, Transport, VirtioWrite};
-use crate::machine::virtio_console::VirtioConsole;
-use crate::machine::virtio_net::VirtioNet;
-use crate::machine::virtio_rng::VirtioRng;
-use crate::machine::{
-    BottomHalf, Machine, MachineVersion, virtio_block, virtio_console, virtio_net, virtio_rng,
-};
+use crate::machine::devices::output_checksum::OutputChecksum;
+use crate::machine::devices::virtio::{Identity, Transport, VirtioWrite};
+use crate::machine::devices::virtio_block;
+use crate::machine::devices::virtio_console;
+use crate::machine::devices::virtio_console::VirtioConsole;
+use crate::machine::devices::virtio_net;
+use crate::machine::devices::virtio_net::VirtioNet;
+use crate::machine::devices::virtio_rng;
+use crate::machine::devices::virtio_rng::VirtioRng;
+use crate::machine::{BottomHalf, Machine, MachineVersion};
 use crate::queue::{CONSOLE_INPUT_BYTES_MAX, CONSOLE_NUMBER, InputCapacity, Port};
 use crate::stored::Stored;
 use heddle_proto::QemuEvent;
@@ -260,13 +262,13 @@ impl Machine {
             Some(Slot::Drive(drive)) => {
                 let controller = &mut self.drives[drive].controller;
                 let popped = controller.pop_requests(&self.ram, &mut self.next_request, self.version);
-                self.submitted.extend(popped);
+                self.outputs.submitted.extend(popped);
             }
             Some(Slot::Device(device)) => {
                 let ram = &mut self.ram;
                 match &mut self.virtio_devices[device] {
                     VirtioDevice::Net(net) if half.queue != virtio_net::RECEIVE => {
-                        self.frames.append(&mut net.transmit(ram));
+                        self.outputs.frames.append(&mut net.transmit(ram));
                     }
                     VirtioDevice::Net(_) => {}
                     VirtioDevice::Rng(rng) => rng.pop_requests(ram),
@@ -352,6 +354,6 @@ impl Machine {
 
     /// Returns the network frames that the guest has sent since the last call.
     pub fn take_frames(&mut self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut self.frames)
+        std::mem::take(&mut self.outputs.frames)
     }
 }

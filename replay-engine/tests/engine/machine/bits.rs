@@ -1,8 +1,8 @@
 //! Tests the bit-manipulation extensions Zba, Zbb, Zbc and Zbs.
 
 use super::{Machine, machine, run};
-use heddle_replay_engine::machine::decode::decode;
-use heddle_replay_engine::machine::disasm::disassemble;
+use heddle_replay_engine::machine::isa::decode::decode;
+use heddle_replay_engine::machine::isa::disasm::disassemble;
 
 /// Encodings from the GNU assembler, with their disassembly.
 const INSTRUCTIONS: [(u32, &str); 43] = [

@@ -1,10 +1,10 @@
 //! Tests the F and D extensions in the machine: registers, NaN boxing, `fcsr` and `mstatus.FS`.
 
 use super::{Machine, RAM_BASE, csr, i, machine, run};
-use heddle_replay_engine::machine::decode::decode;
-use heddle_replay_engine::machine::disasm::disassemble;
 use heddle_replay_engine::machine::float::flag::{DZ, NV, NX, UF};
 use heddle_replay_engine::machine::hart::status;
+use heddle_replay_engine::machine::isa::decode::decode;
+use heddle_replay_engine::machine::isa::disasm::disassemble;
 
 const ILLEGAL: u64 = 2;
 const FFLAGS: u32 = 1;

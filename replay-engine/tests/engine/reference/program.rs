@@ -27,9 +27,9 @@ pub const RAM_BYTES: usize = 16 << 10;
 const PAGE: usize = 4096;
 const ECALL: u32 = 0x0000_0073;
 const EBREAK: u32 = 0x0010_0073;
-const MRET: u32 = 0x3020_0073;
+pub const MRET: u32 = 0x3020_0073;
 const COMPRESSED_EBREAK: u16 = 0x9002;
-const MEPC: u32 = 0x341;
+pub const MEPC: u32 = 0x341;
 
 /// Returns an interpreter that is loaded with the program for `seed`.
 pub fn program(seed: u64) -> Interpreter {
@@ -52,7 +52,7 @@ fn structured(mut generator: Generator) -> Interpreter {
     generator.rng.fill(&mut memory[..]);
     generator.put_numbers(&mut memory[2 * PAGE..]);
     write(&mut memory, at, &code);
-    write(&mut memory, handler_at, &handler());
+    write(&mut memory, handler_at, &handler(MEPC, MRET));
 
     let mut interpreter = Interpreter::new(BASE + at as u64, memory);
     generator.switch_floats(&mut interpreter);
@@ -95,16 +95,16 @@ fn unstructured(mut generator: Generator) -> Interpreter {
     interpreter
 }
 
-fn write(memory: &mut [u8], at: usize, code: &[u16]) {
+pub fn write(memory: &mut [u8], at: usize, code: &[u16]) {
     let bytes: Vec<u8> = code.iter().flat_map(|half| half.to_le_bytes()).collect();
     memory[at..at + bytes.len()].copy_from_slice(&bytes);
 }
 
-/// Returns a trap handler that resumes after the trapping instruction.
-fn handler() -> Vec<u16> {
+/// Returns a trap handler that resumes after the trapping instruction, whose address is in the CSR `epc`.
+pub fn handler(epc: u32, return_instruction: u32) -> Vec<u16> {
     let [length, address] = HANDLERS;
     let code = [
-        i_type(MEPC, 0, 0b010, address, SYSTEM),
+        i_type(epc, 0, 0b010, address, SYSTEM),
         i_type(0, address, 0b101, length, LOAD),
         // The next three instructions give 0 for a 32-bit instruction (low bits `11`) and 2 for a compressed
         // one.
@@ -113,14 +113,14 @@ fn handler() -> Vec<u16> {
         i_type(1, length, 0b001, length, OP_IMM),
         r_type(0x20, length, address, 0b000, address, OP),
         i_type(4, address, 0b000, address, OP_IMM),
-        i_type(MEPC, address, 0b001, 0, SYSTEM),
-        MRET,
+        i_type(epc, address, 0b001, 0, SYSTEM),
+        return_instruction,
     ];
     code.into_iter().flat_map(halves).collect()
 }
 
 /// Returns the offset for a jump from the end of `code` back to its start.
-fn back_over(code: &[u16]) -> u32 {
+pub fn back_over(code: &[u16]) -> u32 {
     (2 * code.len() as u32).wrapping_neg()
 }
 
@@ -146,7 +146,7 @@ fn short_jump(offset: u32) -> u16 {
 }
 
 impl Generator {
-    fn registers(&mut self) -> [u64; 32] {
+    pub fn registers(&mut self) -> [u64; 32] {
         let mut x = [0; 32];
         for x in &mut x[1..] {
             let value: u64 = self.rng.r#gen();
@@ -163,7 +163,7 @@ impl Generator {
     }
 
     /// Writes interesting floating-point operands to random positions in `data`.
-    fn put_numbers(&mut self, data: &mut [u8]) {
+    pub fn put_numbers(&mut self, data: &mut [u8]) {
         let count = if self.has_floats { 64 } else { 0 };
         for _ in 0..count {
             let (doubles, singles) = (DOUBLE.operands(&mut self.rng), SINGLE.operands(&mut self.rng));

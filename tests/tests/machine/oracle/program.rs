@@ -18,8 +18,8 @@
 //! - It lacks Zba, Zbb, Zbc and Zbs, which `replay-engine/tests/machine/bits.rs` tests.
 
 use super::encoding::{Item, Jump, csr, halves, immediate, patched, register, store, words};
-use heddle_replay_engine::machine::decode::decode;
-use heddle_replay_engine::machine::disasm::disassemble;
+use heddle_replay_engine::machine::isa::decode::decode;
+use heddle_replay_engine::machine::isa::disasm::disassemble;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;

@@ -11,27 +11,27 @@
 //! instruction, except that x0 as an integer destination becomes [`SINK`].
 
 use super::Rounding;
-use crate::machine::op::{Code, Op, SINK, unfused_handler};
+use crate::machine::isa::op::{Code, Op, SINK, unfused_handler};
 
 /// The value of the `rm` field that selects the dynamic rounding mode in `frm`.
-pub(super) const DYNAMIC: u8 = 7;
+pub(in crate::machine) const DYNAMIC: u8 = 7;
 const DOUBLE: i32 = 1 << 3;
 const RS3: u32 = 8;
 
 impl Op {
     /// Returns the instruction's `rm` field, or 0 if it has none.
-    pub(super) fn rounding(self) -> u8 {
+    pub(in crate::machine) fn rounding(self) -> u8 {
         (self.imm & 7) as u8
     }
 
     /// Returns whether the operation uses double precision. For a conversion between formats, this describes
     /// the result.
-    pub(super) fn is_double(self) -> bool {
+    pub(in crate::machine) fn is_double(self) -> bool {
         self.imm & DOUBLE != 0
     }
 
     /// Returns the addend register of a fused multiply-add.
-    pub(super) fn rs3(self) -> u8 {
+    pub(in crate::machine) fn rs3(self) -> u8 {
         (self.imm >> RS3 & 31) as u8
     }
 }

@@ -1,8 +1,8 @@
 //! Disassembles the instructions of the F and D extensions.
 
 use super::decode::DYNAMIC;
-use crate::machine::disasm::{float_register_name, mnemonic, register_name};
-use crate::machine::op::{Code, Op};
+use crate::machine::isa::disasm::{float_register_name, mnemonic, register_name};
+use crate::machine::isa::op::{Code, Op};
 
 const ROUNDINGS: [&str; 8] = ["rne", "rtz", "rdn", "rup", "rmm", "reserved", "reserved", "dyn"];
 

@@ -4,7 +4,7 @@ use super::convert::Integer;
 use super::decode::DYNAMIC;
 use super::{Double, Environment, Format, Rounding, Single, arithmetic, compare, convert, flag};
 use crate::machine::hart::{Trap, status};
-use crate::machine::op::{Code, Op};
+use crate::machine::isa::op::{Code, Op};
 use crate::machine::{HostInterface, Machine};
 
 /// The upper 32 bits of a register, which are all ones in a NaN-boxed single-precision value.

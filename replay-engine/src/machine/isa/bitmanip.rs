@@ -1,6 +1,6 @@
 //! The bit-manipulation extensions Zba, Zbb, Zbc and Zbs.
 
-use crate::machine::op::Code;
+use crate::machine::isa::op::Code;
 
 /// Decodes an instruction with opcode `OP`, `OP-32`, `OP-IMM` or `OP-IMM-32` into its operation and
 /// immediate.

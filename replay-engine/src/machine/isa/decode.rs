@@ -1,7 +1,8 @@
 //! Decodes 16-bit and 32-bit instructions into the compact [`Op`] form.
 
-use crate::machine::op::{Code, Op, SINK, unfused_handler};
-use crate::machine::{bitmanip, float};
+use crate::machine::float;
+use crate::machine::isa::bitmanip;
+use crate::machine::isa::op::{Code, Op, SINK, unfused_handler};
 
 /// The encoding of Zihintpause's `pause`: a `fence` with predecessor set W and an empty successor set.
 const PAUSE: u32 = 0x0100_000f;

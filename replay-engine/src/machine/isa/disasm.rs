@@ -1,7 +1,7 @@
 //! The disassembler, used in verdicts and divergence reports.
 
 use crate::machine::float;
-use crate::machine::op::{Code, Op, SINK};
+use crate::machine::isa::op::{Code, Op, SINK};
 
 const NAMES: [&str; 33] = [
     "zero", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6",

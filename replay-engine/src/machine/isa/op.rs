@@ -81,3 +81,43 @@ pub(in crate::machine) fn unfused_handler(code: Code) -> u8 {
         _ => SLOW_PATH,
     }
 }
+
+impl Op {
+    /// Returns the size in bytes and the kind of the instruction's memory access, if it makes one. The address is
+    /// the value of `rs1` plus `imm`.
+    pub(in crate::machine) fn memory_access(&self) -> Option<(u64, AccessKind)> {
+        use Code::*;
+        let is_between = |first: Code, last: Code| (first as u8..=last as u8).contains(&(self.code as u8));
+        Some(match self.code {
+            Lb | Lbu => (1, AccessKind::Read),
+            Lh | Lhu => (2, AccessKind::Read),
+            Lw | Lwu | Flw | LrW => (4, AccessKind::Read),
+            Ld | Fld | LrD => (8, AccessKind::Read),
+            Sb => (1, AccessKind::Write),
+            Sh => (2, AccessKind::Write),
+            Sw | Fsw | ScW => (4, AccessKind::Write),
+            Sd | Fsd | ScD => (8, AccessKind::Write),
+            _ if is_between(AmoswapW, AmomaxuW) => (4, AccessKind::Any),
+            _ if is_between(AmoswapD, AmomaxuD) => (8, AccessKind::Any),
+            _ => return None,
+        })
+    }
+}
+
+/// The direction of a memory access, or of the accesses that trigger a watchpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessKind {
+    /// Loads only.
+    Read,
+    /// Stores only.
+    Write,
+    /// Both loads and stores.
+    Any,
+}
+
+impl AccessKind {
+    /// Returns whether the two kinds have a direction in common.
+    pub(in crate::machine) fn overlaps(self, other: AccessKind) -> bool {
+        self == other || self == AccessKind::Any || other == AccessKind::Any
+    }
+}

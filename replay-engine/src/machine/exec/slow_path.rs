@@ -1,9 +1,9 @@
 //! The interpreter's slow path, for instructions that can trap, wait or access a device.
 
+use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::page_table::{Access, AccessRules, NO_PAGE};
 use crate::machine::hart::{Trap, status};
-use crate::machine::mode::Mode;
-use crate::machine::op::{Code, Op};
-use crate::machine::page_table::{Access, NO_PAGE};
+use crate::machine::isa::op::{Code, Op};
 use crate::machine::{HostInterface, Machine, RAM_BASE};
 
 const ILLEGAL: u64 = 2;
@@ -83,7 +83,7 @@ impl Machine {
                 // not flush the code cache, because a store to decoded code invalidates that code
                 // immediately.
                 self.hart.fetch_page = None;
-                self.code_vpn = NO_PAGE;
+                self.exec.code_vpn = NO_PAGE;
             }
             Mret if self.hart.mode == Mode::Machine => {
                 self.hart.return_machine();
@@ -99,16 +99,13 @@ impl Machine {
             Wfi if self.is_permitted(status::TW) => {
                 self.raise_delayed_lines(self.current_hart());
                 self.hart.is_idle = !self.hart.has_wakeup();
-                self.check_requested = true;
+                self.exec.check_requested = true;
             }
             SfenceVma if self.is_permitted(status::TVM) => {
                 // The ASID operand is ignored, because TLB entries are not tagged with an address space.
                 match op.rs1 {
                     0 => self.flush_translations(),
-                    register => {
-                        self.hart.flush_page(self.x(register));
-                        self.fast_tlb.flush();
-                    }
+                    register => self.flush_page(self.x(register)),
                 }
                 self.update_paging();
             }
@@ -177,6 +174,8 @@ impl Machine {
         };
         let current = read(self).ok_or(access.access_fault(va))?;
         if is_load {
+            self.fill_fast_tlb(va, at, access);
+            self.report_access(access, va, RAM_BASE + at, size as usize, current);
             self.hart.reservation = Some((at, current));
             self.set_x(op.rd, current);
             return Ok(());
@@ -186,10 +185,12 @@ impl Machine {
         if succeeds {
             let value = self.x(op.rs2);
             let stored = match size {
-                4 => self.ram.store::<4>(at, value),
-                _ => self.ram.store::<8>(at, value),
+                4 => self.ram.store_by_hart::<4>(at, value),
+                _ => self.ram.store_by_hart::<8>(at, value),
             };
             stored.ok_or(access.access_fault(va))?;
+            self.fill_fast_tlb(va, at, access);
+            self.report_access(access, va, RAM_BASE + at, size as usize, value);
             if self.ram.has_stale_code() {
                 self.handle_tracked_store(at + RAM_BASE, size as usize);
             }

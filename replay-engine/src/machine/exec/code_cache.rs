@@ -2,14 +2,15 @@
 //!
 //! The guest cannot observe the cache, because a store to decoded code invalidates its page immediately.
 
-use crate::machine::decode::decode;
+use crate::machine::exec::native::{Execution, NativeCode};
+use crate::machine::exec::threaded::pairs::fuse_pairs;
 use crate::machine::hart::{Hart, status};
-use crate::machine::op::{Code, Op, unfused_handler};
-use crate::machine::pairs::fuse_pairs;
+use crate::machine::isa::decode::decode;
+use crate::machine::isa::op::{Code, Op, unfused_handler};
 use crate::machine::ram::PAGE;
 
 /// The number of offsets in a page at which an instruction can start.
-const SLOTS: usize = PAGE / 2;
+pub(super) const SLOTS: usize = PAGE / 2;
 /// The maximum number of cached pages (32 MB of block tables). Exceeding it flushes the whole cache.
 const PAGES_MAX: usize = 4096;
 /// The maximum number of stored operations (48 MB), including invalidated ones. Exceeding it flushes the
@@ -98,7 +99,7 @@ impl<'a> Page<'a> {
 
 /// The decoded basic blocks of executed pages. Overlapping blocks each store their own copy of the shared
 /// operations.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(in crate::machine) struct CodeCache {
     ops: Vec<Op>,
     /// One block table per cached page, concatenated. Each table has an entry for every possible instruction
@@ -110,14 +111,19 @@ pub(in crate::machine) struct CodeCache {
     free: Vec<u32>,
     /// The index in `blocks` of the table for the page being executed.
     current: usize,
+    /// The RAM page being executed.
+    current_page: u32,
+    /// The native code for some of the blocks. It is removed whenever they are.
+    pub(in crate::machine) native: NativeCode,
 }
 
 impl CodeCache {
-    pub(in crate::machine) fn new(ram_pages: usize) -> CodeCache {
+    pub(in crate::machine) fn new(ram_pages: usize, execution: Execution) -> CodeCache {
         // Reserve the maximum capacity, which uses no memory until it is touched. Growing the vectors instead
         // would copy them and touch twice as much memory.
         let (ops, blocks) = (Vec::with_capacity(OPS_MAX), Vec::with_capacity(PAGES_MAX * SLOTS));
-        CodeCache { ops, blocks, table_of_page: vec![NONE; ram_pages], free: vec![], current: 0 }
+        let (table_of_page, native) = (vec![NONE; ram_pages], NativeCode::new(ram_pages * PAGE, execution));
+        CodeCache { ops, blocks, table_of_page, free: vec![], current: 0, current_page: 0, native }
     }
 
     /// Returns the block at `pc`, which must be in the current page. The slice is empty if the block has not
@@ -143,6 +149,26 @@ impl CodeCache {
             self.add_page(ram_page);
         }
         self.current = self.table_of_page[ram_page as usize] as usize * SLOTS;
+        self.current_page = ram_page;
+    }
+
+    /// Returns the number of the current page in RAM.
+    #[inline(always)]
+    pub(super) fn current_page(&self) -> u32 {
+        self.current_page
+    }
+
+    /// Notes that the block of `length` instructions at `pc` is about to run, and compiles the current page if that
+    /// has become worthwhile. Returns whether the block has native code.
+    #[inline(always)]
+    pub(super) fn prepare_native(&mut self, pc: u64, length: u32) -> bool {
+        let slot = self.current + pc as usize % PAGE / 2;
+        if self.native.count_entry(slot, length) {
+            let (blocks, ops) = (&self.blocks[self.current..][..SLOTS], &self.ops);
+            let block_at = |slot: usize| &ops[blocks[slot].from()..][..blocks[slot].count()];
+            self.native.compile(self.current / SLOTS, self.current_page, block_at);
+        }
+        self.native.is_compiled(slot)
     }
 
     #[cold]
@@ -159,12 +185,14 @@ impl CodeCache {
             }
         };
         self.table_of_page[ram_page as usize] = table;
+        self.native.reset_table(table as usize);
     }
 
     fn flush(&mut self) {
         self.table_of_page.fill(NONE);
         self.blocks.fill(Block::default());
         self.ops.clear();
+        self.native.clear();
         self.free = (0..(self.blocks.len() / SLOTS) as u32).collect();
     }
 
@@ -219,6 +247,7 @@ impl CodeCache {
             if table != NONE {
                 self.blocks[table as usize * SLOTS..][..SLOTS].fill(Block::default());
                 self.free.push(table);
+                self.native.remove_page(ram_page);
             }
         }
     }

@@ -1,8 +1,9 @@
 //! The fast-path implementations of the most common instructions. These never trap, access a device or change
 //! address translation.
 
-use crate::machine::op::Op;
-use crate::machine::{Machine, bitmanip};
+use crate::machine::Machine;
+use crate::machine::isa::bitmanip;
+use crate::machine::isa::op::Op;
 
 /// The result of executing an operation on the fast path.
 pub(in crate::machine) enum Outcome {
@@ -28,7 +29,7 @@ pub(in crate::machine) struct Operands<'a> {
     pub page: u64,
 }
 
-/// The fast path of one instruction. Each implementing type is named after its [`crate::machine::op::Code`]
+/// The fast path of one instruction. Each implementing type is named after its [`crate::machine::isa::op::Code`]
 /// variant.
 pub(in crate::machine) trait Operation {
     fn run(machine: &mut Machine, operands: Operands) -> Outcome;

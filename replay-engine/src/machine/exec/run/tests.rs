@@ -1,9 +1,9 @@
 //! Tests of runs with a soft limit, and of stop requests from the host.
 
+use crate::machine::cpu::scheduler::QUANTUM;
+use crate::machine::exec::run::POLL_INTERVAL;
 use crate::machine::hart::Hart;
 use crate::machine::ram::Ram;
-use crate::machine::run::POLL_INTERVAL;
-use crate::machine::scheduler::QUANTUM;
 use crate::machine::{Exit, HostInterface, Machine, NullHost, RAM_BASE};
 use crate::schedule::SeededRng;
 use heddle_proto::ClockKind;

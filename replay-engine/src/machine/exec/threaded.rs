@@ -7,11 +7,14 @@
 //! contain code that can panic. An unoptimized build uses one stack frame per operation, so [`CHAIN_MAX`]
 //! limits the stack depth.
 
+mod operations;
+pub(super) mod pairs;
+
 use crate::machine::Machine;
-use crate::machine::code_cache::Page;
-use crate::machine::op::{BITS, Code, FENCE, Op, PAIR};
-use crate::machine::operations::*;
-use crate::machine::pairs::{Link, PAIRS};
+use crate::machine::exec::code_cache::Page;
+use crate::machine::exec::threaded::operations::*;
+use crate::machine::exec::threaded::pairs::{Link, PAIRS};
+use crate::machine::isa::op::{BITS, Code, FENCE, Op, PAIR};
 
 /// The number of instructions after which the inner loop returns instead of continuing to another block.
 pub(in crate::machine) const CHAIN_MAX: u64 = 1024;
@@ -23,7 +26,7 @@ pub(in crate::machine) type Unexecuted = u64;
 
 /// A function that executes `ops`, which are the remaining operations of a block in `page`. It then continues
 /// with further blocks in that page. `budget` is the number of instructions that may run after this block.
-/// The function stores the unused budget in `Machine::remaining` before it returns.
+/// The function stores the unused budget in `Exec::remaining` before it returns.
 pub(in crate::machine) type Handler =
     fn(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted;
 
@@ -125,23 +128,23 @@ fn fall_through(machine: &mut Machine, last: &Op, page: &Page, budget: u64) -> U
 }
 
 /// Continues at offset `to` from the start of the page. Chains directly to the block there if it is already
-/// decoded and the budget exceeds `Machine::chain_limit`. Otherwise returns to the outer loop.
+/// decoded and the budget exceeds `Exec::chain_limit`. Otherwise returns to the outer loop.
 #[inline(always)]
 fn jump(machine: &mut Machine, to: u64, page: &Page, budget: u64) -> Unexecuted {
-    if budget > machine.chain_limit
+    if budget > machine.exec.chain_limit
         && let Some(ops) = page.block(to)
         && let Some(first) = ops.first()
     {
         return HANDLERS[first.handler as usize](machine, ops, page, budget.wrapping_sub(ops.len() as u64));
     }
     machine.hart.pc = page.at.wrapping_add(to);
-    machine.remaining = budget;
+    machine.exec.remaining = budget;
     0
 }
 
 #[cold]
 #[inline(never)]
 fn exit_to_slow_path(machine: &mut Machine, unexecuted: &[Op], page: &Page, budget: u64) -> Unexecuted {
-    machine.remaining = budget;
+    machine.exec.remaining = budget;
     page.encode_range(unexecuted)
 }

@@ -2,9 +2,9 @@
 //!
 //! The pairs were chosen by counting adjacent instructions in a Linux boot and in an integer benchmark.
 
-use crate::machine::op::{Code, Op, PAIR};
-use crate::machine::operations::*;
-use crate::machine::threaded::{Handler, run_pair};
+use crate::machine::exec::threaded::operations::*;
+use crate::machine::exec::threaded::{Handler, run_pair};
+use crate::machine::isa::op::{Code, Op, PAIR};
 
 /// Identifies which operand of a fused pair's second operation, if any, is the result of the first operation.
 #[derive(Clone, Copy, Debug)]
@@ -105,11 +105,11 @@ fn pair(first: &Op, second: &Op) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::code_cache::Page;
+    use crate::machine::exec::code_cache::Page;
+    use crate::machine::exec::threaded::run_block;
     use crate::machine::hart::Hart;
-    use crate::machine::op::{SINK, unfused_handler};
+    use crate::machine::isa::op::{SINK, unfused_handler};
     use crate::machine::ram::Ram;
-    use crate::machine::threaded::run_block;
     use crate::machine::{Machine, NullHost, RAM_BASE};
     use crate::schedule::SeededRng;
 
@@ -151,14 +151,14 @@ mod tests {
     /// Executes the operations and returns all their observable effects.
     fn outcome(ops: &[Op], x: &[u64; 5], machine: &mut Machine) -> impl PartialEq + std::fmt::Debug + use<> {
         machine.hart.x[..5].copy_from_slice(x);
-        machine.chain_limit = u64::MAX;
+        machine.exec.chain_limit = u64::MAX;
         let data: Vec<u8> = (0..=u8::MAX).cycle().take(4096).collect();
         assert!(machine.ram.write(DATA - RAM_BASE, &data).is_some());
         let page = Page::uncached(RAM_BASE, ops);
         let unexecuted = page.decode_range(run_block(machine, ops, &page, REMAINING)).len();
         let pc = (unexecuted == 0).then_some(machine.hart.pc);
         let registers = machine.hart.x[..32].to_vec();
-        (unexecuted, machine.remaining, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
+        (unexecuted, machine.exec.remaining, pc, registers, machine.ram.page(DATA_PAGE).to_vec())
     }
 
     #[test]
