@@ -6,9 +6,12 @@ use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::io::ReplayOptions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
+
+/// The interval at which [`Control::unless_cancelled`] checks for a cancellation.
+const CANCEL_POLL: Duration = Duration::from_millis(50);
 
 /// The flags and options with which a caller monitors and stops a task.
 #[derive(Clone, Default)]
@@ -36,6 +39,22 @@ impl Control {
     /// Waits until the task may run an emulator. Dropping the returned permit frees the slot.
     pub(crate) async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.slot.as_ref()?.acquire().await
+    }
+
+    /// Runs `work`, and drops it if the task is cancelled.
+    pub(crate) async fn unless_cancelled<T>(
+        &self,
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let cancelled = async {
+            while !self.cancel.load(Ordering::Relaxed) {
+                tokio::time::sleep(CANCEL_POLL).await;
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            () = cancelled => anyhow::bail!("the task was cancelled"),
+        }
     }
 
     /// Converts these settings to the replay engine's options.

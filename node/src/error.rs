@@ -22,3 +22,8 @@ pub enum QueryError {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Inconclusive(pub String);
+
+/// The error for an operation that an emulator build does not support, although another build might.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unsupported(pub String);

@@ -1,7 +1,8 @@
 //! The clients and emulators that are available to a task.
 
 use crate::blocks::BlockCache;
-use crate::qemu::doctor::{Unsupported, ensure_supported};
+use crate::error::Unsupported;
+use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::{self, QemuBuild};
 use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
@@ -15,6 +16,11 @@ use heddle_replay_engine::Build;
 use heddle_store::StoreClient;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long an archive task waits for a coordinator before it fails. Failing sooner would gain nothing, because the
+/// task can be given to another node only when a coordinator is back.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The clients and emulators that a task uses. Clones share their connections and caches.
 #[derive(Clone)]
@@ -63,7 +69,10 @@ impl TaskContext {
 
     /// Returns the clients that archive operations need.
     pub(crate) fn catalog(&self) -> Catalog {
-        Catalog { store: self.store.clone(), coordinator: self.coordinator.clone() }
+        Catalog {
+            retry_timeout: FAILOVER_TIMEOUT,
+            ..Catalog::new(self.store.clone(), self.coordinator.clone())
+        }
     }
 
     /// Parses the name of a build of the built-in machine. Fails if the node does not allow that build.

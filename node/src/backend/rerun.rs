@@ -7,7 +7,7 @@ use crate::chaos;
 use crate::disk_image::DiskImage;
 use crate::input_script::SharedScript;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::record::{Caller, Planned, QemuRequest};
+use crate::qemu::record::{Caller, Planned, QemuRequest, SourceLocks};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
@@ -225,7 +225,7 @@ pub(super) async fn qemu(
     let request = QemuRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
-        planned: Planned { build, plan, temp_dir: None },
+        planned: Planned { build, plan, temp_dir: None, locks: SourceLocks::default() },
         snapshot_every,
         last_snapshot: true,
         keep_last: None,

@@ -1,13 +1,15 @@
 //! Adds snapshots to an existing recording of the built-in machine by replaying it.
 
+use crate::builtin::execution::{Attempt, replay_confirmed};
 use crate::builtin::replay::Span;
 use crate::console::AbortOnDrop;
 use crate::control::Control;
 use crate::delivery::live::{SnapshotQueue, WaitingSnapshots};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::{Divergence, RecordingId, v1};
 use heddle_replay_engine::io::{self, RecordSink};
+use heddle_replay_engine::machine::Execution;
 use heddle_replay_engine::{Build, Snapshot};
 use heddle_store::{StoreClient, StoreError};
 use std::ops::Range;
@@ -44,24 +46,12 @@ pub async fn index(
     if wanted.is_empty() {
         return Ok(vec![]);
     }
-    let (queue, waiting) = SnapshotQueue::new();
-    let storing = tokio::spawn(store_blocks(store.clone(), id, waiting));
-    let _storing = AbortOnDrop(storing.abort_handle());
-    let cancel = control.cancel.clone();
-    // Disable handing the replay off to another node, because a partial set of snapshots is useless. If this
-    // node shuts down, the whole task is requeued instead.
-    let control = Control { handoff: Arc::default(), ..control };
-    let done = tokio::task::spawn_blocking(move || {
-        let mut emulator = span.emulator(build)?;
-        emulator.capture_at(wanted);
-        io::replay_into(emulator, &control.options(), Box::new(SnapshotSink(queue)))
-    });
-    let verdict = done.await?.map_err(|error| anyhow!(error))?;
-    if let Some(divergence) = verdict.divergence() {
-        bail!("cannot add snapshots because the replay diverged: {divergence}");
-    }
-    ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
-    let rows = storing.await?.context("cannot store a snapshot")?;
+    let attempt = move |execution| {
+        capture(store.clone(), span.clone(), build, execution, wanted.clone(), control.clone())
+    };
+    let rows = replay_confirmed(id, attempt)
+        .await?
+        .map_err(|divergence| anyhow!("cannot add snapshots because the replay diverged: {divergence}"))?;
     let icounts = rows.iter().map(|row| row.icount).collect();
     for snapshot in rows {
         store
@@ -70,6 +60,37 @@ pub async fn index(
             .context("cannot add a snapshot to the recording")?;
     }
     Ok(icounts)
+}
+
+/// Replays `span` once, and stores the blocks of the snapshots at the icounts `wanted`. The result is the snapshots'
+/// metadata, or the divergence.
+async fn capture(
+    store: StoreClient,
+    span: Span,
+    build: Build,
+    execution: Execution,
+    wanted: Vec<u64>,
+    control: Control,
+) -> Result<Attempt<Result<Vec<v1::SnapshotRow>, Divergence>>> {
+    let (queue, waiting) = SnapshotQueue::new();
+    let storing = tokio::spawn(store_blocks(store, span.manifest().id, waiting));
+    let _storing = AbortOnDrop(storing.abort_handle());
+    let cancel = control.cancel.clone();
+    // Disable handing the replay off to another node, because a partial set of snapshots is useless. If this
+    // node shuts down, the whole task is requeued instead.
+    let control = Control { handoff: Arc::default(), ..control };
+    let done = tokio::task::spawn_blocking(move || {
+        let mut emulator = span.emulator_with(build, execution)?;
+        emulator.capture_at(wanted);
+        io::replay_into(emulator, &control.options(), Box::new(SnapshotSink(queue)))
+    });
+    let io::Replay { verdict, native_instructions, .. } = done.await?.map_err(|error| anyhow!(error))?;
+    if let Some(divergence) = verdict.divergence() {
+        return Ok(Attempt { result: Err(divergence.clone()), is_match: false, native_instructions });
+    }
+    ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
+    let rows = storing.await?.context("cannot store a snapshot")?;
+    Ok(Attempt { result: Ok(rows), is_match: true, native_instructions })
 }
 
 /// A sink that queues a replay's snapshots and discards its other output.

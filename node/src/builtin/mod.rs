@@ -2,6 +2,7 @@
 
 pub mod compare;
 pub mod debug;
+pub mod execution;
 pub mod gdb;
 pub mod index;
 pub mod network;

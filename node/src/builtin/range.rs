@@ -1,5 +1,6 @@
 //! Replays a range of icounts that need not start or end at a snapshot.
 
+use crate::builtin::execution::{Attempt, replay_confirmed};
 use crate::builtin::replay::Span;
 use crate::control::Control;
 use anyhow::{Result, anyhow, ensure};
@@ -37,29 +38,44 @@ impl Counts {
 
 /// Replays a span from its snapshot to icount `to`, or to the end of the log if that comes first.
 ///
-/// The verdict's counters cover only `from..=to`, but a divergence before `from` is reported too.
+/// The verdict's counters cover only `from..=to`, but a divergence before `from` is reported too. The interpreter
+/// confirms a divergence.
 #[boxed]
 pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control: Control) -> Result<Verdict> {
     ensure!(from <= to, "invalid range {from}..{to}: the start is after the end");
-    let done = tokio::task::spawn_blocking(move || {
-        let mut emulator = span.emulator(build)?;
-        run_to(&mut emulator, from, &control)?;
-        let before = Counts::from_emulator(&mut emulator);
-        run_to(&mut emulator, to, &control)?;
-        let is_at_end = emulator.has_ended();
-        // The replay stopped before the end of the log, so it has no verdict yet and must be ended
-        // explicitly.
-        if !is_at_end {
-            emulator.end_with_match();
-        }
-        let verdict = emulator.verdict()?;
-        let is_whole = is_at_end && before.position == Position::default();
-        Ok::<Verdict, String>(Verdict {
+    let id = span.manifest().id;
+    let attempt = move |execution| {
+        let (span, control) = (span.clone(), control.clone());
+        let run = move || run_range(span.emulator_with(build, execution)?, from, to, &control);
+        async move { tokio::task::spawn_blocking(run).await?.map_err(|error| anyhow!(error)) }
+    };
+    replay_confirmed(id, attempt).await
+}
+
+fn run_range(
+    mut emulator: Emulator,
+    from: u64,
+    to: u64,
+    control: &Control,
+) -> Result<Attempt<Verdict>, String> {
+    run_to(&mut emulator, from, control)?;
+    let before = Counts::from_emulator(&mut emulator);
+    run_to(&mut emulator, to, control)?;
+    let is_at_end = emulator.has_ended();
+    // The replay stopped before the end of the log, so it has no verdict yet and must be ended explicitly.
+    if !is_at_end {
+        emulator.end_with_match();
+    }
+    let verdict = emulator.verdict()?;
+    let is_whole = is_at_end && before.position == Position::default();
+    Ok(Attempt {
+        is_match: verdict.is_match(),
+        native_instructions: Some(emulator.machine().native_instructions()),
+        result: Verdict {
             proof: if is_whole { verdict.proof } else { Proof::Spans },
             ..since(before, verdict)
-        })
-    });
-    done.await?.map_err(|error| anyhow!(error))
+        },
+    })
 }
 
 /// Runs the replay up to `icount`, alternating the vCPU and iothread roles on one thread. The result is the

@@ -1,6 +1,7 @@
 //! Records a guest on the built-in machine and streams the recording to the cluster.
 
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
+use crate::builtin::execution;
 use crate::builtin::network::{Netdev, Network};
 use crate::console::{AbortOnDrop, Console, Cutoff, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
@@ -18,7 +19,7 @@ use heddle_proto::manifest::{
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::{AsyncEvent, EmulatorSpec, Event, Hash, Position, RecordingId};
 use heddle_replay_engine::io::{self, RecordControls, RecordSink};
-use heddle_replay_engine::machine::loader::{self, Images, LoadError};
+use heddle_replay_engine::machine::loader::{Images, LoadError};
 use heddle_replay_engine::machine::{BaseImage, Machine, MachineVersion};
 use heddle_replay_engine::{AsyncQueue, Emulator, Snapshot};
 use heddle_store::StoreClient;
@@ -254,6 +255,7 @@ pub async fn record(
         }
     };
     watermarks.is_running.store(false, Ordering::Relaxed);
+    execution::log_native_instructions(recording.native_instructions);
     let (end, digest, exit_code) = (recording.position, recording.digest, recording.exit_code);
     let cutoff = recording.cutoff.map(|cutoff| match cutoff {
         io::Cutoff::InstructionLimit => Cutoff::InstructionLimit,
@@ -347,7 +349,7 @@ fn power_on(
         dtb: request.dtb.as_ref().map(bytes),
         drives,
     };
-    Ok(loader::build(request.machine, spec, &images)?)
+    Ok(execution::build_machine(request.machine, spec, &images)?)
 }
 
 /// Stores the guest's files and updates the images in `spec` with their hashes.

@@ -2,6 +2,7 @@
 
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
+use crate::builtin::execution::{Attempt, build_machine, replay_confirmed};
 use crate::control::{Control, Replayed};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
@@ -9,11 +10,13 @@ use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Chunk, Event, Hash, Manifest, Position, RecordingId, v1};
 use heddle_replay_engine::io;
-use heddle_replay_engine::machine::loader::{self, Images};
+use heddle_replay_engine::machine::Execution;
+use heddle_replay_engine::machine::loader::Images;
 use heddle_replay_engine::machine::symbols::functions_at;
-use heddle_replay_engine::{Build, Emulator, EventSource, LogEnd, Replayer};
+use heddle_replay_engine::{Build, Emulator, EventSource, LogEnd, Replayer, Snapshot};
 use heddle_store::StoreClient;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// An event source that decodes a span's chunks one at a time, as the replay needs them.
@@ -110,7 +113,7 @@ impl Span {
             .manifest
             .builtin()
             .ok_or("the recording was made with QEMU, not with the built-in machine")?;
-        let machine = loader::build(build.machine, spec, &self.images).map_err(|e| e.to_string())?;
+        let machine = build_machine(build.machine, spec, &self.images).map_err(|e| e.to_string())?;
         let is_needed = |chunk: &&Chunk| chunk.header.end_event() > from.event;
         let chunks = self.chunks.iter().filter(is_needed).cloned().collect();
         let source = ChunkSource { chunks, next_event: from.event };
@@ -135,22 +138,29 @@ impl Span {
         }
         Ok(emulator)
     }
+
+    /// Like [`Span::emulator`], but overrides this process's choice between the JIT and the interpreter.
+    pub(super) fn emulator_with(&self, build: Build, execution: Execution) -> Result<Emulator, String> {
+        let mut emulator = self.emulator(build)?;
+        emulator.machine_mut().set_execution(execution);
+        Ok(emulator)
+    }
 }
 
 /// A prepared replay, whose machine is at the start of the span.
 pub struct PreparedReplay {
     emulator: Emulator,
-    to_digest: bytes::Bytes,
-    programs: [Option<bytes::Bytes>; 2],
+    span: Span,
+    build: Build,
 }
 
 /// Prepares a replay: builds the machine and restores the span's start snapshot.
 #[boxed]
 pub async fn prepare(span: Span, build: Build) -> Result<PreparedReplay> {
-    let to_digest = span.bounds.to_digest.clone();
-    let programs = [span.images.bios.clone(), span.images.kernel.clone()];
-    let emulator = tokio::task::spawn_blocking(move || span.emulator(build)).await?;
-    Ok(PreparedReplay { emulator: emulator.map_err(|error| anyhow!(error))?, to_digest, programs })
+    let prepared = tokio::task::spawn_blocking(move || {
+        span.emulator(build).map(|emulator| PreparedReplay { emulator, span, build })
+    });
+    prepared.await?.map_err(|error| anyhow!(error))
 }
 
 /// Replays a span with the emulator version `build`, using a vCPU thread and an iothread.
@@ -160,29 +170,68 @@ pub async fn replay(span: Span, build: Build, control: Control) -> Result<Replay
 }
 
 impl PreparedReplay {
-    /// Runs the replay, using a vCPU thread and an iothread.
+    /// Runs the replay, using a vCPU thread and an iothread. The interpreter confirms a divergence.
     #[boxed]
     pub async fn replay(self, control: Control) -> Result<Replayed> {
-        let PreparedReplay { emulator, to_digest, programs } = self;
-        let hand_back = control.handoff.clone();
-        let done = tokio::task::spawn_blocking(move || io::replay(emulator, &control.options()));
-        let mut replay = done.await?.map_err(|error| anyhow!(error))?;
-        let rest =
-            replay.snapshots.pop().filter(|_| hand_back.load(Ordering::Relaxed) && replay.verdict.is_match());
-        if replay.verdict.is_match() && !to_digest.is_empty() && rest.is_none() {
-            let expected = Hash::from_slice(&to_digest)?;
-            ensure!(
-                replay.verdict.digest == Some(expected),
-                "the recording is inconsistent: the log and the snapshot have different digests at the end of the span"
-            );
-        }
+        let PreparedReplay { emulator, span, build } = self;
+        let (id, mut prepared) = (span.manifest.id, Some(emulator));
+        let programs = [span.images.bios.clone(), span.images.kernel.clone()];
+        let to_digest = match &span.bounds.to_digest[..] {
+            [] => None,
+            digest => Some(Hash::from_slice(digest)?),
+        };
+        let attempt = move |execution| {
+            let (prepared, span, mut control) = (prepared.take(), span.clone(), control.clone());
+            if prepared.is_none() {
+                // A handoff would end the confirmation with a match before it reaches the divergence.
+                control.handoff = Arc::default();
+            }
+            let run = move || {
+                let emulator = prepared.map_or_else(|| span.emulator_with(build, execution), Ok)?;
+                run_once(emulator, to_digest, control)
+            };
+            async move { tokio::task::spawn_blocking(run).await?.map_err(|error| anyhow!(error)) }
+        };
+        let Finished { replay, handoff_snapshot, is_consistent } = replay_confirmed(id, attempt).await?;
+        ensure!(
+            is_consistent,
+            "the recording is inconsistent: the log and the snapshot have different digests at the end of the span"
+        );
         let functions = programs.iter().flatten().flat_map(|program| functions_at(program, &replay.executed));
         Ok(Replayed {
             result: TaskResult::Replay(replay.verdict),
             console: replay.console,
             console_icounts: replay.console_icounts,
             functions: functions.collect(),
-            handoff_snapshot: rest,
+            handoff_snapshot,
         })
     }
+}
+
+/// A replay that has ended.
+struct Finished {
+    replay: io::Replay,
+    handoff_snapshot: Option<Snapshot>,
+    /// False if the replay matched the log, but ended in another state than the snapshot at the end of the span.
+    is_consistent: bool,
+}
+
+/// Replays a span whose final state should have the digest `to_digest`. Blocks the thread.
+fn run_once(
+    emulator: Emulator,
+    to_digest: Option<Hash>,
+    control: Control,
+) -> Result<Attempt<Finished>, String> {
+    let options = control.options();
+    let mut replay = io::replay(emulator, &options)?;
+    let is_match = replay.verdict.is_match();
+    let handoff_snapshot =
+        replay.snapshots.pop().filter(|_| options.handoff.load(Ordering::Relaxed) && is_match);
+    let is_at_end = is_match && handoff_snapshot.is_none();
+    let is_consistent = !is_at_end || to_digest.is_none() || replay.verdict.digest == to_digest;
+    Ok(Attempt {
+        is_match: is_match && is_consistent,
+        native_instructions: replay.native_instructions,
+        result: Finished { replay, handoff_snapshot, is_consistent },
+    })
 }

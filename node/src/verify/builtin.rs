@@ -5,6 +5,7 @@
 //! stall.
 
 use crate::backend::Recording;
+use crate::builtin::execution::{Attempt, build_machine, replay_confirmed};
 use crate::control::{Control, Replayed};
 use crate::qemu::replay::CONSOLE_BYTES_MAX;
 use crate::verify::live_log::LiveLog;
@@ -12,7 +13,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{DivergenceKind, Event, Outcome, Position, Role};
-use heddle_replay_engine::machine::loader;
+use heddle_replay_engine::machine::Execution;
 use heddle_replay_engine::{Emulator, EventSource, LogEnd, Replayer, Step, role};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -23,8 +24,25 @@ const RUN_INSTRUCTIONS: u64 = 1 << 20;
 /// The replay has stalled if neither role makes progress in this many turns.
 const IDLE_TURNS_MAX: u32 = 1000;
 
-/// Replays `log` from power-on until the recording ends or the replay diverges.
-pub(super) async fn follow(recording: &Recording, mut log: LiveLog, control: Control) -> Result<Replayed> {
+/// Replays `log` from power-on until the recording ends or the replay diverges. The interpreter confirms a divergence,
+/// and follows the rest of the recording if it finds none.
+pub(super) async fn follow(recording: &Recording, log: LiveLog, control: Control) -> Result<Replayed> {
+    let mut unread = Some(log);
+    let attempt = move |execution| follow_once(recording, unread.take(), execution, control.clone());
+    replay_confirmed(recording.manifest.id, attempt).await
+}
+
+/// Replays the recording once. Without `log`, opens the log again.
+async fn follow_once(
+    recording: &Recording,
+    log: Option<LiveLog>,
+    execution: Execution,
+    control: Control,
+) -> Result<Attempt<Replayed>> {
+    let mut log = match log {
+        Some(log) => log,
+        None => LiveLog::open(recording, &control).await?,
+    };
     let Recording { context, manifest, .. } = recording;
     let build = context.builtin_build(&manifest.build)?;
     let (spec, positions) = manifest.builtin().context("the recording was made with QEMU")?;
@@ -32,7 +50,8 @@ pub(super) async fn follow(recording: &Recording, mut log: LiveLog, control: Con
     let (spec, positions) = (spec.clone(), positions.clone());
     let replay = move || {
         log.take_slot()?;
-        let machine = loader::build(build.machine, &spec, &images).map_err(|error| anyhow!("{error}"))?;
+        let mut machine = build_machine(build.machine, &spec, &images).map_err(|error| anyhow!("{error}"))?;
+        machine.set_execution(execution);
         let state = Arc::new(Mutex::new(SourceState { log, error: None }));
         let replayer = Replayer::new(Box::new(Source(state.clone())), Position::default(), LogEnd::Complete);
         let mut emulator = Emulator::replay(machine, replayer, positions, spec.sleep, build);
@@ -48,13 +67,15 @@ pub(super) async fn follow(recording: &Recording, mut log: LiveLog, control: Con
         if has_no_end && state.log.row().state == RecordingState::Cut {
             verdict.outcome = Outcome::Match;
         }
-        Ok(Replayed {
+        let is_match = verdict.is_match();
+        let result = Replayed {
             result: TaskResult::Replay(verdict),
             console,
             console_icounts: vec![],
             functions: Default::default(),
             handoff_snapshot: None,
-        })
+        };
+        Ok(Attempt { result, is_match, native_instructions: Some(emulator.machine().native_instructions()) })
     };
     tokio::task::spawn_blocking(replay).await?
 }

@@ -9,10 +9,11 @@ fn count(heddle: &Embedded) -> usize {
     heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json().as_array().unwrap().len()
 }
 
+// The built-in guests here are interpreted. With the JIT, they end before the next recording has been opened.
 #[test]
 fn only_the_tail_is_kept_and_replays() {
     let heddle = Embedded::default();
-    let record = "record builtin --name soak --keep-last 60M --snapshot-every 10M -o json";
+    let record = "record builtin --interpret --name soak --keep-last 60M --snapshot-every 10M -o json";
     let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
     let (begin, end) = (output["begins_at"].as_u64().unwrap(), output["instructions"].as_u64().unwrap());
     assert!(end - begin >= 60_000_000 && begin >= 60_000_000, "{output}");
@@ -44,7 +45,9 @@ fn only_the_tail_is_kept_and_replays() {
 fn limit_can_be_given_in_bytes() {
     let heddle = Embedded::default();
     for (size, is_trimmed) in [("100KB", true), ("1GB", false)] {
-        let record = format!("record builtin --name {size} --keep-last {size} --snapshot-every 10M -o json");
+        let record = format!(
+            "record builtin --interpret --name {size} --keep-last {size} --snapshot-every 10M -o json"
+        );
         let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
         assert_eq!(output["begins_at"] != 0, is_trimmed, "{output}");
     }
@@ -77,7 +80,8 @@ fn tail_of_a_qemu_recording_replays() {
 async fn killed_recorder_leaves_a_replayable_tail() {
     let p = Processes::start(1, 800).await;
     let mut command: tokio::process::Command = p.command().into();
-    let options = "record builtin --name soak --keep-last 40M --snapshot-every 10M";
+    // With the JIT, the guest could end before the recorder is killed.
+    let options = "record builtin --name soak --keep-last 40M --snapshot-every 10M --interpret";
     let mut recorder =
         command.args(options.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     let all = async || p.client.store.list().await.unwrap_or_default();
