@@ -87,12 +87,6 @@ pub fn timed(command: &mut Command) -> Result<(Cost, Vec<u8>)> {
     Ok((cost, done.stdout))
 }
 
-/// Returns the run with the median wall-clock time.
-pub fn median_cost(mut runs: Vec<Cost>) -> Cost {
-    runs.sort_by(|a, b| a.wall.total_cmp(&b.wall));
-    runs.get(runs.len() / 2).copied().unwrap_or_default()
-}
-
 /// Returns the mean of the lowest quarter of the values, or zero if there are none. Other activity on the
 /// host can only slow a run down, so the fastest runs have the least noise (Chen and Revels, "Robust
 /// benchmarking in noisy environments", 2016).
@@ -113,7 +107,8 @@ pub fn quartiles(mut values: Vec<f64>) -> (f64, f64) {
 /// Returns the median, or zero if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
+    let at = |index: usize| values.get(index).copied().unwrap_or_default();
+    f64::midpoint(at(values.len().saturating_sub(1) / 2), at(values.len() / 2))
 }
 
 /// A stopwatch for the CPU time and wall-clock time of this process.

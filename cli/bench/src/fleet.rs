@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 /// The number of recordings that are replayed in this process, to measure a replay without the cluster's
 /// overhead.
 const DIRECT_REPLAYS: usize = 100;
-/// A guest that counts down from 5 million, with two instructions per step, and then powers off.
+/// A guest that counts down from 50 million, with two instructions per step, and then powers off.
 const GUEST: [u32; 8] = [
-    0x004c_52b7, // lui t0, 0x4c5
+    0x02fa_f2b7, // lui t0, 0x2faf
     0xfff2_8293, // addi t0, t0, -1
     0xfe02_9ee3, // bnez t0, -4
     0x0010_0337, // lui t1, 0x100
@@ -112,7 +112,7 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     run_heddle(dir, &["replay", "-l", "suite=bench"])?;
     let batch = Cost { cpu: cluster_cpu_seconds() - before, wall: started_at.elapsed().as_secs_f64() };
     let all = recordings.len() as f64;
-    let name = |metric: &str| format!("{metric}, {count} recordings of 10 M instructions");
+    let name = |metric: &str| format!("{metric}, {count} recordings of 100 M instructions");
     rows.row(&name("CPU of a batch"), batch.cpu, "bare replays", bare * all, "s", "<= 1.15");
     // Double the wall-clock time to get core-seconds, because the two nodes occupy two cores.
     rows.row(&name("two cores for a batch"), batch.wall * 2.0, "bare replays", bare * all, "s", "<= 1.15");
@@ -169,12 +169,12 @@ fn hyperqueue(
 /// Measures the fixed overhead that each span (section of a recording) adds to a parallel replay.
 async fn spans(rows: &mut Rows, dir: &Path, client: &Cluster, guest: &str) -> Result<()> {
     const SPANS: u32 = 32;
-    // Make the guest run 64 times as long.
+    // Make the guest run 32 times as long.
     let mut long = GUEST;
-    long[0] = 0x1314_02b7; // lui t0, 0x13140
+    long[0] = 0x5f5e_12b7; // lui t0, 0x5f5e1
     std::fs::write(guest, long.map(u32::to_le_bytes).concat())?;
     let record = ["record", "builtin", "--bios", guest, "--memory", "4M", "--sleep", "off", "--name", "long"];
-    run_heddle(dir, &[&record[..], &["--snapshot-every", "10000000"]].concat())?;
+    run_heddle(dir, &[&record[..], &["--snapshot-every", "50000000"]].concat())?;
     let took = |spans: u32| -> Result<f64> {
         let mut times = vec![];
         for _ in 0..5 {

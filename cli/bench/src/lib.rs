@@ -33,6 +33,13 @@ use std::path::{Path, PathBuf};
 
 /// Runs the benchmark that the command line names.
 pub async fn run(args: Args) -> Result<u8> {
+    // The variable would slow down only those guests that run in other processes, which would distort the ratios.
+    if args.interpret {
+        return Err(coded(
+            USAGE,
+            "unset HEDDLE_INTERPRET, because each benchmark chooses whether to use the JIT",
+        ));
+    }
     match args.command {
         Command::Bench(Bench::Machine(command)) => {
             machine::machine(command, args.cluster.as_deref(), args.output).await
@@ -150,7 +157,8 @@ impl Rows {
         let ratios: Vec<f64> = pairs.iter().map(|(ours, theirs)| ours / theirs.max(1e-9)).collect();
         let half = quartiles(ratios.clone());
         self.push_row(name, (median(ours), median(theirs)), median(ratios), peer, unit, target);
-        eprintln!("    the middle half of {} ratios is between {:.3} and {:.3}", pairs.len(), half.0, half.1);
+        let part = if pairs.len() < 5 { "the range" } else { "the middle half" };
+        eprintln!("    {part} of {} ratios is {:.3} to {:.3}", pairs.len(), half.0, half.1);
         if let Some(row) = self.0.last_mut() {
             (row.pairs, row.quartiles) = (Some(pairs.to_vec()), Some(half));
         }

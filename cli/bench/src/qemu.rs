@@ -1,6 +1,6 @@
 //! `heddle bench qemu`: measures recording, storing and replaying Debian Linux on QEMU.
 
-use super::cost::{Cost, cluster_cpu_seconds, median_cost, timed};
+use super::cost::{Cost, cluster_cpu_seconds, median, timed, wait_until_cluster_idle};
 use super::{Rows, start_cluster};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchQemu, Format};
@@ -25,9 +25,37 @@ const CHUNK_ROW_BYTES: u64 = 128;
 /// The number of events to add to a chunk between two checks of its size.
 const EVENTS_PER_SIZE_CHECK: usize = 1 << 12;
 
-/// If the kernel command line starts with this text, the benchmark records the guest at 128 ns of guest time
-/// per instruction. The guest's timer then fires often, which produces a long log.
-const LONG_LOG: &str = "long-log";
+const PLAIN_RECORD: &str = "QEMU rr=record to a local file";
+const PLAIN_REPLAY: &str = "QEMU rr=replay, serial";
+
+/// What the Linux guest does between its boot and its power-off.
+#[derive(Clone, Copy)]
+struct Workload {
+    /// The number of times that the guest hashes a file.
+    rounds: u32,
+    /// The number of seconds that the guest then sleeps.
+    idle_seconds: Option<u32>,
+    /// The value of `-icount shift`.
+    shift: &'static str,
+}
+
+impl Workload {
+    /// Only boots. The shift is fixed, so that Heddle's recording and plain QEMU's have nearly the same length.
+    const BOOT: Workload = Workload { rounds: 0, idle_seconds: None, shift: "5" };
+
+    fn hashing(rounds: u32) -> Workload {
+        Workload { rounds, idle_seconds: None, shift: "auto" }
+    }
+}
+
+/// The cost of a recording.
+#[derive(Clone, Copy)]
+struct RecordingCost {
+    /// The cost of `heddle record`, of its QEMU and of the cluster's components.
+    all: Cost,
+    /// The CPU seconds of QEMU alone.
+    qemu_cpu: f64,
+}
 
 struct Bench<'a> {
     command: &'a BenchQemu,
@@ -38,26 +66,35 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn qemu_line(&self, append: &str) -> Vec<String> {
-        let command = self.command;
+    /// Returns QEMU's arguments. `more_icount` is appended to the last one, which is the value of `-icount`.
+    fn qemu_line(&self, workload: Workload, more_icount: &str) -> Vec<String> {
+        let (command, Workload { rounds, idle_seconds, shift }) = (self.command, workload);
+        let idle = idle_seconds.map(|seconds| format!(" idle={seconds}")).unwrap_or_default();
         let mut line: Vec<String> =
             ["-M", "pc", "-m", "256", "-nographic", "-nic", "none"].map(String::from).into();
         line.extend(["-kernel".into(), command.kernel.display().to_string()]);
         line.extend(["-initrd".into(), command.initrd.display().to_string()]);
-        line.extend(["-append".into(), format!("console=ttyS0 quiet noline {append}")]);
+        line.extend(["-append".into(), format!("console=ttyS0 quiet noline rounds={rounds}{idle}")]);
+        line.extend(["-icount".into(), format!("shift={shift}{more_icount}")]);
         line
     }
 
-    /// Runs QEMU without Heddle, to record to a local file or to replay from it.
-    fn plain(&self, mode: &str, append: &str, is_pinned: bool) -> Result<Cost> {
-        let log = self.dir.join(format!("{}.log", append.replace(['=', ' '], "-")));
+    /// Runs QEMU without Heddle, to record to a local file or to replay the latest such recording.
+    fn plain(&self, mode: &str, workload: Workload, is_pinned: bool) -> Result<Cost> {
+        let icount = format!(",sleep=on,rr={mode},rrfile={}", self.dir.join("plain.log").display());
         let mut command = Command::new(if is_pinned { "taskset" } else { "qemu-system-x86_64" });
         if is_pinned {
             command.args(["-c", "0", "qemu-system-x86_64"]);
         }
-        command.args(self.qemu_line(append)).args(["-global", "apic-common.vapic=off", "-icount"]);
-        command.arg(format!("shift=auto,sleep=on,rr={mode},rrfile={}", log.display()));
+        command.args(self.qemu_line(workload, &icount)).args(["-global", "apic-common.vapic=off"]);
         Ok(timed(&mut command)?.0)
+    }
+
+    /// Runs `heddle`, and returns its standard output and its cost, which includes the cluster's CPU time.
+    fn run(&self, arguments: &[String]) -> Result<(Cost, Vec<u8>)> {
+        let before = cluster_cpu_seconds();
+        let (cost, out) = timed(&mut self.heddle(arguments))?;
+        Ok((Cost { cpu: cost.cpu + cluster_cpu_seconds() - before, ..cost }, out))
     }
 
     fn heddle(&self, arguments: &[String]) -> Command {
@@ -66,34 +103,49 @@ impl Bench<'_> {
         command
     }
 
-    /// Records a guest, and returns the CPU seconds of the recorder and the cluster together.
-    fn record_cpu(&self, name: &str, append: &str, more: &[&str]) -> Result<f64> {
-        let (cost, _, components) = self.record(name, append, more)?;
-        Ok(cost.cpu + components)
-    }
-
-    /// Records a guest to the cluster. Returns the cost of `heddle record`, the CPU seconds of QEMU, and the
-    /// CPU seconds of the cluster's components.
-    fn record(&self, name: &str, append: &str, more: &[&str]) -> Result<(Cost, f64, f64)> {
-        let before = cluster_cpu_seconds();
+    /// Records a guest to the cluster.
+    fn record(&self, name: &str, workload: Workload, more: &[&str]) -> Result<RecordingCost> {
         let mut arguments: Vec<String> = ["record", "qemu", "--name", name].map(String::from).into();
         arguments.extend(more.iter().map(ToString::to_string));
         arguments.extend(["--".into(), "qemu-system-x86_64".into()]);
-        arguments.extend(self.qemu_line(append));
-        if append.starts_with(LONG_LOG) {
-            arguments.extend(["-icount".into(), "shift=7".into()]);
-        }
-        let (cost, out) = timed(&mut self.heddle(&arguments))?;
+        arguments.extend(self.qemu_line(workload, ""));
+        let (all, out) = self.run(&arguments)?;
         let output: Value =
             serde_json::from_slice(&out).context("cannot parse the output of heddle record")?;
-        Ok((cost, output["qemu_cpu_seconds"].as_f64().unwrap_or(0.0), cluster_cpu_seconds() - before))
+        Ok(RecordingCost { all, qemu_cpu: output["qemu_cpu_seconds"].as_f64().unwrap_or(0.0) })
     }
 
     fn replay(&self, name: &str, spans: u32) -> Result<Cost> {
-        let arguments = ["replay".into(), name.into(), "--spans".into(), spans.to_string()];
-        let before = cluster_cpu_seconds();
-        let (cost, _) = timed(&mut self.heddle(&arguments))?;
-        Ok(Cost { cpu: cost.cpu + cluster_cpu_seconds() - before, ..cost })
+        Ok(self.run(&["replay".into(), name.into(), "--spans".into(), spans.to_string()])?.0)
+    }
+
+    /// Calls `ours` and plain QEMU's side `plain` once for each run, and returns their results in pairs. `ours`
+    /// receives the number of the run. The order alternates, so that a drift in the host's speed favors neither.
+    async fn alternate<T>(
+        &self,
+        ours: impl Fn(u32) -> Result<T>,
+        plain: impl Fn() -> Result<Cost>,
+    ) -> Result<Vec<(T, Cost)>> {
+        let mut pairs = vec![];
+        for run in 0..self.command.runs {
+            wait_until_cluster_idle().await;
+            let before = (run % 2 == 0).then(&plain).transpose()?;
+            let ours = ours(run)?;
+            wait_until_cluster_idle().await;
+            pairs.push((ours, before.map_or_else(&plain, Ok)?));
+        }
+        Ok(pairs)
+    }
+
+    /// Alternates between recording a guest without snapshots and recording it with plain QEMU.
+    async fn recordings(&self, prefix: &str, workload: Workload) -> Result<Vec<(RecordingCost, Cost)>> {
+        let ours = |run| self.record(&format!("{prefix}-{run}"), workload, &["--no-last-snapshot"]);
+        self.alternate(ours, || self.plain("record", workload, false)).await
+    }
+
+    /// Alternates between replaying the recording `name` and replaying plain QEMU's latest recording.
+    async fn replays(&self, name: &str, spans: u32, workload: Workload) -> Result<Vec<(Cost, Cost)>> {
+        self.alternate(|_| self.replay(name, spans), || self.plain("replay", workload, false)).await
     }
 
     /// Returns the number of snapshots in a recording.
@@ -125,14 +177,16 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     let client = Cluster::in_dir(cluster.dir())?;
     let mut bench =
         Bench { command: &command, cluster, client, dir: dir.path().into(), rows: Rows::default() };
-    let computing = format!("rounds={}", command.rounds);
-    let idle = format!("rounds=2 idle={}", command.idle);
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     if is_wanted("recording") {
-        recording(&mut bench, &computing)?;
+        recording(&mut bench).await?;
+    }
+    if is_wanted("boot") {
+        boot(&mut bench).await?;
     }
     if is_wanted("spans") {
-        parallel(&mut bench, &computing, &idle)?;
+        parallel(&mut bench).await?;
+        idle(&mut bench)?;
     }
     if is_wanted("many") {
         many(&mut bench)?;
@@ -146,84 +200,80 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     Ok(OK)
 }
 
+/// Selects one figure from each pair of runs.
+fn select<T: Copy>(pairs: &[(T, Cost)], figure: impl Fn(T, Cost) -> (f64, f64)) -> Vec<(f64, f64)> {
+    pairs.iter().map(|(ours, plain)| figure(*ours, *plain)).collect()
+}
+
 /// Compares recording to the cluster with QEMU's own `rr=record` to a local file.
-fn recording(bench: &mut Bench, computing: &str) -> Result<()> {
-    let (mut plain, mut ours, mut qemu, mut components) = (vec![], vec![], vec![], vec![]);
-    for run in 0..bench.command.runs {
-        plain.push(bench.plain("record", computing, false)?);
-        let name = format!("record-{run}");
-        let (cost, own, others) = bench.record(&name, computing, &["--no-last-snapshot"])?;
-        ours.push(cost);
-        qemu.push(Cost { cpu: own, wall: own });
-        components.push(Cost { cpu: others, wall: others });
-    }
-    let (plain, ours) = (median_cost(plain), median_cost(ours));
-    let (qemu, components) = (median_cost(qemu), median_cost(components));
-    let peer = "QEMU rr=record to a local file";
-    bench.rows.row("record, QEMU's CPU", qemu.cpu, peer, plain.cpu, "CPU s", "<= 1.05");
-    bench.rows.row("record, all CPU", ours.cpu + components.cpu, peer, plain.cpu, "CPU s", "<= 1.10");
-    bench.rows.row("record, wall", ours.wall, peer, plain.wall, "s", "for information");
-    let without = ours.cpu + components.cpu;
-    let last = bench.record_cpu("computing", computing, &[])? - without;
-    bench.rows.row("a snapshot at the end", last, peer, plain.cpu, "CPU s", "for information");
-    let every = bench.record_cpu("snapshots", computing, &["--snapshot-every", "2000000000"])?;
+async fn recording(bench: &mut Bench<'_>) -> Result<()> {
+    let workload = Workload::hashing(bench.command.rounds);
+    let pairs = bench.recordings("record", workload).await?;
+    let qemu = select(&pairs, |ours, plain| (ours.qemu_cpu, plain.cpu));
+    let all = select(&pairs, |ours, plain| (ours.all.cpu, plain.cpu));
+    let wall = select(&pairs, |ours, plain| (ours.all.wall, plain.wall));
+    bench.rows.pairs("record, QEMU's CPU", &qemu, PLAIN_RECORD, "CPU s", "<= 1.05");
+    bench.rows.pairs("record, all CPU", &all, PLAIN_RECORD, "CPU s", "<= 1.10");
+    bench.rows.pairs("record, wall", &wall, PLAIN_RECORD, "s", "for information");
+    let (without, plain): (Vec<f64>, Vec<f64>) = all.into_iter().unzip();
+    let (without, plain) = (median(without), median(plain));
+    let last = bench.record("computing", workload, &[])?.all.cpu - without;
+    bench.rows.row("a snapshot at the end", last, PLAIN_RECORD, plain, "CPU s", "for information");
+    let every = bench.record("snapshots", workload, &["--snapshot-every", "2000000000"])?.all.cpu;
     let count = bench.snapshots("snapshots")?;
     let each = (every - without - last) / (count - 1.0).max(1.0);
-    bench.rows.row("each snapshot before", each, peer, plain.cpu, "CPU s", "for information");
+    bench.rows.row("each snapshot before", each, PLAIN_RECORD, plain, "CPU s", "for information");
+    Ok(())
+}
+
+/// Compares recording and replaying a Linux boot with plain QEMU. Heddle's replay includes verifying the final
+/// state.
+async fn boot(bench: &mut Bench<'_>) -> Result<()> {
+    let pairs = bench.recordings("boot", Workload::BOOT).await?;
+    let all = select(&pairs, |ours, plain| (ours.all.cpu, plain.cpu));
+    bench.rows.pairs("Linux boot, recorded, all CPU", &all, PLAIN_RECORD, "CPU s", "for information");
+    bench.record("boot", Workload::BOOT, &[])?;
+    let pairs = bench.replays("boot", 1, Workload::BOOT).await?;
+    let wall = select(&pairs, |ours, plain| (ours.wall, plain.wall));
+    let cpu = select(&pairs, |ours, plain| (ours.cpu, plain.cpu));
+    bench.rows.pairs("Linux boot, whole replay", &wall, PLAIN_REPLAY, "s", "<= 0.60");
+    bench.rows.pairs("Linux boot, whole replay's CPU", &cpu, PLAIN_REPLAY, "CPU s", "for information");
     Ok(())
 }
 
 /// Compares a parallel replay on two cores with QEMU's serial replay.
-fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
-    let recorded = bench.plain("record", computing, false)?;
-    let serial = bench.plain("replay", computing, false)?;
-    let (ours, ..) = bench.record("in-spans", computing, &[])?;
+async fn parallel(bench: &mut Bench<'_>) -> Result<()> {
+    let workload = Workload::hashing(bench.command.rounds);
+    let recorded = bench.plain("record", workload, false)?;
+    let ours = bench.record("in-spans", workload, &[])?.all;
     let index = bench.index("in-spans", 7)?;
-    bench.rows.row("index, wall", index.wall, "QEMU rr=replay, serial", serial.wall, "s", "for information");
     let whole = bench.replay("in-spans", 1)?;
-    bench.rows.row(
-        "computing guest, whole",
-        whole.wall,
-        "QEMU rr=replay, serial",
-        serial.wall,
-        "s",
-        "for information",
-    );
-    let peer = "QEMU rr=record to a local file";
-    bench.rows.row("computing guest, whole", whole.wall, peer, recorded.wall, "s", "<= 1.00");
-    bench.rows.row("computing guest, whole", whole.wall, "its own recording", ours.wall, "s", "<= 1.00");
-    let spans = bench.replay("in-spans", 8)?;
-    bench.rows.row(
-        "computing guest, spans",
-        spans.wall,
-        "QEMU rr=replay, serial",
-        serial.wall,
-        "s",
-        "<= 0.60",
-    );
-    bench.rows.row(
-        "computing guest, spans' CPU",
-        spans.cpu,
-        "QEMU rr=replay, serial",
-        serial.cpu,
-        "CPU s",
-        "for information",
-    );
-    bench.plain("record", idle, false)?;
-    let pinned = bench.plain("replay", idle, true)?;
-    let unpinned = bench.plain("replay", idle, false)?;
-    bench.record("idle", idle, &[])?;
+    let pairs = bench.replays("in-spans", 8, workload).await?;
+    let serial = median(pairs.iter().map(|(_, plain)| plain.wall).collect());
+    let rows = &mut bench.rows;
+    rows.row("index, wall", index.wall, PLAIN_REPLAY, serial, "s", "for information");
+    rows.row("computing guest, whole", whole.wall, PLAIN_REPLAY, serial, "s", "for information");
+    rows.row("computing guest, whole", whole.wall, PLAIN_RECORD, recorded.wall, "s", "<= 1.00");
+    rows.row("computing guest, whole", whole.wall, "its own recording", ours.wall, "s", "<= 1.00");
+    let wall = select(&pairs, |ours, plain| (ours.wall, plain.wall));
+    let cpu = select(&pairs, |ours, plain| (ours.cpu, plain.cpu));
+    rows.pairs("computing guest, spans", &wall, PLAIN_REPLAY, "s", "<= 0.60");
+    rows.pairs("computing guest, spans' CPU", &cpu, PLAIN_REPLAY, "CPU s", "for information");
+    Ok(())
+}
+
+/// Like [`parallel`], for a guest that sleeps for most of its run.
+fn idle(bench: &mut Bench) -> Result<()> {
+    let workload = Workload { idle_seconds: Some(bench.command.idle), ..Workload::hashing(2) };
+    bench.plain("record", workload, false)?;
+    let pinned = bench.plain("replay", workload, true)?;
+    let unpinned = bench.plain("replay", workload, false)?;
+    bench.record("idle", workload, &[])?;
     bench.index("idle", 7)?;
     let spans = bench.replay("idle", 8)?;
-    bench.rows.row(
-        "idle guest, spans",
-        spans.wall,
-        "QEMU rr=replay on one core",
-        pinned.wall,
-        "s",
-        "<= 0.58",
-    );
-    bench.rows.row(
+    let rows = &mut bench.rows;
+    rows.row("idle guest, spans", spans.wall, "QEMU rr=replay on one core", pinned.wall, "s", "<= 0.58");
+    rows.row(
         "idle guest, spans",
         spans.wall,
         "QEMU rr=replay unpinned",
@@ -236,10 +286,10 @@ fn parallel(bench: &mut Bench, computing: &str, idle: &str) -> Result<()> {
 
 /// Compares replaying several recordings sequentially with replaying them concurrently.
 fn many(bench: &mut Bench) -> Result<()> {
-    let guest = format!("rounds={}", bench.command.rounds / MANY);
+    let workload = Workload::hashing(bench.command.rounds / MANY);
     let names: Vec<String> = (0..MANY).map(|number| format!("many-{number}")).collect();
     for name in &names {
-        bench.record(name, &guest, &[])?;
+        bench.record(name, workload, &[])?;
     }
     // Replay once before measuring, to warm up the caches.
     bench.replay(&names[0], 1)?;
@@ -265,8 +315,9 @@ fn many(bench: &mut Bench) -> Result<()> {
 
 /// Compares the stored size of a sealed recording with its whole log compressed by `zstd -19`.
 async fn stored(bench: &mut Bench<'_>) -> Result<()> {
-    let guest = format!("{LONG_LOG} rounds={}", bench.command.log_rounds);
-    bench.record("long", &guest, &["--no-last-snapshot"])?;
+    // At 128 ns of guest time per instruction, the guest's timer fires often, which produces a long log.
+    let workload = Workload { shift: "7", ..Workload::hashing(bench.command.log_rounds) };
+    bench.record("long", workload, &["--no-last-snapshot"])?;
     let recording = recordings::find(&bench.client.store, "long").await?;
     let events = log::read_all(&bench.client.store, recording.id()).await?;
     let mut log = vec![];

@@ -2,6 +2,7 @@
 
 use crate::boot::PC;
 use crate::cost::{timed, wait_until_cluster_idle};
+use crate::machine::compute::Parameters;
 use crate::{Rows, start_cluster};
 use anyhow::{Context, Result};
 use heddle_cli::args::{BenchVerify, Format};
@@ -9,6 +10,9 @@ use heddle_cli::exit::OK;
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
+
+/// The iterations of the built-in machine's guest, which take about two billion instructions.
+const ITERATIONS: u64 = 10_000;
 
 /// A guest to record on a cluster.
 struct Guest<'a> {
@@ -35,8 +39,12 @@ pub async fn verify(command: BenchVerify, format: Format) -> Result<u8> {
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let cluster = start_cluster(&dir.path().join("cluster"), 1).await?;
     let boot = [vec!["--".into()], PC.command_line(&command.guests, "5", 0)].concat();
+    let image = dir.path().join("bench.bin");
+    let parameters = Parameters { iterations: ITERATIONS, ..Parameters::default() };
+    std::fs::write(&image, parameters.image()).context("cannot write the guest")?;
+    let compute = vec!["--memory".into(), "16M".into(), "--bios".into(), image.display().to_string()];
     let mut rows = Rows::default();
-    for (emulator, arguments) in [("builtin", vec![]), ("qemu", boot)] {
+    for (emulator, arguments) in [("builtin", compute), ("qemu", boot)] {
         if is_wanted(emulator) {
             Guest { cluster: cluster.dir(), emulator, arguments }.measure(command.runs, &mut rows).await?;
         }

@@ -1,5 +1,6 @@
 //! The arguments of `bench`.
 
+use super::values;
 use clap::builder::PossibleValue;
 use clap::{Args as ClapArgs, Subcommand};
 use std::path::PathBuf;
@@ -32,9 +33,11 @@ pub enum Bench {
 /// The arguments of `heddle bench machine`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchMachine {
-    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    /// Run only this part of the benchmark (repeatable). By default, all parts run, unless --guest names a
+    /// program.
     #[arg(long, value_name = "PART", value_parser = [
-        PossibleValue::new("speed").help("Instructions per second"),
+        PossibleValue::new("speed").help("Speed of the JIT, compared with QEMU and with the interpreter"),
+        PossibleValue::new("observers").help("CPU overhead of counting blocks and of watching memory"),
         PossibleValue::new("snapshots").help("Time to take a snapshot"),
         PossibleValue::new("boot").help("Time to record a Linux boot"),
         PossibleValue::new("recording").help("CPU overhead of recording and replay"),
@@ -42,11 +45,23 @@ pub struct BenchMachine {
         PossibleValue::new("seek").help("Time to reach a position in a recording"),
     ])]
     pub part: Vec<String>,
-    /// Directory of the Linux guest that `tests/riscv-guest` creates. If it is missing, the Linux results are skipped.
-    #[arg(long, value_name = "DIR", default_value = "target/guests/riscv")]
-    pub guest: PathBuf,
+    /// Bare-metal ELF files to compare with QEMU, or the directory of the Linux guest.
+    ///
+    /// Each file must run on QEMU and exit with 0 through the test device, HTIF or semihosting. The files replace the
+    /// CPU-bound guest in the parts speed and observers. Without --part, only their comparison with QEMU runs.
+    ///
+    /// `tests/riscv-guest` creates the Linux guest. If it is missing, the Linux results are skipped.
+    #[arg(long, value_name = "PATH", default_value = BenchMachine::LINUX_DIR, num_args = 1..)]
+    pub guest: Vec<PathBuf>,
+    /// Size of the RAM for the ELF files: a multiple of 2M, up to 4G.
+    #[arg(long, default_value = "128M", value_name = "SIZE", value_parser = values::guest_memory)]
+    pub memory: u64,
+    /// Fail if one run of an ELF file takes longer than this.
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = values::nonzero_seconds)]
+    pub timeout: u32,
     /// Loop iterations of the CPU-bound guest, at about 213,000 instructions each.
-    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(long, default_value_t = 30_000, value_name = "COUNT")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub iterations: u64,
     /// Number of seconds that the idle guest sleeps while it is recorded in real time.
     #[arg(long, default_value_t = 5, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -59,12 +74,18 @@ pub struct BenchMachine {
     pub one: Option<String>,
 }
 
+impl BenchMachine {
+    /// The directory in which `tests/riscv-guest` creates the Linux guest.
+    pub const LINUX_DIR: &str = "target/guests/riscv";
+}
+
 /// The arguments of `heddle bench qemu`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchQemu {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
-        PossibleValue::new("recording").help("Overhead of recording and replay, compared with plain QEMU"),
+        PossibleValue::new("recording").help("Overhead of recording, compared with plain QEMU"),
+        PossibleValue::new("boot").help("Recording and replay of a Linux boot, compared with plain QEMU"),
         PossibleValue::new("spans").help("Speedup from replaying sections of one recording in parallel"),
         PossibleValue::new("many").help("Speedup from replaying several recordings at the same time"),
         PossibleValue::new("stored").help("Stored size of a long log"),
@@ -85,7 +106,7 @@ pub struct BenchQemu {
     /// Number of seconds that the idle guest sleeps.
     #[arg(long = "idle-seconds", alias = "idle", default_value_t = 25, value_name = "SECONDS")]
     pub idle: u32,
-    /// Number of times to repeat each recording. The median is reported.
+    /// Number of pairs of runs, one with Heddle and one with plain QEMU. The median is reported.
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
@@ -109,6 +130,9 @@ pub struct BenchStore {
     /// In the `peers` benchmark, run only the workload with this payload size in KiB.
     #[arg(long = "payload-kib", alias = "load", value_name = "KIB")]
     pub load: Option<usize>,
+    /// Number of times that the `peers` benchmark measures each system. The median is reported.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
     /// Number of recordings that the `many` benchmark writes at the same time.
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub recordings: u64,
@@ -138,7 +162,7 @@ pub struct BenchFleet {
         PossibleValue::new("tasks").help("The coordinator's throughput for empty tasks"),
     ])]
     pub part: Vec<String>,
-    /// Number of recordings to replay, at 10 million instructions each.
+    /// Number of recordings to replay, at 100 million instructions each.
     #[arg(long, default_value_t = 1000, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(10..))]
     pub recordings: u32,
     /// Python interpreter that has the hyperqueue package. Without it, the comparison with HyperQueue is skipped.
@@ -214,7 +238,7 @@ pub struct BenchSoak {
 pub struct BenchVerify {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
-        PossibleValue::new("builtin").help("The bundled guest on the built-in machine"),
+        PossibleValue::new("builtin").help("A CPU-bound guest on the built-in machine"),
         PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
     ])]
     pub part: Vec<String>,

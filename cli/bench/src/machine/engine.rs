@@ -38,7 +38,7 @@ const OUTBOX_BYTES: u64 = 256 << 20;
 const SLICE: u64 = 10_000_000;
 /// The wall-clock time at which an unrecorded guest starts. The value is arbitrary, but fixed so that runs
 /// repeat.
-const EPOCH_NS: i64 = 1_700_000_000_000_000_000;
+pub const EPOCH_NS: i64 = 1_700_000_000_000_000_000;
 /// A kernel command line that runs the initramfs's init script, after deleting the script's line that starts
 /// an interactive shell.
 const LINUX_APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
@@ -135,7 +135,7 @@ impl Guest {
 
     /// Returns the machine settings for the loader. The names and hashes of the images are not set, because
     /// the loader ignores them.
-    fn spec(&self) -> MachineSpec {
+    pub fn spec(&self) -> MachineSpec {
         let mut spec = guest::spec();
         spec.memory_bytes = self.memory_bytes;
         spec.shift = self.shift;

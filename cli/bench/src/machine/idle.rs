@@ -1,7 +1,7 @@
 //! Measures how long it takes to replay a guest's idle time.
 
-use super::Bench;
 use super::engine::Guest;
+use super::{Bench, NO_TARGET};
 use crate::cost::median;
 use anyhow::Result;
 use heddle_proto::manifest::Sleep;
@@ -10,7 +10,6 @@ use heddle_proto::manifest::Sleep;
 const SKIPPED_SECONDS: u64 = 60;
 /// The maximum ratio of the replay time to the time that the guest slept.
 const TARGET: &str = "<= 0.05";
-const NO_TARGET: &str = "for information";
 
 /// Records a sleeping guest with `--sleep off` and with `--sleep on`, and times the replays.
 pub(super) async fn idle(bench: &mut Bench<'_>) -> Result<()> {

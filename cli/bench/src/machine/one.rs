@@ -2,6 +2,7 @@
 //! cost.
 
 use super::engine::{Guest, Milestone, Recorder, bare};
+use super::guests::Guests;
 use super::recording::SNAPSHOT_EVERY;
 use super::together::{ChildMessage, Outcome};
 use crate::cost::{Cost, Meter};
@@ -128,7 +129,7 @@ fn reach(milestone: Milestone) {
 pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Result<()> {
     exit_with_parent(true)?;
     let (name, mode) = one.split_once(':').context("--one expects GUEST:MODE")?;
-    let guests = [Some(Guest::compute(command.iterations)), Guest::linux(&command.guest)?];
+    let guests = [Some(Guest::compute(command.iterations)), Guest::linux(Guests::new(&command.guest).linux)?];
     let guest = guests.into_iter().flatten().find(|guest| guest.name == name);
     let guest = guest.with_context(|| format!("unknown guest {name}"))?;
     let Some(cluster) = cluster else { bail!(coded(USAGE, "--one needs --cluster")) };

@@ -19,6 +19,10 @@ pub(super) const SNAPSHOT_EVERY: u64 = 100_000_000;
 const SEEKS: usize = 5;
 /// The baseline for recording a Linux boot.
 const QEMU_RECORDS: &str = "QEMU -icount shift=0,sleep=on,rr=record";
+/// The maximum ratio of the time to record a Linux boot to QEMU's time.
+const BOOT_TARGET: &str = "<= 0.6";
+/// The maximum ratio of the cost of a recording or a replay to that of the unrecorded guest.
+const OVERHEAD_TARGET: &str = "<= 1.03";
 const RECORDED: &str = "Linux boot, recorded";
 const SEEK_ROW: &str = "Linux boot, state at a random icount";
 
@@ -26,7 +30,7 @@ const SEEK_ROW: &str = "Linux boot, state at a random icount";
 /// per instruction and take no snapshots.
 pub(super) async fn boot(bench: &mut Bench<'_>) -> Result<()> {
     let Some(guest) = bench.linux.clone() else {
-        bench.rows.skipped(RECORDED, QEMU_RECORDS, "<= 3", NO_LINUX);
+        bench.rows.skipped(RECORDED, QEMU_RECORDS, BOOT_TARGET, NO_LINUX);
         return Ok(());
     };
     let guest = Guest { shift: 0, ..guest };
@@ -45,11 +49,11 @@ pub(super) async fn boot(bench: &mut Bench<'_>) -> Result<()> {
         }
     }
     if theirs.is_empty() {
-        bench.rows.skipped(RECORDED, QEMU_RECORDS, "<= 3", NO_QEMU);
+        bench.rows.skipped(RECORDED, QEMU_RECORDS, BOOT_TARGET, NO_QEMU);
         return Ok(());
     }
     let theirs = median(theirs);
-    bench.rows.row(RECORDED, median(ours), QEMU_RECORDS, theirs, "s", "<= 3");
+    bench.rows.row(RECORDED, median(ours), QEMU_RECORDS, theirs, "s", BOOT_TARGET);
     let name = format!("{RECORDED}, its files stored");
     bench.rows.row(&name, median(wholes), QEMU_RECORDS, theirs, "s", "for information");
     Ok(())
@@ -61,7 +65,7 @@ pub(super) async fn cost(bench: &mut Bench<'_>, cluster: &Path) -> Result<()> {
     measure_guest(bench, cluster, &compute).await?;
     match bench.linux.clone() {
         Some(linux) => measure_guest(bench, cluster, &linux).await?,
-        None => bench.rows.skipped(RECORDED, "without recording", "<= 1.02", NO_LINUX),
+        None => bench.rows.skipped(RECORDED, "without recording", OVERHEAD_TARGET, NO_LINUX),
     }
     Ok(())
 }
@@ -71,6 +75,7 @@ struct Repetition {
     recorded: Pair,
     with_snapshots: Pair,
     replayed: Pair,
+    replayed_against_bare: Pair,
     /// The CPU seconds that the store used while the guest was recorded with no other guest running.
     store_cpu: f64,
 }
@@ -87,8 +92,16 @@ async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> 
         let recorded = pair(bench, cluster, guest, [Mode::Bare, Mode::Recorded]).await?;
         let with_snapshots = pair(bench, cluster, guest, [Mode::Recorded, Mode::WithSnapshots]).await?;
         let replayed = pair(bench, cluster, guest, [Mode::Recorded, Mode::Replayed(alone.id)]).await?;
+        let replayed_against_bare =
+            pair(bench, cluster, guest, [Mode::Bare, Mode::Replayed(alone.id)]).await?;
         bench.recorder.delete(alone.id).await?;
-        repetitions.push(Repetition { recorded, with_snapshots, replayed, store_cpu: alone.store_cpu });
+        repetitions.push(Repetition {
+            recorded,
+            with_snapshots,
+            replayed,
+            replayed_against_bare,
+            store_cpu: alone.store_cpu,
+        });
     }
     add_rows(bench, guest, &repetitions);
     Ok(())
@@ -118,10 +131,10 @@ fn add_rows(bench: &mut Bench<'_>, guest: &Guest, repetitions: &[Repetition]) {
             bench.rows.pairs(&format!("{}, {metric}", guest.name), &pairs, peer, unit, target);
         };
     let (peer, info) = ("without recording", "for information");
-    row("recorded, CPU", peer, "CPU s", "<= 1.02", |r| {
+    row("recorded, CPU", peer, "CPU s", OVERHEAD_TARGET, |r| {
         (r.recorded.ours.guest.cpu, r.recorded.peer.guest.cpu)
     });
-    row("recorded, CPU and the wait at its end", peer, "s", "<= 1.02", |r| {
+    row("recorded, CPU and the wait at its end", peer, "s", OVERHEAD_TARGET, |r| {
         (r.recorded.ours.guest.wall, r.recorded.peer.guest.wall)
     });
     row("recorded, CPU, the store's and its files", peer, "CPU s", info, |r| {
@@ -142,8 +155,11 @@ fn add_rows(bench: &mut Bench<'_>, guest: &Guest, repetitions: &[Repetition]) {
     });
     // Compare CPU time, because the wall-clock time of a recording includes a final wait that a replay does
     // not have.
-    row("replayed, CPU", "recorded", "CPU s", "<= 1", |r| {
+    row("replayed, CPU", "recorded", "CPU s", info, |r| {
         (r.replayed.ours.guest.cpu, r.replayed.peer.guest.cpu)
+    });
+    row("replayed, CPU", "without recording", "CPU s", OVERHEAD_TARGET, |r| {
+        (r.replayed_against_bare.ours.guest.cpu, r.replayed_against_bare.peer.guest.cpu)
     });
     row("replayed, fetched from the store", "recorded", "s", info, |r| {
         (r.replayed.ours.whole.wall, r.replayed.peer.guest.wall)

@@ -1,18 +1,17 @@
-//! Compares the instructions per second of the built-in machine with QEMU, on a CPU-bound guest that is not
-//! recorded.
+//! Compares the speed of the JIT with QEMU and with the interpreter, on CPU-bound guests that are not recorded.
 
 use super::compute::checksum;
 use super::engine::{Guest, bare};
-use super::{NO_QEMU, peer};
+use super::program::Program;
+use super::{NO_QEMU, NO_TARGET, peer};
 use crate::Rows;
 use crate::cost::median;
 use crate::peers::installed;
 use anyhow::Result;
 use heddle_cli::args::BenchMachine;
+use heddle_replay_engine::machine::Execution;
 use std::path::Path;
 
-/// The target speed of the built-in machine, in millions of instructions per second.
-const TARGET_MIPS: f64 = 300.0;
 /// The lower bound in seconds for a run time after subtracting QEMU's startup. Smaller values are noise.
 const SECONDS_MIN: f64 = 1e-3;
 
@@ -47,13 +46,12 @@ impl Peer {
     }
 }
 
-/// Runs the guest alternately on the built-in machine and on QEMU.
+/// Runs the compute guest alternately on the built-in machine and on QEMU.
 pub fn speed(rows: &mut Rows, command: &BenchMachine, dir: &Path) -> Result<()> {
     let (guest, empty_guest) = (Guest::compute(command.iterations), Guest::compute(0));
-    let mut peers = [
-        Peer::new("QEMU without icount", None, "for information"),
-        Peer::new("QEMU -icount shift=0,sleep=off", Some("shift=0,sleep=off"), ">= 0.4"),
-    ];
+    // These speeds correspond to at most 0.8 and 0.5 of QEMU's time.
+    let mut peers =
+        [Peer::new(peer::PLAIN, None, ">= 1.25"), Peer::new(peer::WITH_ICOUNT, Some(peer::ICOUNT), ">= 2")];
     let start = bare(&empty_guest, |_| {})?.instructions;
     let first = bare(&guest, |_| {})?;
     let expected = checksum(&first.console)?;
@@ -67,7 +65,6 @@ pub fn speed(rows: &mut Rows, command: &BenchMachine, dir: &Path) -> Result<()> 
         }
     }
     let ours = first.instructions as f64 / median(seconds) / 1e6;
-    rows.row("compute guest", ours, "the target", TARGET_MIPS, "MIPS", ">= 1");
     for peer in &peers {
         if peer.runs.is_empty() {
             rows.skipped("compute guest", peer.name, peer.target, NO_QEMU);
@@ -89,5 +86,22 @@ pub fn speed(rows: &mut Rows, command: &BenchMachine, dir: &Path) -> Result<()> 
             }
         }
     }
+    Ok(())
+}
+
+/// Runs a program alternately with the JIT and with the interpreter.
+pub fn jit(rows: &mut Rows, program: &Program, runs: u32) -> Result<()> {
+    let (name, baseline) = (format!("{}, with the JIT", program.name), "the interpreter");
+    if let Err(error) = Execution::check_jit() {
+        rows.skipped(&name, baseline, NO_TARGET, &error.to_string());
+        return Ok(());
+    }
+    let cpu =
+        |execution: Execution| program.run(|machine| machine.set_execution(execution)).map(|run| run.cpu);
+    let mut pairs = vec![];
+    for _ in 0..runs {
+        pairs.push((cpu(Execution::Jit)?, cpu(Execution::Interpreter)?));
+    }
+    rows.pairs(&name, &pairs, baseline, "CPU s", NO_TARGET);
     Ok(())
 }

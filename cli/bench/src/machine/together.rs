@@ -9,6 +9,7 @@
 //! takes as much CPU time as recording does.
 
 use super::engine::Milestone;
+use super::guests::Guests;
 use crate::cost::Cost;
 use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
@@ -57,7 +58,7 @@ impl Runner {
             .arg(cluster)
             .args(["bench", "machine", "--one", one, "--iterations", &command.iterations.to_string()])
             .arg("--guest")
-            .arg(&command.guest)
+            .arg(Guests::new(&command.guest).linux)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

@@ -97,8 +97,9 @@ impl Etcd {
         Ok(Etcd { members, channels })
     }
 
-    /// Sends the load to the current leader and measures it.
-    pub async fn run(&self, load: &Load) -> Result<Measured> {
+    /// Sends the load to the current leader and measures it. Also returns the number of all puts, including
+    /// those outside the measured interval.
+    pub async fn run(&self, load: &Load) -> Result<(Measured, usize)> {
         let leader =
             until_ready(async || leader(&self.channels).await).await.context("cannot find etcd's leader")?;
         let payloads: Arc<[Bytes]> = load.payloads()?.into();
@@ -113,7 +114,7 @@ impl Etcd {
             latencies_ms
                 .extend(putter.context("an etcd client task panicked")?.context("cannot put to etcd")?);
         }
-        Measured::new(load, latencies_ms)
+        Ok((Measured::new(load, latencies_ms)?, next.load(Ordering::Relaxed)))
     }
 
     /// Returns the process ids of the members.
