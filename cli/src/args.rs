@@ -14,7 +14,9 @@ mod cluster;
 mod exec;
 mod help;
 mod inspect;
+mod misspelled_holds;
 mod number_errors;
+mod policy;
 mod record;
 mod recordings;
 mod replay;
@@ -33,11 +35,12 @@ pub use cluster::{
 };
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
+pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
-pub use values::{MemoryRange, PositionArg, Sample, ValueError};
+pub use values::{MemoryRange, PositionArg, ValueError, nonzero_seconds, nonzero_size};
 
 use clap::error::ErrorKind;
 use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -64,6 +67,12 @@ pub struct Args {
     #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT")]
     #[arg(hide_possible_values = true, help_heading = help::GLOBAL)]
     pub output: Format,
+    /// Run the built-in machine without its JIT. Results are the same, but guests run more slowly.
+    ///
+    /// This applies to this process and to the nodes that it starts. It does not reach nodes that are already running.
+    #[arg(long, global = true, env = "HEDDLE_INTERPRET", help_heading = help::GLOBAL)]
+    #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+    pub interpret: bool,
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
@@ -85,7 +94,7 @@ impl Parser for Args {}
 
 impl Args {
     /// Parses a command line, and checks that each option has an effect. Returns the arguments, and a warning for
-    /// each option that has no effect but is accepted for compatibility.
+    /// each option that has no effect but is accepted for compatibility, and for each misspelled legal hold.
     pub fn parse_checked(
         words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<(Args, Vec<String>), clap::Error> {
@@ -96,7 +105,8 @@ impl Args {
             return Err(clap::Error::raw(ErrorKind::ArgumentConflict, format!("{}\n", refused.message)));
         }
         let args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut root))?;
-        Ok((args, ignored.into_iter().map(|ignored| ignored.message).collect()))
+        let warnings = ignored.into_iter().map(|ignored| ignored.message);
+        Ok((args, warnings.chain(misspelled_holds::warnings(&matches)).collect()))
     }
 }
 
@@ -161,13 +171,13 @@ pub enum Command {
     /// If the ELF has `tohost` or signature symbols, `menvcfg.ADUE` starts as 0, so the program must set the A and D
     /// bits of its page tables itself.
     Run(Run),
-    /// List recordings, jobs, batches or cluster components.
+    /// List recordings, jobs, batches, policies or cluster components.
     Get(Get),
     /// Show the details of a recording, job or other resource.
     ///
     /// Prints YAML, or JSON with `-o json`.
     Describe(Describe),
-    /// Delete recordings.
+    /// Delete recordings or a policy.
     ///
     /// A recording that has the label legal-hold cannot be deleted.
     Delete(Delete),
@@ -190,6 +200,11 @@ pub enum Command {
     /// replayed, because the replicas read it from the archive on demand.
     #[command(subcommand)]
     Archive(Archive),
+    /// Let the cluster archive, delete, verify, audit and back up on a schedule.
+    ///
+    /// The cluster stores its policies and runs them on the nodes, with no client connected.
+    #[command(subcommand, alias = "policies")]
+    Policy(PolicyCommand),
     /// Back up all recordings and results.
     ///
     /// Later backups to the same location copy only new data. The cluster stays usable during a backup.
@@ -264,7 +279,7 @@ pub enum Command {
     /// Check that the installed QEMUs can record and replay.
     ///
     /// Runs a small guest on each QEMU to test recording, replay, and saving and restoring snapshots. Exits with 6 if
-    /// a test fails.
+    /// a test fails. Without arguments, also reports whether the built-in machine can use its JIT.
     Doctor(Doctor),
     /// Draw a chart of a recording's progress and events.
     ///
@@ -311,6 +326,22 @@ impl Command {
         match self {
             Command::Record(Record::Builtin(command)) => command.common.quiet,
             Command::Record(Record::Qemu(command)) => command.common.quiet,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the command may make a worker node run the built-in machine.
+    pub fn uses_builtin_machine_on_nodes(&self) -> bool {
+        match self {
+            Command::Record(Record::Builtin(command)) => command.common.on_cluster || command.common.verify,
+            Command::Replay(command) => !command.is_local(),
+            Command::Hunt(_)
+            | Command::Index(_)
+            | Command::Rerun(_)
+            | Command::Retry(_)
+            | Command::Wait(_)
+            | Command::Audit(_)
+            | Command::Policy(PolicyCommand::Run(_)) => true,
             _ => false,
         }
     }

@@ -8,9 +8,7 @@ pub mod runs;
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{
-    DIVERGED, INCOMPATIBLE, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded, coordinator_error,
-};
+use crate::exit::{DIVERGED, INCOMPATIBLE, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded};
 use crate::findings;
 use crate::output::{self, counted};
 use crate::process::write_output_file;
@@ -225,7 +223,7 @@ async fn report_results(
         );
         if options.cancels_on_timeout {
             let request = v1::CancelRequest { batch: id.into(), ..Default::default() };
-            cluster.coordinator.clone().cancel(request).await.map_err(coordinator_error)?;
+            cluster.cancel(&request).await?;
         }
     }
     let findings = match results.iter().any(FinishedJob::is_diverged_replay) {
@@ -311,7 +309,7 @@ async fn read_findings(
     deadline: tokio::time::Instant,
 ) -> Result<Vec<Finding>> {
     let Some(findings) = client::findings::fetch(&cluster.coordinator, id).await? else {
-        return findings::legacy::findings(&cluster.coordinator, id, results, hunts, deadline).await;
+        return findings::legacy::findings(cluster, id, results, hunts, deadline).await;
     };
     if findings.ignores_accepted {
         output::eprint_line("heddle: accepted findings are not applied, because your access is label-scoped");
@@ -445,9 +443,10 @@ fn print_summary(
                 ));
             }
             if batch.plan.as_ref().is_some_and(|plan| plan.kind == JobKind::Archive) {
+                let noun = if client::policies::policy_of_batch(id).is_some() { "job" } else { "recording" };
                 return output::line(format!(
                     "{id}: {good} of {} done, {failed} failed, {seconds:.1} s",
-                    counted(batch.jobs, "recording")
+                    counted(batch.jobs, noun)
                 ));
             }
             let known = if known > 0 { format!("{known} with accepted findings, ") } else { String::new() };

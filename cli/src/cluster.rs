@@ -15,11 +15,16 @@ use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
 use anyhow::{Context, Result};
 use heddle_archive::Catalog;
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
+use heddle_coordinator_client::{Connection, Error as ClientError, batches};
 use heddle_link::backoff::Backoff;
-use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
+use heddle_link::channel::{
+    Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied, is_transient,
+};
 use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
 use heddle_link::tls::Credentials;
+use heddle_link::tunnel::{Mode, Tunnel};
+use heddle_node::builtin::execution::is_jit_disabled;
 use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::worker::{NodeConfig, Worker};
 use heddle_node::xdg::{self, BaseDir};
@@ -37,14 +42,18 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use tonic::Code;
 use tonic::service::Routes;
-use tonic::{Code, Status};
 
 /// The name of the file in a cluster's directory that contains its [`ClusterFile`].
 pub const FILE: &str = "cluster.json";
+/// The environment variable that says when to reach the replicas through the coordinator.
+pub const TUNNEL_VARIABLE: &str = "HEDDLE_TUNNEL";
 /// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
 /// embedded cluster.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a command checks that another process still serves the embedded cluster.
+const SERVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of shards of the embedded cluster. Additional shards only serve to spread the Raft leaders over
 /// several replicas, and the embedded cluster has a single replica.
 const EMBEDDED_SHARDS: u32 = 1;
@@ -68,6 +77,8 @@ pub struct Cluster {
     pub file: ClusterFile,
     /// The directory in which a recorder buffers events until the store has committed them.
     pub outbox_dir: PathBuf,
+    /// How long to retry a call to the coordinator. It is zero if no other coordinator can take over.
+    retry_timeout: Duration,
     /// The embedded cluster, if this process serves it.
     embedded: Option<Embedded>,
     /// A shared lock that is held while another process serves the embedded cluster. It signals that this
@@ -79,15 +90,16 @@ struct Embedded {
     replica: Replica,
     worker: Worker,
     users: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 impl Cluster {
     /// Connects to the cluster at the given URL or directory, or to the embedded cluster if `named` is
     /// `None`.
     pub async fn open(named: Option<&str>) -> Result<Cluster> {
+        let mode = tunnel_mode()?;
         match named {
-            Some(url) if is_url(url) => Cluster::at_url(url).await,
+            Some(url) if is_url(url) => Cluster::at_url(url, mode).await,
             Some(dir) => Cluster::in_dir(Path::new(dir)),
             None => Cluster::embedded(&data_dir()?).await,
         }
@@ -103,6 +115,7 @@ impl Cluster {
             coordinator: CoordinatorClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
             file,
             outbox_dir,
+            retry_timeout: TAKEOVER_TIMEOUT,
             embedded,
             _users: None,
         })
@@ -110,12 +123,49 @@ impl Cluster {
 
     /// Returns the clients that archive operations need.
     pub fn catalog(&self) -> Catalog {
-        Catalog { store: self.store.clone(), coordinator: self.coordinator.clone() }
+        let mut catalog = Catalog::new(self.store.clone(), self.coordinator.clone());
+        catalog.retry_timeout = self.retry_timeout;
+        catalog
+    }
+
+    /// Makes an idempotent call to the coordinator, and repeats it while another coordinator takes over. The
+    /// coordinator of the embedded cluster changes whenever the command that runs it exits.
+    pub async fn call<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        call: impl Fn(Connection) -> F,
+    ) -> Result<T, ClientError> {
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500))
+            .with_timeout(self.retry_timeout);
+        loop {
+            match call(self.coordinator.clone()).await {
+                Err(ClientError::Coordinator(status))
+                    if is_transient(&status) && !is_certificate_error(&status) && backoff.wait().await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the current state of a batch.
+    pub async fn batch(&self, id: &str) -> Result<v1::BatchRow, ClientError> {
+        self.call(|client| async move { batches::find(&client, id).await }).await
+    }
+
+    /// Cancels a job or a batch, and returns the number of jobs that it stopped.
+    pub async fn cancel(&self, request: &v1::CancelRequest) -> Result<u32, ClientError> {
+        let cancel = |mut client: Connection| async move {
+            client.cancel(request.clone()).await.map_err(ClientError::Coordinator)
+        };
+        Ok(self.call(cancel).await?.into_inner().cancelled)
     }
 
     /// Returns whether this is an embedded cluster, which stops when the last process that uses it exits.
     pub fn is_embedded(&self) -> bool {
         self.file.coordinator.starts_with("unix:")
+    }
+
+    /// Returns whether this process serves the embedded cluster, and therefore runs its jobs.
+    pub fn has_node_in_this_process(&self) -> bool {
+        self.embedded.is_some()
     }
 
     /// Makes the node of an embedded cluster probe every QEMU, so that the coordinator's list of its builds is
@@ -137,6 +187,9 @@ impl Cluster {
             .with_context(|| format!("cannot resolve the path {}", dir.display()))?;
         let path = dir.join(FILE);
         let bytes = std::fs::read(&path).map_err(|error| {
+            if let Some(text) = explain_missing_scheme(dir).filter(|_| !dir.exists()) {
+                return coded(USAGE, text);
+            }
             coded(
                 USAGE,
                 format!("{}: {error}; is `heddle up --data {}` running?", path.display(), dir.display()),
@@ -148,26 +201,25 @@ impl Cluster {
         if file.coordinator.starts_with("https://") && Credentials::ours().is_none() && tls.exists() {
             Credentials::load(&tls)?.adopt();
         }
-        Cluster::new(file, dir.join("outbox"), None)
+        Ok(Cluster { retry_timeout: Duration::ZERO, ..Cluster::new(file, dir.join("outbox"), None)? })
     }
 
-    async fn at_url(url: &str) -> Result<Cluster> {
+    async fn at_url(url: &str, mode: Mode) -> Result<Cluster> {
         let mut coordinator = CoordinatorClient::new(connect(url).map_err(|e| coded(USAGE, e.to_string()))?);
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100))
             .with_timeout(TAKEOVER_TIMEOUT);
+        // A single address that never answered is probably wrong, so that error is reported at once.
+        let mut expects_leader = each(url).count() > 1;
         let info = loop {
-            let info = coordinator.info(v1::InfoRequest {}).await;
-            // Retry if a standby coordinator answered, because the standby is about to become the active
-            // coordinator. Do not retry if the user gave a single address and it is unreachable, because that
-            // address is probably wrong.
-            let is_one_of_several = each(url).count() > 1;
-            let is_taking_over = |status: &Status| {
-                status.code() == Code::Unavailable
-                    && (status.source().is_none() || is_one_of_several)
-                    && !is_certificate_error(status)
+            let status = match coordinator.info(v1::InfoRequest {}).await {
+                Err(status) if is_transient(&status) && !is_certificate_error(&status) => status,
+                info => break info,
             };
-            if !info.as_ref().is_err_and(is_taking_over) || !backoff.wait().await {
-                break info;
+            // An error without a source is the reply of a standby. The standby then closes the connection so
+            // that the next one may reach the leader, which can break the request that is in flight.
+            expects_leader |= status.code() == Code::Unavailable && status.source().is_none();
+            if !expects_leader || !backoff.wait().await {
+                break Err(status);
             }
         };
         // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error, so add a hint.
@@ -184,10 +236,21 @@ impl Cluster {
             };
             coded(NO_QUORUM, text)
         })?;
+        let tunnel = Tunnel::new(url, mode)?;
+        tunnel.learn(&info);
+        if mode == Mode::Always {
+            tunnel
+                .check_support()
+                .map_err(|error| coded(NO_QUORUM, format!("{TUNNEL_VARIABLE}=always: {error}")))?;
+        }
         let file = ClusterFile { replicas: info.into_inner().replicas, coordinator: url.into() };
         // Each cluster has its own outbox, so that buffered events are never delivered to the wrong cluster.
         let name = format!("outbox-{}", heddle_proto::Hash::of(url.as_bytes()).short());
-        Cluster::new(file, data_dir()?.join(name), None)
+        let mut cluster = Cluster::new(file, data_dir()?.join(name), None)?;
+        if mode != Mode::Never {
+            cluster.store = cluster.store.with_tunnel(tunnel);
+        }
+        Ok(cluster)
     }
 
     /// Starts a replica, a coordinator and a node in this process, on a Unix socket in `dir`. If another
@@ -212,6 +275,7 @@ impl Cluster {
             let users = users.await?.context("cannot join the embedded cluster")?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
                 let cluster = Cluster::new(file, outbox_dir, None)?;
+                tokio::spawn(replace_killed_server(lock));
                 return Ok(Cluster { _users: Some(users), ..cluster });
             }
         }
@@ -277,7 +341,7 @@ impl Cluster {
         let cluster = Cluster::new(
             file,
             outbox_dir,
-            Some(Embedded { replica, worker, users: dir.join("users"), _lock: lock }),
+            Some(Embedded { replica, worker, users: dir.join("users"), lock }),
         )?;
         for message in
             heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await
@@ -290,7 +354,7 @@ impl Cluster {
     /// Closes the connection. If this process serves the embedded cluster, stops the cluster cleanly, and
     /// starts a background process to take it over if other commands still use it.
     pub async fn close(self) {
-        let Some(Embedded { replica, worker, users, _lock }) = self.embedded else { return };
+        let Some(Embedded { replica, worker, users, lock }) = self.embedded else { return };
         let waiting = tokio::task::spawn_blocking(move || {
             let file = File::create(users).ok()?;
             if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
@@ -314,6 +378,9 @@ impl Cluster {
         }
         replica.leave(false, Duration::from_secs(10)).await;
         replica.stop();
+        // Release this lock before the one on `users`. A process that waits for `users` would otherwise find this lock
+        // taken, and join a cluster that has stopped.
+        let _released = flock(&lock, FlockOperation::Unlock);
     }
 
     /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
@@ -342,18 +409,64 @@ impl Cluster {
     }
 }
 
-/// Starts the background process that takes over the embedded cluster when this process exits.
+/// Starts the background process that takes over the embedded cluster as soon as no other process serves it.
 fn spawn_successor() -> std::io::Result<()> {
     let mut command = std::process::Command::new("/proc/self/exe");
     // Do not inherit the standard streams, because a program that reads this command's output waits until
     // they are closed.
     command.arg("take-over").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.spawn().map(drop)
+    command.args(is_jit_disabled().then_some("--interpret")).spawn().map(drop)
+}
+
+/// Starts a successor whenever no process serves the embedded cluster, because the one that did was killed. `lock`
+/// is the file that the serving process locks.
+async fn replace_killed_server(lock: File) {
+    let mut was_free = false;
+    loop {
+        tokio::time::sleep(SERVER_CHECK_INTERVAL).await;
+        let is_free = flock(&lock, FlockOperation::NonBlockingLockShared).is_ok();
+        let _released = flock(&lock, FlockOperation::Unlock);
+        // The lock is also free for a moment during an ordinary handover.
+        if is_free && was_free {
+            if let Err(error) = spawn_successor() {
+                return eprintln!("heddle: cannot restart the embedded cluster: {error}");
+            }
+            tokio::time::sleep(TAKEOVER_TIMEOUT).await;
+        }
+        was_free = is_free && !was_free;
+    }
+}
+
+/// Reads [`TUNNEL_VARIABLE`]. An empty value counts as unset.
+fn tunnel_mode() -> Result<Mode> {
+    let Some(value) = std::env::var_os(TUNNEL_VARIABLE).filter(|value| !value.is_empty()) else {
+        return Ok(Mode::Auto);
+    };
+    value
+        .to_string_lossy()
+        .parse()
+        .map_err(|error| coded(USAGE, format!("invalid {TUNNEL_VARIABLE}: {error}")))
 }
 
 /// Returns whether the value of `--cluster` is a URL instead of a directory.
 pub fn is_url(text: &str) -> bool {
     ["http://", "https://", "unix:"].iter().any(|scheme| text.starts_with(scheme))
+}
+
+/// Returns an error message if the cluster's directory looks like a network address. Reads only the last component,
+/// because the path has been made absolute.
+fn explain_missing_scheme(dir: &Path) -> Option<String> {
+    let name = dir.file_name()?.to_str()?;
+    let first = name.split(',').next()?;
+    let has_port = first.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if !has_port && first.parse::<std::net::Ipv4Addr>().is_err() {
+        return None;
+    }
+    let port = if has_port { "" } else { ":PORT" };
+    Some(format!(
+        "the cluster {name} is neither a directory nor a URL; set --cluster or HEDDLE_CLUSTER to \
+         https://{first}{port}, or to http://{first}{port} if the cluster does not use TLS"
+    ))
 }
 
 /// Returns Heddle's directory in the user's XDG data directory.
@@ -379,6 +492,24 @@ pub async fn wait_ready(file: &ClusterFile, nodes: usize, timeout: Duration) -> 
                 crate::exit::TIMEOUT,
                 format!("the cluster was not ready within {} s", timeout.as_secs()),
             ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggests_a_scheme_for_an_address_without_one() {
+        for (name, expected) in [
+            ("10.0.0.1:7400", "https://10.0.0.1:7400, or to http://10.0.0.1:7400 "),
+            ("a.example:7400,b.example:7400", "https://a.example:7400,"),
+            ("10.0.0.1", "https://10.0.0.1:PORT,"),
+            ("no-such-directory", "heddle up --data"),
+        ] {
+            let error = Cluster::in_dir(Path::new(name)).err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

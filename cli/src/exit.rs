@@ -83,11 +83,16 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         ClientError::Disconnected(_) => NO_QUORUM,
         ClientError::BatchNotFound(_)
         | ClientError::RecordingNotFound(_)
+        | ClientError::PolicyNotFound(_)
         | ClientError::FindingsNotStored(_) => NOTHING,
         ClientError::JobFailed { is_incompatible: true, .. }
         | ClientError::FindingsUnsupported { .. }
+        | ClientError::PoliciesUnsupported
+        | ClientError::InvalidPolicyReply(_)
         | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
         ClientError::Manifest { .. } => CORRUPT,
+        ClientError::PolicyRefused(_) => USAGE,
+        ClientError::RunDropped(_) => UNEXPECTED,
         ClientError::JobFailed { message, .. } if Judgement::from_error(message, false).is_some() => TIMEOUT,
         ClientError::JobFailed { .. } | ClientError::InvalidId(_) | ClientError::InvalidFindings { .. } => {
             UNEXPECTED
@@ -176,7 +181,7 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use heddle_node::qemu::doctor::Unsupported;
+    use heddle_node::error::Unsupported;
     use heddle_replay_engine::machine::loader::LoadError;
 
     #[test]

@@ -3,27 +3,27 @@
 pub mod legacy;
 
 use crate::archive::readable_error;
+use crate::cluster::Cluster;
 use crate::output::{counted, grouped, plain};
 use anyhow::{Context, Result};
-use heddle_coordinator_client::Connection;
 use heddle_proto::finding::{Cause, Classification, Finding};
 use heddle_proto::v1;
 use heddle_proto::wire::notes;
 
 /// Returns all of the coordinator's notes (metadata entries) whose keys start with `prefix`.
-async fn notes(coordinator: &Connection, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-    heddle_archive::catalog::read_notes(coordinator, prefix).await.map_err(readable_error)
+async fn notes(cluster: &Cluster, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
+    cluster.catalog().notes(prefix).await.map_err(readable_error)
 }
 
 /// Returns the stored findings of a batch, if it has any. Fails for a label-scoped user.
-pub async fn stored(coordinator: &Connection, batch: &str) -> Result<Option<Vec<Finding>>> {
+pub async fn stored(cluster: &Cluster, batch: &str) -> Result<Option<Vec<Finding>>> {
     let key = notes::findings(batch);
-    notes(coordinator, &key).await?.iter().find(|note| note.key == key).map(parse).transpose()
+    notes(cluster, &key).await?.iter().find(|note| note.key == key).map(parse).transpose()
 }
 
 /// Returns the accepted findings of all batches. Fails for a label-scoped user.
-pub async fn accepted(coordinator: &Connection) -> Result<Vec<Finding>> {
-    let lists = notes(coordinator, notes::ACCEPTED).await?.iter().map(parse).collect::<Result<Vec<_>>>()?;
+pub async fn accepted(cluster: &Cluster) -> Result<Vec<Finding>> {
+    let lists = notes(cluster, notes::ACCEPTED).await?.iter().map(parse).collect::<Result<Vec<_>>>()?;
     Ok(lists.concat())
 }
 

@@ -33,6 +33,7 @@ mod signals;
 mod stand_in;
 pub mod verification;
 
+use heddle_link::telemetry;
 use heddle_node::qemu::process::namespace;
 use std::process::ExitCode;
 
@@ -45,7 +46,7 @@ pub fn main() -> ExitCode {
     }
     if first == stand_in::recorder::ENTER {
         heddle_node::user_settings::apply_own();
-        return block_on(stand_in::recorder::run(arguments.collect()));
+        return block_on(telemetry::SERVICE, stand_in::recorder::run(arguments.collect()));
     }
     if first == namespace::ENTER {
         // Enter the sandbox before any other thread starts, because Linux changes namespaces and capabilities
@@ -74,19 +75,34 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     if prints_warnings(&args.command) {
         warnings.iter().for_each(|warning| output::eprint_line(format_args!("heddle: warning: {warning}")));
     }
+    if args.interpret {
+        heddle_node::builtin::execution::disable_jit();
+    }
     if args.command.is_quiet() && std::env::var_os("RUST_LOG").is_none() && !is_tracing_configured() {
         // The first subscriber wins, so this one silences the warnings of the log.
         let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
     }
-    block_on(async { run(args).await })
+    block_on(service_name(&args.command), async { run(args).await })
+}
+
+/// Returns the default name under which the command's traces and metrics appear.
+fn service_name(command: &args::Command) -> &'static str {
+    match command {
+        args::Command::Serve(args::Serve::Storage { .. }) => "heddle-storage",
+        args::Command::Serve(args::Serve::Coordinator { .. }) => "heddle-coordinator",
+        args::Command::Serve(args::Serve::Node { .. }) => "heddle-node",
+        _ => telemetry::SERVICE,
+    }
 }
 
 fn is_tracing_configured() -> bool {
-    std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"OTEL_EXPORTER_"))
+    std::env::vars_os().any(|(name, _)| {
+        name.as_encoded_bytes().starts_with(b"OTEL_EXPORTER_") || name == "OTEL_TRACES_EXPORTER"
+    })
 }
 
 /// Runs a command on a new async runtime, prints its error, and returns the exit code.
-fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
+fn block_on(service: &'static str, command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -95,7 +111,7 @@ fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
         }
     };
     let code = runtime.block_on(async {
-        let telemetry = heddle_link::telemetry::start();
+        let telemetry = telemetry::start_as(service);
         let code = match command.await {
             Ok(code) => code,
             Err(error) => {
@@ -109,9 +125,9 @@ fn block_on(command: impl Future<Output = anyhow::Result<u8>>) -> ExitCode {
         telemetry.stop().await;
         code
     });
-    // Do not wait for blocking tasks, because a thread that is reading from the terminal would prevent the
-    // exit.
-    runtime.shutdown_background();
+    // Leave the runtime running until the process exits. Dropping it would wait for a thread that reads from the
+    // terminal, and shutting it down in the background makes a blocking task panic if it uses a timer.
+    std::mem::forget(runtime);
     heddle_node::disk_image::remove_copies();
     ExitCode::from(code)
 }

@@ -1,14 +1,16 @@
 //! Fetches views of a cluster's objects, and sorts and filters them. `heddle get`, `heddle describe` and other commands
 //! share these functions.
 
-use crate::archive::{self, BYTES_NOTE, readable_error};
+use crate::archive::{self, readable_error};
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, USAGE, coded, coordinator_error, is_denied, server_error};
+use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
 use crate::output;
 use crate::recordings::{self, Recording};
 use anyhow::Result;
 use heddle_archive::format::is_current;
+use heddle_coordinator_client::Error as ClientError;
 use heddle_link::clock::unix_ms;
+use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES, Damaged};
 use heddle_proto::report::LastReplay;
 use heddle_proto::selector::Selector;
 use heddle_proto::verification::VerificationNote;
@@ -30,15 +32,8 @@ const LOOKUPS_MAX: usize = 32;
 /// How long a listing waits for replay results that it can do without, in case the coordinator hangs.
 const OPTIONAL_RESULTS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The selector keys of the fields that [`add_replay_results`] sets.
-const RESULT_FIELDS: [&str; 6] = [
-    RecordingView::RESULT,
-    RecordingView::VERIFIED,
-    "unreplayable_reason",
-    "proved_by",
-    "proved_unix_ms",
-    "proved_seconds",
-];
+/// The text that replaces the recording's name for a policy's job that covers all recordings, such as a backup.
+pub const WHOLE_CLUSTER: &str = "(cluster)";
 
 /// The criteria that choose and order the objects of a listing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -114,11 +109,6 @@ pub fn recording_view(recording: &Recording) -> RecordingView {
     RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
 }
 
-/// Returns whether `selector` can be evaluated only after [`add_replay_results`].
-pub fn needs_replay_results(selector: &Selector) -> bool {
-    RESULT_FIELDS.iter().any(|key| selector.is_about(key))
-}
-
 /// Returns the recordings that may match `query`, oldest first. The caller must still call [`Query::apply`].
 ///
 /// Replay results are included if the query needs them, or if `wants_results` is true and the coordinator provides them.
@@ -139,8 +129,8 @@ pub async fn recordings(
     };
     let mut views: Vec<_> =
         recordings::all(&cluster.store, request).await?.iter().map(recording_view).collect();
-    let needs_results = selector.is_some_and(needs_replay_results)
-        || sort.is_some_and(|key| RESULT_FIELDS.contains(&key) || key.contains("proved"));
+    let needs_results = selector.is_some_and(RecordingView::needs_replay_results)
+        || sort.is_some_and(|key| RecordingView::RESULT_FIELDS.contains(&key) || key.contains("proved"));
     if needs_results || wants_results || sort.is_some() {
         let patience = if needs_results { Duration::MAX } else { OPTIONAL_RESULTS_TIMEOUT };
         let added = tokio::time::timeout(patience, add_replay_results(cluster, &mut views)).await;
@@ -156,29 +146,27 @@ pub async fn recordings(
     Ok(views)
 }
 
-/// Adds each recording's most recent replay, most recent matching replay and verification to its view.
+/// Adds each recording's most recent replay, most recent matching replay, verification and damage to its view.
 pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
-    let (replays, matches, verifications) = tokio::join!(
+    let (replays, matches, verifications, damage) = tokio::join!(
         recording_notes::<LastReplay>(cluster, notes::LAST_REPLAY, views),
         recording_notes::<LastReplay>(cluster, notes::LAST_MATCH, views),
         recording_notes::<VerificationNote>(cluster, notes::VERIFIED, views),
+        recording_notes::<Damaged>(cluster, DAMAGED_NOTES, views),
     );
     let (replays, matches) = (replays?, matches?);
-    let verifications = match verifications {
-        // A coordinator of release 0.5.0 has no such notes, and denies unknown prefixes to a label-scoped user.
-        Err(error) if is_denied(&error) => HashMap::new(),
-        verifications => verifications?,
-    };
+    // A coordinator of release 0.5.0 has no such notes, and denies unknown prefixes to a label-scoped user.
+    let (verifications, damage) = (empty_if_denied(verifications)?, empty_if_denied(damage)?);
     for view in views {
-        if let Some(replay) = replays.get(&view.id) {
-            view.set_last_replay(replay);
-        }
-        if let Some(replay) = matches.get(&view.id) {
-            view.set_last_match(replay);
-        }
-        view.set_verification(verifications.get(&view.id));
+        let id = &view.id.clone();
+        view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
+        view.archive_damage = damage.get(id).map(|note| note.reason.clone());
     }
     Ok(())
+}
+
+fn empty_if_denied<T: Default>(result: Result<T>) -> Result<T> {
+    result.or_else(|error| if is_denied(&error) { Ok(T::default()) } else { Err(error) })
 }
 
 /// Reads the replay results that the coordinator stores under the key prefix `prefix`. Returns the results
@@ -215,7 +203,8 @@ pub async fn jobs(cluster: &Cluster, name: Option<&str>) -> Result<Vec<JobView>>
     };
     jobs.sort_by_key(|job| job.created_unix_ms);
     let recording_id = |job: &v1::JobRow| RecordingId::from_slice(&job.recording).ok();
-    let names = recording_names(&cluster.store, jobs.iter().filter_map(recording_id).collect()).await?;
+    let mut names = recording_names(&cluster.store, jobs.iter().filter_map(recording_id).collect()).await?;
+    names.entry(RecordingId::default()).or_insert_with(|| WHOLE_CLUSTER.into());
     let view = |job| JobView::new(job, recording_id(job).and_then(|id| names.get(&id)).map(String::as_str));
     Ok(jobs.iter().map(view).collect())
 }
@@ -223,8 +212,14 @@ pub async fn jobs(cluster: &Cluster, name: Option<&str>) -> Result<Vec<JobView>>
 /// Returns the job with this id, including its tasks and result.
 pub async fn job(cluster: &Cluster, id: &str) -> Result<Option<v1::JobRow>> {
     let request = v1::JobsRequest { id: id.into(), ..Default::default() };
-    let reply = cluster.coordinator.clone().jobs(request).await.map_err(coordinator_error)?;
-    Ok(reply.into_inner().jobs.into_iter().next())
+    Ok(request_jobs(cluster, &request).await?.jobs.into_iter().next())
+}
+
+async fn request_jobs(cluster: &Cluster, request: &v1::JobsRequest) -> Result<v1::JobsReply> {
+    let reply = cluster.call(|mut client| async move {
+        client.jobs(request.clone()).await.map_err(ClientError::Coordinator)
+    });
+    Ok(reply.await?.into_inner())
 }
 
 /// Returns the finished jobs of `batch`, or all jobs without a batch if `batch` is empty.
@@ -232,7 +227,7 @@ async fn jobs_in_batch(cluster: &Cluster, batch: &str) -> Result<Vec<v1::JobRow>
     let (mut jobs, mut after): (Vec<v1::JobRow>, _) = (vec![], String::new());
     loop {
         let request = v1::JobsRequest { id: String::new(), after, batch: batch.into() };
-        let reply = cluster.coordinator.clone().jobs(request).await.map_err(coordinator_error)?.into_inner();
+        let reply = request_jobs(cluster, &request).await?;
         jobs.extend(reply.jobs);
         match jobs.last() {
             Some(last) if reply.more => after = last.id.clone(),
@@ -265,17 +260,20 @@ async fn recording_names(
 /// Returns all batches that the coordinator knows.
 pub async fn batches(cluster: &Cluster) -> Result<Vec<BatchView>> {
     let reply = cluster
-        .coordinator
-        .clone()
-        .batches(v1::BatchesRequest::default())
-        .await
-        .map_err(coordinator_error)?;
+        .call(|mut client| async move {
+            client.batches(v1::BatchesRequest::default()).await.map_err(ClientError::Coordinator)
+        })
+        .await?;
     Ok(reply.into_inner().batches.into_iter().map(BatchView::from).collect())
 }
 
 /// Returns all nodes that the coordinator knows.
 pub async fn nodes(cluster: &Cluster) -> Result<Vec<NodeView>> {
-    let reply = cluster.coordinator.clone().nodes(v1::NodesRequest {}).await.map_err(coordinator_error)?;
+    let reply = cluster
+        .call(|mut client| async move {
+            client.nodes(v1::NodesRequest {}).await.map_err(ClientError::Coordinator)
+        })
+        .await?;
     Ok(reply.into_inner().nodes.into_iter().map(NodeView::from).collect())
 }
 
@@ -327,6 +325,11 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
     let probe = archive::probe(cluster, v1::ProbeArchiveRequest::default()).await?;
     let rows = cluster.store.list().await?;
     let archived = || rows.iter().filter_map(|row| Some((row, row.archived.as_ref()?)));
+    let notes = catalog.notes(DAMAGED_NOTES).await.map_err(readable_error)?;
+    let damaged: BTreeSet<RecordingId> =
+        notes.iter().filter_map(|note| note.key.strip_prefix(DAMAGED_NOTES)?.parse().ok()).collect();
+    // The note of a deleted recording remains for a while, so count the recordings instead of the notes.
+    let archived_ids = archived().filter_map(|(row, _)| RecordingId::from_slice(&row.recording).ok());
     Ok(vec![ArchiveView {
         name: settings.url,
         state: probe.state,
@@ -334,6 +337,7 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
         recordings: archived().count(),
         out_of_date: archived().filter(|(row, _)| !is_current(row)).count(),
         evicted: archived().filter(|(_, archived)| archived.shelved).count(),
+        damaged: archived_ids.filter(|id| damaged.contains(id)).count(),
         bytes: catalog.note(BYTES_NOTE).await.map_err(readable_error)?,
         not_archived: rows.len() - archived().count(),
         owner: settings.owner,
@@ -363,9 +367,16 @@ mod tests {
 
     #[test]
     fn only_result_fields_need_replay_results() {
-        let selectors = ["result=match", "proved_by", "!proved_unix_ms", "proved_seconds>1", "chunks=3"];
-        let needs = selectors.map(|text| needs_replay_results(&text.parse().unwrap()));
-        assert_eq!(needs, [true, true, true, true, false]);
+        let selectors = [
+            "result=match",
+            "proved_by",
+            "!proved_unix_ms",
+            "proved_seconds>1",
+            "archive_damage",
+            "chunks=3",
+        ];
+        let needs = selectors.map(|text| RecordingView::needs_replay_results(&text.parse().unwrap()));
+        assert_eq!(needs, [true, true, true, true, true, false]);
     }
 
     #[test]

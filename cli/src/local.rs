@@ -6,6 +6,7 @@ use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, bail};
 use heddle_link::private::private_dir;
 use heddle_link::tls::{AUTHORITY, CERTIFICATE, Credentials, KEY};
+use heddle_node::builtin::execution::is_jit_disabled;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -84,11 +85,18 @@ pub struct LocalCluster {
     children: BTreeMap<String, Child>,
     /// The index of the replica that an added replica contacts to join the cluster.
     joined_through: usize,
+    /// Whether the next start of the coordinator pauses all policies.
+    pauses_policies: bool,
 }
 
 impl LocalCluster {
     /// Starts all components and waits until they are ready.
     pub async fn start(config: LocalConfig) -> Result<LocalCluster> {
+        LocalCluster::start_with(config, false).await
+    }
+
+    /// Like [`LocalCluster::start`]. With `pauses_policies`, pauses every policy before any of them runs.
+    pub async fn start_with(config: LocalConfig, pauses_policies: bool) -> Result<LocalCluster> {
         refuse_foreign_files(&config)?;
         private_dir(&config.dir, false)?;
         // Create the first replica's directory now. If this start fails, `refuse_foreign_files` then still
@@ -106,6 +114,7 @@ impl LocalCluster {
             nodes: reserve(config.nodes)?,
             children: BTreeMap::new(),
             joined_through: 0,
+            pauses_policies,
             config,
         };
         for id in 1..=cluster.config.replicas {
@@ -120,6 +129,7 @@ impl LocalCluster {
             ready = wait_ready(&file, nodes, Duration::from_secs(60)) => ready?,
             failure = cluster.wait_for_failure() => bail!(failure),
         }
+        cluster.pauses_policies = false;
         let path = cluster.config.dir.join(FILE);
         let json = serde_json::to_vec_pretty(&cluster.file())?;
         std::fs::write(&path, json).with_context(|| format!("cannot write {}", path.display()))?;
@@ -177,11 +187,13 @@ impl LocalCluster {
         } else if name == "coordinator" {
             command.arg("coordinator").arg("--listen").arg(self.coordinator.address.to_string());
             command.args(["--lease-ms", &self.config.lease_ms.to_string()]);
+            command.args(self.pauses_policies.then_some("--pause-policies"));
             replicas(&mut command);
         } else {
             command.arg("node").args(["--name", name, "--slots", &self.config.slots.to_string()]);
             command.arg("--listen").arg(self.nodes[number - 1].address.to_string());
             command.arg("--coordinator").arg(self.url(&self.coordinator));
+            command.args(is_jit_disabled().then_some("--interpret"));
             if self.config.allows_fault_injection {
                 command.arg("--allow-fault-injection");
             }

@@ -3,13 +3,16 @@
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
-use crate::listing::{Query, add_replay_results, needs_replay_results, recording_view};
+use crate::listing::{Query, add_replay_results, recording_view};
 use crate::output::{self, counted, plain, quoted};
 use crate::selection::{self, Purpose};
 use anyhow::Result;
+use heddle_archive::retention::is_misspelled_hold;
+use heddle_coordinator::policies::needs_verified_label;
 pub use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
+use heddle_proto::manifest::HOLD;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{RecordingView, View};
@@ -61,7 +64,7 @@ pub(crate) async fn selected_for(
     let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
     let mut views: Vec<_> = list.iter().map(recording_view).collect();
-    if needs_replay_results(selector) {
+    if RecordingView::needs_replay_results(selector) {
         add_replay_results(cluster, &mut views).await?;
     }
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
@@ -86,8 +89,7 @@ pub(crate) async fn selected_for(
 /// Release 0.5.0 had no such field, so a script that deletes by that label must not start to delete other recordings.
 fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
     let key = RecordingView::VERIFIED;
-    let mut terms = selector.terms().iter().filter(|term| term.key() == key && !term.is_negative());
-    if terms.any(|term| term.values() != ["unreplayable"]) {
+    if needs_verified_label(selector) {
         let matched = list.len();
         list.retain(|recording| recording.manifest.labels.contains_key(key));
         if list.len() < matched {
@@ -97,6 +99,23 @@ fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
                 counted(matched - list.len(), "recording")
             );
         }
+    }
+}
+
+/// Returns whether a recording has a misspelled legal hold instead of a real one. If so, tells the user that the
+/// recording is not deleted.
+pub(crate) fn report_misspelled_hold(recording: &Recording) -> bool {
+    let labels = &recording.manifest.labels;
+    match labels.keys().find(|key| is_misspelled_hold(key)) {
+        Some(key) if !labels.contains_key(HOLD) => {
+            output::eprint_line(format_args!(
+                "heddle: warning: {} is not deleted, because its label {key:?} may be a misspelling of {HOLD}; correct \
+                 or remove the label with `heddle label`",
+                name_and_id(recording)
+            ));
+            true
+        }
+        _ => false,
     }
 }
 

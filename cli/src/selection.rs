@@ -20,7 +20,7 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{
-    ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ShardView, View,
+    ArchiveView, BatchView, JobView, NodeView, PolicyView, RecordingView, ReplicaView, ShardView, View,
 };
 use heddle_proto::wire::{JobOutcome, RecordingState};
 
@@ -58,7 +58,7 @@ impl Selectable for RecordingView {
     }
 
     fn is_optional_field(key: &str) -> bool {
-        key.parse().is_ok_and(|selector| listing::needs_replay_results(&selector))
+        key.parse().is_ok_and(|selector| RecordingView::needs_replay_results(&selector))
     }
 
     fn field_values(key: &str) -> Vec<&'static str> {
@@ -80,7 +80,7 @@ impl Selectable for RecordingView {
         }
         let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
         let mut views: Vec<_> = all.recordings.iter().map(listing::recording_view).collect();
-        if query.selector.is_some_and(listing::needs_replay_results) {
+        if query.selector.is_some_and(RecordingView::needs_replay_results) {
             listing::add_replay_results(cluster, &mut views).await?;
         }
         Ok(Some(views))
@@ -105,6 +105,10 @@ impl Selectable for ReplicaView {
 
 impl Selectable for ShardView {
     const NOUN: &str = "shard";
+}
+
+impl Selectable for PolicyView {
+    const NOUN: &str = "policy";
 }
 
 impl Selectable for ArchiveView {

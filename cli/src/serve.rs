@@ -10,10 +10,10 @@ use anyhow::{Context, Result};
 use heddle_coordinator::{CoordinatorConfig, Retention};
 use heddle_link::access::Rules;
 use heddle_link::channel::each;
-use heddle_link::serve::Listener;
+use heddle_link::serve::{Listener, host_and_port, reachable_url};
 use heddle_link::{audit, tls};
 use heddle_node::qemu::install::builds::{self, QemuBuild};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpSocket;
 
 /// The maximum number of connections that wait to be accepted.
@@ -59,8 +59,11 @@ pub async fn run(command: args::Serve) -> Result<()> {
             lease_ms,
             standby,
             address,
+            forward,
+            node_tls_name,
             keep_days,
             keep_results,
+            pause_policies,
             access: door,
             with_parent,
         } => {
@@ -68,13 +71,27 @@ pub async fn run(command: args::Serve) -> Result<()> {
             door.apply()?;
             let retention = Retention { days: keep_days, results: keep_results };
             let name = format!("coordinator at {listen}");
-            let address = standby.then(|| address.unwrap_or_else(|| format!("{}://{listen}", tls::scheme())));
+            check_urls(&replicas)?;
+            let address = match (standby, address) {
+                (false, _) => None,
+                // Other coordinators connect to this address only if they forward.
+                (true, Some(address)) if !forward => Some(address),
+                (true, address) => {
+                    Some(advertised_url("--address", address, listen, replicas.clone()).await?)
+                }
+            };
+            check_urls(&address)?;
             let config = CoordinatorConfig { name, replicas, lease_ms, address, retention };
-            coordinator::run(config, listen, with_parent).await
+            coordinator::run(
+                config,
+                coordinator::Options { listen, forward, node_tls_name, pause_policies, with_parent },
+            )
+            .await
         }
         args::Serve::Node {
             name,
             listen,
+            advertise,
             replicas,
             coordinator,
             slots,
@@ -90,6 +107,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
             let options = node::Options {
                 name,
                 listen,
+                advertise,
                 replicas,
                 coordinator,
                 slots,
@@ -136,6 +154,29 @@ fn check_urls<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the URL at which others reach this component: the value `given` for `option`, or else a URL that
+/// is derived from `listen` and the routes to `peers`.
+async fn advertised_url(
+    option: &str,
+    given: Option<String>,
+    listen: SocketAddr,
+    peers: Vec<String>,
+) -> Result<String> {
+    let Some(url) = given else { return Ok(reachable_url(listen, peers).await) };
+    check_urls([&url])?;
+    let is_reachable = |host: String| !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    if each(&url).count() > 1 || !host_and_port(&url).is_some_and(|(host, _)| is_reachable(host)) {
+        let scheme = tls::scheme();
+        let message =
+            format!("{option} {url}: expected one {scheme}://HOST:PORT that other hosts can connect to");
+        return Err(coded(USAGE, message));
+    }
+    if url.starts_with("https://") && tls::Credentials::ours().is_none() {
+        return Err(coded(USAGE, format!("{option} {url}: an https:// address requires --tls DIR")));
+    }
+    Ok(url)
 }
 
 /// Listens on `address`.

@@ -1,7 +1,8 @@
 //! The arguments of `archive`, `backup`, `restore` and `audit`.
 
-use super::{BatchSelection, Sample, Scheduling, values};
+use super::{BatchSelection, Scheduling, values};
 use clap::{Args as ClapArgs, Subcommand};
+use heddle_proto::policy::Sample;
 use heddle_proto::selector::Selector;
 use heddle_proto::units::{parse_duration, parse_size};
 use std::time::Duration;

@@ -68,6 +68,9 @@ pub struct Up {
     /// Take ownership of the archive at this URL and restore its recordings, like `heddle archive restore`.
     #[arg(long, value_name = "URL")]
     pub restore: Option<String>,
+    /// Pause every policy before any of them runs. Use this after restoring the data directory from an older copy.
+    #[arg(long)]
+    pub pause_policies: bool,
 }
 
 /// A subcommand of `heddle serve`.
@@ -140,15 +143,33 @@ pub enum Serve {
         /// from the active coordinator immediately.
         #[arg(long)]
         standby: bool,
-        /// With --standby, the URL at which others reach this coordinator. Defaults to the --listen address.
+        /// With --standby, the URL at which others reach this coordinator. Defaults to the --listen address,
+        /// or to this host's address on the route to the replicas if --listen is 0.0.0.0 or [::].
         #[arg(long, value_name = "URL", requires = "standby")]
         address: Option<String>,
+        /// While this coordinator is a standby, pass client connections on to the leader's --address.
+        ///
+        /// All coordinators can then share one load balancer. TLS and access control stay between the client
+        /// and the leader.
+        #[arg(long, requires = "standby")]
+        forward: bool,
+        /// If a node advertises an IP address, require its certificate to be valid for this DNS name instead.
+        ///
+        /// Use this if the nodes' addresses are not known when their certificate is issued, as in Kubernetes.
+        #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        node_tls_name: Option<String>,
         /// Keep the result of a job for this many days after the job ends.
         #[arg(long, default_value_t = Retention::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
         keep_days: u32,
         /// Maximum number of job results to keep. The oldest are deleted first.
         #[arg(long, default_value_t = Retention::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
         keep_results: u64,
+        /// Pause every policy before any of them runs. Use this after restoring the replicas from an older copy.
+        ///
+        /// The policies stay paused until `heddle policy resume`. The option applies each time this coordinator
+        /// takes over, so remove it afterwards.
+        #[arg(long)]
+        pause_policies: bool,
         /// The access control options.
         #[command(flatten)]
         access: AccessArgs,
@@ -164,6 +185,10 @@ pub enum Serve {
         /// Address to listen on.
         #[arg(long, value_name = "IP:PORT")]
         listen: SocketAddr,
+        /// URL at which the coordinator reaches this node. Defaults to the --listen address, or to this host's
+        /// address on the route to the coordinator if --listen is 0.0.0.0 or [::].
+        #[arg(long, value_name = "URL")]
+        advertise: Option<String>,
         /// URL of a storage replica. Repeat the option for every replica.
         #[arg(long = "replica", value_name = "URL", required = true)]
         replicas: Vec<String>,
@@ -284,7 +309,7 @@ pub struct Certificate {
     /// Name of the certificate's holder, which appears in the audit log. Defaults to the name of the output directory.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: Option<String>,
-    /// Host name or IP address at which clients reach the component (repeatable).
+    /// Host name or IP address at which clients reach the component, without a scheme or port (repeatable).
     #[arg(long = "host", value_name = "HOST", default_value = "localhost")]
     pub hosts: Vec<String>,
     /// Grant a role: reader, recorder, replayer, operator, admin or part (repeatable).

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Record", &["exec", "record", "shim", "rerun", "run", "import", "export", "label", "delete"]),
     ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
     ("Inspect", &["get", "describe", "debug", "state", "events", "diff", "plot"]),
-    ("Archive and back up", &["archive", "audit", "backup", "restore"]),
+    ("Archive and back up", &["archive", "policy", "audit", "backup", "restore"]),
     ("Operate a cluster", &["up", "serve", "replica", "scrub", "certificate", "token"]),
     ("Other", &["demo", "doctor", "bench", "completions"]),
 ];

@@ -30,6 +30,9 @@ pub enum Kind {
     /// The cluster's archive.
     #[value(alias = "archive")]
     Archives,
+    /// Maintenance that the cluster repeats on a schedule.
+    #[value(alias = "policy")]
+    Policies,
 }
 
 /// The arguments of `heddle get`.

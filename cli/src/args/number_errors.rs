@@ -7,7 +7,7 @@ use std::num::{IntErrorKind, ParseFloatError, ParseIntError};
 
 /// Additional advice for the options whose usage text contains the first string.
 const HINTS: [(&str, &str); 5] = [
-    ("--priority", ", such as 10 or -5; higher priorities run first, and the default is 0"),
+    ("--priority", ", such as 10 or -5; higher priorities run first"),
     ("<MIB>", " of MiB, without a unit"),
     ("<MS>", " of milliseconds, without a unit"),
     ("<DAYS>", " of days, without a unit"),

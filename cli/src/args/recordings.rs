@@ -23,10 +23,10 @@ pub struct Label {
 /// The arguments of `heddle delete`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Delete {
-    /// Resource type; must be `recording` or `recordings`.
+    /// Resource type; must be `recording`, `recordings` or `policy`.
     #[arg(value_name = "TYPE", hide_possible_values = true)]
     pub kind: Kind,
-    /// Name or id of the recording. If several recordings have this name, the newest is deleted.
+    /// Name or id of the recording, or name of the policy. If several recordings have this name, the newest is deleted.
     #[arg(required_unless_present = "selector", conflicts_with = "selector")]
     pub name: Option<String>,
     /// Delete all recordings that match this selector, such as 'suite=nightly,age>30d'.

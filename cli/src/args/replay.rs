@@ -85,6 +85,13 @@ pub struct Replay {
     pub to: Option<PositionArg>,
 }
 
+impl Replay {
+    /// Returns whether the replay runs in this process instead of on a node.
+    pub fn is_local(&self) -> bool {
+        self.console || self.from.is_some() || self.to.is_some()
+    }
+}
+
 /// The arguments of `heddle hunt`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Hunt {

@@ -227,28 +227,6 @@ impl FromStr for MemoryRange {
     }
 }
 
-/// The size of an audit's sample.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Sample {
-    /// A number of recordings.
-    Count(usize),
-    /// A fraction of the selected recordings, where 1.0 means all of them.
-    Fraction(f64),
-}
-
-impl FromStr for Sample {
-    type Err = ValueError;
-
-    fn from_str(text: &str) -> Result<Sample, ValueError> {
-        let number = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
-        match number.filter(|number| *number > 0.0 && number.is_finite()) {
-            Some(percent) if text.ends_with('%') => Ok(Sample::Fraction(percent / 100.0)),
-            Some(count) if count.fract() == 0.0 => Ok(Sample::Count(count as usize)),
-            _ => Err(ValueError::Expected("a number like 20 or a percentage like 1%, greater than zero")),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

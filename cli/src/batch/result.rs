@@ -5,12 +5,13 @@ use super::junit::{Case, Outcome};
 use super::runs::RunResult;
 use crate::args::Format;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
+use crate::listing::WHOLE_CLUSTER;
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, plain};
 use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_coordinator_client::Error as ClientError;
-use heddle_proto::archive::Archived;
+use heddle_proto::archive::{Archived, MAINTAINER};
 use heddle_proto::finding::{Classification, Finding};
 use heddle_proto::report::{CANCELLED, Conclusion, DivergenceReport, JobResult, Judgement, ReplayReport};
 use heddle_proto::verdict::TaskResult;
@@ -149,6 +150,7 @@ impl FinishedJob {
         let output = decode_output(job, seconds);
         let name = match &output {
             Ok(JobOutput::Ran(run)) => run.recorded.name.clone(),
+            _ if id == RecordingId::default() && recording.is_none() => WHOLE_CLUSTER.into(),
             _ => recording.map_or_else(|| id.short(), |recording| recording.manifest.name.clone()),
         };
         FinishedJob {
@@ -256,6 +258,7 @@ impl FinishedJob {
             Ok(JobOutput::Indexed(snapshots)) => {
                 Some(format!("{name}: {}", counted(snapshots.len(), "new snapshot")))
             }
+            Ok(JobOutput::Archived(_)) if self.against == MAINTAINER => Some(format!("{name}: done")),
             Ok(JobOutput::Archived(archived)) => {
                 let (moved, all) = (grouped(archived.moved_bytes), grouped(archived.bytes));
                 let mut text =

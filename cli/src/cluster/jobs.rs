@@ -1,4 +1,4 @@
-//! Runs a single job on the cluster for a command, with a timeout and a progress display.
+//! Gives work to the cluster: runs a single job with a timeout and a progress display, or connects to the policies.
 
 use super::Cluster;
 use crate::args::{Format, Scheduling};
@@ -6,7 +6,9 @@ use crate::exit::{TIMEOUT, coded};
 use crate::output::{self, counted};
 use crate::progress::Progress;
 use anyhow::Result;
+use heddle_coordinator_client::policies::Policies;
 use heddle_coordinator_client::{JobSpec, Request, Work, submit};
+use heddle_link::channel::connect;
 use heddle_proto::v1;
 use heddle_proto::wire::TaskState;
 use std::time::Duration;
@@ -19,6 +21,11 @@ pub fn user_work(spec: JobSpec, share: &Scheduling) -> Work {
 }
 
 impl Cluster {
+    /// Returns a client of the cluster's policies.
+    pub fn policies(&self) -> Result<Policies> {
+        Ok(Policies::new(connect(&self.file.coordinator)?))
+    }
+
     /// Submits a job, waits until it ends, and returns its final state. Shows progress unless `format` is
     /// machine-readable. After a timeout the job keeps running on the cluster.
     pub async fn run_job(

@@ -12,6 +12,7 @@ use crate::{output, recordings};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_coordinator_client::{JobSpec, Work};
 use heddle_link::temporary::Temporary;
+use heddle_node::builtin::execution::disable_jit;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::report::{DivergenceReport, ReplayReport};
 use heddle_proto::v1;
@@ -47,6 +48,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the demo. Stops every process that it started, even after Ctrl-C.
 pub async fn run(command: Demo, format: Format) -> Result<u8> {
+    // With the JIT, the guest and its replays could end before the demo has killed a process.
+    disable_jit();
     let temporary = Temporary::new("heddle-shown-").context("cannot create a temporary directory")?;
     let dir = command.keep.clone().unwrap_or_else(|| temporary.path().to_path_buf());
     let is_json = matches!(format, Format::Json | Format::Yaml);
@@ -126,7 +129,7 @@ impl Demonstration {
         let started = Instant::now();
         let mut recorder = Command::new(std::env::current_exe()?)
             .args(["record", "builtin", "--name", NAME, "--snapshot-every", SNAPSHOT_EVERY, "-o", "json"])
-            .arg("--cluster")
+            .args(["--interpret", "--cluster"])
             .arg(self.cluster.dir())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -307,7 +310,7 @@ impl Demonstration {
             bit: rng.gen_range(0..64),
         };
         let build = Build { fault: Some(fault), ..Build::default() };
-        let name = heddle_replay_engine::machine::disasm::register_name(usize::from(fault.register));
+        let name = heddle_replay_engine::machine::isa::disasm::register_name(usize::from(fault.register));
         let description = format!("bit {} of {name} flips", fault.bit);
         story.step(
             "injected",

@@ -1,16 +1,20 @@
-//! `heddle doctor`: tests which features work with each QEMU build on this machine.
+//! `heddle doctor`: tests which features work with each QEMU build on this machine, and whether the JIT is
+//! available.
 
 use crate::args::{Doctor, Format};
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
 use crate::output;
 use crate::serve::find_qemu_builds;
 use anyhow::Result;
+use heddle_node::builtin::execution::is_jit_disabled;
 use heddle_node::qemu::doctor::{has_guest, run_checks, save_results};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::process::sandbox;
+use heddle_replay_engine::Build;
+use heddle_replay_engine::machine::Execution;
 use serde::Serialize;
 
-/// The result of one check of one QEMU build.
+/// The result of one check of one emulator build.
 #[derive(Serialize)]
 struct CheckView {
     build: String,
@@ -28,12 +32,26 @@ enum State {
     /// The check failed, so the feature is disabled for this build.
     Off,
     Untested,
+    /// An optional feature is unavailable, which does not count as a failure.
+    Missing,
 }
 
 /// Tests every QEMU build. Exits with code 6 if any check fails.
 pub async fn run(command: Doctor, format: Format) -> Result<u8> {
+    let jit = command.qemu.is_empty().then(check_jit);
+    if let Some(jit) = &jit
+        && !output::is_machine_readable(format)
+    {
+        output::line(jit.build.clone())?;
+        print_check(jit)?;
+    }
     let builds = find_qemu_builds(&command.qemu).await;
     if builds.is_empty() {
+        if let Some(jit) = jit
+            && output::is_machine_readable(format)
+        {
+            output::value(format, &[jit])?;
+        }
         return Err(coded(NOTHING, "no QEMU was found; on Debian: apt install qemu-system"));
     }
     let sandbox_gaps = sandbox::missing_features().join("; ");
@@ -45,10 +63,21 @@ pub async fn run(command: Doctor, format: Format) -> Result<u8> {
         }
         all.extend(checks);
     }
+    all.extend(jit);
     if output::is_machine_readable(format) {
         output::value(format, &all)?;
     }
     Ok(if all.iter().any(|check| check.state == State::Off) { INCOMPATIBLE } else { OK })
+}
+
+/// Checks whether the built-in machine uses its JIT on this host.
+fn check_jit() -> CheckView {
+    let (state, text) = match Execution::check_jit() {
+        Err(error) => (State::Missing, format!("{error}; guests run on the slower interpreter")),
+        Ok(()) if is_jit_disabled() => (State::Missing, "disabled by --interpret or HEDDLE_INTERPRET".into()),
+        Ok(()) => (State::Ok, "guest code is compiled to native code".into()),
+    };
+    CheckView { build: Build::default().to_string(), check: "jit".into(), state, text }
 }
 
 /// Runs the self-tests of `build`, and saves the results for later commands.
@@ -72,16 +101,19 @@ async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
     Ok(views.collect())
 }
 
+fn print_check(CheckView { check, state, text, .. }: &CheckView) -> Result<()> {
+    output::line(match state {
+        State::Ok => format!("  {check:<9} ok   {text}"),
+        State::Off => format!("  {check:<9} off  {text}"),
+        State::Untested => format!("  untested       {text}"),
+        State::Missing => format!("  {check:<9} missing {text}"),
+    })
+}
+
 /// Prints the checks of one build. `sandbox_gaps` lists the sandbox features that the kernel lacks.
 fn print_build(build: &QemuBuild, checks: &[CheckView], sandbox_gaps: &str) -> Result<()> {
     output::line(format!("{}  {}", build.name, build.binary.display()))?;
-    for CheckView { check, state, text, .. } in checks {
-        output::line(match state {
-            State::Ok => format!("  {check:<9} ok   {text}"),
-            State::Off => format!("  {check:<9} off  {text}"),
-            State::Untested => format!("  untested       {text}"),
-        })?;
-    }
+    checks.iter().try_for_each(print_check)?;
     // A missing sandbox does not count as a failed check, because replays also run without it.
     output::line(match sandbox_gaps {
         "" => "  sandbox   ok   replays cannot access this machine's files or network".into(),

@@ -9,16 +9,17 @@ mod cluster;
 mod demo;
 mod doctor;
 mod inspect;
+mod policy;
 pub mod record;
 mod replay;
 
 use crate::archive::readable_error;
-use crate::args::{Args, Command, Format, Record, StandInOptions};
+use crate::args::{Args, Command, Describe, Format, Get, Kind, PolicyCommand, Record, StandInOptions};
 use crate::batch::junit;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::stand_in::script::Settings;
-use crate::{certificates, emulators, serve};
+use crate::{certificates, emulators, output, serve};
 use anyhow::Result;
 use archive::{audit, backup};
 use clap::CommandFactory;
@@ -45,7 +46,10 @@ pub async fn run(args: Args) -> Result<u8> {
 
 async fn dispatch(args: Args) -> Result<u8> {
     let format = args.output;
-    if let Some(dir) = &args.tls {
+    // These commands connect to nothing, and may be about to create the files that HEDDLE_TLS names.
+    let is_offline =
+        matches!(args.command, Command::Certificate(_) | Command::Token(_) | Command::Completions { .. });
+    if !is_offline && let Some(dir) = &args.tls {
         Credentials::load(dir).map_err(|error| coded(USAGE, format!("--tls: {error}")))?.adopt();
     }
     let settings =
@@ -83,6 +87,15 @@ async fn dispatch(args: Args) -> Result<u8> {
     }
     junit_path(&args.command).map(junit::write_unfinished).transpose()?;
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
+    if args.interpret && args.command.uses_builtin_machine_on_nodes() && !cluster.has_node_in_this_process() {
+        let reason = match cluster.is_embedded() {
+            true => "another heddle process is serving the embedded cluster",
+            false => "each node has its own setting",
+        };
+        output::eprint_line(format_args!(
+            "heddle: warning: --interpret (HEDDLE_INTERPRET) has no effect on the jobs of this command, because {reason}"
+        ));
+    }
     // This tracing span is the root of the command's trace. The spans that servers create for this command
     // are its descendants.
     let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
@@ -121,6 +134,18 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Record(Record::Qemu(command)) => qemu::run(cluster, *command, format).await,
         Command::Get(command) => get::run(cluster, command, format).await,
         Command::Describe(command) => describe::run(cluster, command, format).await,
+        Command::Policy(PolicyCommand::List { name }) => {
+            let command =
+                Get { kind: Kind::Policies, name, selector: None, limit: None, sort: None, watch: false };
+            get::run(cluster, command, format).await
+        }
+        Command::Policy(PolicyCommand::Describe { name }) => {
+            describe::run(cluster, Describe { kind: Kind::Policies, name }, format).await
+        }
+        Command::Policy(command) => policy::run(cluster, command, format).await,
+        Command::Delete(command) if command.kind == Kind::Policies => {
+            policy::delete(cluster, command, format).await
+        }
         Command::Delete(command) => delete::run(cluster, command, format).await,
         Command::Cancel(command) => cancel::run(cluster, command, format).await,
         Command::Wait(command) => wait::run(cluster, command, format).await,
@@ -171,5 +196,20 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         | Command::Token(_)
         | Command::TakeOver
         | Command::Completions { .. } => Ok(OK),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn certificate_creates_the_tls_directory_that_it_is_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let [ca, tls] = ["ca", "tls"].map(|name| dir.path().join(name).display().to_string());
+        let words = ["heddle", "--tls", tls.as_str(), "certificate", "--ca-dir", ca.as_str(), tls.as_str()];
+        let (args, _) = Args::parse_checked(words).unwrap();
+        assert_eq!(Box::pin(run(args)).await.unwrap(), OK);
+        assert!(Path::new(&tls).join("cert.pem").exists());
     }
 }

@@ -42,7 +42,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         return recordings::print_dry_run(&[recording], "replayed", format);
     }
     let started = Instant::now();
-    let result = match command.console || command.from.is_some() || command.to.is_some() {
+    let result = match command.is_local() {
         true => local::run(cluster, &recording, &command, format).await,
         false => replay_on_cluster(cluster, &recording, &command, format).await,
     };

@@ -5,6 +5,7 @@
 //! same analysis as a current coordinator, but does not store the result.
 
 use crate::batch::result::{FinishedJob, JobOutput};
+use crate::cluster::Cluster;
 use crate::exit::is_denied;
 use crate::output;
 use anyhow::Result;
@@ -20,14 +21,14 @@ use tokio::time::Instant;
 /// Groups the divergences in `results` into findings. Runs hunts to locate up to `hunts` of the divergences,
 /// and stops waiting for the hunts at `deadline`.
 pub async fn findings(
-    coordinator: &Connection,
+    cluster: &Cluster,
     batch: &str,
     results: &[FinishedJob],
     hunts: usize,
     deadline: Instant,
 ) -> Result<Vec<Finding>> {
-    let (baseline, stored) = match super::accepted(coordinator).await {
-        Ok(accepted) => (Baseline::new(accepted), super::stored(coordinator, batch).await?),
+    let (baseline, stored) = match super::accepted(cluster).await {
+        Ok(accepted) => (Baseline::new(accepted), super::stored(cluster, batch).await?),
         Err(error) if is_denied(&error) => {
             output::eprint_line(format_args!("heddle: accepted findings are not applied: {error:#}"));
             (Baseline::default(), None)
@@ -42,8 +43,11 @@ pub async fn findings(
                  upgrade the coordinator to use `heddle accept` and `heddle diff batch`",
             );
             let mut analysis = Analysis::new(results.iter().filter_map(to_replay).collect(), &baseline);
-            let _timed_out =
-                tokio::time::timeout_at(deadline, run_hunts(coordinator, batch, &mut analysis, hunts)).await;
+            let _timed_out = tokio::time::timeout_at(
+                deadline,
+                run_hunts(&cluster.coordinator, batch, &mut analysis, hunts),
+            )
+            .await;
             analysis.findings()
         }
     };

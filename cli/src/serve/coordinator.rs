@@ -1,25 +1,34 @@
 //! `heddle serve coordinator`: runs the coordinator, either alone or as one of several with failover.
 
-use super::{bind, check_urls, shutdown_signal};
+use super::{bind, shutdown_signal};
 use crate::process::restart;
 use anyhow::{Context, Result, bail};
 use heddle_coordinator::{Coordinator, CoordinatorConfig};
-use heddle_link::serve::{Listener, serve_standing_by, serve_when_ready};
+use heddle_link::serve::{ForwardTarget, Listener, serve_forwarding, serve_standing_by, serve_when_ready};
 use heddle_proto::v1::coordinator_server;
 use heddle_store::StoreError;
 use std::net::SocketAddr;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
+/// The options of `heddle serve coordinator` that are not part of [`CoordinatorConfig`].
+/// [`crate::args::Serve::Coordinator`] describes each field.
+pub(super) struct Options {
+    pub listen: SocketAddr,
+    pub forward: bool,
+    pub node_tls_name: Option<String>,
+    pub pause_policies: bool,
+    pub with_parent: bool,
+}
+
 /// Runs a coordinator until it fails or a signal arrives. It starts as a standby if `config.address` is set.
-pub(super) async fn run(config: CoordinatorConfig, listen: SocketAddr, with_parent: bool) -> Result<()> {
-    check_urls(config.replicas.iter().chain(&config.address))?;
-    let listener = bind(listen, with_parent)?;
+pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<()> {
+    let listener = bind(options.listen, options.with_parent)?;
     if config.address.is_some() {
-        return run_with_standby(listener, config).await;
+        return run_with_standby(listener, config, options).await;
     }
     let coordinator = tokio::select! {
-        started = Coordinator::start(config) => started?,
+        started = Coordinator::start_with(config, options.pause_policies) => started?.with_node_tls_name(options.node_tls_name),
         () = shutdown_signal() => return Ok(()),
     };
     tokio::select! {
@@ -36,18 +45,29 @@ pub(super) async fn run(config: CoordinatorConfig, listen: SocketAddr, with_pare
 
 /// Runs one of several coordinators. It serves requests only while it is the leader. Until then, its
 /// readiness probe reports what it is waiting for.
-async fn run_with_standby(listener: Listener, config: CoordinatorConfig) -> Result<()> {
+async fn run_with_standby(listener: Listener, config: CoordinatorConfig, options: Options) -> Result<()> {
     let (routes, active_routes) = watch::channel(None);
     let (ready, is_ready) = watch::channel(Err("the coordinator is starting".to_string()));
+    let (leader, forward_target) = watch::channel(ForwardTarget::Unknown);
+    let (store_state, can_lead) = watch::channel(Ok(()));
+    let service = coordinator_server::SERVICE_NAME;
+    let serving = match options.forward {
+        true => serve_forwarding(listener, active_routes, service, is_ready, forward_target, can_lead),
+        false => serve_standing_by(listener, active_routes, service, is_ready),
+    };
+    let mut active = None;
     let leading = async {
-        Coordinator::stand_by(&config, &ready).await;
-        let coordinator = Coordinator::start(config).await?;
+        Coordinator::stand_by(&config, &ready, &leader, &store_state).await;
+        let coordinator = Coordinator::start_with(config, options.pause_policies)
+            .await?
+            .with_node_tls_name(options.node_tls_name);
+        active = Some(coordinator.clone());
         routes.send_replace(Some(coordinator.add_to(Routes::default())));
         let _before = ready.send_replace(Ok(()));
         Ok::<String, anyhow::Error>(coordinator.stopped().await)
     };
     tokio::select! {
-        served = serve_standing_by(listener, active_routes, coordinator_server::SERVICE_NAME, is_ready) => Ok(served?),
+        served = serving => return Ok(served?),
         // After losing the leadership, restart the process as a standby. The restart ends all work that the
         // leader had started.
         reason = leading => {
@@ -59,8 +79,12 @@ async fn run_with_standby(listener: Listener, config: CoordinatorConfig) -> Resu
                 reason => reason?,
             };
             tracing::warn!("the coordinator is stepping down: {reason}");
-            Err(restart()).context("cannot restart the process")
+            return Err(restart()).context("cannot restart the process");
         }
-        () = shutdown_signal() => Ok(()),
+        () = shutdown_signal() => {}
     }
+    if let Some(coordinator) = active {
+        coordinator.resign().await;
+    }
+    Ok(())
 }

@@ -1,10 +1,9 @@
 //! `heddle serve node`: runs a node, which executes the tasks that the coordinator assigns to it.
 
-use super::{bind, check_urls, find_qemu_builds, shutdown_signal};
+use super::{advertised_url, bind, check_urls, find_qemu_builds, shutdown_signal};
 use crate::exit::{USAGE, coded};
 use anyhow::{Result, bail};
 use heddle_link::serve::serve_when_ready;
-use heddle_link::tls;
 use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::worker::{NodeConfig, Worker};
 use heddle_proto::selector::Selector;
@@ -17,6 +16,7 @@ use tonic::service::Routes;
 pub(super) struct Options {
     pub name: String,
     pub listen: SocketAddr,
+    pub advertise: Option<String>,
     pub replicas: Vec<String>,
     pub coordinator: String,
     pub slots: u32,
@@ -32,6 +32,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     let Options {
         name,
         listen,
+        advertise,
         replicas,
         coordinator,
         slots,
@@ -47,8 +48,9 @@ pub(super) async fn run(options: Options) -> Result<()> {
         heddle_node::qemu::install::uploaded::check_namespaces()
             .map_err(|error| coded(USAGE, format!("--allow-emulators: {error:#}")))?;
     }
+    let peers = [&coordinator].into_iter().chain(&replicas).cloned().collect();
+    let address = advertised_url("--advertise", advertise, listen, peers).await?;
     let listener = bind(listen, with_parent)?;
-    let address = format!("{}://{listen}", tls::scheme());
     let worker = Worker::new(NodeConfig {
         name,
         slots,

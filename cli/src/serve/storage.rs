@@ -6,7 +6,7 @@ use crate::exit::{UNEXPECTED, USAGE, coded, server_error};
 use crate::process::restart;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
-use heddle_link::serve::{Listener, serve_when_ready};
+use heddle_link::serve::{Listener, serve_when_available};
 use heddle_proto::v1::{self, log_store_server};
 use heddle_proto::wire::DesiredState;
 use heddle_storage::{Replica, ReplicaConfig, StopReason};
@@ -59,6 +59,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
         trust_copy,
         with_parent,
     } = options;
+    // The journal's write buffer benefits from huge pages, so allocate it before they are disabled.
+    heddle_storage::journal::allocate_write_buffer();
     // Disable transparent huge pages. A replica constantly allocates and frees buffers of several megabytes,
     // and the kernel zeroes a whole huge page even if little of it is used. If this call fails, only
     // performance suffers.
@@ -115,11 +117,12 @@ async fn serve(
     let started_at = Instant::now();
     let replica = Replica::start(config).context("cannot start the replica")?;
     let result = tokio::select! {
-        served = serve_when_ready(
+        served = serve_when_available(
             listener,
             replica.add_to(Routes::default()),
             log_store_server::SERVICE_NAME,
             replica.is_ready(),
+            replica.is_available(),
         ) => {
             served.map(|()| NextStep::Stop).map_err(Into::into)
         }
@@ -221,7 +224,12 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
     let reply = loop {
         match store.replace(config.id, &address).await {
             Err(error @ StoreError::Unavailable(_)) => {
-                tracing::warn!(%error, "the cluster is unavailable; retrying the request to replace the lost replica");
+                // Never found a cluster here. Even if all peers are empty, a member that joined later may
+                // hold the data.
+                tracing::warn!(
+                    %error,
+                    "waiting for the cluster to admit this replica; to create a new cluster, start its replicas without --replace"
+                );
                 backoff.wait().await;
             }
             result => break result.context("cannot replace the lost replica")?,

@@ -2,15 +2,21 @@
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod availability;
 mod batch;
 mod bench;
 mod certificate_expiry;
 mod demo;
+mod external_server;
 mod fleet;
 mod injected_faults;
+mod issuers;
 mod main_job;
+mod metrics;
 mod mtls;
 mod operations;
 mod options;
+mod otlp;
 mod regression;
+mod remote_access;
 mod verdicts;

@@ -12,10 +12,12 @@ use tokio::process::{Child, Command};
 
 const NAME: &str = "guest";
 
+/// Starts a recorder. It uses the interpreter, so that the guest runs long enough to be interrupted.
 fn record(p: &Processes, more: &[&str]) -> Child {
     let mut command: Command = p.command().into();
     command
         .args(["record", "builtin", "--name", NAME, "--snapshot-every", "20000000", "-o", "json"])
+        .arg("--interpret")
         .args(more);
     command
         .stdin(Stdio::null())
@@ -149,7 +151,7 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_survives_loss_of_coordinator_and_node() {
-    let mut p = Processes::start(2, 800).await;
+    let mut p = Processes::interpreting(2, 800).await;
     let done = finished(record(&p, &[])).await;
     let row = p.row(NAME).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;

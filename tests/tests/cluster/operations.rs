@@ -127,7 +127,8 @@ async fn standby_coordinator_takes_over() {
     until("the second to stand by", async || is_ready(1).await.1.contains("stands by for").then_some(()))
         .await;
     let both = format!("http://{},http://{}", addresses[0], addresses[1]);
-    let _node = serve(&["node", "--name", "n", "--listen", &addresses[2], "--coordinator", &both]);
+    let _node =
+        serve(&["node", "--name", "n", "--interpret", "--listen", &addresses[2], "--coordinator", &both]);
     let heddle_at = async |args: &[&str]| heddle(&[], &[&["--cluster", &both], args].concat()).await;
     until("the node to register", async || {
         heddle_at(&["get", "nodes"]).await.out.contains("ready").then_some(())
@@ -152,12 +153,13 @@ async fn standby_coordinator_takes_over() {
     assert_eq!(is_ready(1).await.0, 200);
     let jobs = heddle_at(&["get", "jobs", "-o", "json"]).await.expect(0).json();
     assert_eq!(jobs.as_array().unwrap().len(), 3, "{jobs}");
-    // Imitate a Kubernetes Service that still sends the first connection to the former leader.
+    // Imitate a Kubernetes Service that still sends the first connection to the former leader, and breaks the second.
     let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, backends) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
     tokio::spawn(async move {
-        for at in std::iter::once(0).chain(std::iter::repeat(1)) {
+        for backend in [Some(0), None].into_iter().chain(std::iter::repeat(Some(1))) {
             let (mut caller, _) = service.accept().await.unwrap();
+            let Some(at) = backend else { continue };
             let mut called = tokio::net::TcpStream::connect(&backends[at]).await.unwrap();
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut caller, &mut called).await });
         }
@@ -182,6 +184,8 @@ async fn one_trace_covers_a_command_and_every_component() {
     let collector = Collector::default();
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.start().await),
+        // A command waits this long for its last export, which leaves time for a loaded host.
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "10000".into()),
         ("OTEL_BSP_SCHEDULE_DELAY", "100".into()),
         ("OTEL_METRIC_EXPORT_INTERVAL", "500".into()),
     ];

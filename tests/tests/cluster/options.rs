@@ -1,6 +1,7 @@
 //! Tests that options take effect or are reported, and that mistyped selectors are explained.
 
-use heddle_tests::{CommandOutput, Embedded, run};
+use heddle_replay_engine::machine::Execution;
+use heddle_tests::{CommandOutput, Embedded, JIT_LOG, run};
 use tempfile::TempDir;
 
 /// A guest that powers off at once: it stores 0x5555 to the test finisher.
@@ -52,6 +53,36 @@ fn ignored_option_warns_or_is_refused() {
     let refused = site.heddle("record builtin --on-cluster --netdev unix:socket").expect(2);
     assert!(refused.err.contains("--netdev cannot be used with --on-cluster"), "{}", refused.err);
     assert!(!site.cluster.path().exists(), "the refused command opened the cluster");
+}
+
+#[test]
+fn interpret_turns_the_jit_off() {
+    let (site, has_jit) = (Site::new(), Execution::check_jit().is_ok());
+    // This loop counts down from 0x100000.
+    let code = [0x0010_02b7, 0xfff2_8293, 0xfe02_9ee3].into_iter().chain(GUEST);
+    std::fs::write(site.dir.path().join("guest"), Vec::from_iter(code.flat_map(u32::to_le_bytes))).unwrap();
+    site.record("loop", "a=b");
+    let has_used_jit = |line: &str, variable: &str| {
+        let mut command = site.cluster.command();
+        command.current_dir(site.dir.path()).env("RUST_LOG", JIT_LOG).env("HEDDLE_INTERPRET", variable);
+        run(command.args(line.split(' ')), b"").expect(0).has_used_jit()
+    };
+    for line in
+        ["record builtin --bios guest --memory 4M", "replay loop", "replay -l a=b", "replay loop --from 0"]
+    {
+        assert_eq!(has_used_jit(line, "0"), has_jit, "{line}");
+        assert!(!has_used_jit(&format!("{line} --interpret"), "0"), "{line}");
+    }
+    assert!(!has_used_jit("replay loop", "1"));
+
+    // The exit code says that there is no QEMU.
+    for (line, is_available) in [("doctor -o json", has_jit), ("doctor -o json --interpret", false)] {
+        let checks = site.heddle(line).expect(4).json();
+        assert_eq!(
+            [&checks[0]["check"], &checks[0]["state"]],
+            ["jit", if is_available { "ok" } else { "missing" }]
+        );
+    }
 }
 
 #[test]

@@ -104,7 +104,7 @@ async fn recorded(processes: &Processes) -> Vec<(RecordingId, Manifest, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_results_are_correct_when_components_are_killed() {
     let (total, faults) = (count(60, 300) as usize, count(10, 30) as usize);
-    let mut processes = Processes::start(2, 2000).await;
+    let mut processes = Processes::interpreting(2, 2000).await;
     let guest = processes.cluster.dir().join("guest");
     std::fs::write(&guest, countdown(0x4c5)).unwrap();
     let (guest, repeat) = (guest.display().to_string(), total.to_string());
@@ -313,7 +313,8 @@ async fn replay_resumes_on_another_node() {
         let mut command = Command::new(heddle_tests::program());
         let address = format!("127.0.0.1:{}", free_port());
         command.args(["serve", "node", "--slots", "1", "--name", name, "--listen", &address]);
-        command.args(["--coordinator", &file.coordinator]);
+        // With the JIT, the replay could end before the node is stopped.
+        command.args(["--interpret", "--coordinator", &file.coordinator]);
         file.replicas.iter().for_each(|replica| _ = command.args(["--replica", replica]));
         Store { child: command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap() }
     };

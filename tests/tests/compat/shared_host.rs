@@ -300,6 +300,8 @@ async fn command_exits_while_others_use_its_embedded_cluster() {
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
     let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
+    let warning = heddle.heddle(&["replay", "missing", "--interpret"]).expect(4).err;
+    assert!(warning.contains("another heddle process is serving the embedded cluster"), "{warning}");
     kill_process(Pid::from_child(&first), Signal::INT).unwrap();
     until("the first to end", async || first.try_wait().unwrap()).await;
     assert_eq!(second.try_wait().unwrap(), None);
@@ -314,6 +316,38 @@ async fn command_exits_while_others_use_its_embedded_cluster() {
         flock(&lock, FlockOperation::NonBlockingLockExclusive).ok()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn recording_ends_normally_after_the_server_of_the_embedded_cluster_is_killed() {
+    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
+    let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
+    first.kill().unwrap();
+    first.wait().unwrap();
+    kill_process(Pid::from_child(&second), Signal::INT).unwrap();
+    let status = until("the second recorder to end", async || second.try_wait().unwrap()).await;
+    assert_eq!(status.code(), Some(130));
+    let recording = heddle.heddle(&["describe", "recording", "second", "-o", "json"]).expect(0).json();
+    assert_eq!(recording["state"], "sealed", "{recording}");
+    heddle.heddle(&["replay", "second"]).expect(0);
+}
+
+/// Each command that exits hands the embedded cluster over while the others are in the middle of their requests.
+#[test]
+fn concurrent_commands_succeed_while_the_embedded_cluster_changes_hands() {
+    let heddle = &Embedded::default();
+    heddle.heddle(&["record", "builtin", "--name", "warp", "--until", "round 1"]).expect(0);
+    std::thread::scope(|scope| {
+        for kind in ["recordings", "jobs", "batches", "nodes"] {
+            scope.spawn(move || {
+                for _ in 0..count(40, 400) {
+                    let messages = heddle.heddle(&["get", kind, "-o", "json"]).expect(0).err;
+                    assert!(!messages.contains("rebuilding"), "{messages}");
+                }
+            });
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

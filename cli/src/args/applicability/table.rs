@@ -13,6 +13,7 @@ const ONE_RECORDING: Mode = mode("without --selector", "!--selector");
 
 const BATCH_JSON: &str = "each result of a batch is printed as a line of JSON";
 const LOCAL_REPLAY: &str = "the replay runs in this process";
+const NODE_SETTING: &str = "it does not reach running nodes; pass it to `heddle up` or `heddle serve node`";
 const ONE_TASK: &str = "there is only one task";
 const UNBATCHED_HUNT: &str = "such a hunt cannot run as a batch, and only a batch has this limit";
 
@@ -36,7 +37,7 @@ pub(super) const TABLE: &[Entry] = &[
                 "the device tree does not depend on it",
             ),
             refuse(
-                "--verify --chaos --no-chaos --max-instructions --timeout --success-code",
+                "--verify --chaos --no-chaos --max-instructions --timeout --success-code --interpret",
                 DUMP_DTB,
                 "the guest does not run",
             ),
@@ -46,7 +47,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "exec, shim, record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
             cancel, accept, get, describe, debug, state, events, diff, plot, archive, audit, \
-            backup, restore, replica, scrub",
+            backup, restore, replica, scrub, policy",
         effective: "--cluster",
         rules: &[warn(
             "--tls",
@@ -82,8 +83,68 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--tls",
         rules: &[warn("--cluster", ALWAYS, "a server finds the others with --peer or --replica")],
     },
+    // --interpret
+    Entry {
+        commands: "run, debug, state, events, diff, doctor, demo, serve node, take-over",
+        effective: "--interpret",
+        rules: &[],
+    },
+    Entry {
+        commands: "hunt, index, rerun, retry, wait, audit, policy run",
+        effective: "",
+        rules: &[refuse("--interpret", mode("with --cluster", "--cluster"), NODE_SETTING)],
+    },
+    Entry {
+        commands: "replay",
+        effective: "",
+        rules: &[refuse(
+            "--interpret",
+            mode(
+                "with --cluster and without --console, --from or --to",
+                "--cluster !--console !--from !--to",
+            ),
+            NODE_SETTING,
+        )],
+    },
+    Entry {
+        commands: "record builtin",
+        effective: "",
+        rules: &[refuse(
+            "--interpret",
+            mode("with --cluster and --on-cluster", "--cluster --on-cluster"),
+            NODE_SETTING,
+        )],
+    },
+    Entry {
+        commands: "up",
+        effective: "",
+        rules: &[refuse("--interpret", mode("with --nodes 0", "--nodes=0"), "it configures the nodes")],
+    },
+    Entry {
+        commands: "bench",
+        effective: "",
+        rules: &[refuse("--interpret", ALWAYS, "each benchmark selects what it measures")],
+    },
+    Entry {
+        commands: "record qemu, exec, shim, import, export, label, delete, cancel, accept, get, describe, plot, \
+            archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
+            serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, \
+            policy resume, policy delete",
+        effective: "",
+        rules: &[refuse("--interpret", ALWAYS, "it does not run the built-in machine")],
+    },
     // --output
-    Entry { commands: "get", effective: "--output", rules: &[] },
+    Entry { commands: "get, policy list", effective: "--output", rules: &[] },
+    Entry {
+        commands: "policy set, policy apply, policy describe, policy run, policy pause, policy resume, policy delete",
+        effective: "",
+        rules: &[refuse("--output=wide", ALWAYS, "only a list has more columns")],
+    },
+    Entry {
+        commands: "policy describe",
+        effective: "",
+        rules: &[refuse("--output=name", ALWAYS, "its result is not a list of names")],
+    },
     Entry {
         commands: "run, serve, take-over, completions, certificate, plot, replica, archive restore",
         effective: "",
@@ -317,12 +378,20 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--selector --sample --every --dry-run --priority --slots",
         rules: &[],
     },
+    Entry {
+        commands: "policy set",
+        effective: "--selector --every --verify --audit --archive-after --max-local-size --delete-after \
+            --max-delete --compact --backup --verify-backup-every --priority --dry-run",
+        rules: &[],
+    },
+    Entry { commands: "policy apply", effective: "--file --owner --prune --dry-run", rules: &[] },
+    Entry { commands: "policy run", effective: "--dry-run --confirm-delete --wait", rules: &[] },
     Entry { commands: "backup", effective: "--verify --take-over --remove-unreferenced", rules: &[] },
     Entry { commands: "restore", effective: "--selector --include-deleted", rules: &[] },
     // Operate a cluster
     Entry {
         commands: "up",
-        effective: "--data --replicas --shards --nodes --lease-ms --mtls --restore",
+        effective: "--data --replicas --shards --nodes --lease-ms --mtls --restore --pause-policies",
         rules: &[warn(
             "--slots --allow-fault-injection --allow-emulators --qemu",
             mode("with --nodes 0", "--nodes=0"),
@@ -349,12 +418,13 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "serve coordinator",
-        effective: "--replica --lease-ms --standby --address --keep-days --keep-results",
-        rules: &[],
+        effective: "--replica --lease-ms --standby --address --forward --keep-days --keep-results \
+            --pause-policies",
+        rules: &[warn("--node-tls-name", mode("without --tls", "!--tls"), "no certificate is checked")],
     },
     Entry {
         commands: "serve node",
-        effective: "--name --replica --coordinator --slots --allow-fault-injection --qemu \
+        effective: "--name --advertise --replica --coordinator --slots --allow-fault-injection --qemu \
             --allow-emulators --memory",
         rules: &[],
     },
@@ -378,13 +448,17 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[
             warn(
                 "--guest",
-                mode("with this --part", "--part !--part=boot !--part=recording !--part=seek"),
-                "it applies only to the part boot, recording or seek",
+                mode(
+                    "with this --part",
+                    "--part !--part=speed !--part=observers !--part=boot !--part=recording !--part=seek",
+                ),
+                "it applies only to the part speed, observers, boot, recording or seek",
             ),
+            refuse("--memory --timeout", mode("without --guest", "!--guest"), "it applies only to ELF files"),
             warn(
                 "--iterations",
-                mode("with this --part", "--part !--part=speed !--part=recording"),
-                "it applies only to the part speed or recording",
+                mode("with this --part", "--part !--part=speed !--part=observers !--part=recording"),
+                "it applies only to the part speed, observers or recording",
             ),
             warn(
                 "--idle-seconds",
@@ -393,8 +467,11 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn(
                 "--runs",
-                mode("with this --part", "--part !--part=speed !--part=boot !--part=recording !--part=idle"),
-                "it applies only to the part speed, boot, recording or idle",
+                mode(
+                    "with this --part",
+                    "--part !--part=speed !--part=observers !--part=boot !--part=recording !--part=idle",
+                ),
+                "it applies only to the part speed, observers, boot, recording or idle",
             ),
         ],
     },
@@ -419,8 +496,8 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn(
                 "--runs",
-                mode("with this --part", "--part !--part=recording"),
-                "it applies only to the part recording",
+                mode("with this --part", "--part !--part=recording !--part=boot !--part=spans"),
+                "it applies only to the part recording, boot or spans",
             ),
         ],
     },
@@ -434,7 +511,7 @@ pub(super) const TABLE: &[Entry] = &[
                 "it applies only to the part peers, steady or many",
             ),
             warn(
-                "--payload-kib",
+                "--payload-kib --runs",
                 mode("with this --part", "--part !--part=peers"),
                 "it applies only to the part peers",
             ),

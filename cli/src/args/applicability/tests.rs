@@ -87,6 +87,8 @@ fn reports_an_option_in_a_mode_that_ignores_it() {
         ("get recordings a --limit 2", "--limit has no effect with a name"),
         ("record builtin --keep-last 1m --jobs 2", "--jobs has no effect without --repeat"),
         ("record builtin --on-cluster --netdev unix:s", "--netdev cannot be used with --on-cluster"),
+        ("--cluster c hunt a --interpret", "--interpret cannot be used with --cluster"),
+        ("--interpret get nodes", "--interpret cannot be used on this command"),
         ("up --data d --nodes 0 --slots 2", "--slots has no effect with --nodes 0"),
         ("bench store --part open --part many --boots 30", "--boots has no effect with this --part"),
     ] {
@@ -107,6 +109,8 @@ fn effective_options_and_default_values_are_not_reported() {
     for line in [
         "run a -o table",
         "replay a --console --priority 0",
+        "replay -l a --interpret",
+        "--cluster c replay a --from 0 --interpret",
         "replay -l a --hunts 3 --slots 2 -o json",
         "hunt a --against ./qemu --label a=b",
         "get jobs b --limit 2 -o wide",

@@ -14,7 +14,7 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
     if let Some(selector) = &command.emulators {
         selection::warn_if_malformed("--allow-emulators", selector);
     }
-    let mut cluster = LocalCluster::start(LocalConfig {
+    let config = LocalConfig {
         program: std::env::current_exe().context("cannot find the heddle executable")?,
         dir: command.data.clone(),
         replicas: command.replicas,
@@ -27,8 +27,8 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
         shards: command.shards,
         tls: command.mtls.then(|| command.data.join(TLS_DIR)),
         environment: BTreeMap::new(),
-    })
-    .await?;
+    };
+    let mut cluster = LocalCluster::start_with(config, command.pause_policies).await?;
     let mut is_complete = true;
     if let Some(url) = &command.restore {
         let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;

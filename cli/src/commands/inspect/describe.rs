@@ -1,18 +1,19 @@
 //! `heddle describe`: prints everything that is known about one object.
 
-use crate::archive::cost::Cost;
 use crate::args::{Describe, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{OK, is_denied};
 use crate::listing::{self, Query};
 use crate::{output, recordings};
 use anyhow::Result;
+use heddle_archive::cost::Cost;
 use heddle_proto::view::{JobDetails, RecordingDetails, View};
 
-/// Prints the named object as YAML or JSON.
+/// Prints the named object as YAML or JSON. A policy also has a form for people, with readable times.
 pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result<u8> {
     // Use YAML instead of a table, because a table cannot show nested values.
-    let format = if matches!(format, Format::Table | Format::Wide) { Format::Yaml } else { format };
+    let is_for_people = !output::is_machine_readable(format);
+    let format = if is_for_people { Format::Yaml } else { format };
     let name = command.name.as_str();
     match command.kind {
         Kind::Recordings => output::value(format, &recording(cluster, name).await?),
@@ -30,6 +31,14 @@ pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result
         }
         Kind::Replicas => output::value(format, &find(listing::replicas(cluster).await?, name)?),
         Kind::Shards => output::value(format, &find(listing::shards(cluster).await?, name)?),
+        Kind::Policies => {
+            let view = cluster.policies()?.find(name).await?;
+            if is_for_people {
+                output::line(output::policy::description(&view))
+            } else {
+                output::value(format, &view)
+            }
+        }
         Kind::Archives => output::value(format, &find(listing::archives(cluster).await?, name)?),
     }?;
     Ok(OK)

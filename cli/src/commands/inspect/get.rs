@@ -1,4 +1,4 @@
-//! `heddle get`: lists recordings, jobs, batches, nodes, replicas, shards or the archive.
+//! `heddle get`: lists recordings, jobs, batches, nodes, replicas, shards, policies or the archive.
 
 use crate::args::{Format, Get, Kind};
 use crate::cluster::Cluster;
@@ -45,6 +45,10 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
         }
         Kind::Replicas => printer.run(async || Ok((query, listing::replicas(cluster).await?))).await,
         Kind::Shards => printer.run(async || Ok((query, listing::shards(cluster).await?))).await,
+        Kind::Policies => {
+            let policies = cluster.policies()?;
+            printer.run(async || Ok((query, policies.list().await?))).await
+        }
         Kind::Archives => printer.run(async || Ok((query, listing::archives(cluster).await?))).await,
     }
 }

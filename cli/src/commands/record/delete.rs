@@ -3,7 +3,9 @@
 use crate::args::{Delete, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded};
-use crate::recordings::{Recording, find_in, name_and_id, print_dry_run, print_for_programs, selected_for};
+use crate::recordings::{
+    Recording, find_in, name_and_id, print_dry_run, print_for_programs, report_misspelled_hold, selected_for,
+};
 use crate::selection::Purpose;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
@@ -13,10 +15,14 @@ use heddle_store::StoreClient;
 /// Deletes the recordings. Blocks that other recordings also use stay in the store.
 pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u8> {
     if command.kind != Kind::Recordings {
-        return Err(coded(USAGE, "only recordings can be deleted"));
+        return Err(coded(USAGE, "only recordings and policies can be deleted"));
     }
     let selected = match &command.selector {
-        Some(selector) => selected_for(cluster, selector, Purpose::Delete).await?,
+        Some(selector) => {
+            let mut selected = selected_for(cluster, selector, Purpose::Delete).await?;
+            selected.retain(|recording| !report_misspelled_hold(recording));
+            selected
+        }
         None => match find_target(&cluster.store, command.name.as_deref().unwrap_or_default()).await? {
             Target::Readable(recording) => vec![*recording],
             Target::Unreadable(id) if command.dry_run => {

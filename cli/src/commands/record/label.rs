@@ -27,6 +27,10 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
     apply(cluster, &selected.iter().map(Recording::id).collect::<Vec<_>>(), &change).await?;
     if !output::is_machine_readable(format) {
         eprintln!("labelled {}", output::counted(selected.len(), "recording"));
+        let held = selected.iter().filter(|recording| recording.manifest.labels.contains_key(HOLD)).count();
+        if let Some(text) = describe_hold_change(&change, selected.len(), held) {
+            eprintln!("{text}");
+        }
     }
     if matches!(format, Format::Json | Format::Yaml) {
         for recording in &mut selected {
@@ -59,6 +63,17 @@ pub(super) async fn apply(cluster: &Cluster, ids: &[RecordingId], change: &v1::L
         return Err(coded(UNEXPECTED, text));
     }
     Ok(result?)
+}
+
+/// Describes what `change` did to the legal holds of `selected` recordings, of which `held` had one before.
+fn describe_hold_change(change: &v1::LabelRequest, selected: usize, held: usize) -> Option<String> {
+    if change.set.contains_key(HOLD) {
+        return Some(format!("set a legal hold on {}", output::counted(selected, "recording")));
+    }
+    change.remove.iter().any(|key| key == HOLD).then(|| match held {
+        0 => "no selected recording had a legal hold in the cluster".to_string(),
+        _ => format!("removed the legal hold from {}", output::counted(held, "recording")),
+    })
 }
 
 /// Parses label changes: `KEY=VALUE` sets a label and `KEY-` removes one.
@@ -103,5 +118,19 @@ mod tests {
                 && parse(&["-"]).is_err()
         );
         Ok(())
+    }
+
+    #[test]
+    fn confirms_only_changes_of_a_real_hold() {
+        for (label, held, expected) in [
+            ("legal-hold=case-7", 0, Some("set a legal hold on 3 recordings")),
+            ("legal-hold-", 1, Some("removed the legal hold from 1 recording")),
+            ("legal-hold-", 0, Some("no selected recording had a legal hold in the cluster")),
+            ("legal_hold=case-7", 0, None),
+            ("legal_hold-", 1, None),
+        ] {
+            let change = parse_changes(&[label.to_string()]).unwrap();
+            assert_eq!(describe_hold_change(&change, 3, held).as_deref(), expected, "{label}");
+        }
     }
 }

@@ -8,6 +8,7 @@ use crate::exit::{OK, TIMEOUT, UNEXPECTED, USAGE, coded, from_guest_code};
 use crate::process::write_output_file;
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use heddle_node::builtin::execution::build_machine;
 use heddle_node::builtin::record::BadRequest;
 use heddle_node::input_file;
 use heddle_proto::manifest::{MachineSpec, Sleep};
@@ -168,7 +169,7 @@ fn load(command: &Run, elf: Vec<u8>) -> Result<Machine> {
         devices: vec![],
     };
     let images = Images { kernel: Some(Bytes::from(elf)), ..Images::default() };
-    loader::build(MachineVersion::NEWEST, &spec, &images).map_err(|error| match error {
+    build_machine(MachineVersion::NEWEST, &spec, &images).map_err(|error| match error {
         LoadError::OutOfMemory(_) => BadRequest::from(error).into(),
         _ => invalid_file(&command.elf, &error.to_string()),
     })

@@ -14,7 +14,8 @@ pub async fn run(cluster: &Cluster, command: Accept, format: Format) -> Result<u
         return Err(coded(USAGE, "only a batch has findings to accept"));
     }
     let name = &command.name;
-    let count = findings::accept(&cluster.coordinator, name, command.undo).await?;
+    let count =
+        cluster.call(|client| async move { findings::accept(&client, name, command.undo).await }).await?;
     if count == 0 {
         return Err(coded(
             NOTHING,

@@ -82,7 +82,8 @@ impl Replayer<'_> {
         };
         let started = Instant::now();
         let (first, replayed) = self.replay(range.as_ref(), self.candidate.clone()).await?;
-        if let Some(replayed) = replayed {
+        // A short replay can end before it notices that it has timed out.
+        if let Some(replayed) = replayed.filter(|_| !self.cancel.load(Ordering::Relaxed)) {
             self.print_console(replayed, format).await?;
         }
         let (mut replays, mut baselines) = (vec![first], Vec::new());

@@ -6,7 +6,9 @@ use crate::cluster::{Cluster, user_work};
 use crate::exit::{NOTHING, USAGE, coded};
 use crate::output::counted;
 use anyhow::Result;
+use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_coordinator_client::{Entry, JobSpec, Recording, batches};
+use heddle_proto::archive::Maintenance;
 use heddle_proto::finding::ReplayOptions;
 use heddle_proto::run::GuestPlan;
 use heddle_proto::v1;
@@ -16,7 +18,7 @@ use heddle_store::StoreError;
 /// Submits the new batch and reports its results. With `--failed`, skips the jobs that succeeded.
 pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8> {
     let name = &command.batch;
-    let row = batches::find(&cluster.coordinator, name).await?;
+    let row = cluster.batch(name).await?;
     if !batches::is_over(&row) {
         return Err(coded(
             USAGE,
@@ -24,6 +26,14 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
         ));
     }
     let old = row.plan.unwrap_or_default();
+    if let Some(policy) = policy_of_batch(name)
+        && serde_json::from_slice::<Maintenance>(&old.guest).is_ok()
+    {
+        let text = format!(
+            "cannot retry {name}, because only a policy may start its jobs; run `heddle policy run {policy}`"
+        );
+        return Err(coded(USAGE, text));
+    }
     if old.kind == JobKind::Record
         && serde_json::from_slice::<GuestPlan>(&old.guest).is_ok_and(|guest| guest.is_template)
     {
@@ -35,7 +45,7 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
             ),
         ));
     }
-    let jobs = batches::submitted_jobs(&cluster.coordinator, name).await?;
+    let jobs = cluster.call(|client| async move { batches::submitted_jobs(&client, name).await }).await?;
     let (mut entries, mut recordings, mut deleted) = (vec![], vec![], 0);
     for job in jobs.iter().filter(|job| !(command.failed && job.has_succeeded)) {
         match cluster.store.get(job.recording).await {

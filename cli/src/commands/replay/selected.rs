@@ -26,7 +26,7 @@ pub(super) async fn run(
     // section separately, unless the user chose the number of spans.
     let has_accepted = against.is_some()
         && command.spans.is_none()
-        && match findings::accepted(&cluster.coordinator).await {
+        && match findings::accepted(cluster).await {
             // Accepted findings do not apply to a user whose access is limited to some labels. Such a user
             // gets a warning about this if a replay diverges.
             Err(error) if is_denied(&error) => false,

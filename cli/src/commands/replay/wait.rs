@@ -4,11 +4,10 @@ use crate::args::{Format, WaitFor};
 use crate::batch::{self, WaitOptions};
 use crate::cluster::Cluster;
 use anyhow::Result;
-use heddle_coordinator_client::batches;
 
 /// Prints all results of a batch and waits for the batch to end.
 pub async fn run(cluster: &Cluster, command: WaitFor, format: Format) -> Result<u8> {
-    batches::find(&cluster.coordinator, &command.batch).await?;
+    cluster.batch(&command.batch).await?;
     let WaitFor { junit, hunts, timeout, .. } = command.clone();
     let options = WaitOptions { junit, hunts, timeout, ..WaitOptions::default() };
     batch::follow(cluster, &command.batch, vec![], &options, format).await

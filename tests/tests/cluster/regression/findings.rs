@@ -18,7 +18,7 @@ const RECORDINGS: [(&str, u32, u64, &str); 3] = [
 
 /// Starts a cluster with one node and records [`RECORDINGS`].
 async fn start() -> Processes {
-    let processes = Processes::start(1, 3000).await;
+    let processes = Processes::interpreting(1, 3000).await;
     for (name, steps, ..) in RECORDINGS {
         let guest = processes.cluster.dir().join(name);
         std::fs::write(&guest, countdown(steps)).unwrap();

@@ -39,10 +39,10 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
 
 /// Returns the kind of a batch's jobs, and warns if the batch lacks results. Fails if it is still running.
 async fn kind(cluster: &Cluster, batch: &str) -> Result<JobKind> {
-    let row = match batches::find(&cluster.coordinator, batch).await {
+    let row = match cluster.batch(batch).await {
         // The findings of a replay outlive their batch.
         Err(Error::BatchNotFound(_))
-            if findings::stored(&cluster.coordinator, batch).await.is_ok_and(|stored| stored.is_some()) =>
+            if findings::stored(cluster, batch).await.is_ok_and(|stored| stored.is_some()) =>
         {
             return Ok(JobKind::Replay);
         }
@@ -68,11 +68,11 @@ fn still_running(batch: &str) -> anyhow::Error {
 
 /// Returns the findings of a batch that has ended.
 async fn final_findings(cluster: &Cluster, batch: &str) -> Result<Vec<Finding>> {
-    let stored = findings::stored(&cluster.coordinator, batch).await;
+    let stored = findings::stored(cluster, batch).await;
     if let Ok(Some(findings)) = stored {
         return Ok(findings);
     }
-    let row = batches::find(&cluster.coordinator, batch).await?;
+    let row = cluster.batch(batch).await?;
     if row.diverged == 0 && batches::is_over(&row) {
         return Ok(vec![]);
     }
