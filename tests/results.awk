@@ -1,5 +1,5 @@
-# Turns nextest's JUnit report into one line for each test: "passed SUITE TEST", "failed SUITE TEST" or
-# "skipped SUITE TEST: REASON".
+# Turns nextest's JUnit report into one line for each test: "passed SUITE TEST", "failed SUITE TEST: MESSAGE" or
+# "skipped SUITE TEST: REASON". The message is the start of the panic, so that a shortened log still shows the cause.
 #
 # Rust's test harness cannot skip a test at run time. Such a test prints "skipped: REASON" and returns, which the
 # harness reports as a pass.
@@ -10,21 +10,33 @@ function attribute(key) {
 }
 
 function report() {
-    if (name != "") print result, name (result == "skipped" ? ": " reason : "")
+    gsub(/&apos;/, "'", reason)
+    gsub(/&quot;/, "\"", reason)
+    if (name != "") print result, name (reason == "" ? "" : ": " substr(reason, 1, 800))
 }
 
 /<testcase / {
     report()
     name = attribute("classname") " " attribute("name")
     result = "passed"
+    reason = ""
 }
 
-/<(failure|error)[ >\/]/ { result = "failed" }
+/<(failure|error)[ >\/]/ {
+    result = "failed"
+    in_message = 1
+}
+
+in_message {
+    line = $0
+    sub(/^ *<[^>]*>(thread .* panicked )?/, "", line)
+    if (line !~ /^note: run with/) reason = reason (reason == "" ? "" : " ") line
+    if (/<\/(failure|error)>|\/>$/) in_message = 0
+}
 
 result == "passed" && match($0, /(^|<system-out>|\.\.\. )skipped: /) {
     result = "skipped"
     reason = substr($0, RSTART + RLENGTH)
-    gsub(/&apos;/, "'", reason)
 }
 
 END { report() }

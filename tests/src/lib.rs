@@ -45,6 +45,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
+/// The log filter that [`CommandOutput::has_used_jit`] needs.
+pub const JIT_LOG: &str = "warn,heddle_node::builtin::execution=debug";
+
 /// Returns the path of the `heddle` binary that was built together with the test.
 pub fn program() -> PathBuf {
     let test = std::env::current_exe().unwrap();
@@ -126,6 +129,14 @@ impl CommandOutput {
     /// Parses standard output as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("{e}: {} {}", self.out, self.err))
+    }
+
+    /// Returns whether the JIT executed any instruction. The command must have run with [`JIT_LOG`] as `RUST_LOG`, and
+    /// must have recorded or replayed in its own process.
+    pub fn has_used_jit(&self) -> bool {
+        let counts: Vec<&str> = self.err.split("the JIT executed ").skip(1).collect();
+        assert!(!counts.is_empty(), "the command did not log its use of the JIT: {}", self.err);
+        counts.iter().any(|count| !count.starts_with("0 "))
     }
 
     /// Asserts that the command exited with `code`, and returns `self`.
@@ -212,7 +223,22 @@ impl Processes {
     /// means the installed ones.
     pub async fn with_qemu(nodes: u64, lease_ms: u64, qemu: Vec<PathBuf>) -> Processes {
         let dir = TempDir::new().unwrap();
-        let config = LocalConfig { nodes, lease_ms, qemu, ..three_replicas(dir.path()) };
+        Processes::with_config(LocalConfig { nodes, lease_ms, qemu, ..three_replicas(dir.path()) }, dir).await
+    }
+
+    /// Like [`Processes::start`], but the worker nodes do not use the JIT. This is for tests that interrupt a task.
+    pub async fn interpreting(nodes: u64, lease_ms: u64) -> Processes {
+        let dir = TempDir::new().unwrap();
+        let variables = vec![("HEDDLE_INTERPRET".to_string(), "1".to_string())];
+        let environment = (1..=nodes).map(|number| (format!("node-{number}"), variables.clone())).collect();
+        Processes::with_config(
+            LocalConfig { nodes, lease_ms, environment, ..three_replicas(dir.path()) },
+            dir,
+        )
+        .await
+    }
+
+    async fn with_config(config: LocalConfig, dir: TempDir) -> Processes {
         let cluster = LocalCluster::start(config).await.unwrap();
         let client = Cluster::in_dir(dir.path()).unwrap();
         // The cluster is ready as soon as a majority is up. Wait for all replicas, because a test may start
