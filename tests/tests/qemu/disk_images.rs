@@ -112,10 +112,13 @@ fn large_qemu_disk_is_replayed_rerun_hunted_and_exported() {
 fn large_builtin_disk_is_replayed_in_spans_and_hunted() {
     let (heddle, workspace) = (Embedded::default(), Workspace::for_builtin());
     let run = |line: &str| workspace.run(heddle.command(), line);
-    let recorded = run(&format!("{BUILTIN} 12M --name large --snapshot-every 10M -o json")).json();
+    // The guest spins until the host completes its first read, so no icount is sure to follow its first write. It
+    // prints "round" after that write.
+    let record = format!("{BUILTIN} 1000G --until round --name large --snapshot-every 4M -o json");
+    let recorded = run(&record).expect(0).json();
     let replayed = run("replay large --spans 2 -o json").expect(0).json();
     assert_eq!(replayed["digest"], recorded["digest"]);
-    let state = run("state large --at 11M --leaves -o json").expect(0).json();
+    let state = run("state large --at end --leaves -o json").expect(0).json();
     assert_ne!(
         state["leaves"]["disk-0"]["hash"].as_str().unwrap(),
         "0".repeat(64),
