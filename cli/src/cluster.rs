@@ -1,49 +1,34 @@
 //! Connects to the cluster that a command uses: one at a URL, one that `heddle up` runs in a directory, or
 //! the embedded cluster.
-//!
-//! The embedded cluster runs inside the first `heddle` process that needs it. That process holds an exclusive
-//! lock on the file `lock`. Other processes connect to its Unix socket and hold a shared lock on the file
-//! `users`.
 
+mod embedded;
 mod jobs;
 
 pub use jobs::user_work;
 
-use crate::cold;
 use crate::exit::{NO_QUORUM, USAGE, coded};
-use crate::local::{DEFAULT_LEASE_MS, TLS_DIR};
+use crate::local::TLS_DIR;
 use anyhow::{Context, Result};
+use embedded::Embedded;
 use heddle_archive::Catalog;
-use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_coordinator_client::{Connection, Error as ClientError, batches};
 use heddle_link::backoff::Backoff;
 use heddle_link::channel::{
     Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied, is_transient,
 };
-use heddle_link::private::private_dir;
-use heddle_link::serve::{Listener, serve};
 use heddle_link::tls::Credentials;
 use heddle_link::tunnel::{Mode, Tunnel};
-use heddle_node::builtin::execution::is_jit_disabled;
-use heddle_node::qemu::install::offer::QemuOffer;
-use heddle_node::worker::{NodeConfig, Worker};
 use heddle_node::xdg::{self, BaseDir};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::v1::node_client::NodeClient;
-use heddle_storage::{Replica, ReplicaConfig};
 use heddle_store::StoreClient;
-use rustix::fs::{FlockOperation, flock};
-use rustix::process::setsid;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 use tonic::Code;
-use tonic::service::Routes;
 
 /// The name of the file in a cluster's directory that contains its [`ClusterFile`].
 pub const FILE: &str = "cluster.json";
@@ -52,11 +37,6 @@ pub const TUNNEL_VARIABLE: &str = "HEDDLE_TUNNEL";
 /// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
 /// embedded cluster.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a command checks that another process still serves the embedded cluster.
-const SERVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of shards of the embedded cluster. Additional shards only serve to spread the Raft leaders over
-/// several replicas, and the embedded cluster has a single replica.
-const EMBEDDED_SHARDS: u32 = 1;
 
 /// The addresses of a cluster's servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -84,13 +64,6 @@ pub struct Cluster {
     /// A shared lock that is held while another process serves the embedded cluster. It signals that this
     /// process still uses the cluster.
     _users: Option<File>,
-}
-
-struct Embedded {
-    replica: Replica,
-    worker: Worker,
-    users: PathBuf,
-    lock: File,
 }
 
 impl Cluster {
@@ -251,189 +224,6 @@ impl Cluster {
             cluster.store = cluster.store.with_tunnel(tunnel);
         }
         Ok(cluster)
-    }
-
-    /// Starts a replica, a coordinator and a node in this process, on a Unix socket in `dir`. If another
-    /// process already serves that socket, connects to it instead.
-    async fn embedded(dir: &Path) -> Result<Cluster> {
-        private_dir(dir, true)?;
-        let socket = dir.join("heddle.sock");
-        let address = format!("unix:{}", socket.display());
-        let file = ClusterFile { replicas: vec![address.clone()], coordinator: address.clone() };
-        let outbox_dir = dir.join("outbox");
-        let lock = File::create(dir.join("lock"))
-            .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
-        let users = File::create(dir.join("users"))
-            .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
-        if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            // Another process serves the cluster. Take a shared lock on `users`, which keeps that process
-            // from stopping the cluster. If that process is already stopping the cluster, taking the lock
-            // blocks until it has finished. So check again afterwards whether any process serves the cluster.
-            let users = tokio::task::spawn_blocking(move || {
-                flock(&users, FlockOperation::LockShared).map(|()| users)
-            });
-            let users = users.await?.context("cannot join the embedded cluster")?;
-            if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-                let cluster = Cluster::new(file, outbox_dir, None)?;
-                tokio::spawn(replace_killed_server(lock));
-                return Ok(Cluster { _users: Some(users), ..cluster });
-            }
-        }
-        let _ = std::fs::remove_file(&socket);
-        let listener = tokio::net::UnixListener::bind(&socket).with_context(|| {
-            format!("cannot listen on {}; is the path too long for a socket?", socket.display())
-        })?;
-        let peers = BTreeMap::from([(1, address.clone())]);
-        let replica_dir = dir.join("replica-1");
-        let config = ReplicaConfig {
-            id: 1,
-            cluster: 1,
-            dir: replica_dir,
-            peers,
-            shards: EMBEDDED_SHARDS,
-            joins: false,
-            trusts_copy: false,
-            archive: cold::archive(),
-        };
-        let replica = Replica::start(config)?;
-        // The coordinator must read its jobs from the store before it can accept requests. It cannot use the
-        // main socket for this, because that socket serves both the store and the coordinator, and so starts
-        // only when the coordinator is ready. The coordinator therefore reaches the store through a second
-        // socket.
-        let store_socket = dir.join("store.sock");
-        let _ = std::fs::remove_file(&store_socket);
-        let store_listener = tokio::net::UnixListener::bind(&store_socket)
-            .context("cannot listen on the embedded store's socket")?;
-        let store_address = format!("unix:{}", store_socket.display());
-        tokio::spawn(serve(Listener::Unix(store_listener), replica.add_to(Routes::default())));
-        let coordinator = Coordinator::start(CoordinatorConfig {
-            name: "embedded".into(),
-            replicas: vec![store_address],
-            lease_ms: DEFAULT_LEASE_MS,
-            address: None,
-            retention: Retention::default(),
-        })
-        .await?;
-        let slots = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        let worker = Worker::new(NodeConfig {
-            name: "embedded".into(),
-            slots,
-            replicas: file.replicas.clone(),
-            coordinator: address.clone(),
-            address,
-            offers_planted: true,
-            qemu: QemuOffer::on_demand(),
-            emulators: None,
-            memory_mib: None,
-        })?;
-        let finder = worker.clone();
-        coordinator.set_build_finder(move |names| {
-            let worker = finder.clone();
-            async move { worker.find_builds(&names).await }
-        });
-        let routes = worker.add_to(coordinator.add_to(replica.add_to(Routes::default())));
-        tokio::spawn(serve(Listener::Unix(listener), routes));
-        let running = worker.clone();
-        tokio::spawn(async move { running.run().await });
-        wait_ready(&file, 1, Duration::from_secs(20)).await?;
-        let resuming = coordinator.clone();
-        tokio::spawn(async move { resuming.find_builds_of_unfinished_work().await });
-        let cluster = Cluster::new(
-            file,
-            outbox_dir,
-            Some(Embedded { replica, worker, users: dir.join("users"), lock }),
-        )?;
-        for message in
-            heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await
-        {
-            eprintln!("heddle: {message}");
-        }
-        Ok(cluster)
-    }
-
-    /// Closes the connection. If this process serves the embedded cluster, stops the cluster cleanly, and
-    /// starts a background process to take it over if other commands still use it.
-    pub async fn close(self) {
-        let Some(Embedded { replica, worker, users, lock }) = self.embedded else { return };
-        let waiting = tokio::task::spawn_blocking(move || {
-            let file = File::create(users).ok()?;
-            if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-                return Some(file);
-            }
-            if let Err(error) = spawn_successor() {
-                eprintln!(
-                    "heddle: cannot hand over the embedded cluster: {error}; waiting for the other commands \
-                     that use it"
-                );
-                flock(&file, FlockOperation::LockExclusive).ok()?;
-                return Some(file);
-            }
-            None
-        });
-        let sole_user_lock = waiting.await;
-        if !matches!(sole_user_lock, Ok(Some(_))) {
-            // Save the progress of the running replays, so that the process that takes over the cluster
-            // resumes them instead of starting again.
-            worker.leave().await;
-        }
-        replica.leave(false, Duration::from_secs(10)).await;
-        replica.stop();
-        // Release this lock before the one on `users`. A process that waits for `users` would otherwise find this lock
-        // taken, and join a cluster that has stopped.
-        let _released = flock(&lock, FlockOperation::Unlock);
-    }
-
-    /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
-    /// it. Returns early if another process has taken it over first.
-    pub async fn take_over() -> Result<()> {
-        // Start a new session, so that Ctrl-C or closing the terminal does not stop this process.
-        let _is_leader = setsid();
-        let dir = data_dir()?;
-        let lock = File::create(dir.join("lock"))?;
-        let mut backoff =
-            Backoff::new(Duration::from_millis(2), Duration::from_millis(5)).with_timeout(TAKEOVER_TIMEOUT);
-        while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            if !backoff.wait().await {
-                return Ok(());
-            }
-        }
-        drop(lock);
-        let cluster = Cluster::embedded(&dir).await?;
-        if let Some(Embedded { users, .. }) = &cluster.embedded {
-            let users = File::create(users)?;
-            let gone = tokio::task::spawn_blocking(move || flock(&users, FlockOperation::LockExclusive));
-            gone.await??;
-        }
-        cluster.close().await;
-        Ok(())
-    }
-}
-
-/// Starts the background process that takes over the embedded cluster as soon as no other process serves it.
-fn spawn_successor() -> std::io::Result<()> {
-    let mut command = std::process::Command::new("/proc/self/exe");
-    // Do not inherit the standard streams, because a program that reads this command's output waits until
-    // they are closed.
-    command.arg("take-over").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.args(is_jit_disabled().then_some("--interpret")).spawn().map(drop)
-}
-
-/// Starts a successor whenever no process serves the embedded cluster, because the one that did was killed. `lock`
-/// is the file that the serving process locks.
-async fn replace_killed_server(lock: File) {
-    let mut was_free = false;
-    loop {
-        tokio::time::sleep(SERVER_CHECK_INTERVAL).await;
-        let is_free = flock(&lock, FlockOperation::NonBlockingLockShared).is_ok();
-        let _released = flock(&lock, FlockOperation::Unlock);
-        // The lock is also free for a moment during an ordinary handover.
-        if is_free && was_free {
-            if let Err(error) = spawn_successor() {
-                return eprintln!("heddle: cannot restart the embedded cluster: {error}");
-            }
-            tokio::time::sleep(TAKEOVER_TIMEOUT).await;
-        }
-        was_free = is_free && !was_free;
     }
 }
 
