@@ -11,11 +11,9 @@ use crate::local::TLS_DIR;
 use anyhow::{Context, Result};
 use embedded::Embedded;
 use heddle_archive::Catalog;
-use heddle_coordinator_client::{Connection, Error as ClientError, batches};
+use heddle_coordinator_client::{Connection, Error as ClientError, batches, may_be_failover, retry};
 use heddle_link::backoff::Backoff;
-use heddle_link::channel::{
-    Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied, is_transient,
-};
+use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, each, is_certificate_error, is_denied};
 use heddle_link::tls::Credentials;
 use heddle_link::tunnel::{Mode, Tunnel};
 use heddle_node::xdg::{self, BaseDir};
@@ -107,15 +105,9 @@ impl Cluster {
         &self,
         call: impl Fn(Connection) -> F,
     ) -> Result<T, ClientError> {
-        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500))
+        let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500))
             .with_timeout(self.retry_timeout);
-        loop {
-            match call(self.coordinator.clone()).await {
-                Err(ClientError::Coordinator(status))
-                    if is_transient(&status) && !is_certificate_error(&status) && backoff.wait().await => {}
-                result => return result,
-            }
-        }
+        retry(backoff, may_be_failover, move || call(self.coordinator.clone())).await
     }
 
     /// Returns the current state of a batch.
@@ -185,7 +177,7 @@ impl Cluster {
         let mut expects_leader = each(url).count() > 1;
         let info = loop {
             let status = match coordinator.info(v1::InfoRequest {}).await {
-                Err(status) if is_transient(&status) && !is_certificate_error(&status) => status,
+                Err(status) if may_be_failover(&status) => status,
                 info => break info,
             };
             // An error without a source is the reply of a standby. The standby then closes the connection so

@@ -1,6 +1,6 @@
 //! Reads and accepts the findings that the coordinator computes for a batch of replays.
 
-use crate::{Connection, Error, Result, backoff};
+use crate::{Connection, Error, Result, backoff, retry};
 use heddle_link::channel::is_transient;
 use heddle_proto::finding::Finding;
 use heddle_proto::v1;
@@ -23,15 +23,12 @@ pub struct Findings {
 
 /// Returns the findings of a batch, or `None` if the coordinator is too old to compute findings.
 pub async fn fetch(coordinator: &Connection, batch: &str) -> Result<Option<Findings>> {
-    let mut coordinator = coordinator.clone().max_decoding_message_size(REPLY_BYTES_MAX);
-    let mut backoff = backoff();
-    let reply = loop {
-        match coordinator.findings(v1::FindingsRequest { batch: batch.into() }).await {
-            Ok(reply) => break reply.into_inner(),
-            Err(status) if is_unknown_method(&status) => return Ok(None),
-            Err(status) if is_transient(&status) && backoff.wait().await => {}
-            Err(status) => return Err(Error::Coordinator(status)),
-        }
+    let coordinator = coordinator.clone().max_decoding_message_size(REPLY_BYTES_MAX);
+    let request = v1::FindingsRequest { batch: batch.into() };
+    let send = || async { coordinator.clone().findings(request.clone()).await.map_err(Error::Coordinator) };
+    let reply = match retry(backoff(), is_transient, send).await {
+        Err(Error::Coordinator(status)) if is_unknown_method(&status) => return Ok(None),
+        result => result?.into_inner(),
     };
     let list = serde_json::from_slice(&reply.findings)
         .map_err(|error| Error::InvalidFindings { batch: batch.into(), error })?;

@@ -16,12 +16,14 @@ pub mod findings;
 mod follow;
 pub mod policies;
 pub mod recordings;
+mod retry;
 mod submit;
 mod work;
 
 pub use error::{Error, Result};
 pub use follow::{Follower, Update};
 pub use recordings::Recording;
+pub use retry::{may_be_failover, retry};
 pub use submit::{batch_messages, submit};
 pub use work::{Entry, JobSpec, Request, Work, new_job_id};
 

@@ -1,9 +1,9 @@
 //! Sets, lists and runs the policies that the cluster stores.
 
 use crate::findings::is_unknown_method;
-use crate::{Error, Result, backoff, new_job_id};
+use crate::{Error, Result, backoff, may_be_failover, new_job_id, retry};
 use bytes::Bytes;
-use heddle_link::channel::{Channel, is_certificate_error, is_transient};
+use heddle_link::channel::Channel;
 use heddle_proto::policy::{Policy, Run};
 use heddle_proto::v1;
 use heddle_proto::v1::policies_client::PoliciesClient;
@@ -153,18 +153,13 @@ impl Policies {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let mut backoff = backoff();
-        loop {
-            match call(self.client.clone()).await {
-                Ok(reply) => return Ok(reply.into_inner()),
-                Err(status) if is_unknown_method(&status) => return Err(Error::PoliciesUnsupported),
-                Err(status) if status.code() == Code::FailedPrecondition => {
-                    return Err(Error::PolicyRefused(status.message().into()));
-                }
-                Err(status)
-                    if is_transient(&status) && !is_certificate_error(&status) && backoff.wait().await => {}
-                Err(status) => return Err(Error::Coordinator(status)),
+        let send = || async { call(self.client.clone()).await.map_err(Error::Coordinator) };
+        match retry(backoff(), may_be_failover, send).await {
+            Err(Error::Coordinator(status)) if is_unknown_method(&status) => Err(Error::PoliciesUnsupported),
+            Err(Error::Coordinator(status)) if status.code() == Code::FailedPrecondition => {
+                Err(Error::PolicyRefused(status.message().into()))
             }
+            result => result.map(tonic::Response::into_inner),
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Submits a job or a batch to the coordinator.
 
-use crate::{Connection, Entry, Error, Follower, Request, Result, backoff};
+use crate::{Connection, Entry, Error, Follower, Request, Result, backoff, retry};
 use heddle_link::channel::is_transient;
 use heddle_proto::v1;
 use std::cmp::Reverse;
-use tonic::Status;
 
 /// The maximum number of batch entries in one gRPC message.
 const ENTRIES_PER_MESSAGE: usize = 8192;
@@ -15,25 +14,18 @@ const ENTRIES_PER_MESSAGE: usize = 8192;
 pub async fn submit(coordinator: &Connection, request: Request) -> Result<Follower> {
     match request {
         Request::Job(job) => {
-            retry(|| async { coordinator.clone().submit(job.clone()).await }).await?;
+            let send = || async { coordinator.clone().submit(job.clone()).await.map_err(Error::Coordinator) };
+            retry(backoff(), is_transient, send).await?;
             Ok(Follower::job(coordinator, &job.id))
         }
         Request::Batch(plan, entries) => {
             let messages = batch_messages(&plan, entries);
-            retry(|| async { coordinator.clone().submit_batch(tokio_stream::iter(messages.clone())).await })
-                .await?;
+            let send = || async {
+                let stream = tokio_stream::iter(messages.clone());
+                coordinator.clone().submit_batch(stream).await.map_err(Error::Coordinator)
+            };
+            retry(backoff(), is_transient, send).await?;
             Ok(Follower::batch(coordinator, &plan.id))
-        }
-    }
-}
-
-/// Repeats an idempotent call until it succeeds, fails with a permanent error, or the backoff expires.
-async fn retry<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> Result<T> {
-    let mut backoff = backoff();
-    loop {
-        match call().await {
-            Err(status) if is_transient(&status) && backoff.wait().await => {}
-            result => return result.map_err(Error::Coordinator),
         }
     }
 }
@@ -74,7 +66,6 @@ pub fn batch_messages(plan: &v1::BatchPlan, mut entries: Vec<Entry>) -> Vec<v1::
 mod tests {
     use super::*;
     use heddle_proto::RecordingId;
-    use std::cell::Cell;
 
     #[test]
     fn large_batch_sends_its_plan_and_each_build_once() {
@@ -95,16 +86,5 @@ mod tests {
         assert_eq!(second.builds, ["candidate"]);
         assert_eq!(first.entries[0].instructions, ENTRIES_PER_MESSAGE as u64);
         assert_eq!((second.entries[0].build, second.entries[0].against), (0, 1));
-    }
-
-    #[tokio::test]
-    async fn retries_only_transient_errors() {
-        let calls = Cell::new(0);
-        let result: Result<()> = retry(|| async {
-            calls.set(calls.get() + 1);
-            Err(if calls.get() < 3 { Status::unavailable("failing over") } else { Status::not_found("gone") })
-        })
-        .await;
-        assert_eq!((calls.get(), result.unwrap_err().to_string().as_str()), (3, "gone"));
     }
 }
