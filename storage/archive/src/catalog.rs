@@ -85,13 +85,9 @@ impl Catalog {
     /// Writes raw bytes to a coordinator note (a key-value pair).
     #[boxed]
     pub async fn set_raw_note(&self, key: String, value: Vec<u8>) -> Result<()> {
-        let (request, mut backoff) = (v1::NoteRequest { key, value: value.into() }, self.backoff());
-        loop {
-            match self.coordinator.clone().note(request.clone()).await {
-                Err(status) if is_transient(&status) && backoff.wait().await => {}
-                result => return Ok(result.map(drop)?),
-            }
-        }
+        let request = v1::NoteRequest { key, value: value.into() };
+        let write = || async { anyhow::Ok(self.coordinator.clone().note(request.clone()).await?) };
+        self.retry(write).await.map(drop)
     }
 
     /// Deletes a coordinator note. Writes nothing if the note does not exist.
@@ -102,17 +98,19 @@ impl Catalog {
 
     /// Returns all coordinator notes (key-value pairs) whose keys start with `prefix`.
     pub async fn notes(&self, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
-        let mut backoff = self.backoff();
+        self.retry(|| read_notes(&self.coordinator, prefix)).await
+    }
+
+    /// Repeats an idempotent call while it fails with a transient gRPC status, for up to `retry_timeout`.
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
+        let mut backoff =
+            Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).with_timeout(self.retry_timeout);
         loop {
-            match read_notes(&self.coordinator, prefix).await {
+            match call().await {
                 Err(error) if error.downcast_ref().is_some_and(is_transient) && backoff.wait().await => {}
                 result => return result,
             }
         }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).with_timeout(self.retry_timeout)
     }
 }
 
