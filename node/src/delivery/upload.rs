@@ -44,11 +44,9 @@ impl Uploader {
     /// Uploads chunks until a permanent error occurs, and returns that error.
     #[boxed]
     pub async fn run(&self) -> StoreError {
-        // The time at which the store first reported being full, and the number of committed events at that
-        // time.
-        let mut full: Option<(tokio::time::Instant, u64)> = None;
-        // The start of the current outage, the number of committed events at that time, and whether it was reported.
-        let mut outage: Option<(tokio::time::Instant, u64, bool)> = None;
+        // The current period in which the store is full, and the one in which it does not answer.
+        let mut full: Option<Stall> = None;
+        let mut outage: Option<Stall> = None;
         loop {
             // Keep flushing events to the outbox file even while no replica is reachable.
             self.chunker.flush(false);
@@ -59,14 +57,11 @@ impl Uploader {
                 // replica that has free space, if there is one.
                 Err(StreamError::Fatal(StoreError::Full(reason))) => {
                     let committed = self.committed.load(Ordering::Relaxed);
-                    let since = match full {
-                        Some((since, before)) if before == committed => since,
-                        _ => tokio::time::Instant::now(),
-                    };
-                    if since.elapsed() > FULL_PATIENCE {
+                    full.take_if(|stall| stall.committed != committed);
+                    let stall = full.get_or_insert_with(|| Stall::new(committed));
+                    if stall.since.elapsed() > FULL_PATIENCE {
                         return StoreError::Full(reason);
                     }
-                    full = Some((since, committed));
                 }
                 Err(StreamError::Fatal(error)) => return error,
                 Err(StreamError::Retry(status)) => {
@@ -74,12 +69,12 @@ impl Uploader {
                     self.store.redirect(self.recording, tried, &status);
                     let committed = self.committed.load(Ordering::Relaxed);
                     // The stream worked if it delivered events, or if it lasted although an idle guest had none.
-                    outage.take_if(|(_, before, _)| {
-                        *before != committed || started.elapsed() > OUTAGE_WARNING_DELAY
+                    outage.take_if(|stall| {
+                        stall.committed != committed || started.elapsed() > OUTAGE_WARNING_DELAY
                     });
-                    let (since, _, is_reported) =
-                        outage.get_or_insert((tokio::time::Instant::now(), committed, false));
-                    if since.elapsed() > OUTAGE_WARNING_DELAY && !std::mem::replace(is_reported, true) {
+                    let stall = outage.get_or_insert_with(|| Stall::new(committed));
+                    if stall.since.elapsed() > OUTAGE_WARNING_DELAY && !stall.is_reported {
+                        stall.is_reported = true;
                         tracing::warn!(
                             "the store does not answer ({}); the recorder keeps its events on disk and waits for \
                              the store",
@@ -157,6 +152,22 @@ impl Uploader {
                 () = tokio::time::sleep_until(next_flush.into()) => {}
             }
         }
+    }
+}
+
+/// A period in which the store commits no events, because it is full or unreachable.
+struct Stall {
+    /// The time of the first failure.
+    since: tokio::time::Instant,
+    /// The number of committed events at that time.
+    committed: u64,
+    /// Whether a warning about this stall has been logged.
+    is_reported: bool,
+}
+
+impl Stall {
+    fn new(committed: u64) -> Stall {
+        Stall { since: tokio::time::Instant::now(), committed, is_reported: false }
     }
 }
 
