@@ -18,6 +18,8 @@ pub struct ThreadState {
     /// Whether this is QEMU's main thread, whose reads of the tick counter are trapped. `kind` cannot answer
     /// this: it depends on the thread's name, and the other threads read a clock before QEMU has named them.
     pub is_main: Cell<bool>,
+    /// Whether the tap has reduced the timer slack, which Linux keeps for each thread.
+    pub is_timer_slack_set: Cell<bool>,
 }
 
 /// Returns the calling thread's variables.

@@ -9,6 +9,7 @@
 //! the recording did. It also makes the vCPU thread sleep briefly instead of spinning while the main loop has
 //! its turn.
 
+use super::runtime::thread_state;
 use super::{
     AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, deadlock, field,
     getenv, is_following, lseek64, mmap64, open64, prctl, syscall, thread, usleep,
@@ -259,11 +260,12 @@ fn pause_if_spinning() {
     REPEATED_SIGNALS.store(repeats, Ordering::Relaxed);
     if repeats.is_multiple_of(SIGNALS_PER_PAUSE) && (1..=PAUSES_MAX).contains(&(repeats / SIGNALS_PER_PAUSE))
     {
-        // SAFETY: neither call takes a pointer.
-        unsafe {
-            // By default, Linux may extend each sleep by 50 microseconds.
-            prctl(PR_SET_TIMERSLACK, 1 as c_long);
-            usleep(PAUSE_MICROSECONDS);
+        // By default, Linux may extend each sleep by 50 microseconds.
+        if !thread_state().is_timer_slack_set.replace(true) {
+            // SAFETY: this `prctl` takes no pointers.
+            unsafe { prctl(PR_SET_TIMERSLACK, 1 as c_long) };
         }
+        // SAFETY: `usleep` takes no pointers.
+        unsafe { usleep(PAUSE_MICROSECONDS) };
     }
 }
