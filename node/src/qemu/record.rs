@@ -120,6 +120,7 @@ pub async fn record(
         stop: stop.clone(),
         snapshot_every: request.snapshot_every,
         last_snapshot: request.last_snapshot,
+        keeps_last: request.keep_last.is_some(),
         has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
         input_progress: InputProgress::default(),

@@ -380,9 +380,11 @@ fn unsupported_guests_are_rejected_before_recording() {
             );
         }
     }
-    let output = guests
-        .run(&format!("record qemu --snapshot-every 1M -- {X86} -kernel tick.elf -device nvme,serial=1"));
-    assert!(output.code == 1 && output.err.contains("cannot save"), "{}: {}", output.code, output.err);
+    for (option, value) in [("--snapshot-every", "1M"), ("--keep-last", "10m")] {
+        let line = format!("record qemu {option} {value} -- {X86} -kernel tick.elf -device nvme,serial=1");
+        let error = guests.run(&line).expect(1).err;
+        assert!(error.contains(&format!("cannot use {option} because QEMU cannot save")), "{error}");
+    }
     let output = guests.run("record qemu -- qemu-system-aarch64 -M raspi3b").expect(1);
     assert!(output.err.contains("several CPUs"), "{}", output.err);
     assert_eq!(guests.run("get recordings -o name").out.trim(), "");

@@ -67,6 +67,8 @@ pub(super) struct Driver {
     pub(super) stop: Arc<AtomicU16>,
     pub(super) snapshot_every: u64,
     pub(super) last_snapshot: bool,
+    /// Whether `--keep-last` is set, which needs a snapshot at the start of each new recording.
+    pub(super) keeps_last: bool,
     pub(super) has_fixed_shift: bool,
     pub(super) roles: RoleSource,
     pub(super) input_progress: InputProgress,
@@ -89,9 +91,9 @@ pub(super) enum StartError {
     Launch,
     #[error("QEMU exited before starting the guest ({0}){separator}{1}", separator = if .1.is_empty() { "" } else { ": " })]
     Ended(ExitStatus, String),
-    /// Periodic snapshots were requested, but QEMU cannot save this machine's state.
-    #[error("cannot use --snapshot-every because QEMU cannot save this machine's state: {0}")]
-    CannotSave(String),
+    /// An option needs snapshots while the guest runs, but QEMU cannot save this machine's state.
+    #[error("cannot use {option} because QEMU cannot save this machine's state: {reasons}")]
+    CannotSave { option: &'static str, reasons: String },
 }
 
 /// The mutable state of a recording in progress.
@@ -202,14 +204,14 @@ impl Driver {
     }
 
     /// Checks whether snapshots are possible. `reasons` lists why QEMU cannot save the machine's state. If
-    /// the list is not empty, fails if periodic snapshots were requested, and otherwise continues without
-    /// snapshots.
+    /// the list is not empty, fails if an option needs snapshots, and otherwise continues without them.
     fn check_snapshot_support(&self, session: &mut Session, reasons: &[String]) -> Result<()> {
         if reasons.is_empty() {
             return Ok(());
         }
-        if self.snapshot_every > 0 {
-            return Err(StartError::CannotSave(reasons.join("; ")).into());
+        if self.snapshot_every > 0 || self.keeps_last {
+            let option = if self.keeps_last { "--keep-last" } else { "--snapshot-every" };
+            return Err(StartError::CannotSave { option, reasons: reasons.join("; ") }.into());
         }
         tracing::warn!(
             "the recording will have no snapshots because QEMU cannot save this machine's state: {}",
