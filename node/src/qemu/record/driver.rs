@@ -370,9 +370,8 @@ impl Driver {
         };
         let wants_final = has_stopped || requested_code != NO_STOP;
         let wants_periodic = session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
-        // No replay reaches a state that follows unlogged events, and QEMU would also save it in the user's new drives.
+        // `save` skips a periodic snapshot after unlogged events, so do not stop the guest for one.
         let has_unlogged_events = self.input_progress.is_unlogged.load(Ordering::Relaxed);
-        session.is_unsavable |= has_unlogged_events;
         let is_due = wants_final || (wants_periodic && !has_unlogged_events);
         if is_due
             && session.capturing.is_none()
@@ -398,8 +397,19 @@ impl Driver {
         // Saving the final state must not count towards the guest's time limits.
         self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
+        // No replay reaches a state that follows unlogged events, and QEMU would also save it in the user's new drives.
+        // Read the flag only now, because stopping the guest may have waited for the monitor command that sets it.
+        let has_unlogged_events = process.ring.has_unlogged_events()?;
+        if has_unlogged_events && !is_final {
+            // QEMU refuses `cont` if the guest has powered off meanwhile.
+            if !is_guest_off(qmp)? {
+                qmp.command("cont", serde_json::json!({}))?;
+            }
+            return Ok(());
+        }
         let name = format!("heddle-{}", session.saved);
-        let mut is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable;
+        let mut is_wanted =
+            (self.last_snapshot || !is_final) && !session.is_unsavable && !has_unlogged_events;
         let is_saved = match is_wanted.then(|| qmp.try_save(&name)).transpose() {
             // The log is complete without the final state, for example if the disk has no room for the guest's RAM.
             Err(error) if is_final => {
@@ -410,7 +420,7 @@ impl Driver {
             saved => saved.context("cannot save the guest's state")?.unwrap_or(false),
         };
         self.read_events(&mut session.reader, process, true)?;
-        let is_off = !matches!(qmp.status()?.as_str(), "running" | "paused");
+        let is_off = is_guest_off(qmp)?;
         if !is_wanted || (!is_saved && is_off) {
             // End without a final snapshot. Either none is wanted, or the guest powered off with async events
             // queued that will never be processed.
@@ -564,4 +574,9 @@ impl Driver {
         session.snapshots += 1;
         Ok(())
     }
+}
+
+/// Returns whether the guest is in a state from which `cont` cannot resume it.
+fn is_guest_off(qmp: &mut Qmp) -> Result<bool> {
+    Ok(!matches!(qmp.status()?.as_str(), "running" | "paused"))
 }
