@@ -30,14 +30,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The interval between reads of QEMU's log from the ring buffer, while a short delay matters.
+/// The interval between reads of QEMU's log from the ring buffer. It adds little delay, because events wait
+/// much longer for their chunk to fill. It is still long enough that the wake-ups cost little CPU time.
 const READ_INTERVAL: Duration = Duration::from_millis(4);
-/// The interval between those reads at other times, when the CPU time of the wake-ups matters more. Events wait
-/// longer than this for their chunk to fill.
-const SLOW_READ_INTERVAL: Duration = Duration::from_millis(25);
-/// How long the reads stay frequent after the start and after console input. A short guest then ends without delay,
-/// and further input is not slowed down.
-const SLOW_READS_AFTER: Duration = Duration::from_secs(1);
 /// The interval between those reads while console input is on its way to the guest, which limits the typing speed.
 const TYPING_READ_INTERVAL: Duration = Duration::from_micros(200);
 /// The interval between queries of QEMU's run state.
@@ -286,33 +281,16 @@ impl Driver {
             reasons => self.check_snapshot_support(session, &reasons.unwrap_or_default())?,
         }
         qmp.use_recording_timeout();
-        let (mut active_at, mut input_bytes) = (Instant::now(), 0);
         loop {
-            let stepped = self.step(session, qmp, process, scratch);
-            if input_bytes != session.reader.char_bytes {
-                (active_at, input_bytes) = (Instant::now(), session.reader.char_bytes);
-            }
-            match stepped {
+            match self.step(session, qmp, process, scratch) {
                 Ok(Some(status)) => return Ok(status),
-                Ok(None) => std::thread::sleep(self.read_interval(session, qmp, active_at)),
+                Ok(None) if self.input_progress.is_typing() => std::thread::sleep(TYPING_READ_INTERVAL),
+                Ok(None) => std::thread::sleep(READ_INTERVAL),
                 // A stop was requested, but the guest keeps QEMU from responding.
                 Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
                 // If the monitor failed because QEMU was killed, keep the events that were logged.
                 Err(error) => return process.wait_after_monitor_failure()?.ok_or(error),
             }
-        }
-    }
-
-    /// Returns how long to wait before the next iteration of the recording loop. `active_at` is the time of the start
-    /// or of the latest console input.
-    fn read_interval(&self, session: &Session, qmp: &Qmp, active_at: Instant) -> Duration {
-        let is_waiting = session.is_ending || session.capturing.is_some() || qmp.has_pending_poll();
-        if self.input_progress.is_typing() {
-            TYPING_READ_INTERVAL
-        } else if is_waiting || self.snapshot_every > 0 || active_at.elapsed() < SLOW_READS_AFTER {
-            READ_INTERVAL
-        } else {
-            SLOW_READ_INTERVAL
         }
     }
 
