@@ -14,6 +14,7 @@ use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
 use heddle_node::builtin::execution::is_jit_disabled;
 use heddle_node::qemu::install::offer::QemuOffer;
+use heddle_node::user_settings::close_inherited_files;
 use heddle_node::worker::{NodeConfig, Worker};
 use heddle_storage::{Replica, ReplicaConfig};
 use rustix::fs::{FlockOperation, flock};
@@ -173,6 +174,9 @@ impl Cluster {
     /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
     /// it. Returns early if another process has taken it over first.
     pub async fn take_over() -> Result<()> {
+        // A harness may wait for a pipe or a lock that it passed to the exiting command, while another of its
+        // commands keeps this process alive.
+        close_inherited_files();
         // Start a new session, so that Ctrl-C or closing the terminal does not stop this process.
         let _is_leader = setsid();
         let dir = data_dir()?;

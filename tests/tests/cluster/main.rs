@@ -7,6 +7,7 @@ mod batch;
 mod bench;
 mod certificate_expiry;
 mod demo;
+mod embedded;
 mod external_server;
 mod fleet;
 mod injected_faults;
