@@ -5,8 +5,8 @@
 //! `users`.
 
 use super::{Cluster, ClusterFile, TAKEOVER_TIMEOUT, data_dir, wait_ready};
-use crate::cold;
 use crate::local::DEFAULT_LEASE_MS;
+use crate::{cold, output};
 use anyhow::{Context, Result};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_link::backoff::Backoff;
@@ -22,7 +22,7 @@ use rustix::process::setsid;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tonic::service::Routes;
 
@@ -31,12 +31,16 @@ const SERVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of shards of the embedded cluster. Additional shards only serve to spread the Raft leaders over
 /// several replicas, and the embedded cluster has a single replica.
 const EMBEDDED_SHARDS: u32 = 1;
+/// The name of the file in the data directory that receives the standard error of successors.
+const SUCCESSOR_LOG: &str = "take-over.log";
+/// The size above which that file is emptied before the next successor starts.
+const SUCCESSOR_LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// The servers and lock files of an embedded cluster that this process serves.
 pub(super) struct Embedded {
     replica: Replica,
     worker: Worker,
-    users: PathBuf,
+    dir: PathBuf,
     lock: File,
 }
 
@@ -63,7 +67,7 @@ impl Cluster {
             let users = users.await?.context("cannot join the embedded cluster")?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
                 let cluster = Cluster::new(file, outbox_dir, None)?;
-                tokio::spawn(replace_killed_server(lock));
+                tokio::spawn(replace_killed_server(dir.to_path_buf(), lock));
                 return Ok(Cluster { _users: Some(users), ..cluster });
             }
         }
@@ -126,11 +130,8 @@ impl Cluster {
         wait_ready(&file, 1, Duration::from_secs(20)).await?;
         let resuming = coordinator.clone();
         tokio::spawn(async move { resuming.find_builds_of_unfinished_work().await });
-        let cluster = Cluster::new(
-            file,
-            outbox_dir,
-            Some(Embedded { replica, worker, users: dir.join("users"), lock }),
-        )?;
+        let cluster =
+            Cluster::new(file, outbox_dir, Some(Embedded { replica, worker, dir: dir.to_path_buf(), lock }))?;
         for message in
             heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await
         {
@@ -142,13 +143,13 @@ impl Cluster {
     /// Closes the connection. If this process serves the embedded cluster, stops the cluster cleanly, and
     /// starts a background process to take it over if other commands still use it.
     pub async fn close(self) {
-        let Some(Embedded { replica, worker, users, lock }) = self.embedded else { return };
+        let Some(Embedded { replica, worker, dir, lock }) = self.embedded else { return };
         let waiting = tokio::task::spawn_blocking(move || {
-            let file = File::create(users).ok()?;
+            let file = File::create(dir.join("users")).ok()?;
             if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
                 return Some(file);
             }
-            if let Err(error) = spawn_successor() {
+            if let Err(error) = spawn_successor(&dir) {
                 eprintln!(
                     "heddle: cannot hand over the embedded cluster: {error}; waiting for the other commands \
                      that use it"
@@ -190,8 +191,8 @@ impl Cluster {
         }
         drop(lock);
         let cluster = Cluster::embedded(&dir).await?;
-        if let Some(Embedded { users, .. }) = &cluster.embedded {
-            let users = File::create(users)?;
+        if cluster.embedded.is_some() {
+            let users = File::create(dir.join("users"))?;
             let gone = tokio::task::spawn_blocking(move || flock(&users, FlockOperation::LockExclusive));
             gone.await??;
         }
@@ -201,17 +202,42 @@ impl Cluster {
 }
 
 /// Starts the background process that takes over the embedded cluster as soon as no other process serves it.
-fn spawn_successor() -> std::io::Result<()> {
-    let mut command = std::process::Command::new("/proc/self/exe");
+fn spawn_successor(dir: &Path) -> std::io::Result<()> {
+    let log = dir.join(SUCCESSOR_LOG);
+    // The cluster must continue even if the log cannot be opened.
+    let stderr = open_successor_log(&log).map_or_else(|_| Stdio::null(), Stdio::from);
+    let mut command = Command::new("/proc/self/exe");
     // Do not inherit the standard streams, because a program that reads this command's output waits until
     // they are closed.
-    command.arg("take-over").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.args(is_jit_disabled().then_some("--interpret")).spawn().map(drop)
+    command.arg("take-over").stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
+    let successor = command.args(is_jit_disabled().then_some("--interpret")).spawn()?;
+    // This command does not wait for the thread, because the successor normally outlives it.
+    std::thread::spawn(move || {
+        if let Some(failure) = reap_successor(successor, &log) {
+            output::eprint_line(format_args!("heddle: {failure}"));
+        }
+    });
+    Ok(())
+}
+
+/// Opens the log for appending, because several commands may each start a successor at the same time.
+fn open_successor_log(path: &Path) -> std::io::Result<File> {
+    let file = File::options().create(true).append(true).open(path)?;
+    if file.metadata()?.len() > SUCCESSOR_LOG_BYTES_MAX {
+        file.set_len(0)?;
+    }
+    Ok(file)
+}
+
+/// Waits until a successor has exited. Returns a message for the user if it failed.
+fn reap_successor(mut successor: Child, log: &Path) -> Option<String> {
+    let status = successor.wait().ok().filter(|status| !status.success())?;
+    Some(format!("the process that takes over the embedded cluster failed ({status}); see {}", log.display()))
 }
 
 /// Starts a successor whenever no process serves the embedded cluster, because the one that did was killed. `lock`
 /// is the file that the serving process locks.
-async fn replace_killed_server(lock: File) {
+async fn replace_killed_server(dir: PathBuf, lock: File) {
     let mut was_free = false;
     loop {
         tokio::time::sleep(SERVER_CHECK_INTERVAL).await;
@@ -219,11 +245,30 @@ async fn replace_killed_server(lock: File) {
         let _released = flock(&lock, FlockOperation::Unlock);
         // The lock is also free for a moment during an ordinary handover.
         if is_free && was_free {
-            if let Err(error) = spawn_successor() {
+            if let Err(error) = spawn_successor(&dir) {
                 return eprintln!("heddle: cannot restart the embedded cluster: {error}");
             }
             tokio::time::sleep(TAKEOVER_TIMEOUT).await;
         }
         was_free = is_free && !was_free;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_successor_is_reported_with_its_log() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let log = dir.path().join(SUCCESSOR_LOG);
+        let run = |script: &str| {
+            let stderr = open_successor_log(&log).unwrap();
+            reap_successor(Command::new("sh").args(["-c", script]).stderr(stderr).spawn().unwrap(), &log)
+        };
+        let failure = run("echo broken >&2; exit 3").unwrap();
+        assert!(failure.ends_with(&format!("(exit status: 3); see {}", log.display())), "{failure}");
+        assert_eq!(run("exit 0"), None);
+        assert_eq!(std::fs::read_to_string(&log).unwrap(), "broken\n");
     }
 }
