@@ -4,6 +4,8 @@
 //! machine and is not stored in snapshots.
 
 use super::Machine;
+use super::cpu::page_table;
+use super::hart::{Mode, TLB_ENTRIES};
 use super::isa::decode::decode;
 pub use super::isa::op::AccessKind;
 use super::observe::{Interest, Observer};
@@ -82,7 +84,7 @@ impl Observer for DebugHook {
         let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == machine.current_hart());
         let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
         let is_watching = is_selected && !self.watchpoints.is_empty();
-        let bits = if is_watching { machine.view().instruction_bits(hart.pc) } else { None };
+        let bits = if is_watching { next_instruction_bits(machine) } else { None };
         let access = bits.and_then(|bits| Access::decode(bits, &hart.x[..]));
         let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.triggers(w)));
         match self.search {
@@ -117,6 +119,33 @@ impl Machine {
     }
 }
 
+/// Returns the encoding that the current hart will fetch at its pc, without side effects.
+///
+/// This follows `Machine::fetch_bits`: it tries `fetch_page`, then the TLB, and only then the page table. The
+/// hart keeps using a cached translation after the guest has changed the page table, until the guest flushes it.
+fn next_instruction_bits(machine: &Machine) -> Option<u32> {
+    let (hart, fetch) = (machine.hart(), page_table::Access::Fetch);
+    // The hart replaces a `fetch_page` of any other page before it fetches the upper half.
+    let fetch_page = hart.fetch_page.filter(|(vpn, _)| *vpn == hart.pc >> 12);
+    let halfword = |va: u64| {
+        let vpn = va >> 12;
+        let entry = hart.tlb[vpn as usize % TLB_ENTRIES];
+        let ppn = match fetch_page {
+            Some((page, ppn)) if page == vpn => ppn,
+            _ if hart.mode == Mode::Machine => vpn,
+            _ if entry.vpn == vpn && hart.allows(u64::from(entry.permissions), fetch, hart.mode) => entry.ppn,
+            _ if hart.is_bare(hart.mode) => vpn,
+            _ => machine.view().find_leaf(va, fetch, hart.mode).ok()?.address(va) >> 12,
+        };
+        machine.read_halfword(ppn << 12 | va & 0xfff)
+    };
+    let low = halfword(hart.pc)?;
+    if low & 3 != 3 {
+        return Some(low);
+    }
+    Some(low | halfword(hart.pc.wrapping_add(2))? << 16)
+}
+
 /// The memory access that an instruction is about to make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Access {
@@ -144,6 +173,9 @@ impl Access {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::RAM_BASE;
+    use crate::machine::hart::{Hart, TlbEntry};
+    use crate::machine::ram::Ram;
 
     #[test]
     fn decodes_every_kind_of_memory_access() {
@@ -168,5 +200,35 @@ mod tests {
             let found = Access::decode(bits, &x).map(|access| (access.address, access.bytes, access.kind));
             assert_eq!(found, expected, "{bits:#x}");
         }
+    }
+
+    #[test]
+    fn reads_the_instruction_through_the_harts_cached_translations() {
+        const ROOT: u64 = 0x4000;
+        const VA: u64 = 0x4000_0000;
+        let (vpn, first_ppn) = (VA >> 12, RAM_BASE >> 12);
+        // Each of the first three pages of RAM starts with a different instruction.
+        let code: [u32; 3] = [0x00a5_0533, 0xff85_3783, 0xfef5_2e23];
+        let mut ram = Ram::new(1 << 20);
+        for (page, bits) in (0u64..).zip(code) {
+            ram.write(page << 12, &bits.to_le_bytes()).unwrap();
+        }
+        // The page table maps `VA` to the start of RAM.
+        ram.write(ROOT + 8, &(first_ppn << 10 | 0xcf).to_le_bytes()).unwrap();
+        let mut hart = Hart::new(VA);
+        hart.pmp.set_address(15, u64::MAX);
+        hart.pmp.set_configs(8, 0x1f << 56);
+        (hart.mode, hart.satp) = (Mode::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
+        let mut machine = Machine::new(ram, hart, 0, vec![]);
+        assert_eq!(next_instruction_bits(&machine), Some(code[0]));
+
+        let stale = TlbEntry { vpn, ppn: first_ppn + 1, permissions: page_table::pte::X as u8, level: 0 };
+        machine.hart.tlb[vpn as usize % TLB_ENTRIES] = stale;
+        assert_eq!(next_instruction_bits(&machine), Some(code[1]));
+        assert_eq!(machine.fetch_bits(VA), Ok(code[1]));
+
+        machine.hart.fetch_page = Some((vpn, first_ppn + 2));
+        assert_eq!(next_instruction_bits(&machine), Some(code[2]));
+        assert_eq!(machine.fetch_bits(VA), Ok(code[2]));
     }
 }
