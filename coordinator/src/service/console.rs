@@ -2,16 +2,28 @@
 
 use super::Coordinator;
 use crate::work::batch;
-use crate::work::job::TaskState;
+use crate::work::job::{TaskState, Work};
 use heddle_link::channel;
 use heddle_link::serve::host_and_port;
 use heddle_proto::v1;
 use heddle_proto::v1::node_client::NodeClient;
 use heddle_proto::wire::JobState;
 use std::net::IpAddr;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+
+/// How long to wait for the console of a job that has ended. A node that no longer has the console does not answer
+/// promptly, because it expects the guest to start.
+const ENDED_CONSOLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The node that has the console of a job.
+struct ConsoleNode {
+    address: String,
+    /// Whether the job has ended. A node keeps the console of a watched run for a short time afterwards.
+    has_job_ended: bool,
+}
 
 impl Coordinator {
     /// Sets the DNS name for which a node's certificate must be valid if the node advertises an IP address.
@@ -20,8 +32,8 @@ impl Coordinator {
         Coordinator { node_tls_name: name.map(Into::into), ..self }
     }
 
-    /// Waits until the job is leased, and returns the address of its node.
-    async fn wait_for_node_address(&self, job: &str) -> Result<String, Status> {
+    /// Waits until the job is leased, and returns the node that runs its guest or has run it.
+    async fn wait_for_node(&self, job: &str) -> Result<ConsoleNode, Status> {
         let mut written = self.commits.subscribe();
         loop {
             written.mark_unchanged();
@@ -30,25 +42,34 @@ impl Coordinator {
                 matches!(task.state, TaskState::Leased { .. }).then(|| task.node.clone())
             });
             if let Some(node) = found {
-                let scheduler = self.scheduler();
-                let address = scheduler.nodes.get(&node).map(|node| node.address.clone());
-                return address
-                    .ok_or_else(|| Status::unavailable(format!("the address of node {node} is unknown")));
+                let address = self
+                    .console_address(&node)
+                    .ok_or_else(|| Status::unavailable(format!("the address of node {node} is unknown")))?;
+                return Ok(ConsoleNode { address, has_job_ended: false });
             }
             match self.job(job).await? {
                 Some(job) if job.state != JobState::Running => {
-                    return Err(Status::not_found(format!("job {} has ended", job.id)));
+                    // A short guest can end before this loop has seen its lease.
+                    let task = job
+                        .tasks
+                        .first()
+                        .filter(|task| task.work == Work::Record && task.state == TaskState::Done);
+                    let address = task.and_then(|task| self.console_address(&task.node));
+                    let address = address.ok_or_else(|| ended_error(&job.id))?;
+                    return Ok(ConsoleNode { address, has_job_ended: true });
                 }
                 None if !self.may_start_later(job) => {
                     return Err(Status::not_found(format!("no job {job:?}")));
                 }
                 // Wake up periodically as well as after each write to the store, because leasing a task of a
                 // batch causes no write.
-                _ => {
-                    drop(tokio::time::timeout(std::time::Duration::from_millis(200), written.changed()).await)
-                }
+                _ => drop(tokio::time::timeout(Duration::from_millis(200), written.changed()).await),
             }
         }
+    }
+
+    fn console_address(&self, node: &str) -> Option<String> {
+        self.scheduler().nodes.get(node).map(|node| node.address.clone())
     }
 
     /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
@@ -65,7 +86,8 @@ impl Coordinator {
             .message()
             .await?
             .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
-        let address = self.wait_for_node_address(&first.job).await?;
+        let job = first.job.clone();
+        let ConsoleNode { address, has_job_ended } = self.wait_for_node(&job).await?;
         let is_ip = host_and_port(&address).is_some_and(|(host, _)| host.parse::<IpAddr>().is_ok());
         let tls_name = self.node_tls_name.as_deref().filter(|_| is_ip);
         let node = channel::connect_as(&address, tls_name)
@@ -83,7 +105,13 @@ impl Coordinator {
             // output.
             sender.closed().await;
         });
-        let reply = NodeClient::new(node).console(ReceiverStream::new(forwarded)).await;
+        let mut node = NodeClient::new(node);
+        let attaching = node.console(ReceiverStream::new(forwarded));
+        let reply = if has_job_ended {
+            tokio::time::timeout(ENDED_CONSOLE_TIMEOUT, attaching).await.map_err(|_| ended_error(&job))?
+        } else {
+            attaching.await
+        };
         let reply = reply.inspect_err(|status| {
             if channel::is_transient(status) {
                 tracing::warn!(
@@ -104,4 +132,8 @@ impl Coordinator {
         });
         Ok(ReceiverStream::new(printed))
     }
+}
+
+fn ended_error(job: &str) -> Status {
+    Status::not_found(format!("job {job} has ended"))
 }

@@ -79,7 +79,7 @@ impl Runner<'_> {
         // Only a watched guest takes input from a user. Any other guest must be able to see that none will come.
         let input = if self.plan.guest.is_watched { input } else { mpsc::channel(1).1 };
         let screen = Arc::new(GuestConsole::new(typed, stop_sender.clone()));
-        let _registration = self.screens.register(self.job, screen.clone());
+        let registration = self.screens.register(self.job, screen.clone());
         let console = Console { input, output: Box::new(move |bytes| screen.print(bytes)), stop };
 
         let (conditions, typing, watermarks) = (self.conditions(), self.typing(), Watermarks::default());
@@ -103,6 +103,9 @@ impl Runner<'_> {
                 () = tokio::time::sleep(CANCEL_POLL) => drop(self.is_cancelled().then(|| stop_sender.send(1))),
             }
         };
+        if self.plan.guest.is_watched {
+            registration.linger();
+        }
         Ok(Run { supervised: supervisor.finish(&recorded), recorded })
     }
 

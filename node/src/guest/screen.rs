@@ -10,6 +10,8 @@ use tonic::{Status, Streaming};
 
 /// The amount of recent output that is retained for clients that attach late.
 const KEPT_BYTES: usize = 1 << 20;
+/// How long the console of a watched run stays available after the guest has ended.
+const LINGER: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Printed {
@@ -21,8 +23,8 @@ struct Printed {
 /// The console of one running guest.
 pub struct GuestConsole {
     printed: Mutex<Printed>,
-    /// Signals new output.
-    changed: watch::Sender<()>,
+    /// Whether the guest has ended. New output also notifies the receivers.
+    has_ended: watch::Sender<bool>,
     typed: mpsc::Sender<Vec<u8>>,
     stop: mpsc::UnboundedSender<u16>,
 }
@@ -30,7 +32,7 @@ pub struct GuestConsole {
 impl GuestConsole {
     /// Creates an empty console that forwards input to `typed` and stop requests to `stop`.
     pub fn new(typed: mpsc::Sender<Vec<u8>>, stop: mpsc::UnboundedSender<u16>) -> GuestConsole {
-        GuestConsole { printed: Mutex::default(), changed: watch::channel(()).0, typed, stop }
+        GuestConsole { printed: Mutex::default(), has_ended: watch::channel(false).0, typed, stop }
     }
 
     /// Appends guest output.
@@ -42,7 +44,7 @@ impl GuestConsole {
             printed.bytes.drain(..excess);
             printed.dropped += excess as u64;
         }
-        self.changed.send_replace(());
+        self.has_ended.send_modify(|_| {});
     }
 
     /// Returns the retained output from offset `at` onwards, and the offset of its end.
@@ -51,29 +53,70 @@ impl GuestConsole {
         let from = (at.saturating_sub(printed.dropped) as usize).min(printed.bytes.len());
         (printed.bytes[from..].to_vec(), printed.dropped + printed.bytes.len() as u64)
     }
+
+    /// Streams the retained output and all later output. The stream ends after the guest's last byte.
+    fn stream(self: Arc<Self>) -> mpsc::Receiver<Result<v1::ConsoleReply, Status>> {
+        let (sender, replies) = mpsc::channel(16);
+        let mut has_ended = self.has_ended.subscribe();
+        tokio::spawn(async move {
+            let mut at = 0;
+            loop {
+                // Read the flag first, so that the last read includes all output.
+                let is_last = *has_ended.borrow_and_update();
+                let (printed, next) = self.read_from(at);
+                at = next;
+                let reply = v1::ConsoleReply { printed: printed.into() };
+                if !reply.printed.is_empty() && sender.send(Ok(reply)).await.is_err() {
+                    return;
+                }
+                if is_last || has_ended.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+        replies
+    }
 }
 
 /// The consoles of the guests that run on this node, keyed by job id.
 #[derive(Clone, Default)]
 pub struct GuestConsoles(Arc<Mutex<HashMap<String, Arc<GuestConsole>>>>);
 
-/// A guard that unregisters a console when dropped.
+/// A guard that ends a console's output and unregisters the console when dropped.
 pub struct Registration {
     screens: GuestConsoles,
     job: String,
+    screen: Arc<GuestConsole>,
+}
+
+impl Registration {
+    /// Ends the console's output, but lets clients attach for a while longer, because a short guest can end
+    /// before its client has connected. Returns at once.
+    pub fn linger(self) {
+        self.screen.has_ended.send_replace(true);
+        tokio::spawn(async move {
+            tokio::time::sleep(LINGER).await;
+            drop(self);
+        });
+    }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.screens.0.lock().remove(&self.job);
+        self.screen.has_ended.send_replace(true);
+        let mut screens = self.screens.0.lock();
+        // A later attempt at the job may have registered its own console.
+        if screens.get(&self.job).is_some_and(|screen| Arc::ptr_eq(screen, &self.screen)) {
+            screens.remove(&self.job);
+        }
     }
 }
 
 impl GuestConsoles {
     /// Registers the console of `job`, so that clients can attach until the returned guard is dropped.
     pub fn register(&self, job: &str, screen: Arc<GuestConsole>) -> Registration {
-        self.0.lock().insert(job.into(), screen);
-        Registration { screens: self.clone(), job: job.into() }
+        self.0.lock().insert(job.into(), screen.clone());
+        Registration { screens: self.clone(), job: job.into(), screen }
     }
 
     /// Attaches a client to a console and returns the stream of guest output. The client's first message
@@ -114,26 +157,7 @@ impl GuestConsoles {
                 next = typed.message().await.ok().flatten();
             }
         });
-        let (sender, printed) = mpsc::channel(16);
-        let (screen, mut changed) = (Arc::downgrade(&screen), screen.changed.subscribe());
-        tokio::spawn(async move {
-            let mut at = 0;
-            loop {
-                let Some((printed, next)) = screen.upgrade().map(|screen| screen.read_from(at)) else {
-                    return;
-                };
-                at = next;
-                let reply = v1::ConsoleReply { printed: printed.into() };
-                if !reply.printed.is_empty() && sender.send(Ok(reply)).await.is_err() {
-                    return;
-                }
-                // The channel closes when the guest ends.
-                if changed.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
-        Ok(printed)
+        Ok(screen.stream())
     }
 }
 
@@ -149,5 +173,41 @@ mod tests {
         let (kept, end) = screen.read_from(0);
         assert_eq!((kept.len(), end), (KEPT_BYTES, 2 * KEPT_BYTES as u64 + 3));
         assert_eq!(screen.read_from(end - 3).0, b"end");
+    }
+
+    fn register(screens: &GuestConsoles) -> (Arc<GuestConsole>, Registration) {
+        let screen = Arc::new(GuestConsole::new(mpsc::channel(1).0, mpsc::unbounded_channel().0));
+        (screen.clone(), screens.register("job", screen))
+    }
+
+    async fn read_to_end(mut replies: mpsc::Receiver<Result<v1::ConsoleReply, Status>>) -> Vec<u8> {
+        let mut output = vec![];
+        while let Some(reply) = replies.recv().await {
+            output.extend_from_slice(&reply.unwrap().printed);
+        }
+        output
+    }
+
+    #[tokio::test]
+    async fn attached_client_gets_the_last_output() {
+        let screens = GuestConsoles::default();
+        let (screen, registration) = register(&screens);
+        let replies = screen.clone().stream();
+        screen.print(b"last");
+        drop((screen, registration));
+        assert_eq!(read_to_end(replies).await, b"last");
+        assert!(screens.0.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn late_client_gets_the_output_of_a_lingering_console() {
+        let screens = GuestConsoles::default();
+        let (_, earlier_attempt) = register(&screens);
+        let (screen, registration) = register(&screens);
+        screen.print(b"short");
+        registration.linger();
+        drop(earlier_attempt);
+        let found = screens.0.lock().get("job").cloned().unwrap();
+        assert_eq!(read_to_end(found.stream()).await, b"short");
     }
 }
