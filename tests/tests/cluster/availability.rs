@@ -4,7 +4,7 @@ use heddle_proto::v1;
 use heddle_tests::stores::free_port;
 use heddle_tests::{CommandOutput, Processes, new_id, page, pages, program, run, until};
 use std::fs::File;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -57,6 +57,8 @@ impl Site {
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(program());
         command.current_dir(self.dir.path()).env("XDG_DATA_HOME", self.dir.path()).args(line.split(' '));
+        // A node that is killed while it runs a guest leaves temporary files behind.
+        command.env("TMPDIR", self.dir.path());
         if self.has_tls && !line.contains("--tls ") {
             command.args(["--tls", "tls"]);
         }
@@ -135,15 +137,30 @@ async fn node_certificate_must_have_the_expected_name() {
     let line = format!("node --name n --coordinator {}", coordinator.url);
     let node = site.serve("127.0.0.1", free_port(), &line);
     wait_for(&node.url, "/availablez", 200, "available").await;
-    let record = format!("--cluster {} record builtin --on-cluster --until round", coordinator.url);
-    let recorded = site.heddle(&record).await;
-    assert!(recorded.err.contains("the certificate of the server other.test"), "{}", recorded.err);
+    // The guest is the instruction `j .`, so it is still running when the coordinator connects to its console.
+    std::fs::write(site.dir.path().join("wait.bin"), 0x6f_u32.to_le_bytes()).unwrap();
+    let record = format!("--cluster {} record builtin --on-cluster --bios wait.bin", coordinator.url);
+    let log = site.dir.path().join("record.log");
+    let mut command = tokio::process::Command::from(site.command(&record));
+    command.stdin(Stdio::null()).stderr(File::create(&log).unwrap()).kill_on_drop(true);
+    let mut client = command.spawn().unwrap();
+    until("the certificate error", async || {
+        let errors = std::fs::read_to_string(&log).unwrap();
+        assert!(client.try_wait().unwrap().is_none(), "the client has exited: {errors}");
+        errors.contains("the certificate of the server other.test").then_some(())
+    })
+    .await;
+}
 
-    // A node that advertises a DNS name is verified by that name.
-    let port = node.port;
-    drop(node);
-    let node = site.serve("127.0.0.1", port, &format!("{line} --advertise {}", site.url(port)));
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_advertises_a_dns_name_is_verified_by_that_name() {
+    let site = Site::start(true).await;
+    let coordinator = site.coordinator("--node-tls-name other.test");
+    let port = free_port();
+    let line = format!("node --name n --coordinator {} --advertise {}", coordinator.url, site.url(port));
+    let node = site.serve("127.0.0.1", port, &line);
     wait_for(&node.url, "/availablez", 200, "available").await;
+    let record = format!("--cluster {} record builtin --on-cluster --until round", coordinator.url);
     let recorded = site.heddle(&record).await.expect(0);
     assert!(recorded.out.contains("round"), "no console output: {}", recorded.err);
 }
