@@ -14,6 +14,7 @@ pub mod boot_sector;
 pub mod delay;
 pub mod device;
 pub mod formats;
+pub mod gated_guest;
 pub mod gdb;
 pub mod google;
 pub mod http;

@@ -1,20 +1,38 @@
 //! Tests `--keep-last`, which keeps only the end of a recording.
 
 use heddle_proto::{Manifest, RecordingId, v1};
+use heddle_tests::gated_guest::GatedGuest;
 use heddle_tests::{Embedded, Processes, run, until};
-use std::process::Stdio;
+use serde_json::Value;
+use std::path::PathBuf;
 
 /// Returns the number of recordings.
 fn count(heddle: &Embedded) -> usize {
     heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json().as_array().unwrap().len()
 }
 
-// The built-in guests here are interpreted. With the JIT, they end before the next recording has been opened.
-#[test]
-fn only_the_tail_is_kept_and_replays() {
+/// Records the gated guest until `--keep-last` has dropped the first recording, and returns the JSON summary.
+async fn record_until_rotated(heddle: &Embedded, guest: &GatedGuest, name: &str, length: &str) -> Value {
+    let dir = tempfile::tempdir().unwrap();
+    let line = format!("record builtin --name {name} --keep-last {length} --snapshot-every 10M -o json");
+    let mut command = heddle.command();
+    command.args(line.split(' ')).arg("--outbox").arg(dir.path());
+    let recorder = guest.record(command);
+    // Each recording has its own outbox, which the recorder removes when it drops that recording.
+    let outbox: PathBuf = until("a recording to be opened", async || {
+        let mut paths = std::fs::read_dir(dir.path()).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+        paths.find(|path| path.extension().is_some_and(|extension| extension == "outbox"))
+    })
+    .await;
+    until("the recording to be dropped", async || (!outbox.exists()).then_some(())).await;
+    recorder.release().await.expect(0).json()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_tail_is_kept_and_replays() {
+    let Some(guest) = GatedGuest::new() else { return };
     let heddle = Embedded::default();
-    let record = "record builtin --interpret --name soak --keep-last 60M --snapshot-every 10M -o json";
-    let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
+    let output = record_until_rotated(&heddle, &guest, "soak", "60M").await;
     let (begin, end) = (output["begins_at"].as_u64().unwrap(), output["instructions"].as_u64().unwrap());
     assert!(end - begin >= 60_000_000 && begin >= 60_000_000, "{output}");
     assert_eq!(count(&heddle), 1);
@@ -41,16 +59,16 @@ fn only_the_tail_is_kept_and_replays() {
     assert_eq!(output["begins_at"], 0);
 }
 
-#[test]
-fn limit_can_be_given_in_bytes() {
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_can_be_given_in_bytes() {
+    let Some(guest) = GatedGuest::new() else { return };
     let heddle = Embedded::default();
-    for (size, is_trimmed) in [("100KB", true), ("1GB", false)] {
-        let record = format!(
-            "record builtin --interpret --name {size} --keep-last {size} --snapshot-every 10M -o json"
-        );
-        let output = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
-        assert_eq!(output["begins_at"] != 0, is_trimmed, "{output}");
-    }
+    let trimmed = record_until_rotated(&heddle, &guest, "100KB", "100KB").await;
+    assert_ne!(trimmed["begins_at"], 0, "{trimmed}");
+    // The interpreter is slow enough that a wrongly started rotation would finish before the guest ends.
+    let record = "record builtin --interpret --name 1GB --keep-last 1GB --snapshot-every 10M -o json";
+    let whole = heddle.heddle(&record.split(' ').collect::<Vec<_>>()).expect(0).json();
+    assert_eq!(whole["begins_at"], 0, "{whole}");
     heddle.heddle(&["replay", "100KB"]).expect(0);
     assert_eq!(count(&heddle), 2);
 }
@@ -78,12 +96,11 @@ fn tail_of_a_qemu_recording_replays() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_recorder_leaves_a_replayable_tail() {
+    let Some(guest) = GatedGuest::new() else { return };
     let p = Processes::start(1, 800).await;
-    let mut command: tokio::process::Command = p.command().into();
-    // With the JIT, the guest could end before the recorder is killed.
-    let options = "record builtin --name soak --keep-last 40M --snapshot-every 10M --interpret";
-    let mut recorder =
-        command.args(options.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    let mut command = p.command();
+    command.args("record builtin --name soak --keep-last 40M --snapshot-every 10M".split(' '));
+    let recorder = guest.record(command);
     let all = async || p.client.store.list().await.unwrap_or_default();
     let is_tail = |row: &v1::RecordingRow| Manifest::decode(&row.manifest).unwrap().is_tail;
     until("a tail recording to start", async || {
@@ -94,7 +111,7 @@ async fn killed_recorder_leaves_a_replayable_tail() {
             .then_some(())
     })
     .await;
-    recorder.kill().await.unwrap();
+    recorder.kill().await;
     let left = until("the remaining recordings to be sealed", async || {
         Some(all().await).filter(|all| all.iter().all(|row| row.state != "recording"))
     })
