@@ -5,34 +5,20 @@ mod keep;
 mod scheduling;
 
 use heddle_proto::{Manifest, v1};
+use heddle_tests::gated_guest::{GatedGuest, GatedRecorder};
 use heddle_tests::{Processes, until};
 use serde_json::Value;
-use std::process::Stdio;
-use tokio::process::{Child, Command};
 
 const NAME: &str = "guest";
 
-/// Starts a recorder. It uses the interpreter, so that the guest runs long enough to be interrupted.
-fn record(p: &Processes, more: &[&str]) -> Child {
-    let mut command: Command = p.command().into();
-    command
-        .args(["record", "builtin", "--name", NAME, "--snapshot-every", "20000000", "-o", "json"])
-        .arg("--interpret")
-        .args(more);
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap()
-}
+const RECORD: [&str; 8] = ["record", "builtin", "--name", NAME, "--snapshot-every", "20M", "-o", "json"];
 
-async fn finished(child: Child) -> Value {
-    let output = child.wait_with_output().await.unwrap();
-    let err = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{err}");
-    serde_json::from_slice(&output.stdout).unwrap()
+/// Starts recording a guest that runs until it is released. The outbox holds only one chunk, so the guest pauses as
+/// soon as the store is unavailable.
+fn record(p: &Processes, guest: &GatedGuest) -> GatedRecorder {
+    let mut command = p.command();
+    command.args(RECORD).args(["--outbox-bytes", "1K"]);
+    guest.record(command)
 }
 
 async fn replay_in_spans(p: &Processes, spans: &str) -> Value {
@@ -41,10 +27,9 @@ async fn replay_in_spans(p: &Processes, spans: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_survives_loss_of_leader_and_follower() {
+    let Some(guest) = GatedGuest::new() else { return };
     let mut p = Processes::start(2, 3000).await;
-    // A small outbox stops the guest from running far ahead of the store, so the guest cannot finish before
-    // the replicas are killed.
-    let recorder = record(&p, &["--outbox-bytes", "1K"]);
+    let recorder = record(&p, &guest);
     p.committed(NAME, 10_000_000).await;
     let leader = p.leader().await;
     let follower = if leader == "replica-1" { "replica-2" } else { "replica-1" };
@@ -54,7 +39,9 @@ async fn recording_survives_loss_of_leader_and_follower() {
     let acknowledged = p.committed(NAME, before.committed_icount + 1).await;
     assert_eq!(acknowledged.state, "recording", "the leader must be killed while the guest is still running");
     p.cluster.kill(&leader).await.unwrap();
-    let done = finished(recorder).await;
+    // Record enough further snapshots for a replay in six spans.
+    p.committed(NAME, acknowledged.committed_icount + 100_000_000).await;
+    let done = recorder.release().await.expect(0).json();
     p.cluster.start_component(&leader).unwrap();
     until("the old leader to be back", async || {
         let replicas = p.client.store.replicas().await;
@@ -76,11 +63,12 @@ async fn recording_survives_loss_of_leader_and_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn committed_prefix_replays_after_recorder_is_killed() {
+    let Some(guest) = GatedGuest::new() else { return };
     let p = Processes::start(2, 800).await;
-    let mut recorder = record(&p, &["--outbox-bytes", "1K"]);
+    let recorder = record(&p, &guest);
     let acknowledged = p.committed(NAME, 60_000_000).await;
     until("a snapshot", async || p.row(NAME).await.filter(|row| !row.snapshots.is_empty())).await;
-    recorder.kill().await.unwrap();
+    recorder.kill().await;
     let truncated =
         until("the recording to be truncated", async || p.row(NAME).await.filter(|row| row.state == "cut"))
             .await;
@@ -100,9 +88,9 @@ async fn committed_prefix_replays_after_recorder_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_pauses_while_the_store_is_unavailable() {
+    let Some(guest) = GatedGuest::new() else { return };
     let mut p = Processes::start(1, 60_000).await;
-    // The outbox holds only one chunk, so the guest must pause as soon as the store is unavailable.
-    let recorder = record(&p, &["--outbox-bytes", "1K"]);
+    let recorder = record(&p, &guest);
     p.committed(NAME, 20_000_000).await;
     for replica in 1..=3 {
         p.cluster.kill(&format!("replica-{replica}")).await.unwrap();
@@ -116,7 +104,7 @@ async fn guest_pauses_while_the_store_is_unavailable() {
     for replica in 1..=3 {
         p.cluster.start_component(&format!("replica-{replica}")).unwrap();
     }
-    let done = finished(recorder).await;
+    let done = recorder.release().await.expect(0).json();
     assert!(!outbox.exists(), "the outbox must be removed after the recording is committed and sealed");
     let replay = replay_in_spans(&p, "2").await;
     assert_eq!(replay["verdict"], "match");
@@ -152,7 +140,7 @@ async fn kill_node_and_coordinator(p: &mut Processes, request: &v1::SubmitReques
 #[tokio::test(flavor = "multi_thread")]
 async fn job_survives_loss_of_coordinator_and_node() {
     let mut p = Processes::interpreting(2, 800).await;
-    let done = finished(record(&p, &[])).await;
+    let done = p.heddle(&RECORD).await.expect(0).json();
     let row = p.row(NAME).await.unwrap();
     let id = Manifest::decode(&row.manifest).unwrap().id;
     let replay_request = |job: String| v1::SubmitRequest {

@@ -12,6 +12,7 @@ use heddle_link::tunnel::{Mode, Tunnel};
 use heddle_proto::v1::tunnel_client::TunnelClient;
 use heddle_proto::{Manifest, v1};
 use heddle_store::StoreClient;
+use heddle_tests::gated_guest::GatedGuest;
 use heddle_tests::gdb::Session;
 use heddle_tests::network::Network;
 use heddle_tests::{CommandOutput, count, program, run, until};
@@ -100,6 +101,7 @@ async fn open_tunnel(address: &str) -> Result<Streaming<v1::TunnelReply>, Status
 
 #[test]
 fn client_works_through_one_address() {
+    let Some(guest) = GatedGuest::new() else { return };
     let Some(network) = Network::new(2) else { return };
     network.partition(INSIDE, OUTSIDE);
     let dir = TempDir::new().unwrap();
@@ -128,7 +130,7 @@ fn client_works_through_one_address() {
             StoreClient::new(vec![FOUNDER.into()]).with_tunnel(Tunnel::new(PUBLISHED, Mode::Auto).unwrap());
         until("the cluster to start", async || store.list().await.ok()).await;
 
-        let _successor = recording_survives_failover(&site, &store, &mut coordinator).await;
+        let _successor = recording_survives_failover(&site, &store, &guest, &mut coordinator).await;
         label_scope_holds(&site, &store).await;
         modes_choose_the_path(&site).await;
         only_members_are_dialed(&site).await;
@@ -136,16 +138,24 @@ fn client_works_through_one_address() {
 }
 
 /// Records, replays and debugs. Returns the coordinator that has taken over.
-async fn recording_survives_failover(site: &Site<'_>, store: &StoreClient, coordinator: &mut Child) -> Child {
-    // The interpreter and the small outbox keep the guest from finishing while no coordinator runs.
-    let line = "record builtin --name guest --label team=a --interpret --outbox-bytes 1K -o json";
-    let recorder = tokio::spawn(finish(site.command(OUTSIDE, "scoped", line)));
+async fn recording_survives_failover(
+    site: &Site<'_>,
+    store: &StoreClient,
+    guest: &GatedGuest,
+    coordinator: &mut Child,
+) -> Child {
+    let line = "record builtin --name guest --label team=a -o json";
+    let mut recorder = guest.record(site.command(OUTSIDE, "scoped", line));
     let row = async || store.list().await.unwrap().pop();
     let before = until("committed events", async || row().await.filter(|row| row.committed_events > 0)).await;
     coordinator.kill().await.unwrap();
-    assert!(before.state == "recording" && !recorder.is_finished());
+    assert!(before.state == "recording" && recorder.exit_status().is_none());
     let successor = site.coordinator(1);
-    let recorded = recorder.await.unwrap().expect(0).json();
+    until("more instructions to be committed", async || {
+        row().await.filter(|row| row.committed_icount > before.committed_icount + 20_000_000)
+    })
+    .await;
+    let recorded = recorder.release().await.expect(0).json();
     let after = row().await.unwrap();
     assert_eq!(after.state, "sealed");
     assert_eq!(recorded["events"], after.committed_events);
