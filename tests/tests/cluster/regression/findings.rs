@@ -1,9 +1,12 @@
 //! The coordinator computes the findings of a batch, whether or not a client waits for it.
 
 use super::{countdown, lines, recorded};
+use heddle_node::blocks::BlockCache;
+use heddle_node::builtin::replay::{Span, replay};
+use heddle_node::control::Control;
 use heddle_proto::finding::{Finding, ReplayOptions};
-use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobKind, JobState};
+use heddle_proto::{RecordingId, v1};
 use heddle_tests::{Processes, until};
 use serde_json::{Value, json};
 
@@ -74,15 +77,48 @@ async fn hunts(processes: &Processes, batch: &str) -> Vec<v1::JobRow> {
         .collect()
 }
 
-/// Kills the only node while the batch is locating its divergences, so that the batch stays in that phase.
-async fn stall_hunts(processes: &mut Processes, batch: &str) {
-    until("the hunts to start", async || (hunts(processes, batch).await.len() == 3).then_some(())).await;
-    processes.cluster.kill("node-1").await.unwrap();
-    let hunts = hunts(processes, batch).await;
-    assert!(
-        hunts.iter().any(|job| job.state == JobState::Running),
-        "the hunts ended before the node was killed"
-    );
+/// Submits a batch that stays in the phase in which it locates its divergences. The test kills the only node and takes
+/// its place, but runs only the batch's replays, so no hunt can end.
+async fn submit_and_stall_hunts(processes: &mut Processes, batch: &str) {
+    let mut coordinator = processes.client.coordinator.clone();
+    let node = until("the node to register", async || {
+        coordinator.nodes(v1::NodesRequest {}).await.ok()?.into_inner().nodes.pop()
+    })
+    .await;
+    processes.cluster.kill(&node.name).await.unwrap();
+    submit(processes, batch, None).await;
+    let (node, builds) = (node.name, node.builds);
+    let heartbeat =
+        v1::HeartbeatRequest { node: node.clone(), builds: builds.clone(), slots: 1, ..Default::default() };
+    let request = v1::LeaseRequest { node: node.clone(), builds, ..Default::default() };
+    let started = until("the hunts to start", async || {
+        coordinator.heartbeat(heartbeat.clone()).await.unwrap();
+        let task = coordinator.lease(request.clone()).await.unwrap().into_inner().task;
+        if let Some(task) = task.filter(|task| !task.job.starts_with("hunt_")) {
+            let report = run_replay(processes, &node, task).await;
+            coordinator.report(report).await.unwrap();
+        }
+        Some(hunts(processes, batch).await).filter(|jobs| jobs.len() == 3)
+    })
+    .await;
+    assert!(started.iter().all(|job| job.state == JobState::Running), "{started:?}");
+}
+
+/// Runs a replay task in this process, and returns the report that `node` would send.
+async fn run_replay(processes: &Processes, node: &str, task: v1::Task) -> v1::ReportRequest {
+    let store = &processes.client.store;
+    let (id, blocks) = (RecordingId::from_slice(&task.recording).unwrap(), BlockCache::new(store.clone()));
+    let span = Span::fetch(store, &blocks, id, task.span.unwrap()).await.unwrap();
+    let replayed = replay(span, task.against.parse().unwrap(), Control::default()).await.unwrap();
+    v1::ReportRequest {
+        node: node.into(),
+        job: task.job,
+        index: task.index,
+        attempt: task.attempt,
+        epoch: task.epoch,
+        verdict: serde_json::to_vec(&replayed.result).unwrap().into(),
+        ..Default::default()
+    }
 }
 
 /// Reads the findings directly from the store.
@@ -160,8 +196,7 @@ async fn findings_do_not_depend_on_the_first_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hunting_survives_a_coordinator_restart() {
     let mut processes = start().await;
-    submit(&processes, "b", None).await;
-    stall_hunts(&mut processes, "b").await;
+    submit_and_stall_hunts(&mut processes, "b").await;
     processes.heddle(&["accept", "batch", "b"]).await.expect(4);
     let early = processes.heddle(&["wait", "b", "--hunts", "0"]).await.expect(3);
     assert!(early.err.contains("preliminary"), "{}", early.err);
@@ -180,8 +215,7 @@ async fn hunting_survives_a_coordinator_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelling_a_batch_stops_its_hunts_and_keeps_its_findings() {
     let mut processes = start().await;
-    submit(&processes, "b", None).await;
-    stall_hunts(&mut processes, "b").await;
+    submit_and_stall_hunts(&mut processes, "b").await;
     processes.heddle(&["cancel", "b"]).await.expect(0);
     ended(&processes, "b").await;
     assert!(hunts(&processes, "b").await.iter().all(|job| job.state != JobState::Running));
