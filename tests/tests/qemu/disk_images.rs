@@ -5,7 +5,7 @@ use heddle_node::builtin::record::{RecordRequest, record};
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::disk_image::DiskImage;
 use heddle_proto::manifest::{Positions, Sleep};
-use heddle_proto::{Body, Event};
+use heddle_proto::{AsyncEvent, Body, Event};
 use heddle_replay_engine::io::{self, RecordSink};
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::{BaseImage, MachineVersion, ReadImage};
@@ -152,10 +152,23 @@ async fn unchanged_image_is_read_only_if_the_store_lacks_it() {
 async fn builtin_guest_sees_the_stored_image_after_its_file_is_overwritten() {
     let (p, workspace) = (Processes::start(1, 3000).await, Workspace::for_builtin());
     let request = request(workspace.0.path());
-    let console =
-        Console { input: mpsc::channel(1).1, output: Box::new(|_| {}), stop: mpsc::unbounded_channel().1 };
+    // The guest prints "round" after it has read its disk.
+    let ((stop_sender, stop), mut printed) = (mpsc::unbounded_channel(), String::new());
+    let output = move |bytes: &[u8]| {
+        printed.push_str(&String::from_utf8_lossy(bytes));
+        if printed.contains("round") {
+            // The send fails only if the recording has already ended.
+            let _ = stop_sender.send(0);
+        }
+    };
+    let console = Console { input: mpsc::channel(1).1, output: Box::new(output), stop };
     let mut overwrite = |_| workspace.disk().write_all_at(&vec![7; 1 << 20], 0).unwrap();
-    record(&p.client.store, None, request, console, Watermarks::default(), &mut overwrite).await.unwrap();
+    let recorded =
+        record(&p.client.store, None, request, console, Watermarks::default(), &mut overwrite).await.unwrap();
+    let chunks = p.client.store.read(recorded.id, 0, 0).await.unwrap();
+    let mut events = chunks.iter().flat_map(|chunk| chunk.events().unwrap());
+    let has_read_disk = events.any(|event| matches!(event.body, Body::Async(AsyncEvent::Block { .. })));
+    assert!(has_read_disk, "the guest must have read its disk");
     p.heddle(&["replay", "overwritten"]).await.expect(0);
 }
 
@@ -181,7 +194,7 @@ fn request(dir: &Path) -> RecordRequest {
         positions: POSITIONS,
         is_preallocated: false,
         keep_last: None,
-        controls: RecordControls { max_instructions: Some(12_000_000), ..RecordControls::default() },
+        controls: RecordControls::default(),
         outbox_dir: dir.into(),
         outbox_bytes: 1 << 20,
     }
