@@ -122,7 +122,8 @@ fn batch_commands_keep_their_keys() {
         ("record-repeat", 3, &format!("record builtin --name here {repeat}")),
         ("record-on-cluster", 0, "record builtin --name one --on-cluster --until order"),
         ("record-on-cluster-repeat", 3, &format!("record builtin --name many --on-cluster {repeat}")),
-        ("rerun", 0, "rerun local"),
+        // The guest spins while it waits for its disk, which can exhaust the default limit on a busy host.
+        ("rerun", 0, "rerun local --max-instructions 1000G"),
     ] {
         keys.add(name, code, line);
     }
