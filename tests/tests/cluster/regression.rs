@@ -302,6 +302,14 @@ async fn hunts_locate_faults_in_little_more_than_one_pass() {
     processes.cluster.stop().await;
 }
 
+/// Returns whether a process is running a guest on the built-in machine.
+fn has_vcpu_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let mut names =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
+    names.any(|name| name.trim_end() == "vcpu")
+}
+
 /// A node that is asked to stop reports the progress of its replay, and another node resumes from there.
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_resumes_on_another_node() {
@@ -336,7 +344,9 @@ async fn replay_resumes_on_another_node() {
             nodes.as_array().unwrap().iter().any(|node| node["busy"] == 1).then_some(())
         })
         .await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        // A replay that has started runs at least to its next check event before it is handed off.
+        let pid = first.child.id();
+        until("the replay to start", async || has_vcpu_thread(pid).then_some(())).await;
         first.stop().await;
         node("second")
     });
