@@ -114,7 +114,7 @@ fn large_builtin_disk_is_replayed_in_spans_and_hunted() {
     let run = |line: &str| workspace.run(heddle.command(), line);
     // The guest spins until the host completes its first read, so no icount is sure to follow its first write. It
     // prints "round" after that write.
-    let record = format!("{BUILTIN} 1000G --until round --name large --snapshot-every 4M -o json");
+    let record = format!("{BUILTIN} 1000G --until round --name large --snapshot-every 10M -o json");
     let recorded = run(&record).expect(0).json();
     let replayed = run("replay large --spans 2 -o json").expect(0).json();
     assert_eq!(replayed["digest"], recorded["digest"]);
