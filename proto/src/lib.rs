@@ -15,6 +15,7 @@ pub mod manifest;
 pub mod pack;
 pub mod policy;
 pub mod qemu;
+pub mod query;
 pub mod report;
 pub mod run;
 pub mod selector;

@@ -168,6 +168,8 @@ pub fn needed(path: &str) -> &'static [Role] {
         ("LogStore", "ListPacks" | "ReadPacks" | "SetArchived" | "Shelve" | "ArchiveObjects") => {
             &[Role::Operator]
         }
+        // A reader may search consoles. The handler requires the role `replayer` for every other question.
+        ("Queries", "Query") => &[Role::Reader],
         ("Policies", "ListPolicies") | ("Tunnel", "OpenTunnel") => &[Role::Reader],
         ("Policies", "SetPolicy" | "PlanPolicy" | "ChangePolicy") => &[Role::Operator],
         ("LogStore", "Scrub") => &[Role::Operator],

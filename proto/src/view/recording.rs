@@ -141,7 +141,9 @@ impl RecordingView {
             labels: manifest
                 .labels
                 .iter()
-                .filter(|(key, _)| *key != RunOptions::LABEL)
+                .filter(|(key, _)| {
+                    ![RunOptions::LABEL, crate::query::SymbolFile::LABEL].contains(&key.as_str())
+                })
                 .map(|(key, value)| (key.clone(), value.clone()))
                 .collect(),
             created_unix_ms: manifest.created_unix_ms,

@@ -1,0 +1,108 @@
+//! A range of guest memory, as a user names it: `SYMBOL[+OFFSET][:LEN]` or `ADDR[:LEN]`.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+
+/// A range of guest memory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryRef {
+    /// The address or variable from which `offset` counts.
+    pub base: MemoryBase,
+    /// The distance of the first byte from `base`.
+    pub offset: u64,
+    /// The length. The default is the rest of the variable.
+    pub bytes: Option<u64>,
+}
+
+/// The start of a [`MemoryRef`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemoryBase {
+    /// An address.
+    Address(u64),
+    /// The name of a variable.
+    Symbol(String),
+}
+
+/// The error for text that names no range of memory.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidMemory {
+    /// The text has neither form.
+    #[error("expected a variable or an address, as in counter, table+16:8 or 0x80000000:256")]
+    Syntax,
+    /// The length is zero.
+    #[error("LEN must be at least 1 byte")]
+    Empty,
+}
+
+/// Parses a decimal number, or a hexadecimal number that starts with `0x`.
+pub fn parse_number(text: &str) -> Option<u64> {
+    match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
+        Some(digits) => u64::from_str_radix(digits, 16).ok(),
+        None => text.parse().ok(),
+    }
+}
+
+/// Splits a number off the end of `text`, if `separator` precedes it.
+fn split_number(text: &str, separator: char) -> (&str, Option<u64>) {
+    let split =
+        text.rsplit_once(separator).and_then(|(rest, number)| Some((rest, Some(parse_number(number)?))));
+    split.unwrap_or((text, None))
+}
+
+impl FromStr for MemoryRef {
+    type Err = InvalidMemory;
+
+    fn from_str(text: &str) -> Result<MemoryRef, InvalidMemory> {
+        let (text, bytes) = split_number(text, ':');
+        let (text, offset) = split_number(text, '+');
+        let is_name =
+            text.starts_with(|c: char| !c.is_ascii_digit()) && !text.replace("::", "").contains(':');
+        let base = match parse_number(text) {
+            Some(address) => MemoryBase::Address(address),
+            None if is_name => MemoryBase::Symbol(text.into()),
+            None => return Err(InvalidMemory::Syntax),
+        };
+        if bytes == Some(0) {
+            return Err(InvalidMemory::Empty);
+        }
+        Ok(MemoryRef { base, offset: offset.unwrap_or(0), bytes })
+    }
+}
+
+impl fmt::Display for MemoryRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.base {
+            MemoryBase::Address(address) => write!(f, "{address:#x}")?,
+            MemoryBase::Symbol(name) => f.write_str(name)?,
+        }
+        if self.offset > 0 {
+            write!(f, "+{}", self.offset)?;
+        }
+        self.bytes.map_or(Ok(()), |bytes| write!(f, ":{bytes}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_addresses_and_qualified_names() {
+        let symbol = |name: &str| MemoryBase::Symbol(name.into());
+        for (text, base, offset, bytes) in [
+            ("0x80000000:256", MemoryBase::Address(0x8000_0000), 0, Some(256)),
+            ("4096", MemoryBase::Address(4096), 0, None),
+            ("table+0x10:8", symbol("table"), 16, Some(8)),
+            ("app::state::COUNT", symbol("app::state::COUNT"), 0, None),
+            ("count.0:4", symbol("count.0"), 0, Some(4)),
+        ] {
+            assert_eq!(text.parse(), Ok(MemoryRef { base, offset, bytes }), "{text}");
+        }
+        for text in ["", ":4", "0xzz", "counter:", "counter:four", "8000abcd"] {
+            assert_eq!(text.parse::<MemoryRef>(), Err(InvalidMemory::Syntax), "{text}");
+        }
+        assert_eq!("counter:0".parse::<MemoryRef>(), Err(InvalidMemory::Empty));
+    }
+}
