@@ -1,0 +1,268 @@
+//! Reads the symbols, source lines and unwind tables of an ELF file.
+
+use crate::symbol::{Symbol, SymbolKind, estimate_sizes};
+use elf::endian::AnyEndian;
+use elf::section::SectionHeader;
+use elf::{ElfBytes, abi};
+use gimli::{BaseAddresses, EndianArcSlice, RunTimeEndian};
+use parking_lot::Mutex;
+use std::io::Read;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The maximum size of a file, and separately of its debug information after decompression.
+pub const FILE_BYTES_MAX: u64 = 2 << 30;
+const SYMBOLS_MAX: usize = 4_000_000;
+/// The maximum total length of the names of a file's symbols.
+const NAMES_BYTES_MAX: usize = 512 << 20;
+
+/// The maximum size of the line tables. A lookup can expand each of their bytes to a row of 24 bytes.
+const LINE_TABLE_BYTES_MAX: usize = 128 << 20;
+/// The maximum nesting of the entries of the debug information, which addr2line parses recursively.
+const ENTRY_DEPTH_MAX: isize = 256;
+
+pub(crate) type Section = EndianArcSlice<RunTimeEndian>;
+
+/// The reason why a file provides no symbols.
+#[derive(Debug, thiserror::Error)]
+pub enum ElfError {
+    /// The file has another format.
+    #[error("it is not an ELF file")]
+    NotElf,
+    /// The file is an object file or a Linux module, whose addresses are not final.
+    #[error("it is an object file or a kernel module, not a linked program")]
+    NotLinked,
+    /// The file is stripped.
+    #[error("it has no symbols; use the file from before `strip`")]
+    Stripped,
+    /// The file exceeds the limit that the field describes.
+    #[error("it is too large: the limit is {0}")]
+    TooLarge(&'static str),
+    /// The file is truncated or damaged.
+    #[error("it is truncated or corrupt: {0}")]
+    Corrupt(String),
+}
+
+fn corrupt(error: impl std::fmt::Display) -> ElfError {
+    ElfError::Corrupt(error.to_string())
+}
+
+/// A parsed ELF file.
+pub struct ElfFile {
+    /// The symbols, at their addresses in the file.
+    pub(crate) symbols: Vec<Symbol>,
+    /// The distance from an address in the file to its address in the guest.
+    pub(crate) bias: u64,
+    /// The ranges of the file's code.
+    pub(crate) code: Vec<Range<u64>>,
+    pub(crate) debug_info: Mutex<addr2line::Context<Section>>,
+    pub(crate) eh_frame: gimli::EhFrame<Section>,
+    pub(crate) debug_frame: gimli::DebugFrame<Section>,
+    pub(crate) bases: BaseAddresses,
+}
+
+impl ElfFile {
+    /// Parses a file. `address` is the address at which its first segment runs, if the guest has moved it.
+    pub fn parse(bytes: &[u8], address: Option<u64>) -> Result<ElfFile, ElfError> {
+        if !bytes.starts_with(&abi::ELFMAGIC) {
+            return Err(ElfError::NotElf);
+        }
+        if bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(ElfError::TooLarge("2 GiB"));
+        }
+        let file = ElfBytes::<AnyEndian>::minimal_parse(bytes).map_err(corrupt)?;
+        if file.ehdr.e_type == abi::ET_REL {
+            return Err(ElfError::NotLinked);
+        }
+        let headers: Vec<SectionHeader> = file.section_headers().into_iter().flatten().collect();
+        let symbols = read_symbols(&file, &headers)?;
+        let segments = file.segments().into_iter().flatten().filter(|segment| segment.p_type == abi::PT_LOAD);
+        let linked_at = segments.map(|segment| segment.p_vaddr).min().unwrap_or(0);
+
+        let mut sections = Sections { file: &file, bytes_left: FILE_BYTES_MAX };
+        let dwarf = gimli::Dwarf::load(|id| match id {
+            // These are large, and describe only variables.
+            gimli::SectionId::DebugLoc | gimli::SectionId::DebugLocLists => sections.read(""),
+            id => sections.read(id.name()),
+        })?;
+        check_limits(&dwarf)?;
+        let mut eh_frame = gimli::EhFrame::from(sections.read(".eh_frame")?);
+        let mut debug_frame = gimli::DebugFrame::from(sections.read(".debug_frame")?);
+        let address_size = if file.ehdr.class == elf::file::Class::ELF64 { 8 } else { 4 };
+        eh_frame.set_address_size(address_size);
+        debug_frame.set_address_size(address_size);
+        if file.ehdr.e_machine == abi::EM_AARCH64 {
+            eh_frame.set_vendor(gimli::Vendor::AArch64);
+            debug_frame.set_vendor(gimli::Vendor::AArch64);
+        }
+        let start =
+            |name| file.section_header_by_name(name).ok().flatten().map_or(0, |header| header.sh_addr);
+        let code = headers.iter().filter(|header| is_code(header));
+        Ok(ElfFile {
+            symbols,
+            bias: address.map_or(0, |address| address.wrapping_sub(linked_at)),
+            code: code.map(|header| header.sh_addr..header.sh_addr.saturating_add(header.sh_size)).collect(),
+            debug_info: Mutex::new(addr2line::Context::from_dwarf(dwarf).map_err(corrupt)?),
+            eh_frame,
+            debug_frame,
+            bases: BaseAddresses::default().set_eh_frame(start(".eh_frame")).set_text(start(".text")),
+        })
+    }
+
+    /// Returns whether the file is a Linux kernel.
+    pub fn is_linux(&self) -> bool {
+        self.address_of("linux_banner").is_some()
+    }
+
+    /// Returns the distance from an address in the file to its address in the guest.
+    pub fn bias(&self) -> u64 {
+        self.bias
+    }
+
+    /// Returns the address in the file of the symbol with exactly this name.
+    pub(crate) fn address_of(&self, name: &str) -> Option<u64> {
+        self.symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address)
+    }
+
+    /// Converts a guest address to an address in the file, if the file has code there.
+    pub(crate) fn code_address(&self, pc: u64) -> Option<u64> {
+        Some(pc.wrapping_sub(self.bias)).filter(|address| self.code.iter().any(|code| code.contains(address)))
+    }
+}
+
+/// Refuses debug information that would exhaust the stack or the memory during a lookup.
+fn check_limits(dwarf: &gimli::Dwarf<Section>) -> Result<(), ElfError> {
+    if gimli::Section::reader(&dwarf.debug_line).len() > LINE_TABLE_BYTES_MAX {
+        return Err(ElfError::TooLarge("128 MiB of line tables"));
+    }
+    let is_too_deep = |header: &gimli::UnitHeader<Section>| -> gimli::Result<bool> {
+        let abbreviations = dwarf.abbreviations(header)?;
+        let mut entries = header.entries_raw(&abbreviations, None)?;
+        while !entries.is_empty() && entries.next_depth() <= ENTRY_DEPTH_MAX {
+            if let Some(abbreviation) = entries.read_abbreviation()? {
+                entries.skip_attributes(abbreviation.attributes())?;
+            }
+        }
+        Ok(entries.next_depth() > ENTRY_DEPTH_MAX)
+    };
+    let mut headers = dwarf.units();
+    while let Some(header) = headers.next().map_err(corrupt)? {
+        // A lookup stops at the same error in a unit, and the other units remain useful.
+        if is_too_deep(&header).unwrap_or(false) {
+            return Err(ElfError::TooLarge("256 levels of nested debug information"));
+        }
+    }
+    Ok(())
+}
+
+fn is_code(header: &SectionHeader) -> bool {
+    header.sh_flags & u64::from(abi::SHF_EXECINSTR) != 0
+}
+
+fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result<Vec<Symbol>, ElfError> {
+    let (table, names) = file.symbol_table().map_err(corrupt)?.ok_or(ElfError::Stripped)?;
+    if table.len() > SYMBOLS_MAX {
+        return Err(ElfError::TooLarge("4 million symbols"));
+    }
+    let (mut symbols, mut names_bytes) = (vec![], 0);
+    for entry in table.iter() {
+        let header = headers.get(usize::from(entry.st_shndx));
+        let Some(header) = header.filter(|header| header.sh_flags & u64::from(abi::SHF_ALLOC) != 0) else {
+            continue;
+        };
+        let kind = match entry.st_symtype() {
+            abi::STT_FUNC => SymbolKind::Function,
+            abi::STT_NOTYPE if is_code(header) => SymbolKind::Function,
+            abi::STT_OBJECT | abi::STT_NOTYPE => SymbolKind::Variable,
+            _ => continue,
+        };
+        let name = names.get_raw(entry.st_name as usize).map_err(corrupt)?;
+        names_bytes += name.len();
+        if names_bytes > NAMES_BYTES_MAX {
+            return Err(ElfError::TooLarge("512 MiB of symbol names"));
+        }
+        // Skip mapping symbols such as `$x`, and local labels.
+        if matches!(name.first(), None | Some(b'$' | b'.')) {
+            continue;
+        }
+        // The lowest bit of an Arm function's address selects the Thumb instruction set.
+        let is_thumb = file.ehdr.e_machine == abi::EM_ARM && kind == SymbolKind::Function;
+        let address = entry.st_value & !u64::from(is_thumb);
+        let rest_of_section = header.sh_addr.saturating_add(header.sh_size).saturating_sub(address);
+        symbols.push(Symbol {
+            address,
+            bytes: if entry.st_size > 0 { entry.st_size } else { rest_of_section.min(header.sh_size) },
+            is_size_estimated: entry.st_size == 0,
+            kind,
+            raw_name: String::from_utf8_lossy(name).into(),
+            module: None,
+        });
+    }
+    // Global symbols follow the local ones, and have the better names if several share an address.
+    symbols.reverse();
+    estimate_sizes(&mut symbols);
+    if symbols.is_empty() { Err(ElfError::Stripped) } else { Ok(symbols) }
+}
+
+/// Copies and decompresses the sections of a file, up to a total size.
+struct Sections<'a> {
+    file: &'a ElfBytes<'a, AnyEndian>,
+    bytes_left: u64,
+}
+
+impl Sections<'_> {
+    /// Returns the contents of a section, which are empty if the file has no such section.
+    fn read(&mut self, name: &str) -> Result<Section, ElfError> {
+        let header = self.file.section_header_by_name(name).map_err(corrupt)?.filter(|_| !name.is_empty());
+        let data = header.map(|header| self.file.section_data(&header)).transpose().map_err(corrupt)?;
+        let (stored, compression) = data.unwrap_or((&[], None));
+        let bytes = compression.as_ref().map_or(stored.len() as u64, |compression| compression.ch_size);
+        self.bytes_left =
+            self.bytes_left.checked_sub(bytes).ok_or(ElfError::TooLarge("2 GiB of debug information"))?;
+        let contents: Arc<[u8]> = match compression.map(|compression| compression.ch_type) {
+            None => stored.into(),
+            Some(kind) => {
+                let decoder: Box<dyn Read> = match kind {
+                    abi::ELFCOMPRESS_ZLIB => Box::new(flate2::read::ZlibDecoder::new(stored)),
+                    abi::ELFCOMPRESS_ZSTD => Box::new(zstd::Decoder::new(stored).map_err(corrupt)?),
+                    _ => return Err(corrupt(format!("{name} has the unknown compression type {kind}"))),
+                };
+                let mut contents = vec![];
+                decoder
+                    .take(bytes)
+                    .read_to_end(&mut contents)
+                    .map_err(|error| corrupt(format!("{name}: {error}")))?;
+                contents.into()
+            }
+        };
+        let is_little = self.file.ehdr.endianness == AnyEndian::Little;
+        Ok(Section::new(contents, if is_little { RunTimeEndian::Little } else { RunTimeEndian::Big }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns debug information with one unit, whose entries are nested `depth` levels deep.
+    fn nested(depth: usize) -> gimli::Dwarf<Section> {
+        let mut unit = vec![4, 0, 0, 0, 0, 0, 8];
+        unit.extend([vec![1; depth], vec![0; depth]].concat());
+        let load = |id| {
+            let bytes = match id {
+                // Code 1 is an inlined function with children and without attributes.
+                gimli::SectionId::DebugAbbrev => vec![1, 0x1d, 1, 0, 0, 0],
+                gimli::SectionId::DebugInfo => [&(unit.len() as u32).to_le_bytes()[..], &unit].concat(),
+                _ => vec![],
+            };
+            Ok::<_, ElfError>(Section::new(bytes.into(), RunTimeEndian::Little))
+        };
+        gimli::Dwarf::load(load).unwrap()
+    }
+
+    #[test]
+    fn refuses_deeply_nested_debug_information() {
+        assert!(check_limits(&nested(256)).is_ok());
+        assert!(matches!(check_limits(&nested(257)), Err(ElfError::TooLarge(_))));
+    }
+}

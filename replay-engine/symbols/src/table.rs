@@ -1,0 +1,289 @@
+//! Combines the symbols of all of a guest's programs, and looks up names, addresses and source lines.
+
+use crate::elf_file::ElfFile;
+use crate::kallsyms::Kallsyms;
+use crate::symbol::{Symbol, SymbolKind, demangle};
+use heddle_proto::query::Frame;
+use std::ops::Range;
+
+/// The maximum number of inlined frames at one address.
+const INLINED_MAX: usize = 64;
+/// The maximum number of similar names that an error suggests.
+const SUGGESTIONS_MAX: usize = 5;
+
+/// The symbols of a guest.
+#[derive(Default)]
+pub struct Symbols {
+    /// The ELF files. If several have code at one address, the first applies.
+    files: Vec<Option<ElfFile>>,
+    /// All symbols at their addresses in the guest, in the order of `files`, followed by those of a running Linux.
+    all: Vec<Symbol>,
+    /// The ranges of the functions, which are ascending and do not overlap, and the index of each function in `all`.
+    functions: Vec<(Range<u64>, usize)>,
+    /// The index in `all` of the first symbol of a running Linux.
+    first_of_kernel: usize,
+}
+
+/// The reason why a name does not identify a symbol.
+#[derive(Debug, thiserror::Error)]
+pub enum LookupError {
+    /// The guest has no symbols at all.
+    #[error(
+        "cannot find {0}, because the recording has no symbols; pass the guest's ELF file with --symbols"
+    )]
+    NoSymbols(String),
+    /// No symbol has the name. The second field is a hint.
+    #[error("the guest has no {0}{1}")]
+    Unknown(String, String),
+    /// Several variables have the name. The second field lists them.
+    #[error("several variables are named {0}; choose one by its address: {1}")]
+    Ambiguous(String, String),
+}
+
+/// The instructions of one statement.
+pub struct Statement<'a> {
+    /// The guest addresses of the instructions.
+    pub addresses: Range<u64>,
+    /// The path of the source file.
+    pub file: &'a str,
+    /// The line in the source file.
+    pub line: u32,
+}
+
+impl Symbols {
+    /// Combines ELF files with the symbols of a running Linux, and moves a Linux among the files to its randomized
+    /// address. Leaves out such a file if it is another build than the running kernel; see [`Symbols::file`].
+    pub fn new(files: Vec<ElfFile>, kernel: Option<Kallsyms>) -> Symbols {
+        let kernel = kernel.map(|kernel| kernel.symbols).unwrap_or_default();
+        let files: Vec<Option<ElfFile>> =
+            files.into_iter().map(|file| align_with_kernel(file, &kernel)).collect();
+        let mut all: Vec<Symbol> = vec![];
+        for file in files.iter().flatten() {
+            let moved = |symbol: &Symbol| Symbol {
+                address: symbol.address.wrapping_add(file.bias),
+                ..symbol.clone()
+            };
+            all.extend(file.symbols.iter().map(moved));
+        }
+        let first_of_kernel = all.len();
+        all.extend(kernel);
+        Symbols { functions: function_ranges(&all), files, all, first_of_kernel }
+    }
+
+    /// Returns an ELF file for gdb with those symbols of a running Linux that no other file has, if there are any.
+    /// `qemu_target` is the architecture as QEMU names it.
+    pub fn kernel_elf(&self, qemu_target: &str) -> Option<Vec<u8>> {
+        let has_vmlinux = self.files.iter().flatten().any(ElfFile::is_linux);
+        let symbols =
+            self.all[self.first_of_kernel..].iter().filter(|symbol| !has_vmlinux || symbol.module.is_some());
+        crate::kernel_elf::write(&symbols.collect::<Vec<_>>(), qemu_target)
+    }
+
+    /// Returns whether there are no symbols.
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Returns a file by its position in the call of [`Symbols::new`], unless it was left out.
+    pub fn file(&self, index: usize) -> Option<&ElfFile> {
+        self.files.get(index)?.as_ref()
+    }
+
+    /// Returns the ranges of all functions in ascending order.
+    pub fn function_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.functions.iter().map(|(range, _)| range.clone())
+    }
+
+    /// Returns the function that contains `pc`.
+    pub fn function_at(&self, pc: u64) -> Option<&Symbol> {
+        let (range, index) =
+            self.functions.get(self.functions.partition_point(|(range, _)| range.end <= pc))?;
+        range.contains(&pc).then(|| &self.all[*index])
+    }
+
+    /// Returns the start addresses of the functions that `name` refers to. Static functions, overloads and generic
+    /// functions may have several.
+    pub fn find_functions(&self, name: &str) -> Result<Vec<u64>, LookupError> {
+        let found = self.find(name, |symbol| symbol.kind == SymbolKind::Function, "function")?;
+        let starts = found.iter().map(|symbol| symbol.address);
+        let starts: Vec<u64> =
+            starts.filter(|at| self.function_at(*at).is_some_and(|f| f.address == *at)).collect();
+        match (starts.is_empty(), self.function_at(found[0].address)) {
+            (true, Some(outer)) => Err(LookupError::Unknown(
+                format!("function {name}"),
+                format!("; it is a label in {}", outer.name()),
+            )),
+            _ => Ok(starts),
+        }
+    }
+
+    /// Returns the variable, or else the function, that `name` refers to.
+    pub fn find_variable(&self, name: &str) -> Result<&Symbol, LookupError> {
+        let variables = self.find(name, |symbol| symbol.kind == SymbolKind::Variable, "variable");
+        match &variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?[..] {
+            [symbol] => Ok(symbol),
+            several => {
+                let describe =
+                    |symbol: &&Symbol| format!("{:#x}:{} ({})", symbol.address, symbol.bytes, symbol.name());
+                let listed: Vec<String> = several.iter().take(2 * SUGGESTIONS_MAX).map(describe).collect();
+                Err(LookupError::Ambiguous(name.into(), listed.join(", ")))
+            }
+        }
+    }
+
+    /// Returns the symbols with this name or, if there are none, with a longer form of it. The result is not empty.
+    fn find(
+        &self,
+        name: &str,
+        is_wanted: fn(&Symbol) -> bool,
+        noun: &str,
+    ) -> Result<Vec<&Symbol>, LookupError> {
+        if self.is_empty() {
+            return Err(LookupError::NoSymbols(name.into()));
+        }
+        // Every mangling keeps identifiers as they are, so most symbols need not be demangled.
+        let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+        let identifier =
+            name.split('(').next().and_then(|path| path.rsplit(is_separator).next()).unwrap_or(name);
+        let similar =
+            || self.all.iter().filter(|symbol| is_wanted(symbol) && symbol.raw_name.contains(identifier));
+        let mut found: Vec<&Symbol> = similar().filter(|symbol| &*symbol.raw_name == name).collect();
+        if found.is_empty() {
+            found = similar().filter(|symbol| symbol.resembles(name)).collect();
+        }
+        found.sort_by_key(|symbol| symbol.address);
+        found.dedup_by_key(|symbol| symbol.address);
+        if !found.is_empty() {
+            return Ok(found);
+        }
+        // A short identifier occurs in too many unrelated names.
+        let containing = similar().filter(|_| identifier.len() > 2).take(100);
+        let mut names: Vec<String> = containing.map(|symbol| symbol.name().into_owned()).collect();
+        if names.is_empty() {
+            let is_typo = |other: &str| {
+                let other =
+                    if name.contains("::") { other } else { other.rsplit("::").next().unwrap_or(other) };
+                other.len().abs_diff(name.len()) <= 2
+                    && strsim::osa_distance(other, name) <= (name.len() / 4).min(2)
+            };
+            let all = self.all.iter().filter(|symbol| is_wanted(symbol)).map(Symbol::name);
+            names.extend(
+                all.filter(|other| is_typo(other.split('(').next().unwrap_or_default()))
+                    .take(100)
+                    .map(Into::into),
+            );
+        }
+        names.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
+        names.dedup();
+        names.truncate(SUGGESTIONS_MAX);
+        let hint = match (names.is_empty(), noun) {
+            (false, _) => format!("; similar names: {}", names.join(", ")),
+            (true, "function") if name.starts_with("0x") || name.contains("+0x") => {
+                "; give a function's name, without an address or an offset".into()
+            }
+            (true, _) if name.len() >= 8 && name.chars().all(|c| c.is_ascii_hexdigit()) => {
+                "; a hexadecimal address starts with 0x".into()
+            }
+            (true, "function") if name.replace("::", "").contains(':') => {
+                "; Heddle takes a function here, not a source line".into()
+            }
+            (true, "function") => "; a function that is always inlined has no symbol".into(),
+            (true, _) => {
+                "; only global and static variables have symbols, and NAME+OFFSET:LEN selects a field".into()
+            }
+        };
+        Err(LookupError::Unknown(format!("{noun} {name}"), hint))
+    }
+
+    /// Returns the file that has code at `pc`, and the address in that file.
+    pub(crate) fn file_at(&self, pc: u64) -> Option<(&ElfFile, u64)> {
+        self.files.iter().flatten().find_map(|file| Some((file, file.code_address(pc)?)))
+    }
+
+    /// Returns the innermost function and the source line at `pc`.
+    pub fn frame(&self, pc: u64) -> Frame {
+        self.frames(pc).swap_remove(0)
+    }
+
+    /// Returns the functions that were inlined at `pc`, innermost first, followed by the function that contains them.
+    pub fn frames(&self, pc: u64) -> Vec<Frame> {
+        let mut frames = vec![];
+        if let Some((file, address)) = self.file_at(pc)
+            && let Ok(mut found) = file.debug_info.lock().find_frames(address).skip_all_loads()
+        {
+            while let Some(frame) = found.next().ok().flatten().filter(|_| frames.len() < INLINED_MAX) {
+                let name = frame.function.as_ref().and_then(|function| function.raw_name().ok());
+                frames.push(Frame {
+                    function: name.map(|name| demangle(&name).into_owned()),
+                    file: frame.location.as_ref().and_then(|location| location.file).map(String::from),
+                    line: frame.location.as_ref().and_then(|location| location.line),
+                    inlined: true,
+                    ..Frame::unknown(pc)
+                });
+            }
+        }
+        let mut outermost = Frame { inlined: false, ..frames.pop().unwrap_or(Frame::unknown(pc)) };
+        if let Some(symbol) = self.function_at(pc) {
+            outermost.function = Some(symbol.name().into_owned());
+            outermost.module = symbol.module.as_deref().map(String::from);
+        }
+        frames.push(outermost);
+        frames
+    }
+
+    /// Calls `visit` for each statement that overlaps `addresses`, which must lie in one file.
+    pub fn visit_statements(&self, addresses: Range<u64>, mut visit: impl FnMut(Statement)) {
+        let Some((file, start)) = self.file_at(addresses.start) else { return };
+        let debug_info = file.debug_info.lock();
+        let end = start.saturating_add(addresses.end.saturating_sub(addresses.start));
+        for (address, bytes, location) in debug_info.find_location_range(start, end).into_iter().flatten() {
+            if let (Some(path), Some(line @ 1..)) = (location.file, location.line) {
+                let address = address.wrapping_add(file.bias);
+                visit(Statement { addresses: address..address.saturating_add(bytes), file: path, line });
+            }
+        }
+    }
+
+    /// Returns the address of a symbol with exactly this name.
+    pub(crate) fn address_of(&self, name: &str) -> Option<u64> {
+        self.all.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address)
+    }
+}
+
+/// Moves a Linux kernel to the address at which it runs. Returns `None` if it is not the running kernel.
+fn align_with_kernel(mut file: ElfFile, kernel: &[Symbol]) -> Option<ElfFile> {
+    let distance = |name: &str| {
+        let running = kernel.iter().find(|symbol| &*symbol.raw_name == name)?;
+        Some(running.address.wrapping_sub(file.address_of(name)?))
+    };
+    if file.is_linux()
+        && let (Some(first), Some(last)) = (distance("_stext"), distance("start_kernel"))
+    {
+        let is_same_build = first == last && distance("schedule").is_none_or(|middle| middle == first);
+        file.bias = is_same_build.then_some(first)?;
+    }
+    Some(file)
+}
+
+/// Chooses one function for each address of code. A label is ignored if it lies within a function that has a size.
+fn function_ranges(all: &[Symbol]) -> Vec<(Range<u64>, usize)> {
+    let is_function = |index: &usize| all[*index].kind == SymbolKind::Function && all[*index].bytes > 0;
+    let mut order: Vec<usize> = (0..all.len()).filter(is_function).collect();
+    order.sort_by_key(|index| (all[*index].address, all[*index].is_size_estimated));
+    let mut ranges: Vec<(Range<u64>, usize)> = vec![];
+    for index in order {
+        let symbol = &all[index];
+        if let Some((previous, other)) =
+            ranges.last_mut().filter(|(previous, _)| previous.contains(&symbol.address))
+        {
+            if previous.start == symbol.address
+                || (symbol.is_size_estimated && !all[*other].is_size_estimated)
+            {
+                continue;
+            }
+            previous.end = symbol.address;
+        }
+        ranges.push((symbol.address..symbol.end(), index));
+    }
+    ranges
+}

@@ -1,0 +1,78 @@
+//! Unwinds a frame of an x86-64 Linux with the ORC tables in the guest's memory.
+//!
+//! One table holds, for each range of code, the distance from the table's entry to that code, as an `i32`. The other
+//! holds six bytes for the same range: two `i16` offsets, the two registers that they count from, and the frame's type.
+
+use super::{Architecture, Cpu, Step, Unwinder};
+
+const ENTRY_BYTES: u64 = 6;
+/// The codes of the values from which an offset counts.
+const PREVIOUS_SP: u8 = 1;
+const BP: u8 = 4;
+const SP: u8 = 5;
+const BP_INDIRECT: u8 = 8;
+const SP_INDIRECT: u8 = 9;
+/// The offsets in `struct pt_regs` of the frame pointer and of the frame that the CPU pushes for a trap.
+const REGISTERS_BP: u64 = 4 * 8;
+const REGISTERS_IP: u64 = 16 * 8;
+/// The offset of the stack pointer in the frame that the CPU pushes.
+const TRAP_SP: u64 = 3 * 8;
+
+impl Unwinder<'_> {
+    pub(super) fn by_orc(&mut self, cpu: &Cpu, pc: u64) -> Option<Step> {
+        let is_kernel = self.symbols.function_at(pc).is_some_and(|function| function.module.is_none());
+        if self.architecture != Architecture::X86_64 || !is_kernel || pc >> 56 != 0xff {
+            return None;
+        }
+        let entry = self.find_orc_entry(pc)?;
+        let [sp_offset, bp_offset] =
+            [0, 2].map(|at| i64::from(i16::from_le_bytes([entry[at], entry[at + 1]])));
+        // Linux 6.4 added a header, and two types before the three that describe a frame.
+        let has_header = self.symbols.address_of("__start_orc_header").is_some();
+        let kind = if has_header { (entry[5] & 7).wrapping_sub(2) } else { entry[5] & 3 };
+        let sp = match entry[4] & 0xf {
+            SP => cpu.sp()?.wrapping_add_signed(sp_offset),
+            BP => cpu.fp()?.wrapping_add_signed(sp_offset),
+            SP_INDIRECT => self.word(cpu.sp()?)?.wrapping_add_signed(sp_offset),
+            BP_INDIRECT => self.word(cpu.fp()?.wrapping_add_signed(sp_offset))?,
+            _ => return Some(Step::End),
+        };
+        let bp = match entry[4] >> 4 {
+            PREVIOUS_SP => self.word(sp.wrapping_add_signed(bp_offset)),
+            BP => self.word(cpu.fp()?.wrapping_add_signed(bp_offset)),
+            _ if kind == 1 => self.word(sp.wrapping_add(REGISTERS_BP)),
+            _ => cpu.fp(),
+        };
+        let trap_frame = match kind {
+            0 => {
+                return Some(Step::Caller(Box::new(cpu.caller(
+                    self.word(sp.wrapping_sub(8))?,
+                    Some(sp),
+                    bp,
+                ))));
+            }
+            1 => sp.wrapping_add(REGISTERS_IP),
+            2 => sp,
+            _ => return Some(Step::End),
+        };
+        let (pc, sp) = (self.word(trap_frame)?, self.word(trap_frame.wrapping_add(TRAP_SP)));
+        Some(Step::Interrupted(Box::new(cpu.caller(pc, sp, bp))))
+    }
+
+    fn find_orc_entry(&mut self, pc: u64) -> Option<[u8; ENTRY_BYTES as usize]> {
+        let [starts, end, entries] = ["__start_orc_unwind_ip", "__stop_orc_unwind_ip", "__start_orc_unwind"]
+            .map(|name| self.symbols.address_of(name));
+        let (starts, mut low, mut high) = (starts?, 0, end?.checked_sub(starts?)? / 4);
+        while low < high {
+            let (middle, mut distance) = (low + (high - low) / 2, [0; 4]);
+            self.stack.read(starts + 4 * middle, &mut distance)?;
+            match (starts + 4 * middle).wrapping_add_signed(i32::from_le_bytes(distance).into()) <= pc {
+                true => low = middle + 1,
+                false => high = middle,
+            }
+        }
+        let mut entry = [0; ENTRY_BYTES as usize];
+        self.stack.read(entries?.wrapping_add(low.checked_sub(1)?.wrapping_mul(ENTRY_BYTES)), &mut entry)?;
+        Some(entry)
+    }
+}
