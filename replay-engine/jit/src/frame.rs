@@ -20,8 +20,35 @@ pub enum FloatMode {
 pub struct ExecutedBlock {
     /// The virtual address of the first instruction.
     pub pc: u64,
+    /// The size of the instructions in bytes.
+    pub bytes: u16,
     /// The number of instructions.
-    pub instructions: u64,
+    pub instructions: u8,
+    /// The kind of the last instruction.
+    pub exit: BlockExit,
+}
+
+/// The effect of a block's last instruction on the call stack, according to the calling convention.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[repr(u8)]
+pub enum BlockExit {
+    /// The instruction has no such effect, or it has trapped.
+    #[default]
+    Other,
+    /// A call.
+    Call,
+    /// A return from a function.
+    Return,
+    /// A return from a trap handler.
+    TrapReturn,
+}
+
+impl ExecutedBlock {
+    /// Returns the fields after `pc`, as they are stored on a little-endian host.
+    #[inline(always)]
+    pub fn shape(&self) -> u32 {
+        u32::from(self.bytes) | u32::from(self.instructions) << 16 | (self.exit as u32) << 24
+    }
 }
 
 /// The part of a machine that native code reads and changes.

@@ -15,6 +15,8 @@ pub struct Block {
     pub end: u16,
     /// From 1 to [`BLOCK_MAX`] instructions. Only the last one may jump.
     pub instructions: Vec<Instruction>,
+    /// The kind of the last instruction, for the list of executed blocks.
+    pub exit: crate::BlockExit,
 }
 
 /// An integer or floating-point register, depending on the field that holds it.

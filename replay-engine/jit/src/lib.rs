@@ -21,7 +21,7 @@ mod peephole;
 mod tlb;
 mod x86;
 
-pub use frame::{ExecutedBlock, FloatMode, Guest};
+pub use frame::{BlockExit, ExecutedBlock, FloatMode, Guest};
 pub use jit::{Error, Exit, Instrumentation, Jit};
 pub use tlb::{Access, MmuIndex, TLB_ENTRIES, Tlb};
 

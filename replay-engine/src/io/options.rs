@@ -18,10 +18,8 @@ pub struct ReplayOptions {
     /// The caller sets this flag to end the replay early, with a snapshot from which another node can
     /// continue.
     pub handoff: Arc<AtomicBool>,
-    /// Whether to collect the addresses of executed code in [`Replay::executed`].
-    pub collect_executed: bool,
-    /// Whether to collect the icount at which each console byte was printed.
-    pub collect_console_icounts: bool,
+    /// The maximum number of console bytes for which to collect the icount at which they were printed.
+    pub console_icounts_max: usize,
 }
 
 impl Default for ReplayOptions {
@@ -31,8 +29,7 @@ impl Default for ReplayOptions {
             cancel: Arc::default(),
             progress: Arc::default(),
             handoff: Arc::default(),
-            collect_executed: false,
-            collect_console_icounts: false,
+            console_icounts_max: 0,
         }
     }
 }
@@ -48,9 +45,6 @@ pub struct Replay {
     pub console_icounts: Vec<u64>,
     /// The snapshots that the caller requested.
     pub snapshots: Vec<Snapshot>,
-    /// The addresses of executed code, if the options requested them. See
-    /// [`Machine::executed`](crate::machine::Machine::executed).
-    pub executed: Vec<u64>,
     /// The number of instructions that ran as native code, or `None` if the replay is stuck inside a step.
     pub native_instructions: Option<u64>,
 }

@@ -438,8 +438,8 @@ fn replay_to(
     options: &ReplayOptions,
     sink: Option<Box<dyn RecordSink>>,
 ) -> Result<Replay, String> {
-    if options.collect_console_icounts {
-        emulator.machine_mut().attach(ConsoleIcounts::default());
+    if options.console_icounts_max > 0 {
+        emulator.machine_mut().attach(ConsoleIcounts::new(options.console_icounts_max));
     }
     let from = emulator.position();
     let shared = Shared::new(emulator, AsyncQueue::default(), sink, options.handoff.clone());
@@ -454,7 +454,6 @@ fn replay_to(
             console: vec![],
             console_icounts: vec![],
             snapshots: vec![],
-            executed: vec![],
             native_instructions: None,
         });
     }
@@ -467,11 +466,11 @@ fn replay_to(
     let verdict = state.emulator.verdict()?;
     state.deliver();
     let snapshots = std::mem::take(&mut state.snapshots);
-    let executed = if options.collect_executed { state.emulator.machine().executed_blocks() } else { vec![] };
-    let ConsoleIcounts(console_icounts) = state.emulator.machine_mut().detach().unwrap_or_default();
+    let ConsoleIcounts { icounts: console_icounts, .. } =
+        state.emulator.machine_mut().detach().unwrap_or_default();
     let native_instructions = Some(state.emulator.machine().native_instructions());
     let console = std::mem::take(&mut state.console);
-    Ok(Replay { verdict, console, console_icounts, snapshots, executed, native_instructions })
+    Ok(Replay { verdict, console, console_icounts, snapshots, native_instructions })
 }
 
 /// Monitors a replay that started at `from` until both threads have exited. Returns a stall verdict if a thread

@@ -30,12 +30,6 @@ impl Machine {
         Some(MemoryView { machine: self, hart, regions })
     }
 
-    /// Returns the physical start addresses of the executed basic blocks that are still in the code cache.
-    /// The list can be incomplete, because the cache drops overwritten code and is flushed when it is full.
-    pub fn executed_blocks(&self) -> Vec<u64> {
-        self.exec.code_cache.block_starts().into_iter().map(|at| RAM_BASE + at).collect()
-    }
-
     /// Disassembles the instruction at `pc` for the current hart, without side effects.
     pub fn instruction_at(&self, pc: u64) -> String {
         self.view().instruction(pc)
@@ -61,6 +55,14 @@ impl<'a> MemoryView<'a> {
     /// translation.
     pub fn translate(&self, va: u64) -> Option<u64> {
         if self.hart.is_bare(self.hart.data_mode().min(self.hart.mode)) {
+            return Some(va);
+        }
+        self.translate_as_supervisor(va)
+    }
+
+    /// Translates like [`MemoryView::translate`], but uses the page table even while the hart is in M-mode.
+    pub fn translate_as_supervisor(&self, va: u64) -> Option<u64> {
+        if self.hart.is_bare(Mode::Supervisor) {
             return Some(va);
         }
         let attempts = [

@@ -22,7 +22,7 @@ mod trap_loop;
 mod version;
 mod wake;
 
-pub use board::{fdt, loader, ram, symbols};
+pub use board::{fdt, loader, ram};
 pub use cpu::{float, hart, pmp};
 
 pub use board::disk::{BaseImage, Disk, ReadImage, SECTOR};

@@ -8,8 +8,8 @@ use super::hart::Trap;
 pub use super::isa::op::AccessKind;
 use super::ram::PAGE;
 use super::{Machine, RAM_BASE};
-pub use heddle_jit::ExecutedBlock;
 use heddle_jit::Instrumentation;
+pub use heddle_jit::{BlockExit, ExecutedBlock};
 use std::any::Any;
 use std::ops::Range;
 
@@ -32,15 +32,15 @@ pub trait Observer: Any + Send {
     /// Called before each instruction, unless an observer has stopped the run there.
     fn instruction(&mut self, machine: &Machine) {}
 
-    /// Called after hart number `hart` has executed `blocks`, starting at `icount`. Together the blocks cover each
+    /// Called after the current hart has executed `blocks`, starting at `icount`. Together the blocks cover each
     /// instruction once, even one that traps. A block ends at a jump or a trap, and may end anywhere else.
-    fn blocks(&mut self, hart: usize, icount: u64, blocks: &[ExecutedBlock]) {}
+    fn blocks(&mut self, machine: &Machine, icount: u64, blocks: &[ExecutedBlock]) {}
 
     /// Called when the instruction at the machine's pc and icount has accessed watched memory.
     fn access(&mut self, machine: &Machine, access: &MemoryAccess) {}
 
-    /// Called when a device or a page-table walk has written to these physical addresses, if they overlap watched
-    /// physical memory. The call for a write between two runs comes at the start of the next run, or when detaching.
+    /// Called when a device or a page-table walk has written to these physical addresses. The call for a write between
+    /// two runs comes at the start of the next run, or when detaching.
     fn device_write(&mut self, machine: &Machine, addresses: Range<u64>) {}
 
     /// Called before the current hart takes an exception or an interrupt.
@@ -59,6 +59,8 @@ pub struct Interest {
     pub blocks: bool,
     /// The memory for which to call [`Observer::access`]. Only accesses to its pages become slower.
     pub watches: Vec<Watch>,
+    /// Whether to call [`Observer::device_write`] for all addresses, and not only for watched physical memory.
+    pub device_writes: bool,
 }
 
 /// The accesses to a range of memory.
@@ -167,12 +169,14 @@ impl Machine {
         for interest in self.observers.list.iter().map(|observer| observer.interest()) {
             all.instructions |= interest.instructions;
             all.blocks |= interest.blocks;
+            all.device_writes |= interest.device_writes;
             all.watches.extend(interest.watches);
         }
         let instrumentation =
             Instrumentation { lists_blocks: all.blocks, watched_offsets: all.watched_offsets() };
         self.exec.code_cache.native.instrument(instrumentation);
-        self.ram.device_writes = all.watches.iter().any(|watch| watch.is_physical).then(Vec::new);
+        self.ram.device_writes =
+            (all.device_writes || all.watches.iter().any(|watch| watch.is_physical)).then(Vec::new);
         if !all.watches.is_empty() {
             self.fast_tlbs().for_each(|tlb| tlb.flush());
         }
@@ -206,8 +210,7 @@ impl Machine {
     }
 
     pub(super) fn report_blocks(&mut self, icount: u64, blocks: &[ExecutedBlock]) {
-        let hart = self.current_hart();
-        self.observers.list.iter_mut().for_each(|observer| observer.blocks(hart, icount, blocks));
+        self.for_each_observer(|observer, machine| observer.blocks(machine, icount, blocks));
     }
 
     /// Reports an access within one page, if it is watched.
@@ -250,7 +253,7 @@ impl Machine {
                     && watch.kind != AccessKind::Read
                     && watch.overlaps(addresses.start, offsets.end - offsets.start)
             };
-            if self.interest().watches.iter().any(is_hit) {
+            if self.interest().device_writes || self.interest().watches.iter().any(is_hit) {
                 self.for_each_observer(|observer, machine| observer.device_write(machine, addresses.clone()));
             }
         }
@@ -273,12 +276,24 @@ impl Observer for RegisterTrace {
     }
 }
 
-/// For each console byte, the icount after the instruction that printed it.
+/// Collects, for each console byte, the icount after the instruction that printed it.
 #[derive(Debug, Default)]
-pub(crate) struct ConsoleIcounts(pub(crate) Vec<u64>);
+pub struct ConsoleIcounts {
+    /// The icounts so far.
+    pub icounts: Vec<u64>,
+    bytes_max: usize,
+}
+
+impl ConsoleIcounts {
+    /// Creates an observer that ignores all but the first `bytes_max` bytes.
+    pub fn new(bytes_max: usize) -> ConsoleIcounts {
+        ConsoleIcounts { icounts: vec![], bytes_max }
+    }
+}
 
 impl Observer for ConsoleIcounts {
     fn console(&mut self, machine: &Machine, bytes: &[u8]) {
-        self.0.extend(bytes.iter().map(|_| machine.icount() + 1));
+        let count = bytes.len().min(self.bytes_max - self.icounts.len());
+        self.icounts.extend(std::iter::repeat_n(machine.icount() + 1, count));
     }
 }

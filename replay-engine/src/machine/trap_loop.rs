@@ -104,10 +104,10 @@ impl Hart {
     }
 }
 
-impl fmt::Display for TrapLoop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TrapLoop { pc, trap: Trap { cause, tval }, vector } = self;
-        let name = match cause {
+impl Trap {
+    /// Returns the name of the trap's cause.
+    pub fn name(&self) -> &'static str {
+        match self.cause {
             0 => "instruction address misaligned",
             1 => "instruction access fault",
             2 => "illegal instruction",
@@ -120,8 +120,20 @@ impl fmt::Display for TrapLoop {
             12 => "instruction page fault",
             13 => "load page fault",
             15 => "store page fault",
-            _ => "interrupt",
-        };
+            _ => match self.cause & !(1 << 63) {
+                1 | 3 => "software interrupt",
+                5 | 7 => "timer interrupt",
+                9 | 11 => "external interrupt",
+                _ => "interrupt",
+            },
+        }
+    }
+}
+
+impl fmt::Display for TrapLoop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let TrapLoop { pc, trap: Trap { cause, tval }, vector } = self;
+        let name = self.trap.name();
         write!(f, "{name} at pc {pc:#x} (mcause {cause:#x}, mtval {tval:#x}), ")?;
         write!(f, "and the trap handler at {vector:#x} (mtvec) also traps, so the hart traps for ever")
     }

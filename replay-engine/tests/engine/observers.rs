@@ -32,10 +32,10 @@ impl Observer for Logger {
         self.1.instructions.push((machine.current_hart(), machine.hart().pc));
     }
 
-    fn blocks(&mut self, hart: usize, mut icount: u64, blocks: &[ExecutedBlock]) {
+    fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
         for block in blocks {
-            self.1.blocks.push((hart, icount, *block));
-            icount += block.instructions;
+            self.1.blocks.push((machine.current_hart(), icount, *block));
+            icount += u64::from(block.instructions);
         }
     }
 
@@ -87,7 +87,7 @@ fn blocks_cover_every_instruction_once() {
         let mut next = ATTACH_AT;
         for (hart, icount, block) in compiled.blocks {
             assert_eq!((icount, (hart, block.pc)), (next, steps.instructions[(next - ATTACH_AT) as usize]));
-            next += block.instructions;
+            next += u64::from(block.instructions);
         }
         assert_eq!(next - ATTACH_AT, steps.instructions.len() as u64, "seed {seed}");
         (traps, native) = (traps + steps.traps.len(), native + count);

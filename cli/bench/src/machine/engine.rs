@@ -41,7 +41,7 @@ const SLICE: u64 = 10_000_000;
 pub const EPOCH_NS: i64 = 1_700_000_000_000_000_000;
 /// A kernel command line that runs the initramfs's init script, after deleting the script's line that starts
 /// an interactive shell.
-const LINUX_APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
+pub const LINUX_APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/bin/busybox -- sh -c \
 \"/bin/busybox sed /cttyhack/d /init > /run.sh; exec /bin/busybox sh /run.sh\"";
 
 /// A guest and the machine it runs on.

@@ -68,14 +68,14 @@ fn stack_pointer(program: &Program) -> Result<u64> {
 /// Counts the executed instructions by the address of their block, as a profiler does.
 struct BlockCounter {
     /// A direct-mapped cache of counters. A lookup in a hash map would take longer than most blocks do.
-    recent: Vec<ExecutedBlock>,
+    recent: Vec<(u64, u64)>,
     /// The counts that have been evicted from the cache.
     others: HashMap<u64, u64>,
 }
 
 impl Default for BlockCounter {
     fn default() -> BlockCounter {
-        BlockCounter { recent: vec![ExecutedBlock::default(); RECENT_BLOCKS], others: HashMap::new() }
+        BlockCounter { recent: vec![(0, 0); RECENT_BLOCKS], others: HashMap::new() }
     }
 }
 
@@ -84,14 +84,14 @@ impl Observer for BlockCounter {
         Interest { blocks: true, ..Interest::default() }
     }
 
-    fn blocks(&mut self, _: usize, _: u64, blocks: &[ExecutedBlock]) {
+    fn blocks(&mut self, _: &Machine, _: u64, blocks: &[ExecutedBlock]) {
         for block in blocks {
             let counter = &mut self.recent[block.pc as usize / 2 % RECENT_BLOCKS];
-            if counter.pc == block.pc {
-                counter.instructions += block.instructions;
+            if counter.0 == block.pc {
+                counter.1 += u64::from(block.instructions);
             } else {
-                let evicted = std::mem::replace(counter, *block);
-                *self.others.entry(evicted.pc).or_default() += evicted.instructions;
+                let (pc, instructions) = std::mem::replace(counter, (block.pc, block.instructions.into()));
+                *self.others.entry(pc).or_default() += instructions;
             }
         }
     }
@@ -126,7 +126,7 @@ mod tests {
         let machine = run.guest.machine();
         let BlockCounter { recent, others } = machine.observer().unwrap();
         assert_eq!(
-            recent.iter().map(|block| &block.instructions).chain(others.values()).sum::<u64>(),
+            recent.iter().map(|(_, instructions)| instructions).chain(others.values()).sum::<u64>(),
             machine.icount()
         );
     }

@@ -90,7 +90,7 @@ impl<'a> Compiler<'a> {
         self.next_label = self.labels.get(block + 1).copied();
         let instructions = self.remaining_instructions().len() as i32;
         if self.runtime.instrumentation.lists_blocks {
-            self.list_block(self.blocks[block].start, instructions);
+            self.list_block(&self.blocks[block]);
         }
         self.asm.alu(Alu::Sub, Double, BUDGET, instructions);
         self.exit_if(Cc::BELOW);
@@ -101,11 +101,17 @@ impl<'a> Compiler<'a> {
         offset
     }
 
-    fn list_block(&mut self, start: u16, instructions: i32) {
+    fn list_block(&mut self, &Block { start, end, ref instructions, exit }: &Block) {
+        let listed = ExecutedBlock {
+            pc: 0,
+            bytes: end.wrapping_sub(start),
+            instructions: instructions.len() as u8,
+            exit,
+        };
         self.asm.mov(Double, RAX, field!(next_block));
         self.add_constant(RCX, field!(code_address).into(), start.into());
         self.asm.mov(Double, RAX.at(offset_of!(ExecutedBlock, pc) as i32), RCX);
-        self.asm.mov(Double, RAX.at(offset_of!(ExecutedBlock, instructions) as i32), instructions);
+        self.asm.mov(Word, RAX.at(offset_of!(ExecutedBlock, bytes) as i32), listed.shape() as i32);
         self.asm.alu(Alu::Add, Double, field!(next_block), size_of::<ExecutedBlock>() as i32);
     }
 

@@ -5,4 +5,3 @@ pub mod fdt;
 pub mod loader;
 pub mod ram;
 pub(in crate::machine) mod rom;
-pub mod symbols;

@@ -227,19 +227,6 @@ impl CodeCache {
         count > 0
     }
 
-    /// Returns the RAM offsets at which the cached blocks start.
-    pub(in crate::machine) fn block_starts(&self) -> Vec<u64> {
-        let mut starts = vec![];
-        for (page, table) in self.table_of_page.iter().enumerate().filter(|(_, table)| **table != NONE) {
-            let blocks = &self.blocks[*table as usize * SLOTS..][..SLOTS];
-            let at = |slot: usize| (page * PAGE + 2 * slot) as u64;
-            starts.extend(
-                blocks.iter().enumerate().filter(|(_, block)| block.count() > 0).map(|(slot, _)| at(slot)),
-            );
-        }
-        starts
-    }
-
     /// Invalidates the blocks of the given pages, whose code has been overwritten.
     pub(in crate::machine) fn invalidate_pages(&mut self, ram_pages: Vec<u32>) {
         for ram_page in ram_pages {

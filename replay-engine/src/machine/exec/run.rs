@@ -13,7 +13,7 @@ use crate::machine::cpu::page_table::NO_PAGE;
 use crate::machine::hart::Trap;
 use crate::machine::isa::decode::decode;
 use crate::machine::isa::op::Op;
-use crate::machine::observe::ExecutedBlock;
+use crate::machine::observe::{BlockExit, ExecutedBlock};
 use crate::machine::{Exit, HostInterface, Machine, RAM_BASE};
 
 /// The number of instructions between polls for a stop request from the host. Executing them takes a fraction
@@ -118,7 +118,8 @@ impl Machine {
                         std::slice::from_ref(&single)
                     }
                     Err(trap) => {
-                        self.report_block(at.icount(), ExecutedBlock { pc: at.pc, instructions: 1 });
+                        let block = ExecutedBlock { pc: at.pc, instructions: 1, ..ExecutedBlock::default() };
+                        self.report_block(at.icount(), block);
                         self.account_fault();
                         at.budget -= 1;
                         at.pc = self.trap(trap, at.icount());
@@ -145,7 +146,13 @@ impl Machine {
             let chains = !(uses_jit || steps || reports_blocks);
             let result = self.interpret(ops, &page, &mut at, chains, host);
             if reports_blocks {
-                self.report_block(from, ExecutedBlock { pc, instructions: at.icount() - from });
+                let instructions = (at.icount() - from) as u8;
+                let last = &ops[usize::from(instructions) - executed - 1];
+                let exit = if result.is_ok() { last.block_exit() } else { BlockExit::Other };
+                self.report_block(
+                    from,
+                    ExecutedBlock { pc, bytes: last.next - (pc as u16 & 0xfff), instructions, exit },
+                );
             }
             at.pc = result.unwrap_or_else(|trap| self.trap(trap, at.icount()));
         }

@@ -83,6 +83,17 @@ pub(in crate::machine) fn unfused_handler(code: Code) -> u8 {
 }
 
 impl Op {
+    /// Returns the instruction's effect on the call stack. The calling convention has two link registers, ra and t0.
+    pub(in crate::machine) fn block_exit(&self) -> heddle_jit::BlockExit {
+        use heddle_jit::BlockExit;
+        match self.code {
+            Code::Jal | Code::Jalr if self.rd != SINK => BlockExit::Call,
+            Code::Jalr if matches!(self.rs1, 1 | 5) && self.imm == 0 => BlockExit::Return,
+            Code::Mret | Code::Sret => BlockExit::TrapReturn,
+            _ => BlockExit::Other,
+        }
+    }
+
     /// Returns the size in bytes and the kind of the instruction's memory access, if it makes one. The address is
     /// the value of `rs1` plus `imm`.
     pub(in crate::machine) fn memory_access(&self) -> Option<(u64, AccessKind)> {

@@ -86,7 +86,7 @@ pub fn replay(machine: Machine, run: &Run) -> Replay {
     let replayer =
         Replayer::new(Box::new(run.events.clone().into_iter()), Position::default(), LogEnd::Complete);
     let emulator = Emulator::replay(machine, replayer, positions(), Sleep::Off, Build::default());
-    let options = ReplayOptions { collect_console_icounts: true, ..ReplayOptions::default() };
+    let options = ReplayOptions { console_icounts_max: usize::MAX, ..ReplayOptions::default() };
     let replay = io::replay(emulator, &options).unwrap();
     assert!(replay.verdict.is_match(), "{:?}", replay.verdict.outcome);
     assert_eq!((replay.verdict.to.icount, replay.verdict.digest), (run.icount, Some(run.digest)));
