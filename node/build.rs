@@ -1,15 +1,18 @@
-//! Builds the tap, the library that Heddle preloads into QEMU. The tap is embedded in the `heddle` program.
+//! Builds the two libraries that Heddle loads into QEMU, the tap and the plugin. Both are embedded in the `heddle`
+//! program, and the rules for the tap apply to both.
 //!
 //! The tap is loaded into QEMU, and an archived QEMU runs with the glibc that was archived with it. The tap must
 //! therefore not depend on the build host's glibc: it has to load with glibc 2.17 and every later version.
 //! `tests/tests/qemu/record_replay/tap.rs` checks its imports.
 
 use std::env::{var, var_os};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn main() {
-    println!("cargo:rerun-if-changed=tap");
+    for sources in ["tap", "plugin", "src/observe"] {
+        println!("cargo:rerun-if-changed={sources}");
+    }
     let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let cc = var("RUSTC_LINKER").unwrap_or_else(|_| "cc".into());
 
@@ -24,9 +27,8 @@ fn main() {
     let thread_state = out.join("thread_state.o");
     run(Command::new(&cc).args(["-c", "-O2", "-fPIC", "tap/thread_state.c", "-o"]).arg(&thread_state));
 
-    let link_arguments = [
+    let shared = [
         "-nostartfiles".into(),
-        thread_state.display().to_string(),
         "-Wl,--no-as-needed".into(),
         libc.display().to_string(),
         // Before glibc 2.34, `dlsym` is in libdl, so the tap must load libdl. A QEMU that was archived with a
@@ -34,17 +36,23 @@ fn main() {
         // library achieves this, because the loader skips such a library if it is missing.
         "-Wl,--auxiliary=libdl.so.2".into(),
     ];
+    build("tap", &cc, &[&[thread_state.display().to_string()], &shared[..]].concat(), &out);
+    build("plugin", &cc, &shared, &out);
+}
+
+/// Builds `NAME/NAME.rs` as `libheddle_NAME.so`.
+fn build(name: &str, cc: &str, link_arguments: &[String], out: &Path) {
     run(Command::new(var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
-        .args(["--crate-type", "cdylib", "--crate-name", "heddle_tap", "--edition", "2024"])
+        .args(["--crate-type", "cdylib", "--crate-name", &format!("heddle_{name}"), "--edition", "2024"])
         .args(["--target", &var("TARGET").expect("cargo sets TARGET")])
-        // The precompiled `core` crate refers to the unwinder. LTO removes those references from the tap.
+        // The precompiled `core` crate refers to the unwinder. LTO removes those references.
         .args(["-Copt-level=3", "-Cpanic=abort", "-Clto", "-Cstrip=symbols", &format!("-Clinker={cc}")])
-        .args(link_arguments.map(|argument| format!("-Clink-arg={argument}")))
-        .args(["tap/tap.rs", "-o"])
-        .arg(out.join("libheddle_tap.so")));
+        .args(link_arguments.iter().map(|argument| format!("-Clink-arg={argument}")))
+        .args([&format!("{name}/{name}.rs"), "-o"])
+        .arg(out.join(format!("libheddle_{name}.so"))));
 }
 
 fn run(command: &mut Command) {
     let status = command.status().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
-    assert!(status.success(), "cannot build the tap: {command:?} failed");
+    assert!(status.success(), "{command:?} failed");
 }

@@ -9,15 +9,21 @@ mod qemu;
 mod rerun;
 
 pub use context::{Emulators, TaskContext};
+pub(crate) use qemu::{run_user_plugin, with_paused_qemu};
 pub use rerun::{CHANGED_FROM, JOB, Rerun};
 
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::{Job, Observed};
 use anyhow::{Context, Result};
+use heddle_proto::query::Frame;
 use heddle_proto::verdict::{Finding, Overrides};
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
+use heddle_symbols::Kallsyms;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The operations that every emulator supports.
@@ -62,12 +68,39 @@ pub trait Backend: Sync {
     /// Replays up to `icount`, pauses there, and starts a gdb server.
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer>;
 
+    /// Replays a span on the recorded build, and collects the hits or the profile that `job` describes.
+    async fn observe(
+        &self,
+        recording: &Recording,
+        bounds: v1::SpanBounds,
+        job: Arc<Job>,
+        control: Control,
+    ) -> Result<Observed>;
+
+    /// Replays up to `icount`, and unwinds the stack of the CPU that runs there.
+    async fn backtrace(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        symbols: Arc<GuestSymbols>,
+        control: Control,
+    ) -> Result<Vec<Frame>>;
+
+    /// Searches the guest's memory for the symbols of a running Linux. The memory is that of the last snapshot, or that
+    /// of a later state if a replay of at most `instructions_max` instructions is needed to get one.
+    async fn kernel_symbols(
+        &self,
+        recording: &Recording,
+        instructions_max: u64,
+        control: Control,
+    ) -> Result<Option<Kallsyms>>;
+
     /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>>;
 
     /// Returns the icount at which each byte of the console was printed.
     ///
-    /// `replayed` must be a replay of the whole recording with [`Control::notes_console`] set.
+    /// `replayed` must be a replay of the whole recording with [`Control::collect_console_icounts`] set.
     async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>>;
 }
 

@@ -123,7 +123,7 @@ pub(crate) fn index_entries(image: &Image, number: usize, block: &[u8]) -> Resul
 }
 
 /// Returns the hashes of all blocks of an image, including its index blocks, without duplicates.
-fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
+pub(crate) fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     let mut read = |hash: Hash| source.blocks(&[hash]).map(|blocks| blocks.concat()).map_err(|e| anyhow!(e));
     let indexes = top_entries(image, &read(image.index)?)?;
     let (mut blocks, mut seen, mut expanded) = (vec![], HashSet::new(), HashSet::new());

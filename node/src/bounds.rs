@@ -29,6 +29,29 @@ pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
     })
 }
 
+/// Makes `bounds` end at `snapshot`.
+pub(crate) fn ending_at(bounds: v1::SpanBounds, snapshot: &v1::SnapshotRow) -> v1::SpanBounds {
+    v1::SpanBounds {
+        to_icount: snapshot.icount,
+        to_event: snapshot.event,
+        to_digest: snapshot.digest.clone(),
+        ..bounds
+    }
+}
+
+/// Splits a recording that starts at icount `first` into spans that double in length. A search that stops at its first
+/// hit then needs few restores, and replays at most twice as far as that hit.
+pub(crate) fn growing_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanBounds> {
+    let mut snapshots: Vec<_> = usable_snapshots(row).filter(|snapshot| snapshot.icount > first).collect();
+    snapshots.sort_by_key(|snapshot| snapshot.icount);
+    let (mut spans, mut start) = (vec![], None);
+    for (_, end) in snapshots.into_iter().enumerate().filter(|(index, _)| (index + 1).is_power_of_two()) {
+        spans.push(ending_at(bounds_from(start.replace(end)), end));
+    }
+    spans.push(bounds_from(start));
+    spans
+}
+
 /// If `bounds` start at the beginning of a recording that does not begin at power-on, makes them start at the
 /// recording's first snapshot. Such recordings come from `--keep-last`.
 pub(crate) fn with_start_snapshot(

@@ -16,14 +16,16 @@
 //! Before returning any data, the reader verifies every hash, the chunk chain, the totals in the summary, and
 //! that every referenced block is present.
 
-use crate::blocks::{ListBlocks, builtin_snapshot_blocks, referenced_blocks};
+use crate::blocks::{ListBlocks, builtin_snapshot_blocks, image_blocks, referenced_blocks};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::compress::{compress, decompress};
+use heddle_proto::query::SymbolFile;
 use heddle_proto::{Chunk, ChunkHeader, EmulatorSpec, Hash, Manifest, RecordingId, SnapshotPlace};
 use heddle_replay_engine::page_tree::BlockSource;
+use heddle_store::StoreError;
 use heddle_store::wire::BLOCK_BYTES_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -286,7 +288,8 @@ impl BlockSource for Container {
     }
 }
 
-/// Returns the hashes of all blocks that a recording's files and `snapshots` consist of, without duplicates.
+/// Returns the hashes of all blocks that a recording's files, symbol files and `snapshots` consist of, without
+/// duplicates.
 pub fn blocks_of(
     manifest: &Manifest,
     snapshots: &[SnapshotPlace],
@@ -296,5 +299,19 @@ pub fn blocks_of(
         EmulatorSpec::Builtin { .. } => builtin_snapshot_blocks,
         EmulatorSpec::Qemu(_) => crate::qemu::snapshot::list_blocks,
     };
-    referenced_blocks(manifest, snapshots, list_blocks, source)
+    let mut blocks = referenced_blocks(manifest, snapshots, list_blocks, source)?;
+    // Anyone can set a label, so a symbol file that is missing must not make the recording unusable.
+    let may_have_block =
+        |error: &StoreError| !matches!(error, StoreError::NotFound(_) | StoreError::Corrupt(_));
+    let mut seen: HashSet<Hash> = blocks.iter().copied().collect();
+    for file in SymbolFile::from_labels(&manifest.labels) {
+        match image_blocks(&file.image, source) {
+            Ok(hashes) => blocks.extend(hashes.into_iter().filter(|hash| seen.insert(*hash))),
+            Err(error) if error.chain().filter_map(|cause| cause.downcast_ref()).any(may_have_block) => {
+                return Err(error);
+            }
+            Err(error) => tracing::warn!("leaving out the symbol file {:?}: {error:#}", file.image.name),
+        }
+    }
+    Ok(blocks)
 }

@@ -1,10 +1,10 @@
 //! Types shared by all replays: [`Control`] stops and monitors a replay, and [`Replayed`] is its result.
 
 use crate::slots::SlotTicket;
+use heddle_proto::query::console::TEXT_BYTES_MAX;
 use heddle_proto::verdict::TaskResult;
 use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::io::ReplayOptions;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,10 +25,7 @@ pub struct Control {
     pub handoff: Arc<AtomicBool>,
     /// The replay counts as stalled after this long without progress. `None` selects the emulator's default.
     pub stall_timeout: Option<Duration>,
-    /// Whether to collect the names of the executed functions. Requires symbols.
-    pub collect_functions: bool,
-    /// Whether to collect the icount at which each console byte was printed. Only the built-in machine
-    /// supports this.
+    /// Whether to collect the icount of every console byte, even beyond the size that the console index can hold.
     pub collect_console_icounts: bool,
     /// The ticket with which the task waits for one of the worker node's execution slots. `None` for a local
     /// command, whose concurrency is not limited.
@@ -65,8 +62,7 @@ impl Control {
             cancel: self.cancel,
             progress: self.progress,
             handoff: self.handoff,
-            collect_executed: self.collect_functions,
-            collect_console_icounts: self.collect_console_icounts,
+            console_icounts_max: if self.collect_console_icounts { usize::MAX } else { TEXT_BYTES_MAX },
         }
     }
 }
@@ -77,10 +73,8 @@ pub struct Replayed {
     pub result: TaskResult,
     /// The bytes that the guest printed.
     pub console: Vec<u8>,
-    /// The icount at which each byte of `console` was printed. Empty unless requested.
+    /// The icount at which each byte of `console` was printed. The list is shorter if some icounts are unknown.
     pub console_icounts: Vec<u64>,
-    /// The names of the executed functions. Empty unless requested and the guest has symbols.
-    pub functions: BTreeSet<String>,
     /// The snapshot to resume from, if the replay stopped early to be handed off to another node.
     pub handoff_snapshot: Option<Snapshot>,
 }

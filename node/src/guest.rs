@@ -4,6 +4,7 @@
 mod compare;
 mod console_diff;
 mod fingerprint;
+mod growth;
 mod judge;
 mod masks;
 mod original;
@@ -20,6 +21,7 @@ pub use supervisor::{Supervised, Supervisor, Typing};
 
 use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
+use crate::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::boxed;
 use heddle_proto::run::{ConsoleComparison, FailureKind, Recorded, RunDetails, RunOptions, RunPlan, Typed};
@@ -83,10 +85,18 @@ pub async fn run(
     let started = Instant::now();
     let run = runner.run().await?;
     let seconds = started.elapsed().as_secs_f64();
-    let (failure, details) = conclude(&runner, &masks, &run).await;
+    let (failure, mut details) = conclude(&runner, &masks, &run).await;
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {
         runner.delete(&run).await?;
+    }
+    // The symbol files may describe a file that the run has replaced.
+    if is_kept
+        && plan.guest.with.is_empty()
+        && let Err(error) =
+            symbol_files::inherit(&source.context.blocks, &source.manifest, run.recorded.id).await
+    {
+        details.notes.push(format!("the symbol files were not attached: {error:#}"));
     }
     if is_kept && details.failure_kind == Some(FailureKind::ConsoleChanged) {
         let set = [(CHANGED_FROM.into(), source.manifest.id.short())].into();

@@ -5,12 +5,16 @@
 //! | layer | job |
 //! |---|---|
 //! | [`worker`] | leases tasks from the coordinator and reports their results |
-//! | [`query`], [`guest`], [`archive`], [`transfer`], [`recovery`], [`verify`] | operations on whole recordings |
+//! | [`guest`], [`archive`], [`transfer`], [`recovery`], [`verify`] | operations on whole recordings |
+//! | [`query`] | answers questions about an execution |
 //! | [`backend`], [`container`] | one interface to both emulators; the export file format |
 //! | [`builtin`], [`qemu`] | the two emulators, which do not import each other |
 //! | [`delivery`] | sends a recorder's events and snapshots to the store |
 //! | all other modules | small types that the layers above share |
 #![forbid(unsafe_code)]
+
+// The modules that the QEMU plugin shares cannot use `std`.
+extern crate alloc;
 
 pub mod archive;
 pub mod backend;
@@ -26,14 +30,17 @@ pub mod disk_image;
 pub mod error;
 pub mod gdb_server;
 pub mod guest;
+pub mod guest_symbols;
 pub mod input_file;
 pub mod input_script;
 mod metrics;
+pub mod observe;
 pub mod qemu;
 pub mod query;
 pub mod recovery;
 mod replaced_file;
 pub mod slots;
+pub mod symbol_files;
 pub mod transfer;
 pub mod user_settings;
 pub mod verify;

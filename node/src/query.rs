@@ -1,8 +1,14 @@
 //! Answers questions about stored recordings. Results are typed values, and nothing here prints.
 
+pub mod console;
+pub mod gdb_symbols;
 pub mod location;
 pub mod log_diff;
+pub mod profile;
+pub mod qemu_state;
 pub mod range;
 pub mod run_diff;
+mod search;
+pub mod span;
 pub mod state;
 pub mod symbols;

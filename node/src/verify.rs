@@ -32,8 +32,7 @@ pub async fn follow(recording: &Recording, control: Control) -> Result<Replayed>
 async fn replay(recording: &Recording, control: Control) -> Result<Replayed> {
     let mut log = LiveLog::open(recording, &control).await?;
     // A `--keep-last` recording starts at a snapshot that is stored late. Only an ordinary replay collects data.
-    let needs_end =
-        recording.manifest.is_tail || control.collect_functions || control.collect_console_icounts;
+    let needs_end = recording.manifest.is_tail || control.collect_console_icounts;
     if !log.has_ended() && !needs_end {
         match &recording.manifest.emulator {
             EmulatorSpec::Builtin { .. } => return builtin::follow(recording, log, control).await,

@@ -5,6 +5,7 @@ mod follow;
 mod heartbeat;
 mod lease;
 mod memory;
+mod queries;
 
 use crate::backend::{Emulators, TaskContext};
 use crate::control::Control;
@@ -15,7 +16,7 @@ use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::slots::Slots;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
-use heddle_link::channel;
+use heddle_link::channel::{self, Channel};
 use heddle_link::serve::Ready;
 use heddle_proto::archive::{ARCHIVER, MAINTAINER};
 use heddle_proto::qemu::BROUGHT;
@@ -23,6 +24,8 @@ use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::v1::node_server::{Node, NodeServer};
+use heddle_proto::v1::queries_client::QueriesClient;
+use heddle_proto::v1::span_queries_server::SpanQueriesServer;
 use heddle_proto::verification::FOLLOWER;
 use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::machine::MachineVersion;
@@ -69,6 +72,8 @@ pub struct NodeConfig {
     pub qemu: QemuOffer,
     /// Selects, by label, the uploaded emulators that the node runs. With `None`, it runs no uploaded emulator.
     pub emulators: Option<Selector>,
+    /// Whether the node runs every user's plugin, because it serves only the user who started it.
+    pub allows_all_plugins: bool,
     /// The memory that all tasks together may use, in MiB. `None` means the host's memory.
     pub memory_mib: Option<u32>,
 }
@@ -105,6 +110,8 @@ fn lease_key(job: &str, index: u32, attempt: u32) -> String {
 pub struct Worker {
     config: Arc<NodeConfig>,
     context: TaskContext,
+    /// The client of the coordinator's console index.
+    console_index: QueriesClient<Channel>,
     /// The leased tasks whose results the coordinator has not yet received, by lease key.
     running: Arc<Mutex<HashMap<String, Control>>>,
     instructions_replayed: Arc<AtomicU64>,
@@ -131,14 +138,16 @@ impl Worker {
         let channel =
             channel::connect(&config.coordinator).context("cannot use the coordinator's address")?;
         let coordinator =
-            CoordinatorClient::new(channel).max_decoding_message_size(channel::MESSAGE_BYTES_MAX);
+            CoordinatorClient::new(channel.clone()).max_decoding_message_size(channel::MESSAGE_BYTES_MAX);
         let emulators = Emulators::Node {
             qemu: config.qemu.clone(),
-            uploaded: UploadedEmulators::new(config.emulators.clone()),
+            uploaded: UploadedEmulators::new(config.emulators.clone())
+                .with_all_plugins(config.allows_all_plugins),
             allows_injected_faults: config.offers_planted,
         };
         Ok(Worker {
             context: TaskContext::new(store, coordinator, config.coordinator.clone(), emulators),
+            console_index: QueriesClient::new(channel),
             running: Arc::default(),
             instructions_replayed: Arc::default(),
             memory: MemoryBudget::new(config.memory_mib),
@@ -156,7 +165,7 @@ impl Worker {
 
     /// Adds the node's gRPC service to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
-        routes.add_service(NodeServer::new(self.clone()))
+        routes.add_service(NodeServer::new(self.clone())).add_service(SpanQueriesServer::new(self.clone()))
     }
 
     /// Subscribes to the node's readiness. The node is ready if a coordinator answered its last heartbeat.

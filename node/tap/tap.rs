@@ -119,7 +119,8 @@ static LOG: AtomicPtr<File> = AtomicPtr::new(null_mut());
 /// The memory-mapped log during a replay. For a growing log, this is the byte ring, and the length is unlimited.
 static MAP: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 static MAP_BYTES: AtomicU64 = AtomicU64::new(0);
-/// The current offset of the log stream.
+/// The current offset of the log stream. Heddle's plugin reads it to notice that QEMU has handled an event.
+#[unsafe(export_name = "heddle_tap_log_offset")]
 static AT: AtomicU64 = AtomicU64::new(0);
 /// The offset just past the last byte written.
 static END: AtomicU64 = AtomicU64::new(0);

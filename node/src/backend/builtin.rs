@@ -4,16 +4,22 @@
 //! it waits for a slot, so that it never holds a slot during that download.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
+use crate::bounds::bounds_before;
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::replay::Span;
-use crate::builtin::{compare, debug, index, record, replay};
+use crate::builtin::{compare, debug, index, observe, paused, record, replay};
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::{Job, Observed};
 use anyhow::Result;
 use heddle_link::telemetry::part_of_trace;
+use heddle_proto::query::Frame;
+use heddle_proto::v1::SpanBounds;
 use heddle_replay_engine::Build;
+use heddle_symbols::Kallsyms;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::{Instrument, info_span};
@@ -85,6 +91,52 @@ impl Backend for BuiltinBackend {
 
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
         debug::serve(origin(recording).await?, icount, options).await
+    }
+
+    async fn observe(
+        &self,
+        recording: &Recording,
+        bounds: SpanBounds,
+        job: Arc<Job>,
+        control: Control,
+    ) -> Result<Observed> {
+        let (span, build) = fetch(recording, &SpanRequest { bounds, ..SpanRequest::default() }).await?;
+        let _slot = control.acquire_slot().await;
+        observe::observe(span, build, job, control).instrument(run_span()).await
+    }
+
+    async fn backtrace(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        symbols: Arc<GuestSymbols>,
+        control: Control,
+    ) -> Result<Vec<Frame>> {
+        let origin = origin(recording).await?;
+        let _slot = control.acquire_slot().await;
+        let unwinding = tokio::task::spawn_blocking(move || {
+            let mut session = origin.session_exactly_at(icount)?;
+            session.settle();
+            Ok(paused::backtrace(session.machine().view(), &symbols.table))
+        });
+        unwinding.await?
+    }
+
+    async fn kernel_symbols(
+        &self,
+        recording: &Recording,
+        instructions_max: u64,
+        control: Control,
+    ) -> Result<Option<Kallsyms>> {
+        let end = recording.row.committed_icount;
+        let icount = end.min(bounds_before(&recording.row, end).from_icount.saturating_add(instructions_max));
+        if icount == 0 {
+            return Ok(None);
+        }
+        let origin = origin(recording).await?;
+        let _slot = control.acquire_slot().await;
+        tokio::task::spawn_blocking(move || Ok(paused::kernel_symbols(origin.session_at(icount)?.machine())))
+            .await?
     }
 
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {

@@ -2,11 +2,13 @@
 
 use crate::blocks::BlockCache;
 use crate::error::Unsupported;
+use crate::guest_symbols::SymbolCache;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::{self, QemuBuild};
 use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
+use crate::symbol_files::LocalSymbolFile;
 use anyhow::{Result, ensure};
 use heddle_archive::Catalog;
 use heddle_link::channel::Channel;
@@ -33,6 +35,9 @@ pub struct TaskContext {
     pub coordinator: CoordinatorClient<Channel>,
     /// The coordinator's address, to which a recorder sends its heartbeats.
     pub coordinator_address: String,
+    /// Symbol files that only this process has. They apply to every recording.
+    pub symbol_files: Vec<LocalSymbolFile>,
+    pub(crate) symbols: SymbolCache,
     emulators: Arc<Emulators>,
 }
 
@@ -64,7 +69,16 @@ impl TaskContext {
         emulators: Emulators,
     ) -> TaskContext {
         let blocks = BlockCache::new(store.clone());
-        TaskContext { store, blocks, coordinator, coordinator_address, emulators: Arc::new(emulators) }
+        let (symbol_files, symbols, emulators) = (vec![], SymbolCache::default(), Arc::new(emulators));
+        TaskContext { store, blocks, coordinator, coordinator_address, symbol_files, symbols, emulators }
+    }
+
+    /// Returns the uploaded emulators and plugins, if this is a worker node.
+    pub(crate) fn uploaded(&self) -> Option<&UploadedEmulators> {
+        match &*self.emulators {
+            Emulators::Node { uploaded, .. } => Some(uploaded),
+            Emulators::Local { .. } => None,
+        }
     }
 
     /// Returns the clients that archive operations need.

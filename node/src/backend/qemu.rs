@@ -4,20 +4,30 @@
 //! In traces, the time for fetching therefore counts as part of the task's `run` span.
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
+use crate::bounds::bounds_before;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer};
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::{Job, Observed};
 use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::span::{QemuSpan, or_from_power_on};
-use crate::qemu::{debug, index, record, replay, stop, timeline};
+use crate::qemu::paused::{self, Paused};
+use crate::qemu::snapshot::read_root;
+use crate::qemu::span::{Overlay, QemuSpan, or_from_power_on};
+use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
+use heddle_proto::query::Frame;
 use heddle_proto::v1::SpanBounds;
+use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_store::log::LogReader;
+use heddle_symbols::Kallsyms;
+use std::fs::File;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
@@ -115,6 +125,61 @@ impl Backend for QemuBackend {
         debug::serve(&context.store, &context.blocks, &recording.row, build, icount, options).await
     }
 
+    async fn observe(
+        &self,
+        recording: &Recording,
+        bounds: SpanBounds,
+        job: Arc<Job>,
+        control: Control,
+    ) -> Result<Observed> {
+        in_slot(control.clone(), async {
+            let (span, build) = fetch(recording, &SpanRequest::default(), bounds).await?;
+            spawn_blocking(move || observe::observe(span, &build, &job, &control)).await?
+        })
+        .await
+    }
+
+    async fn backtrace(
+        &self,
+        recording: &Recording,
+        icount: u64,
+        symbols: Arc<GuestSymbols>,
+        control: Control,
+    ) -> Result<Vec<Frame>> {
+        in_slot(
+            control,
+            with_paused_qemu(recording, icount, move |paused| Ok(paused.backtrace(&symbols.table))),
+        )
+        .await
+    }
+
+    async fn kernel_symbols(
+        &self,
+        recording: &Recording,
+        instructions_max: u64,
+        control: Control,
+    ) -> Result<Option<Kallsyms>> {
+        let spec = spec(recording)?.clone();
+        let target = recording.manifest.build.split('-').nth(1).unwrap_or_default();
+        let Some(layout) = paused::linux_layout(target) else { return Ok(None) };
+        let mut blocks = recording.context.blocks.reading(recording.manifest.id);
+        if let Some(last) = recording.row.snapshots.iter().max_by_key(|snapshot| snapshot.icount) {
+            let root = Hash::from_slice(&last.root)?;
+            let search =
+                move || paused::kernel_symbols(&read_root(root, &mut blocks)?, &mut blocks, &spec, layout);
+            return spawn_blocking(search).await?;
+        }
+        if instructions_max == 0 {
+            return Ok(None);
+        }
+        let search = move |paused: &mut Paused| {
+            let Some(captured) = paused.stepper.capture_for_comparison()? else { return Ok(None) };
+            let mut source = Overlay { blocks: captured.blocks.into_iter().collect(), below: blocks.clone() };
+            paused::kernel_symbols(&captured.root, &mut source, &spec, layout)
+        };
+        in_slot(control, with_paused_qemu(recording, instructions_max, search)).await
+    }
+
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
         let is_tail = recording.first_icount() > 0;
         timeline::icount_at_time(open_log(recording).await?, spec(recording)?, is_tail, time).await
@@ -123,6 +188,39 @@ impl Backend for QemuBackend {
     async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {
         timeline::console_icounts(open_log(recording).await?, spec(recording)?, replayed.console.len()).await
     }
+}
+
+/// Replays up to `icount` from the nearest snapshot, and calls `inspect` there on a blocking thread.
+pub(crate) async fn with_paused_qemu<T: Send + 'static>(
+    recording: &Recording,
+    icount: u64,
+    inspect: impl Fn(&mut Paused) -> Result<T> + Send + Sync + 'static,
+) -> Result<T> {
+    let inspect = &Arc::new(inspect);
+    let run = |bounds| async move {
+        let ((span, build), inspect) =
+            (fetch(recording, &SpanRequest::default(), bounds).await?, inspect.clone());
+        spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount)?)).await?
+    };
+    or_from_power_on(&bounds_before(&recording.row, icount), run).await
+}
+
+/// Replays a span with the plugin that the recording `stored` holds. Returns the verdict and the plugin's output.
+pub(crate) async fn run_user_plugin(
+    recording: &Recording,
+    bounds: SpanBounds,
+    (stored, arguments): (RecordingId, String),
+    control: Control,
+) -> Result<(Verdict, File)> {
+    let context = &recording.context;
+    let uploaded = context.uploaded().context("only a node runs plugins")?;
+    let library = uploaded.plugin(&context.store, &context.blocks, stored).await?;
+    in_slot(control.clone(), async {
+        let (span, build) = fetch(recording, &SpanRequest::default(), bounds).await?;
+        let build = uploaded.isolated(build).await?;
+        spawn_blocking(move || observe::run_user_plugin(span, &build, (library, arguments), &control)).await?
+    })
+    .await
 }
 
 /// Waits for a slot and runs `work` while holding it.

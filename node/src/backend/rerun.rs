@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
+use heddle_proto::query::SymbolFile;
 use heddle_proto::run::{GuestPlan, RunOptions, TEMPLATE, slot_of};
 use heddle_qemu::allowlist;
 use heddle_qemu::command::{Disk, HostArgument, Plan, StateSource};
@@ -67,6 +68,8 @@ impl Rerun<'_> {
             self.options.write_to(&mut labels);
         }
         labels.insert(JOB.into(), self.job.into());
+        // The new recording gets this label only once it owns the files.
+        labels.remove(SymbolFile::LABEL);
         labels.remove(TEMPLATE);
         labels.remove(CHANGED_FROM);
         labels

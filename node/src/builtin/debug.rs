@@ -43,6 +43,16 @@ impl RecordingOrigin {
         session.goto(icount).map_err(|error| anyhow!(error))?;
         Ok(session)
     }
+
+    /// Like [`RecordingOrigin::session_at`], but fails if the replay ends before `icount`.
+    pub(crate) fn session_exactly_at(self, icount: u64) -> Result<Session> {
+        let mut session = self.session_at(icount)?;
+        if session.icount() == icount {
+            return Ok(session);
+        }
+        let reason = session.ending().unwrap_or_default();
+        Err(if session.has_diverged() { QueryError::Diverged(reason).into() } else { anyhow!(reason) })
+    }
 }
 
 impl BlockSource for RecordingOrigin {

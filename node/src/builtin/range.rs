@@ -80,7 +80,7 @@ fn run_range(
 
 /// Runs the replay up to `icount`, alternating the vCPU and iothread roles on one thread. The result is the
 /// same as with two threads.
-fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(), String> {
+pub(super) fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) -> Result<(), String> {
     while !emulator.has_ended() && emulator.machine().icount() < icount {
         if control.cancel.load(Ordering::Relaxed) {
             return Err("the replay was cancelled".into());

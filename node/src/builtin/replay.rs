@@ -12,12 +12,15 @@ use heddle_proto::{Chunk, Event, Hash, Manifest, Position, RecordingId, v1};
 use heddle_replay_engine::io;
 use heddle_replay_engine::machine::Execution;
 use heddle_replay_engine::machine::loader::Images;
-use heddle_replay_engine::machine::symbols::functions_at;
 use heddle_replay_engine::{Build, Emulator, EventSource, LogEnd, Replayer, Snapshot};
 use heddle_store::StoreClient;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The error for a span that matches its log, but ends in another state than the next span starts in.
+pub(super) const INCONSISTENT: &str =
+    "the recording is inconsistent: the log and the snapshot have different digests at the end of the span";
 
 /// An event source that decodes a span's chunks one at a time, as the replay needs them.
 struct ChunkSource {
@@ -175,7 +178,6 @@ impl PreparedReplay {
     pub async fn replay(self, control: Control) -> Result<Replayed> {
         let PreparedReplay { emulator, span, build } = self;
         let (id, mut prepared) = (span.manifest.id, Some(emulator));
-        let programs = [span.images.bios.clone(), span.images.kernel.clone()];
         let to_digest = match &span.bounds.to_digest[..] {
             [] => None,
             digest => Some(Hash::from_slice(digest)?),
@@ -193,16 +195,11 @@ impl PreparedReplay {
             async move { tokio::task::spawn_blocking(run).await?.map_err(|error| anyhow!(error)) }
         };
         let Finished { replay, handoff_snapshot, is_consistent } = replay_confirmed(id, attempt).await?;
-        ensure!(
-            is_consistent,
-            "the recording is inconsistent: the log and the snapshot have different digests at the end of the span"
-        );
-        let functions = programs.iter().flatten().flat_map(|program| functions_at(program, &replay.executed));
+        ensure!(is_consistent, INCONSISTENT);
         Ok(Replayed {
             result: TaskResult::Replay(replay.verdict),
             console: replay.console,
             console_icounts: replay.console_icounts,
-            functions: functions.collect(),
             handoff_snapshot,
         })
     }

@@ -4,6 +4,7 @@
 //! Those control runs are needed only if there is a difference, and their recordings are deleted.
 
 use super::console_diff::Reference;
+use super::growth;
 use super::masks::Masks;
 use super::original::{Original, replay_console};
 use super::run::{Run, Runner};
@@ -80,6 +81,12 @@ pub async fn compare(
         }
     }
     details.slowdown = slowdown(slowest_good);
+    if details.slowdown.is_some() {
+        match growth::describe(runner.source, run.recorded.id, runner.control).await {
+            Ok(note) => details.notes.extend(note),
+            Err(error) => details.notes.push(format!("cannot tell which functions grew: {error:#}")),
+        }
+    }
     details.console_comparison = Some(match changed {
         None if original.transcript.console.is_empty() && lines.is_empty() => ConsoleComparison::Empty,
         None => ConsoleComparison::Same,

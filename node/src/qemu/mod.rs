@@ -10,6 +10,8 @@ pub mod doctor;
 pub mod index;
 pub mod install;
 pub mod log_file;
+pub(crate) mod observe;
+pub(crate) mod paused;
 pub mod process;
 pub mod record;
 pub mod replay;
@@ -19,3 +21,5 @@ pub mod span;
 pub mod stepper;
 pub(crate) mod stop;
 pub(crate) mod timeline;
+
+pub use observe::OBSERVER;

@@ -29,7 +29,6 @@ use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -144,7 +143,8 @@ pub struct Process {
     /// The log file being followed, if QEMU records without the tap.
     tail: Option<Tail>,
     qmp_path: PathBuf,
-    stderr: PathBuf,
+    /// The file stays open, because an untrusted QEMU can replace its path by a link.
+    stderr: File,
     /// Whether QEMU is replaying and Heddle has not killed it, so that only the host can have sent a signal.
     is_replaying: bool,
     cancel: Arc<AtomicBool>,
@@ -168,7 +168,6 @@ impl Process {
             ring.zero_slack()?;
         }
         let qmp_path = launch.scratch.join("qmp");
-        let stderr = launch.scratch.join("stderr");
         let mode = if launch.mode == Mode::Record { "record" } else { "replay" };
         let mut icount = format!("{},rr={mode},rrfile={}", launch.icount, launch.log.display());
         if let Some(snapshot) = launch.snapshot {
@@ -185,7 +184,9 @@ impl Process {
             _ => Command::new(launch.program),
         };
         let is_own = launch.sandbox.is_none();
+        let stderr = launch.scratch.join("stderr");
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
+        let stderr = File::open(stderr).context("cannot open the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
         host_access::configure(&launch, &ring, &mut command)?;
         let chardevs = if launch.logs_devices { chardevs_to_register(&launch.arguments) } else { vec![] };
@@ -416,13 +417,16 @@ impl Process {
 
     /// Returns the last 64 KiB of QEMU's standard error, unless that goes elsewhere.
     pub fn read_stderr(&self) -> String {
-        let mut text = vec![];
-        if let Ok(mut file) = File::open(&self.stderr) {
-            // Seeking fails if the file is shorter.
-            let _ = file.seek(SeekFrom::End(-(STDERR_BYTES_MAX as i64)));
-            let _ = file.take(STDERR_BYTES_MAX).read_to_end(&mut text);
-        }
+        let bytes = self.stderr.metadata().map_or(0, |metadata| metadata.len());
+        let mut text = vec![0; bytes.min(STDERR_BYTES_MAX) as usize];
+        let read = self.stderr.read_at(&mut text, bytes.saturating_sub(STDERR_BYTES_MAX));
+        text.truncate(read.unwrap_or(0));
         String::from_utf8_lossy(&text).trim().to_string()
+    }
+
+    /// Returns the file that has QEMU's standard error, unless that goes elsewhere.
+    pub(crate) fn stderr_file(&self) -> Result<File> {
+        self.stderr.try_clone().context("cannot open QEMU's standard error")
     }
 
     /// Returns QEMU's process id.

@@ -17,11 +17,11 @@ use crate::qemu::replay::watch::{End, Watch};
 use crate::qemu::snapshot::{Captured, Tracker, capture};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use crate::qemu::stepper::parse_pc;
+use crate::qemu::timeline;
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::verdict::{Proof, Side, TaskResult};
 use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
 use heddle_qemu::vmstate::COVERAGE;
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,15 @@ pub(crate) const CONSOLE_BYTES_MAX: u64 = 64 << 20;
 
 /// Replays a span and returns the verdict. This call blocks until the replay ends.
 pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<Replayed> {
+    replay_and_keep(span, build, control).map(|(replayed, _)| replayed)
+}
+
+/// Like [`replay`], but also returns QEMU. After a match, it is paused at the end of the span.
+pub(crate) fn replay_and_keep(
+    span: &QemuSpan,
+    build: &QemuBuild,
+    control: &Control,
+) -> Result<(Replayed, RunningReplay)> {
     let start_time = Instant::now();
     let mut started = span.start(build, RunOptions { is_pinned: true, is_stopped: false })?;
     let started_ms = start_time.elapsed().as_millis() as u64;
@@ -52,7 +61,7 @@ pub fn replay(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<R
     let replayed = conclude(span, build, &mut started, tracer, watch, end);
     let judged_ms = start_time.elapsed().as_millis() as u64;
     tracing::debug!(started_ms, followed_ms, judged_ms, from = span.from.icount, "replayed a span");
-    replayed
+    Ok((replayed?, started))
 }
 
 /// Returns the verdict of a replay that has ended as `end` says.
@@ -95,6 +104,14 @@ pub(crate) fn conclude(
         }
     };
     let console = console(&started.scratch)?;
+    let mut console_icounts = vec![];
+    // Only the console index needs the icounts, and it takes no larger console.
+    if console.len() > heddle_proto::query::console::TEXT_BYTES_MAX
+        || timeline::add_console_icounts(&mut console_icounts, &span.events, span.spec()?, console.len())
+            .is_err()
+    {
+        console_icounts.clear();
+    }
     let reached = match &outcome {
         Outcome::Diverged(divergence) => {
             Position { icount: divergence.found.icount, event: divergence.position.event }
@@ -132,13 +149,7 @@ pub(crate) fn conclude(
         coverage,
         proof: if span.from == Position::default() && span.is_last { Proof::Whole } else { Proof::Spans },
     };
-    Ok(Replayed {
-        result: TaskResult::Replay(verdict),
-        console,
-        console_icounts: vec![],
-        functions: BTreeSet::new(),
-        handoff_snapshot: None,
-    })
+    Ok(Replayed { result: TaskResult::Replay(verdict), console, console_icounts, handoff_snapshot: None })
 }
 
 /// Returns the error to report after a monitor command has failed with `error`. The command may have failed only

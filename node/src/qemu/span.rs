@@ -3,6 +3,7 @@
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
+use crate::qemu::observe::Plugin;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::process::ring::Mode;
@@ -94,6 +95,8 @@ pub struct QemuSpan {
     pub end: Option<Hash>,
     /// Whether the span reaches the end of the recording.
     pub is_last: bool,
+    /// The plugin that QEMU loads.
+    pub(crate) plugin: Option<Plugin>,
     blocks: BlockCache,
 }
 
@@ -239,6 +242,7 @@ impl QemuSpan {
             digest: last.map(|last| last.digest),
             end,
             is_last: true,
+            plugin: None,
             blocks,
         })
     }
@@ -393,9 +397,10 @@ impl QemuSpan {
         // The other ports of a multiplexed console open this file too.
         let console = File::options().create(true).append(true).open(scratch.path().join("console"));
         let console = console.context("cannot create the console's file")?;
+        let plugin = self.plugin.as_ref().map(|plugin| plugin.install(scratch.path())).transpose()?;
         let process = Process::start(Launch {
             program: &build.program,
-            arguments: recorded::isolated(scratch.arguments(spec)?),
+            arguments: [recorded::isolated(scratch.arguments(spec)?), plugin.unwrap_or_default()].concat(),
             icount: &spec.icount,
             mode,
             log,

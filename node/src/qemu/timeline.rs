@@ -2,7 +2,7 @@
 
 use crate::error::QueryError;
 use anyhow::{Result, bail};
-use heddle_proto::{Body, QemuEvent, QemuSpec};
+use heddle_proto::{Body, Event, QemuEvent, QemuSpec};
 use heddle_qemu::clock::GuestClock;
 use heddle_qemu::command::has_several_ports;
 use heddle_qemu::semihosting::HostCall;
@@ -39,24 +39,46 @@ pub(crate) async fn console_icounts(
     spec: &QemuSpec,
     console_bytes: usize,
 ) -> Result<Vec<u64>> {
-    let is_ambiguous = has_several_ports(&spec.arguments);
     let mut icounts = vec![];
     while let Some((_, events)) = log.next().await? {
-        for event in events {
-            if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = event.body {
-                let remaining = console_bytes.saturating_sub(icounts.len());
-                if is_ambiguous && written as usize > remaining {
-                    let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
-                                   QEMU's log does not record which port each write went to; use icounts instead";
-                    bail!(QueryError::NotFound(message.into()));
-                }
-                icounts.extend(std::iter::repeat_n(event.icount, remaining.min(written as usize)));
-            }
-            if let Some(HostCall::Print(bytes)) = HostCall::from_event(&event.body) {
-                let remaining = console_bytes.saturating_sub(icounts.len());
-                icounts.extend(std::iter::repeat_n(event.icount, remaining.min(bytes as usize)));
-            }
-        }
+        add_console_icounts(&mut icounts, &events, spec, console_bytes)?;
     }
     Ok(icounts)
+}
+
+/// Appends the icount of each byte that `events` print, until there are `console_bytes` icounts.
+pub(crate) fn add_console_icounts(
+    icounts: &mut Vec<u64>,
+    events: &[Event],
+    spec: &QemuSpec,
+    console_bytes: usize,
+) -> Result<()> {
+    let is_ambiguous = has_several_ports(&spec.arguments);
+    for event in events {
+        let remaining = console_bytes.saturating_sub(icounts.len());
+        let printed = match (&event.body, HostCall::from_event(&event.body)) {
+            (Body::Qemu(QemuEvent::CharWrite { written, .. }), _)
+                if is_ambiguous && *written as usize > remaining =>
+            {
+                let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
+                               QEMU's log does not record which port each write went to; use icounts instead";
+                bail!(QueryError::NotFound(message.into()));
+            }
+            (Body::Qemu(QemuEvent::CharWrite { written, .. }), _) => *written as usize,
+            (_, Some(HostCall::Print(bytes))) => bytes as usize,
+            _ => 0,
+        };
+        icounts.extend(std::iter::repeat_n(event.icount, remaining.min(printed)));
+    }
+    Ok(())
+}
+
+/// Returns the number of events up to and including those at `icount`.
+pub(crate) async fn events_until(mut log: LogReader, icount: u64) -> Result<u64> {
+    while let Some((first, events)) = log.next().await? {
+        if let Some(later) = events.iter().position(|event| event.icount > icount) {
+            return Ok(first + later as u64);
+        }
+    }
+    Ok(log.end)
 }

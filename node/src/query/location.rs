@@ -1,10 +1,14 @@
 //! Resolves a location that a user gives, such as a guest time or console text, to an icount.
 
+use super::span;
 use crate::backend::Recording;
+use crate::bounds::growing_spans;
 use crate::control::Control;
 use crate::error::QueryError;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
+use heddle_proto::query::{Answer, Question, Search, Subject};
+use heddle_proto::v1;
 use std::time::Duration;
 
 /// A point in a recording.
@@ -18,6 +22,8 @@ pub enum Location {
     Clock(Duration),
     /// The point at which the console first finishes printing this text, which must not be empty.
     Text(String),
+    /// The point at which this function is first called.
+    Function(String),
 }
 
 /// Returns the icount of a location. An explicit icount may be past the end of the recording.
@@ -36,6 +42,7 @@ pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> 
         })?,
         Location::Clock(time) => return Ok(find_time(recording, *time).await?.max(first)),
         Location::Text(text) => find_text(recording, text).await?,
+        Location::Function(name) => find_call(recording, name).await?,
     };
     if (1..first).contains(&icount) {
         bail!(QueryError::Invalid(format!(
@@ -66,6 +73,37 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
         )));
     };
     Ok(icount)
+}
+
+/// Replays one span after another until the guest calls the function.
+async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
+    let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
+    let (question, target) = (Question::Search(search), v1::QueryTarget::default());
+    let ask = |bounds| span::answer(recording, &question, &target, bounds, Control::default());
+    for bounds in growing_spans(&recording.row, recording.first_icount()) {
+        let may_fall_back = recording.manifest.qemu().is_some() && !bounds.snapshot_root.is_empty();
+        let answers = match ask(bounds.clone()).await {
+            // QEMU does not restore the state of every device from a snapshot.
+            Err(error) if may_fall_back && matches!(error.downcast_ref(), Some(QueryError::Diverged(_))) => {
+                ask(v1::SpanBounds {
+                    snapshot_root: Default::default(),
+                    from_icount: 0,
+                    from_event: 0,
+                    ..bounds
+                })
+                .await?
+            }
+            answers => answers?,
+        };
+        for answer in answers {
+            if let Answer::Hits(hits) = answer?
+                && let Some(first) = hits.first()
+            {
+                return Ok(first.icount);
+            }
+        }
+    }
+    bail!(QueryError::NotFound(format!("the guest never calls {name}")))
 }
 
 async fn find_text(recording: &Recording, text: &str) -> Result<u64> {

@@ -1,15 +1,18 @@
-//! Verifies the part of a recording between two locations. Only the built-in machine supports this.
+//! Verifies the part of a recording between two locations.
 
 use super::location::{Location, resolve};
-use crate::backend::Recording;
-use crate::bounds::bounds_before;
+use crate::backend::{Recording, SpanRequest};
+use crate::bounds::{bounds_before, ending_at, usable_snapshots};
 use crate::builtin::range::replay_range;
 use crate::builtin::replay::Span;
 use crate::control::Control;
 use crate::error::QueryError;
+use crate::qemu::timeline::events_until;
 use anyhow::{Result, bail};
 use heddle_link::boxed;
 use heddle_proto::Verdict;
+use heddle_proto::verdict::TaskResult;
+use heddle_store::log::LogReader;
 
 /// A range of icounts in a recording.
 pub struct Range<'a> {
@@ -17,8 +20,6 @@ pub struct Range<'a> {
     from: u64,
     /// The last icount, or `u64::MAX` to replay to the end of the log.
     to: u64,
-    /// The number of instructions between two check events.
-    check_every: u64,
 }
 
 impl<'a> Range<'a> {
@@ -28,11 +29,6 @@ impl<'a> Range<'a> {
         from: Option<Location>,
         to: Option<Location>,
     ) -> Result<Range<'a>> {
-        let Some((_, positions)) = recording.manifest.builtin() else {
-            bail!(QueryError::Invalid(
-                "--from and --to work only with recordings of the built-in machine".into()
-            ));
-        };
         let end = recording.row.committed_icount;
         let from = match from {
             Some(location) => resolve(recording, &location).await?,
@@ -50,7 +46,7 @@ impl<'a> Range<'a> {
                 "the range between --from and --to is empty; the recording ends at icount {end}"
             )));
         }
-        Ok(Range { recording, from, to, check_every: positions.check_every })
+        Ok(Range { recording, from, to })
     }
 
     /// Replays from the last snapshot before the range, and returns the verdict for the range.
@@ -59,6 +55,9 @@ impl<'a> Range<'a> {
     #[boxed]
     pub async fn replay(&self, build: Option<String>, control: Control) -> Result<Verdict> {
         let Recording { context, row, manifest } = self.recording;
+        let Some((_, positions)) = manifest.builtin() else {
+            return self.replay_on_qemu(build, control).await;
+        };
         let build = context.builtin_build(build.as_ref().unwrap_or(&manifest.build))?;
         let span =
             Span::fetch(&context.store, &context.blocks, manifest.id, bounds_before(row, self.from)).await?;
@@ -68,9 +67,33 @@ impl<'a> Range<'a> {
             bail!(QueryError::NotFound(format!(
                 "nothing was compared, because the range contains no event; the recording has a check event every {} \
                  instructions",
-                self.check_every
+                positions.check_every
             )));
         }
         Ok(verdict)
+    }
+
+    /// Replays from the last snapshot before the range. The verdict also covers the instructions between that snapshot
+    /// and the range, because QEMU cannot report on part of a replay.
+    async fn replay_on_qemu(&self, build: Option<String>, control: Control) -> Result<Verdict> {
+        let Recording { context, row, manifest } = self.recording;
+        let mut bounds = bounds_before(row, self.from.min(self.to.saturating_sub(1)));
+        if let Some(snapshot) = usable_snapshots(row).find(|snapshot| snapshot.icount == self.to) {
+            bounds = ending_at(bounds, snapshot);
+        } else if self.to != u64::MAX {
+            bounds.to_icount = self.to;
+            bounds.to_event =
+                events_until(LogReader::open(&context.store, manifest.id).await?, self.to).await?;
+            if bounds.to_event <= bounds.from_event {
+                bail!(QueryError::NotFound(
+                    "nothing was compared, because the range contains no event".into()
+                ));
+            }
+        }
+        let request = SpanRequest { bounds, build, ..SpanRequest::default() };
+        match self.recording.backend().replay(self.recording, request, control).await?.result {
+            TaskResult::Replay(verdict) => Ok(verdict),
+            _ => bail!("the replay gave no verdict"),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds what distinguishes a bad run from two good runs: console lines and executed functions.
+//! Finds what distinguishes a bad run from two good runs: console lines, functions and source lines.
 //!
 //! Two good runs are needed, because a difference between them is noise that says nothing about the failure.
 
@@ -7,24 +7,28 @@ use crate::control::{Control, Replayed};
 use crate::error::QueryError;
 use anyhow::Result;
 use heddle_link::boxed;
+use heddle_proto::query::Hex;
+use heddle_proto::query::profile::Profile;
 use heddle_proto::verdict::TaskResult;
 use serde::Serialize;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
-/// The behaviour of one run, as observed in a replay.
+/// The maximum number of source lines that a comparison lists.
+const SOURCE_LINES_MAX: usize = 1000;
+
+/// The behaviour of one run, as observed in replays.
 pub struct Run {
     lines: Vec<String>,
-    functions: BTreeSet<String>,
+    profile: Profile,
     instructions: u64,
 }
 
 impl Run {
-    /// Replays a whole recording and collects its console output and the functions that it executes.
-    /// Fails if the replay diverges, because its output would then be incomplete or wrong.
+    /// Replays a whole recording and collects its console output. Fails if the replay diverges, because its output
+    /// would then be incomplete or wrong. `profile` must list the executed lines, or be empty.
     #[boxed]
-    pub async fn observe(recording: &Recording) -> Result<Run> {
-        let control = Control { collect_functions: true, ..Control::default() };
-        let Replayed { result, console, functions, .. } = recording.replay(None, control).await?;
+    pub async fn observe(recording: &Recording, profile: Profile) -> Result<Run> {
+        let Replayed { result, console, .. } = recording.replay(None, Control::default()).await?;
         if let TaskResult::Replay(verdict) = &result
             && let Some(divergence) = verdict.divergence()
         {
@@ -32,8 +36,45 @@ impl Run {
         }
         let lines =
             String::from_utf8_lossy(&console).lines().map(|line| line.trim_end().to_string()).collect();
-        Ok(Run { lines, functions, instructions: recording.row.committed_icount })
+        Ok(Run { lines, profile, instructions: recording.row.committed_icount })
     }
+
+    /// Leaves the run's functions and source lines out of comparisons.
+    pub fn forget_code(&mut self) {
+        self.profile = Profile::default();
+    }
+
+    /// Returns the named functions that have run, each with the icount at which it first ran.
+    fn functions(&self) -> BTreeMap<&str, u64> {
+        let mut functions = BTreeMap::new();
+        for function in &self.profile.functions {
+            if let Some((name, icount)) = function.name.as_deref().zip(function.first_icount) {
+                functions.entry(name).and_modify(|first| *first = icount.min(*first)).or_insert(icount);
+            }
+        }
+        functions
+    }
+
+    fn has_executed(&self, file: &str, line: u32) -> bool {
+        self.profile
+            .lines
+            .get(file)
+            .and_then(|lines| lines.get(&line))
+            .is_some_and(|line| line.first_icount.is_some())
+    }
+}
+
+/// A source line that only the bad run executes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SourceLine {
+    /// The path of the source file.
+    pub file: String,
+    /// The line number.
+    pub line: u32,
+    /// The start of the basic block in which the line first ran.
+    pub icount: u64,
+    /// The address at which the line first ran.
+    pub pc: Hex,
 }
 
 /// The differences between a bad run and two good runs.
@@ -48,6 +89,10 @@ pub struct RunDiff {
     pub only_good: Option<Line>,
     /// The functions that only the bad run executes, in alphabetical order.
     pub functions: Vec<String>,
+    /// The source lines that only the bad run executes, in the order of their first executions.
+    pub source_lines: Vec<SourceLine>,
+    /// The icount at which the bad run first executes one of `source_lines`, or else one of `functions`.
+    pub first_icount: Option<u64>,
     /// The length of each run.
     pub instructions: Instructions,
 }
@@ -77,13 +122,29 @@ pub fn diff([a, b]: [&Run; 2], bad: &Run) -> RunDiff {
     let in_both: Vec<String> =
         b.lines.iter().filter(|line| in_a.contains(&normalize(line))).cloned().collect();
     let only_good = first_unique_line(&in_both, &[&bad.lines]);
-    let functions: Vec<String> =
-        bad.functions.difference(&a.functions).filter(|name| !b.functions.contains(*name)).cloned().collect();
+    let (mut functions, good_functions) = (bad.functions(), [a.functions(), b.functions()]);
+    functions.retain(|name, _| good_functions.iter().all(|good| !good.contains_key(name)));
+    let executed =
+        bad.profile.lines.iter().flat_map(|(file, lines)| lines.iter().map(move |line| (file, line)));
+    let unique =
+        executed.filter(|(file, (line, _))| !a.has_executed(file, **line) && !b.has_executed(file, **line));
+    let mut source_lines = Vec::from_iter(unique.filter_map(|(file, (line, count))| {
+        Some(SourceLine {
+            icount: count.first_icount?,
+            pc: Hex(count.first_address),
+            file: file.clone(),
+            line: *line,
+        })
+    }));
+    source_lines.sort_by_key(|line| (line.icount, line.pc));
+    source_lines.truncate(SOURCE_LINES_MAX);
     RunDiff {
-        equal: only_bad.is_none() && only_good.is_none() && functions.is_empty(),
+        equal: only_bad.is_none() && only_good.is_none() && functions.is_empty() && source_lines.is_empty(),
+        first_icount: source_lines.first().map(|line| line.icount).or(functions.values().copied().min()),
+        source_lines,
         only_bad,
         only_good,
-        functions,
+        functions: functions.into_keys().map(String::from).collect(),
         instructions: Instructions { good: [a.instructions, b.instructions], bad: bad.instructions },
     }
 }

@@ -1,15 +1,20 @@
 //! Reads the registers, memory and device state of the built-in machine at a location in a recording.
 
 use super::location::{Location, resolve_within};
+use super::symbols;
 use crate::backend::Recording;
 use crate::builtin::debug::RecordingOrigin;
+use crate::builtin::paused;
+use crate::control::Control;
 use crate::error::QueryError;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::Hash;
+use heddle_proto::query::Frame;
 use heddle_replay_engine::debugger::{Session, registers};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
+use heddle_symbols::Symbols;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -64,6 +69,8 @@ pub struct MachineState {
     pub leaves: BTreeMap<String, Leaf>,
     /// The requested memory.
     pub memory: Option<MemoryDump>,
+    /// The stack of the selected hart, innermost frame first. It is empty if the guest has no symbols.
+    pub backtrace: Vec<Frame>,
     /// The overview of all harts, if the machine has more than one.
     #[serde(flatten)]
     pub smp: Option<Harts>,
@@ -73,7 +80,7 @@ pub struct MachineState {
 #[derive(Clone, Debug, Serialize)]
 pub struct Register {
     /// The register's name.
-    pub name: &'static str,
+    pub name: String,
     /// The register's value.
     #[serde(serialize_with = "hex_number")]
     pub value: u64,
@@ -131,41 +138,29 @@ pub struct HartSummary {
     pub is_waiting: bool,
 }
 
-/// Replays a recording up to `location` and returns the machine's state there.
+/// Replays a recording of the built-in machine up to `location` and returns the machine's state there.
 #[boxed]
 pub async fn state_at(
     recording: &Recording,
     location: &Location,
     request: StateRequest,
 ) -> Result<MachineState> {
-    let Some((machine, _)) = recording.manifest.builtin() else {
-        let message =
-            "only recordings of the built-in machine can show their state; use `heddle debug` for QEMU";
-        bail!(QueryError::Invalid(message.into()));
-    };
+    let (machine, _) = recording.manifest.builtin().context("the recording was made with QEMU")?;
     if let Some(hart) = request.hart {
         check_hart(hart, machine.harts as usize)?;
     }
     let icount = resolve_within(recording, location).await?;
     let context = &recording.context;
     let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
-    let reading = tokio::task::spawn_blocking(move || {
-        let mut session = origin.session_at(icount)?;
-        if session.icount() != icount {
-            let reason = session.ending().unwrap_or_default();
-            return Err(if session.has_diverged() {
-                QueryError::Diverged(reason).into()
-            } else {
-                anyhow!(reason)
-            });
-        }
-        read_state(&mut session, request)
-    });
-    reading.await?
+    let symbols = symbols::load(recording, &Control::default()).await?;
+    tokio::task::spawn_blocking(move || {
+        read_state(&mut origin.session_exactly_at(icount)?, request, &symbols.table)
+    })
+    .await?
 }
 
 /// Fails if a machine with `count` harts has no hart with this number.
-fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
+pub(super) fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
     if hart < count {
         return Ok(());
     }
@@ -176,14 +171,14 @@ fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
     Err(QueryError::Invalid(format!("--hart {hart}: the recording's machine has {available}")))
 }
 
-fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineState> {
+fn read_state(session: &mut Session, request: StateRequest, symbols: &Symbols) -> Result<MachineState> {
     let (digest, leaves) = (session.digest(), read_leaves(session));
     let machine = session.machine();
     let number = request.hart.unwrap_or(machine.current_hart());
     let view = machine.hart_view(number).with_context(|| format!("the machine has no hart {number}"))?;
     let hart = view.hart();
     let list = |registers: Vec<(&'static str, u64)>| {
-        registers.into_iter().map(|(name, value)| Register { name, value }).collect()
+        registers.into_iter().map(|(name, value)| Register { name: name.into(), value }).collect()
     };
     let summary = |(number, hart): (u32, &Hart)| HartSummary {
         hart: number,
@@ -204,6 +199,7 @@ fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineSta
         digest,
         leaves,
         memory: request.memory.map(|range| read_memory(machine, view, range)).transpose()?,
+        backtrace: if symbols.is_empty() { vec![] } else { paused::backtrace(view, symbols) },
         smp: machine.hart_for_report().map(|running| Harts {
             selected: number as u32,
             running,
@@ -239,8 +235,11 @@ fn read_memory(
     } else {
         let slice = machine.ram().slice(address.wrapping_sub(RAM_BASE), length as usize);
         let end = RAM_BASE + machine.ram().len() as u64;
-        let outside =
-            || invalid(format!("the range is not entirely in RAM, which is {RAM_BASE:#x}..{end:#x}"));
+        let outside = || {
+            invalid(format!(
+                "the range is not entirely in RAM, which is {RAM_BASE:#x}..{end:#x}; use --virtual for a virtual address"
+            ))
+        };
         slice.ok_or_else(outside)?.to_vec()
     };
     Ok(MemoryDump { address, is_virtual, bytes })

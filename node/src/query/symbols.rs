@@ -1,52 +1,151 @@
-//! Names the function that contains an address, using the symbol tables of a recording's ELF files.
+//! Loads the symbols of a recording: from the user's symbol files, the recorded ELF files, and a running Linux.
 
 use crate::backend::Recording;
-use elf::endian::AnyEndian;
-use elf::symbol::Symbol;
-use elf::{ElfBytes, abi};
+use crate::control::Control;
+use crate::error::QueryError;
+use crate::guest_symbols::{GuestSymbols, UsedFile};
+use crate::symbol_files::{self, LocalSymbolFile};
+use anyhow::Result;
+use heddle_link::boxed;
+use heddle_proto::Hash;
+use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile};
 use heddle_proto::run::slots;
+use heddle_store::StoreError;
+use heddle_symbols::{ElfError, ElfFile, LookupError, Symbols};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-/// Returns the name of the function that contains `pc`. Returns `None` if no recorded program has a symbol
-/// for it, or if the programs cannot be fetched.
-pub async fn function_at(recording: &Recording, pc: u64) -> Option<String> {
-    let blocks = recording.context.blocks.reading(recording.manifest.id);
-    for slot in slots(&recording.manifest) {
-        if matches!(slot.role.as_str(), "drive" | "initrd" | "dtb") {
-            continue;
-        }
-        match blocks.image(&slot.image).await {
-            Ok(program) => {
-                if let Some(name) = function_in(&program, pc) {
-                    return Some(name);
-                }
-            }
-            Err(error) => tracing::warn!("cannot read the symbols of {}: {error:#}", slot.image.name),
-        }
-    }
-    None
+/// The number of instructions that may be replayed to get memory in which to search for a kernel's symbols.
+const KERNEL_SEARCH_INSTRUCTIONS: u64 = 2_000_000_000;
+
+/// Returns the symbols of a recording. A source that cannot be read becomes a note, not an error.
+#[boxed]
+pub async fn load(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbols>> {
+    let Recording { context, row, manifest } = recording;
+    let (attached, local) = (manifest.labels.get(SymbolFile::LABEL), context.symbol_files.len());
+    let key =
+        format!("{} {} {} {local} {attached:?}", manifest.id, row.committed_events, row.snapshots.is_empty());
+    let slot = context.symbols.slot(Hash::of(key.as_bytes()));
+    slot.get_or_try_init(|| read(recording, control)).await.cloned()
 }
 
-fn function_in(program: &[u8], pc: u64) -> Option<String> {
-    let file = ElfBytes::<AnyEndian>::minimal_parse(program).ok()?;
-    let (symbols, names) = file.symbol_table().ok()??;
-    let sections = file.section_headers()?;
-    // The lowest bit of an ARM function's address selects the Thumb instruction set.
-    let address_mask = if file.ehdr.e_machine == abi::EM_ARM { !1 } else { !0 };
-    let contains_pc = |symbol: &Symbol| {
-        let is_in_section = sections.get(symbol.st_shndx.into()).is_ok_and(|section| {
-            let is_code = section.sh_flags & u64::from(abi::SHF_EXECINSTR) != 0;
-            is_code && pc.wrapping_sub(section.sh_addr) < section.sh_size
-        });
-        // A label in assembly code has no size, and extends to the next symbol.
-        let offset = pc.checked_sub(symbol.st_value & address_mask);
-        is_in_section && offset.is_some_and(|offset| symbol.st_size == 0 || offset < symbol.st_size)
+async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbols>> {
+    let Recording { context, manifest, .. } = recording;
+    let mut notes = vec![];
+    // Each file is paired with whether the guest has booted it.
+    let mut files = Vec::from_iter(context.symbol_files.iter().map(|file| (file.clone(), None)));
+    for file in symbol_files::fetch(&context.blocks, manifest).await {
+        match file {
+            Ok(file) => files.push((file, None)),
+            Err(error) => notes.push(format!("cannot read a symbol file: {}", lasting(error, control)?)),
+        }
+    }
+    let (data, programs): (Vec<_>, Vec<_>) =
+        slots(manifest).into_iter().partition(|slot| matches!(&*slot.role, "drive" | "initrd"));
+    for slot in programs {
+        let bytes = context.blocks.reading(manifest.id).image(&slot.image).await?;
+        files.push((LocalSymbolFile { name: slot.image.name, bytes, address: None }, Some(slot.role)));
+    }
+    let parse = |(file, role): (LocalSymbolFile, Option<String>)| {
+        (ElfFile::parse(&file.bytes, file.address), file, role)
     };
-    let code = symbols.iter().filter(|symbol| matches!(symbol.st_symtype(), abi::STT_FUNC | abi::STT_NOTYPE));
-    let named = code.filter(contains_pc).filter_map(|symbol| {
-        // Skip mapping symbols such as `$x`, and local labels.
-        let name = names.get(symbol.st_name as usize).ok()?;
-        (!name.is_empty() && !name.starts_with(['$', '.'])).then_some((symbol, name))
+    let parsed = tokio::task::spawn_blocking(move || Vec::from_iter(files.into_iter().map(parse))).await?;
+
+    for (elf, file, _) in parsed.iter().filter(|(_, _, role)| role.is_none()) {
+        if is_for_another_cpu(&file.bytes, manifest.qemu().map_or("riscv64", |spec| &spec.program)) {
+            notes.push(format!("{} is for another CPU architecture than the guest has", file.name));
+        }
+        let images = parsed.iter().filter(|(_, _, role)| role.is_some()).map(|(_, image, _)| image);
+        // Linux has its own check, which compares the symbols of the running kernel.
+        let mut images = images.filter(|_| elf.as_ref().is_ok_and(|elf| !elf.is_linux()));
+        if let Some(image) = images.find(|image| heddle_symbols::is_other_build(&file.bytes, &image.bytes)) {
+            notes.push(format!(
+                "{} has other code than the recorded {}, so its names and lines may be wrong",
+                file.name, image.name
+            ));
+        }
+    }
+
+    // A bare-metal program is no Linux, but it may load one from a disk. That is too rare to be worth a replay.
+    let is_bare_metal = parsed.iter().any(|(elf, _, role)| {
+        role.as_deref() == Some("kernel") && elf.as_ref().is_ok_and(|elf| !elf.is_linux())
     });
-    let (_, name) = named.max_by_key(|(symbol, _)| (symbol.st_size > 0, symbol.st_value))?;
-    Some(name.into())
+    let mut kernel = None;
+    if !is_bare_metal || !data.is_empty() {
+        let instructions_max = if is_bare_metal { 0 } else { KERNEL_SEARCH_INSTRUCTIONS };
+        match recording.backend().kernel_symbols(recording, instructions_max, control.clone()).await {
+            Ok(found) => kernel = found,
+            Err(error) => notes
+                .push(format!("cannot search the guest's memory for symbols: {}", lasting(error, control)?)),
+        }
+    }
+
+    let (mut elf_files, mut sources) = (vec![], vec![]);
+    for (elf, file, role) in parsed {
+        match elf {
+            Ok(elf) => {
+                elf_files.push(elf);
+                sources.push(file);
+            }
+            Err(ElfError::NotElf | ElfError::Stripped | ElfError::NotLinked) if role.is_some() => {}
+            Err(error) => notes.push(format!("cannot read symbols from {}: {error}", file.name)),
+        }
+    }
+    let table = tokio::task::spawn_blocking(move || Symbols::new(elf_files, kernel)).await?;
+    let mut files = vec![];
+    for (index, LocalSymbolFile { name, bytes, .. }) in sources.into_iter().enumerate() {
+        match table.file(index) {
+            Some(elf) => files.push(UsedFile { name, bytes, bias: elf.bias() }),
+            None => {
+                notes.push(format!("ignoring {name}, which is another build of Linux than the guest runs"))
+            }
+        }
+    }
+    Ok(Arc::new(GuestSymbols { table, files, notes }))
+}
+
+/// Returns whether an ELF file evidently cannot run on the emulator with this name.
+fn is_for_another_cpu(file: &[u8], emulator: &str) -> bool {
+    let names: &[&str] = match file.get(18..20).map(|machine| u16::from_le_bytes([machine[0], machine[1]])) {
+        Some(elf::abi::EM_RISCV) => &["riscv"],
+        Some(elf::abi::EM_X86_64 | elf::abi::EM_386) => &["x86_64", "i386"],
+        Some(elf::abi::EM_AARCH64 | elf::abi::EM_ARM) => &["aarch64", "arm"],
+        _ => return false,
+    };
+    !names.iter().any(|name| emulator.contains(name))
+}
+
+/// Returns the text of an error that would occur again. Passes on any other error, so that it is not cached.
+fn lasting(error: anyhow::Error, control: &Control) -> Result<String> {
+    let is_outage =
+        error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::Unavailable(_))));
+    if is_outage || control.cancel.load(Ordering::Relaxed) { Err(error) } else { Ok(format!("{error:#}")) }
+}
+
+impl GuestSymbols {
+    /// Returns the address of a range of memory, and its length if the user or the symbol table gives one.
+    pub fn resolve(&self, memory: &MemoryRef) -> Result<(u64, Option<u64>), QueryError> {
+        let (base, size) = match &memory.base {
+            MemoryBase::Address(address) => (*address, None),
+            MemoryBase::Symbol(name) => {
+                let symbol = self.table.find_variable(name).map_err(|error| self.explain(&error))?;
+                (symbol.address, Some(symbol.bytes.saturating_sub(memory.offset)).filter(|bytes| *bytes > 0))
+            }
+        };
+        let (address, bytes) = (base.checked_add(memory.offset), memory.bytes.or(size));
+        let address = address.filter(|address| address.checked_add(bytes.unwrap_or(1).max(1) - 1).is_some());
+        Ok((
+            address.ok_or_else(|| QueryError::Invalid(format!("{memory} extends past the last address")))?,
+            bytes,
+        ))
+    }
+
+    /// Returns the addresses of the functions that `name` refers to.
+    pub fn functions(&self, name: &str) -> Result<Vec<u64>, QueryError> {
+        self.table.find_functions(name).map_err(|error| self.explain(&error))
+    }
+
+    fn explain(&self, error: &LookupError) -> QueryError {
+        QueryError::Invalid(self.notes.iter().fold(error.to_string(), |text, note| format!("{text}; {note}")))
+    }
 }

@@ -10,10 +10,12 @@ use crate::control::{Control, Replayed};
 use crate::qemu::replay::CONSOLE_BYTES_MAX;
 use crate::verify::live_log::LiveLog;
 use anyhow::{Context, Result, anyhow, ensure};
+use heddle_proto::query::console::TEXT_BYTES_MAX;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{DivergenceKind, Event, Outcome, Position, Role};
 use heddle_replay_engine::machine::Execution;
+use heddle_replay_engine::machine::observe::ConsoleIcounts;
 use heddle_replay_engine::{Emulator, EventSource, LogEnd, Replayer, Step, role};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -52,6 +54,7 @@ async fn follow_once(
         log.take_slot()?;
         let mut machine = build_machine(build.machine, &spec, &images).map_err(|error| anyhow!("{error}"))?;
         machine.set_execution(execution);
+        machine.attach(ConsoleIcounts::new(TEXT_BYTES_MAX));
         let state = Arc::new(Mutex::new(SourceState { log, error: None }));
         let replayer = Replayer::new(Box::new(Source(state.clone())), Position::default(), LogEnd::Complete);
         let mut emulator = Emulator::replay(machine, replayer, positions, spec.sleep, build);
@@ -71,8 +74,7 @@ async fn follow_once(
         let result = Replayed {
             result: TaskResult::Replay(verdict),
             console,
-            console_icounts: vec![],
-            functions: Default::default(),
+            console_icounts: emulator.machine_mut().detach::<ConsoleIcounts>().unwrap_or_default().icounts,
             handoff_snapshot: None,
         };
         Ok(Attempt { result, is_match, native_instructions: Some(emulator.machine().native_instructions()) })

@@ -4,6 +4,7 @@ use super::memory::MemoryDemand;
 use super::{Worker, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
+use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::archive::MAINTAINER;
@@ -25,7 +26,14 @@ impl Worker {
                 let (recording, _memory) = self.admit(id).await?;
                 // A match on the committed part of the log would mark the whole recording as verified.
                 ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
-                let replayed = recording.backend().replay(&recording, span_request(task)?, control).await?;
+                let span = span_request(task)?;
+                let is_own_build = task.build.is_empty() || task.build == recording.manifest.build;
+                let (has_recorded_inputs, is_last) =
+                    (is_own_build && span.overrides.is_empty(), span.bounds.to_event == 0);
+                let replayed = recording.backend().replay(&recording, span, control).await?;
+                if has_recorded_inputs && replayed.handoff_snapshot.is_none() {
+                    console::index(&self.console_index, &recording, &replayed, is_last).await;
+                }
                 if let (TaskResult::Replay(verdict), Some(state)) =
                     (&replayed.result, replayed.handoff_snapshot)
                 {
@@ -75,7 +83,7 @@ impl Worker {
     }
 
     /// Looks up a recording and waits until the node has enough free memory to run it.
-    async fn admit(&self, id: RecordingId) -> Result<(Recording, OwnedSemaphorePermit)> {
+    pub(super) async fn admit(&self, id: RecordingId) -> Result<(Recording, OwnedSemaphorePermit)> {
         let recording = Recording::open(&self.context, id).await?;
         let memory = self.memory.reserve(MemoryDemand::for_replay(&recording.manifest)).await?;
         Ok((recording, memory))

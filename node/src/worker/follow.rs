@@ -9,6 +9,7 @@ use super::memory::MemoryDemand;
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::Inconclusive;
+use crate::query::console;
 use crate::verify;
 use anyhow::{Result, ensure};
 use heddle_proto::RecordingId;
@@ -32,7 +33,9 @@ impl Worker {
             let demand = MemoryDemand::for_replay(&recording.manifest);
             if recording.row.state != RecordingState::Recording {
                 let _memory = self.memory.reserve(demand).await?;
-                return Ok(recording.replay(None, control).await?.result);
+                let replayed = recording.replay(None, control).await?;
+                console::index(&self.console_index, &recording, &replayed, true).await;
+                return Ok(replayed.result);
             }
             if let Ok(_follower) = self.followers.try_acquire()
                 && let Some(memory) = self.memory.try_reserve(demand)
@@ -45,15 +48,17 @@ impl Worker {
                     drop(memory);
                     std::future::pending().await
                 };
-                let result = tokio::select! {
-                    replayed = verify::follow(&recording, Control { slot: None, ..control }) => replayed?.result,
+                let replayed = tokio::select! {
+                    replayed = verify::follow(&recording, Control { slot: None, ..control }) => replayed?,
                     never = yielding => never,
                 };
-                if matches!(&result, TaskResult::Replay(verdict) if verdict.is_match()) {
-                    let is_open = self.context.store.get(id).await?.state == RecordingState::Recording;
+                if matches!(&replayed.result, TaskResult::Replay(verdict) if verdict.is_match()) {
+                    let ended = Recording::open(&self.context, id).await?;
+                    let is_open = ended.row.state == RecordingState::Recording;
                     ensure!(!is_open, Inconclusive("the replay ended before the recording did".into()));
+                    console::index(&self.console_index, &ended, &replayed, true).await;
                 }
-                return Ok(result);
+                return Ok(replayed.result);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -210,7 +210,9 @@ impl Target for Debuggee {
 
 impl SingleThreadBase for Debuggee {
     fn read_registers(&mut self, registers: &mut HartRegisters) -> TargetResult<(), Self> {
-        *registers = HartRegisters::from_hart(self.session.machine().hart());
+        let machine = self.session.machine();
+        *registers =
+            HartRegisters::from_hart(machine, machine.current_hart()).ok_or(TargetError::NonFatal)?;
         Ok(())
     }
 

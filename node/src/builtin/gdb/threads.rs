@@ -118,8 +118,8 @@ impl Debuggee {
 
 impl MultiThreadBase for Debuggee {
     fn read_registers(&mut self, registers: &mut HartRegisters, tid: Tid) -> TargetResult<(), Self> {
-        let hart = self.session.machine().hart_at(hart(tid)).ok_or(TargetError::Errno(ESRCH))?;
-        *registers = HartRegisters::from_hart(hart);
+        *registers =
+            HartRegisters::from_hart(self.session.machine(), hart(tid)).ok_or(TargetError::Errno(ESRCH))?;
         Ok(())
     }
 

@@ -11,6 +11,8 @@
 //! A stored copy has no command line, so its manifest's `arguments` field lists the paths of its modules
 //! instead. Copies stored by release 0.5.0 have an empty list and contain no device modules.
 
+mod plugins;
+
 use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
 use crate::qemu::install::builds::QemuBuild;
@@ -35,6 +37,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 pub use heddle_proto::manifest::EMULATOR;
+pub use plugins::store_plugin;
 
 /// The maximum number of emulators that stay unpacked. Removing one that is running is safe, because its
 /// files are already open.
@@ -240,6 +243,8 @@ pub fn check_namespaces() -> Result<()> {
 pub struct UploadedEmulators {
     /// The label selector for the emulators that this node may run. `None` allows no uploaded emulators.
     allowed: Option<Selector>,
+    /// Whether the node runs every plugin, because all of its users can run programs on its host anyway.
+    allows_all_plugins: bool,
     /// The unpacked emulators, keyed by the ids of the stored copies that each was built from. When another
     /// copy is stored, the key changes and the emulator is unpacked again.
     unpacked: Arc<tokio::sync::Mutex<HashMap<Vec<RecordingId>, Arc<Unpacked>>>>,
@@ -254,7 +259,7 @@ struct Unpacked {
 impl UploadedEmulators {
     /// Creates an empty cache that accepts the emulators matching `allowed`.
     pub fn new(allowed: Option<Selector>) -> UploadedEmulators {
-        UploadedEmulators { allowed, unpacked: Arc::default() }
+        UploadedEmulators { allowed, allows_all_plugins: false, unpacked: Arc::default() }
     }
 
     /// Returns the emulator called `name`, fetching and unpacking it if necessary.
@@ -288,16 +293,24 @@ impl UploadedEmulators {
             tars.push(blocks.reading(copy.id).image(tar).await.context("cannot fetch the emulator")?);
         }
         let emulator = tokio::task::spawn_blocking(move || unpack(&build, &spec, &modules, &tars)).await??;
-        let build = emulator.build.clone();
-        if unpacked.len() >= UNPACKED_MAX
-            && let Some(oldest) =
-                unpacked.iter().min_by_key(|(_, cached)| cached.at).map(|(ids, _)| ids.clone())
-        {
-            unpacked.remove(&oldest);
-        }
-        unpacked.insert(ids, Arc::new(emulator));
-        Ok(build)
+        Ok(remember(&mut unpacked, ids, emulator))
     }
+}
+
+/// Adds an emulator to the cache, and removes the oldest one if the cache is full.
+fn remember(
+    unpacked: &mut HashMap<Vec<RecordingId>, Arc<Unpacked>>,
+    key: Vec<RecordingId>,
+    emulator: Unpacked,
+) -> QemuBuild {
+    if unpacked.len() >= UNPACKED_MAX
+        && let Some(oldest) = unpacked.iter().min_by_key(|(_, cached)| cached.at).map(|(ids, _)| ids.clone())
+    {
+        unpacked.remove(&oldest);
+    }
+    let build = emulator.build.clone();
+    unpacked.insert(key, Arc::new(emulator));
+    build
 }
 
 /// Unpacks and merges the stored copies of an emulator. `tars` holds their archives, oldest first, and

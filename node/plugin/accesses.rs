@@ -1,0 +1,164 @@
+//! Finds the reads or writes of a range of memory.
+
+use crate::Hits;
+use crate::observe::hits::{AccessFilter, Kind, RawHit};
+use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use core::cell::Cell;
+use core::ffi::{c_uint, c_void};
+use core::ptr::{self, null_mut};
+
+const PAGE: u64 = 4096;
+/// The size of the largest access.
+const ACCESS_BYTES_MAX: u64 = 16;
+
+static mut STATE: *mut Accesses = null_mut();
+
+/// An instruction of a translated block. It is never freed, because QEMU does not say when it discards a block.
+struct Site {
+    pc: u64,
+    /// The number of instructions from this one to the end of the block, without a doubtful last one.
+    left: u64,
+    /// If the block's last instruction is doubtful, whether it has ever run.
+    has_doubtful_run: Option<&'static Cell<bool>>,
+}
+
+pub struct Accesses {
+    qemu: Qemu,
+    filter: AccessFilter,
+    /// The number of bits that are the same in the virtual and the watched address, as a mask.
+    compared_bits: u64,
+    hits: Hits,
+    /// The hits of one execution of a block with a doubtful end. Their icounts are known once the block has ended.
+    pending: Vec<(RawHit, &'static Cell<bool>)>,
+    pending_end: u64,
+}
+
+pub fn start(accesses: &'static mut Accesses) {
+    // SAFETY: QEMU calls the plugin on one thread at a time.
+    unsafe { STATE = accesses };
+}
+
+#[inline(always)]
+pub fn state() -> Option<&'static mut Accesses> {
+    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
+    unsafe { STATE.as_mut() }
+}
+
+impl Accesses {
+    pub fn new(qemu: Qemu, filter: AccessFilter, hits: Hits) -> Accesses {
+        let compared_bits = if filter.is_physical { PAGE - 1 } else { u64::MAX };
+        Accesses { qemu, filter, compared_bits, hits, pending: Vec::new(), pending_end: 0 }
+    }
+
+    pub fn instrument(&mut self, block: Handle) {
+        let instructions = self.qemu.instructions(block);
+        let has_doubtful_run =
+            self.qemu.has_doubtful_end(&instructions).then(|| &*Box::leak(Box::new(Cell::new(false))));
+        let certain = instructions.len() - usize::from(has_doubtful_run.is_some());
+        let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
+            pc: instruction.pc,
+            left: (certain - index) as u64,
+            has_doubtful_run,
+        };
+        let sites = Vec::from_iter(instructions.iter().enumerate().map(site)).leak();
+        let kinds = self.qemu.access_kinds(self.filter.is_write);
+        // SAFETY: the handles belong to the block that is being translated, and the data is never freed.
+        unsafe {
+            for (instruction, site) in instructions.iter().zip(sites) {
+                qemu::qemu_plugin_register_vcpu_mem_cb(
+                    instruction.handle,
+                    accessed,
+                    NO_REGISTERS,
+                    kinds,
+                    ptr::from_mut(site).cast(),
+                );
+            }
+            if let (Some(has_run), Some(last)) = (has_doubtful_run, instructions.last()) {
+                qemu::qemu_plugin_register_vcpu_insn_exec_cb(
+                    last.handle,
+                    set_flag,
+                    NO_REGISTERS,
+                    has_run.as_ptr().cast(),
+                );
+            }
+        }
+    }
+
+    pub fn finish(&mut self) {
+        self.flush_pending();
+        self.hits.flush();
+    }
+
+    #[inline(never)]
+    fn examine(&mut self, access: u32, virtual_address: u64, site: &Site) {
+        let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
+        if qemu::qemu_plugin_mem_is_store(access) != self.filter.is_write {
+            return;
+        }
+        if !self.filter.is_physical {
+            return self.report(access, virtual_address, (virtual_address, 0, bytes), site);
+        }
+        let on_first_page = bytes.min(PAGE - virtual_address % PAGE);
+        for (offset, bytes) in [(0, on_first_page), (on_first_page, bytes - on_first_page)] {
+            if bytes > 0
+                && let Some((address, _)) = self.qemu.locate(access, virtual_address.wrapping_add(offset))
+            {
+                self.report(access, virtual_address, (address, offset, bytes), site);
+            }
+        }
+    }
+
+    /// Adds a hit if the part of an access with this address, offset and size passes the filter.
+    fn report(
+        &mut self,
+        access: u32,
+        virtual_address: u64,
+        (address, offset, bytes): (u64, u64, u64),
+        site: &Site,
+    ) {
+        if !self.filter.overlaps(address, bytes) {
+            return;
+        }
+        let (kind, end) =
+            (if self.filter.is_write { Kind::Write } else { Kind::Read }, self.qemu.icount_after_block());
+        let read = |skipped, bytes| self.qemu.value(access, virtual_address, offset + skipped, bytes);
+        let Some(hit) = self.filter.select(
+            RawHit::new(kind, end.saturating_sub(site.left), 0, site.pc),
+            (address, bytes),
+            read,
+        ) else {
+            return;
+        };
+        if end != core::mem::replace(&mut self.pending_end, end) {
+            self.flush_pending();
+        }
+        match site.has_doubtful_run {
+            Some(has_run) => self.pending.push((hit, has_run)),
+            None => self.hits.push(hit),
+        }
+    }
+
+    fn flush_pending(&mut self) {
+        for (hit, has_doubtful_run) in self.pending.drain(..) {
+            self.hits.push(RawHit { icount: hit.icount - u64::from(has_doubtful_run.get()), ..hit });
+        }
+    }
+}
+
+extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
+    let Some(accesses) = state() else { return };
+    // This test runs for every access of the guest, and passes a few that do not overlap the range.
+    let distance =
+        address.wrapping_sub(accesses.filter.address).wrapping_add(ACCESS_BYTES_MAX) & accesses.compared_bits;
+    if distance < accesses.filter.bytes.saturating_add(ACCESS_BYTES_MAX) {
+        // SAFETY: `instrument` registered this pointer.
+        accesses.examine(access, address, unsafe { &*site.cast() });
+    }
+}
+
+extern "C" fn set_flag(_: c_uint, flag: *mut c_void) {
+    // SAFETY: `instrument` registered the pointer of a `Cell`.
+    unsafe { flag.cast::<bool>().write(true) };
+}

@@ -1,0 +1,297 @@
+//! Follows the executed blocks, to find calls and traps and to count instructions.
+//!
+//! QEMU announces a block before it runs, but may leave it early for a device access or a fault. Asking QEMU for the
+//! icount in every block would be slow. The plugin therefore adds up the blocks' lengths, and asks only if the next
+//! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
+
+use crate::Hits;
+use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
+use crate::observe::hits::{Kind, RawHit};
+use crate::observe::instructions::Exit;
+use crate::observe::job::{Goal, Job, SpanFacts};
+use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::cell::Cell;
+use core::ffi::{c_uint, c_void};
+use core::ptr::{self, null_mut};
+
+static mut STATE: *mut Blocks = null_mut();
+
+/// The part of a translated block that lies in one function. It is never freed, because QEMU does not say when it
+/// discards a block.
+struct Segment {
+    pc: u64,
+    end: u64,
+    function: u64,
+    count: Cell<u64>,
+    first_icount: Cell<u64>,
+    exit: Exit,
+    /// The size of each instruction.
+    sizes: Box<[u8]>,
+    /// The number of instructions from the start of the segment to the end of the block, without a doubtful last one.
+    left: u64,
+    /// The segment of the block's last instruction, if that is doubtful and this is another segment.
+    doubtful: Option<&'static Segment>,
+}
+
+impl Segment {
+    fn left(&self) -> u64 {
+        self.left + u64::from(self.doubtful.is_some_and(|last| last.count.get() > 0))
+    }
+
+    /// Returns the address after the first `count` instructions.
+    fn address_after(&self, count: usize) -> u64 {
+        self.sizes.iter().take(count).fold(self.pc, |address, size| address.wrapping_add(u64::from(*size)))
+    }
+}
+
+pub struct Blocks {
+    /// The segment that is executing, and the icount at its start.
+    current: &'static Segment,
+    icount: u64,
+    /// The log offset at the last call of `synchronize`, or `None` if the next block needs such a call in any case.
+    log_offset: Option<u64>,
+    cursor: Cursor,
+    qemu: Qemu,
+    tree: CallTree,
+    job: Job,
+    span: SpanFacts,
+    /// The index of the first trap in `span` that has not been handled.
+    next_trap: usize,
+    hits: Hits,
+    segments: Vec<&'static Segment>,
+    /// The count and first icount of the segments' parts that ran before QEMU left them early.
+    partial: BTreeMap<(u64, u64), (u64, u64)>,
+    first_clock: Option<u64>,
+    /// The clock after the instruction that is waiting for an interrupt.
+    halted_at: Option<u64>,
+    idle_ns: u64,
+}
+
+pub fn start(blocks: &'static mut Blocks) {
+    // SAFETY: QEMU calls the plugin on one thread at a time.
+    unsafe { STATE = blocks };
+}
+
+#[inline(always)]
+pub fn state() -> Option<&'static mut Blocks> {
+    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
+    unsafe { STATE.as_mut() }
+}
+
+impl Blocks {
+    pub fn new(qemu: Qemu, job: Job, span: SpanFacts, hits: Hits) -> Blocks {
+        Blocks {
+            current: segment(&[], 0, Exit::Halt, 0, None),
+            icount: span.from,
+            log_offset: None,
+            cursor: Cursor::new(0, span.from == 0),
+            qemu,
+            tree: CallTree::default(),
+            job,
+            span,
+            next_trap: 0,
+            hits,
+            segments: Vec::new(),
+            partial: BTreeMap::new(),
+            first_clock: None,
+            halted_at: None,
+            idle_ns: 0,
+        }
+    }
+
+    pub fn instrument(&mut self, block: Handle) {
+        let all = self.qemu.instructions(block);
+        let (mut rest, last) = all.split_at(all.len() - usize::from(self.qemu.has_doubtful_end(&all)));
+        let exit =
+            all.last().map_or(Exit::Jump, |last| self.qemu.instruction_set.exit(&self.qemu.encoding(last)));
+        let doubtful =
+            last.first().map(|first| segment(last, self.job.function_at(first.pc).0, exit, 1, None));
+        let mut parts = Vec::from_iter(last.first().zip(doubtful));
+        while let Some(first) = rest.first() {
+            let (function, boundary) = self.job.function_at(first.pc);
+            let count = rest.partition_point(|instruction| instruction.pc < boundary).max(1);
+            let exit = if count == rest.len() && doubtful.is_none() { exit } else { Exit::Jump };
+            parts.push((first, segment(&rest[..count], function, exit, rest.len() as u64, doubtful)));
+            rest = &rest[count..];
+        }
+        for (first, segment) in parts {
+            self.segments.push(segment);
+            let data = ptr::from_ref(segment).cast_mut().cast();
+            // SAFETY: the handles belong to the block that is being translated, and the segment is never freed.
+            unsafe {
+                match first.handle == all[0].handle {
+                    true => qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, executing, NO_REGISTERS, data),
+                    false => qemu::qemu_plugin_register_vcpu_insn_exec_cb(
+                        first.handle,
+                        executing,
+                        NO_REGISTERS,
+                        data,
+                    ),
+                }
+            }
+        }
+    }
+
+    /// Ends the span, at which the next instruction is at `pc`.
+    pub fn finish(&mut self, pc: u64) -> SpanCounts {
+        self.leave_at(self.span.to, pc, self.span.traps.len());
+        // Count a call that the span's last instruction has made, because the next span cannot see it.
+        self.enter(pc, self.job.function_at(pc).0);
+        self.hits.flush();
+        if self.job.goal != Goal::Profile {
+            return SpanCounts::default();
+        }
+        let now = self.qemu.paused_clock();
+        let whole = self.segments.iter().map(|s| (s.pc, s.end, s.count.get(), s.first_icount.get()));
+        let partial = self.partial.iter().map(|(&(start, end), &(count, first))| (start, end, count, first));
+        let executed = whole.chain(partial).map(|(start, end, count, first_icount)| Executed {
+            start,
+            end,
+            count,
+            first_icount,
+        });
+        SpanCounts {
+            nodes: core::mem::take(&mut self.tree).into_nodes(),
+            ends: Vec::from_iter(self.cursor.end()),
+            executed: executed.filter(|code| code.count > 0).collect(),
+            guest_ns: now.saturating_sub(self.first_clock.unwrap_or(now)),
+            idle_ns: self.idle_ns + now.saturating_sub(self.halted_at.unwrap_or(now)),
+        }
+    }
+
+    #[inline(always)]
+    fn execute(&mut self, next: &'static Segment) {
+        let current = self.current;
+        if self.log_offset != Some(self.qemu.log_offset()) || (next.pc > current.pc && next.pc < current.end)
+        {
+            self.synchronize(next);
+        } else {
+            self.leave(next.pc);
+        }
+        if !self.cursor.continues_in(next.function) {
+            self.enter(next.pc, next.function);
+        }
+        if next.count.replace(next.count.get() + 1) == 0 {
+            next.first_icount.set(self.icount);
+        }
+        if next.exit == Exit::Halt {
+            (self.halted_at, self.log_offset) = (Some(self.qemu.clock_after_block()), None);
+        }
+        self.current = next;
+    }
+
+    /// Counts all instructions of the current segment.
+    #[inline(always)]
+    fn leave(&mut self, next_pc: u64) {
+        let current = self.current;
+        self.icount += current.sizes.len() as u64;
+        self.tree.add(&self.cursor, current.sizes.len() as i64);
+        // A conditional call or return that was not taken continues with the next instruction.
+        if next_pc != current.end || current.exit == Exit::Call && self.job.function_at(next_pc).0 == next_pc
+        {
+            self.cursor.exit = current.exit;
+        }
+    }
+
+    #[inline(never)]
+    fn enter(&mut self, pc: u64, function: u64) {
+        let is_direct = !matches!(self.cursor.exit, Exit::Trap | Exit::TrapReturn);
+        if self.tree.enter(&mut self.cursor, pc, function)
+            && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
+        {
+            let related = if is_direct { self.current.end } else { 0 };
+            self.hits.push(RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) });
+        }
+    }
+
+    /// Leaves the current segment at the icount that QEMU reports.
+    #[inline(never)]
+    fn synchronize(&mut self, next: &Segment) {
+        self.log_offset = Some(self.qemu.log_offset());
+        let (end, traps) = (self.qemu.icount_after_block(), &self.span.traps[self.next_trap..]);
+        let due = |icount: u64| traps.partition_point(|[at, _]| *at <= icount);
+        // To raise an exception, a replay runs the faulting instruction in a block of its own, which it does not count.
+        let is_faulting = next.left() == 1
+            && end == self.icount + self.current.sizes.len() as u64
+            && due(end).checked_sub(1).is_some_and(|last| traps[last] == [end, 0]);
+        let icount = if is_faulting { end } else { end.saturating_sub(next.left()) };
+        let traps_end = self.next_trap + due(icount) - usize::from(is_faulting);
+        if self.halted_at.is_some() || self.first_clock.is_none() {
+            let now = self.qemu.clock_after_block().saturating_sub((self.qemu.icount_to_ns)(end - icount));
+            self.idle_ns += now.saturating_sub(self.halted_at.take().unwrap_or(now));
+            self.first_clock.get_or_insert(now);
+        }
+        self.leave_at(icount, next.pc, traps_end);
+    }
+
+    /// Counts the instructions of the current segment up to `icount`, and handles the traps before index `traps_end`.
+    fn leave_at(&mut self, icount: u64, next_pc: u64, traps_end: usize) {
+        let (current, executed) = (self.current, icount.wrapping_sub(self.icount) as i64);
+        let is_whole = executed >= current.sizes.len() as i64;
+        let stopped_at = current.address_after(executed.max(0) as usize);
+        if is_whole {
+            self.leave(next_pc);
+        } else {
+            current.count.set(current.count.get().saturating_sub(1));
+            if executed > 0 {
+                self.partial.entry((current.pc, stopped_at)).or_insert((0, self.icount)).0 += 1;
+            }
+        }
+        self.tree.add(&self.cursor, icount.wrapping_sub(self.icount) as i64);
+        self.icount = icount;
+        let last_pc =
+            current.address_after((executed.max(1) as usize - 1).min(current.sizes.len().saturating_sub(1)));
+        for index in core::mem::replace(&mut self.next_trap, traps_end)..traps_end {
+            let [icount, is_interrupt] = self.span.traps[index];
+            let hit = match (is_interrupt != 0, is_whole) {
+                (true, _) => RawHit::new(Kind::Interrupt, icount, 0, last_pc),
+                (false, true) => RawHit::new(Kind::Exception, icount.saturating_sub(1), 0, last_pc),
+                (false, false) => RawHit::new(Kind::Exception, icount, 0, stopped_at),
+            };
+            let is_exception = hit.kind == Kind::Exception;
+            // QEMU implements the return from a Cortex-M handler as an exception.
+            if is_exception && self.span.is_cortex_m && self.cursor.exit == Exit::Return {
+                self.cursor.exit = Exit::TrapReturn;
+                continue;
+            }
+            // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
+            let is_handled = is_exception && next_pc == current.end;
+            if !is_handled {
+                self.cursor.trap();
+            }
+            if self.job.goal == Goal::Traps {
+                self.hits.push(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit });
+            }
+        }
+    }
+}
+
+fn segment(
+    instructions: &[Instruction],
+    function: u64,
+    exit: Exit,
+    left: u64,
+    doubtful: Option<&'static Segment>,
+) -> &'static Segment {
+    Box::leak(Box::new(Segment {
+        pc: instructions.first().map_or(0, |first| first.pc),
+        end: instructions.last().map_or(0, |last| last.pc.wrapping_add(last.bytes as u64)),
+        function,
+        count: Cell::new(0),
+        first_icount: Cell::new(0),
+        exit,
+        sizes: instructions.iter().map(|instruction| instruction.bytes as u8).collect(),
+        left,
+        doubtful,
+    }))
+}
+
+extern "C" fn executing(_: c_uint, segment: *mut c_void) {
+    if let Some(blocks) = state() {
+        // SAFETY: `instrument` registered this pointer.
+        blocks.execute(unsafe { &*segment.cast() });
+    }
+}

@@ -1,0 +1,139 @@
+//! The QEMU plugin that observes a replay for `heddle query` and `heddle profile`.
+//!
+//! The plugin communicates with the node through files in QEMU's working directory:
+//!
+//! ```text
+//! observer-job     the job                                          written by the node before QEMU starts
+//! observer-hits    the hits                                         written by the plugin
+//! observer-pc      the final pc, as 8 bytes                         written by the node before it ends QEMU
+//! observer-counts  the profile, which is empty for a search         written last, and only if all went well
+//! ```
+//!
+//! Like the tap, the plugin has no standard library, so that it loads with any glibc. QEMU has one CPU, and calls the
+//! plugin only on that CPU's thread, or while the CPU is paused.
+
+#![no_std]
+
+extern crate alloc;
+
+mod accesses;
+mod blocks;
+mod qemu;
+mod runtime;
+
+// The node uses the other halves of these modules.
+#[allow(dead_code)]
+#[path = "../src/observe"]
+mod observe {
+    pub mod call_tree;
+    pub mod hits;
+    pub mod instructions;
+    pub mod job;
+}
+
+use accesses::Accesses;
+use alloc::boxed::Box;
+use blocks::Blocks;
+use core::ffi::{CStr, c_char, c_int, c_void};
+use core::ptr::null_mut;
+use observe::call_tree::SpanCounts;
+use observe::hits::HitLog;
+use observe::job::{Goal, Job, to_words};
+use qemu::{Info, Qemu};
+
+type Hits = HitLog<fn(&[u8])>;
+
+enum Observer {
+    Accesses(&'static mut Accesses),
+    Blocks(&'static mut Blocks),
+}
+
+/// The version of the plugin API. QEMU reads it after the library's constructor has set it.
+#[unsafe(export_name = "qemu_plugin_version")]
+static mut API_VERSION: c_int = 1;
+
+#[used]
+#[unsafe(link_section = ".init_array")]
+static LOAD: extern "C" fn() = load;
+
+extern "C" fn load() {
+    if let Some(version) = runtime::read(c"observer-job").and_then(|job| to_words(job.get(..8)?).pop()) {
+        // SAFETY: no other thread knows the library yet.
+        unsafe { API_VERSION = version as c_int };
+    }
+}
+
+/// Starts to observe. Returns 0 on success.
+///
+/// # Safety
+/// `info` must point to QEMU's `qemu_info_t`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn qemu_plugin_install(
+    id: u64,
+    info: *const Info,
+    _: c_int,
+    _: *const *const c_char,
+) -> c_int {
+    // SAFETY: QEMU passes a valid structure.
+    match install(id, unsafe { &*info }) {
+        Ok(()) => 0,
+        Err(missing) => {
+            [b"Heddle's plugin cannot find ", missing.to_bytes(), b"\n"]
+                .into_iter()
+                .for_each(runtime::print_error);
+            1
+        }
+    }
+}
+
+fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
+    let (job, span) = runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
+    let qemu = Qemu::find(info)?;
+    runtime::create_output(c"observer-hits");
+    let hits: Hits = HitLog::new(job.window, runtime::write_output);
+    let is_new_api = span.api_version >= 7;
+    match job.goal {
+        Goal::Accesses(filter) => accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, hits)))),
+        _ => blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits)))),
+    }
+    let translated =
+        if is_new_api { translated as *const c_void } else { translated_with_id as *const c_void };
+    // SAFETY: the callbacks have the signatures of this API version. Earlier versions ignore the last argument.
+    unsafe {
+        qemu::qemu_plugin_register_vcpu_tb_trans_cb(id, translated, null_mut());
+        qemu::qemu_plugin_register_atexit_cb(id, finish, null_mut());
+    }
+    Ok(())
+}
+
+fn observer() -> Option<Observer> {
+    accesses::state().map(Observer::Accesses).or_else(|| blocks::state().map(Observer::Blocks))
+}
+
+extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
+    translated(block);
+}
+
+extern "C" fn translated(block: *mut c_void) {
+    match observer() {
+        Some(Observer::Accesses(accesses)) => accesses.instrument(block),
+        Some(Observer::Blocks(blocks)) => blocks.instrument(block),
+        None => {}
+    }
+}
+
+extern "C" fn finish() {
+    let Some(pc) = runtime::read(c"observer-pc").and_then(|pc| to_words(&pc).pop()) else { return };
+    let counts = match observer() {
+        Some(Observer::Blocks(blocks)) => blocks.finish(pc),
+        Some(Observer::Accesses(accesses)) => {
+            accesses.finish();
+            SpanCounts::default()
+        }
+        None => return,
+    };
+    if !runtime::has_failed() {
+        runtime::create_output(c"observer-counts");
+        runtime::write_output(&counts.encode());
+    }
+}

@@ -1,0 +1,241 @@
+//! The functions of QEMU that the plugin calls: its plugin API, and a few internal functions that give the icount.
+
+use crate::observe::instructions::InstructionSet;
+use alloc::vec::Vec;
+use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use core::mem::transmute_copy;
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicU64, Ordering};
+
+/// An opaque object of QEMU.
+pub type Handle = *mut c_void;
+pub type Callback = extern "C" fn(c_uint, *mut c_void);
+pub type AccessCallback = extern "C" fn(c_uint, u32, u64, *mut c_void);
+
+/// The start of `qemu_info_t`.
+#[repr(C)]
+pub struct Info {
+    target: *const c_char,
+    oldest_api: c_int,
+    current_api: c_int,
+}
+
+/// `qemu_plugin_mem_value`.
+#[repr(C)]
+struct AccessedValue {
+    size: c_int,
+    words: [u64; 2],
+}
+
+/// The flag for a callback that reads no registers.
+pub const NO_REGISTERS: c_int = 0;
+const READS: c_int = 1;
+const WRITES: c_int = 2;
+const INSTRUCTION_BYTES_MAX: usize = 16;
+const PAGE: u64 = 4096;
+
+unsafe extern "C" {
+    fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
+    pub fn qemu_plugin_register_vcpu_tb_trans_cb(id: u64, callback: *const c_void, data: *mut c_void);
+    pub fn qemu_plugin_register_atexit_cb(id: u64, callback: extern "C" fn(), data: *mut c_void);
+    pub fn qemu_plugin_register_vcpu_tb_exec_cb(
+        block: Handle,
+        callback: Callback,
+        flags: c_int,
+        data: *mut c_void,
+    );
+    pub fn qemu_plugin_register_vcpu_insn_exec_cb(
+        instruction: Handle,
+        callback: Callback,
+        flags: c_int,
+        data: *mut c_void,
+    );
+    pub fn qemu_plugin_register_vcpu_mem_cb(
+        instruction: Handle,
+        callback: AccessCallback,
+        flags: c_int,
+        kinds: c_int,
+        data: *mut c_void,
+    );
+    pub safe fn qemu_plugin_mem_is_store(access: u32) -> bool;
+    pub safe fn qemu_plugin_mem_size_shift(access: u32) -> c_uint;
+    fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
+    fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
+    fn qemu_plugin_insn_vaddr(instruction: Handle) -> u64;
+    fn qemu_plugin_insn_size(instruction: Handle) -> usize;
+    fn qemu_plugin_get_hwaddr(access: u32, address: u64) -> Handle;
+    fn qemu_plugin_hwaddr_is_io(location: Handle) -> bool;
+    fn qemu_plugin_hwaddr_phys_addr(location: Handle) -> u64;
+}
+
+/// Returns the address of an exported symbol as a `T`, or the name if there is no such symbol.
+unsafe fn symbol<T>(name: &'static CStr) -> Result<T, &'static CStr> {
+    // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
+    unsafe {
+        let found = dlsym(null_mut(), name.as_ptr());
+        if found.is_null() { Err(name) } else { Ok(transmute_copy(&found)) }
+    }
+}
+
+/// An instruction of a block that QEMU is translating.
+#[derive(Clone, Copy)]
+pub struct Instruction {
+    pub handle: Handle,
+    pub pc: u64,
+    pub bytes: usize,
+}
+
+/// The functions that differ between versions of QEMU, or that only some builds export.
+pub struct Qemu {
+    pub instruction_set: InstructionSet,
+    api_version: c_int,
+    /// The tap's offset in the log. It changes whenever QEMU has handled an event.
+    log_offset: &'static AtomicU64,
+    /// The vCPU thread's `current_cpu`, which is looked up on that thread.
+    current_cpu: *mut Handle,
+    instruction_data: unsafe extern "C" fn(Handle, *mut u8, usize) -> *const u8,
+    accessed_value: Option<unsafe extern "C" fn(u32) -> AccessedValue>,
+    read_virtual: unsafe extern "C" fn(Handle, u64, *mut u8, usize, bool) -> c_int,
+    update_icount: unsafe extern "C" fn(Handle),
+    icount: unsafe extern "C" fn() -> u64,
+    clock: unsafe extern "C" fn() -> u64,
+    pub icount_to_ns: extern "C" fn(u64) -> u64,
+}
+
+impl Qemu {
+    /// Looks up the functions. Returns the name of the first that is missing.
+    pub fn find(info: &Info) -> Result<Qemu, &'static CStr> {
+        // SAFETY: the fields have the types that QEMU and the tap declare, and the target's name is NUL-terminated.
+        unsafe {
+            symbol::<Handle>(c"current_cpu")?;
+            Ok(Qemu {
+                instruction_set: InstructionSet::of_target(CStr::from_ptr(info.target).to_bytes()),
+                api_version: info.current_api,
+                log_offset: symbol(c"heddle_tap_log_offset")?,
+                current_cpu: null_mut(),
+                instruction_data: symbol(c"qemu_plugin_insn_data")?,
+                accessed_value: symbol(c"qemu_plugin_mem_get_value").ok(),
+                read_virtual: symbol(c"cpu_memory_rw_debug")?,
+                update_icount: symbol(c"icount_update")?,
+                icount: symbol(c"icount_get_raw")?,
+                clock: symbol(c"icount_get")?,
+                icount_to_ns: symbol(c"icount_to_ns")?,
+            })
+        }
+    }
+
+    /// Returns the instructions of a block that QEMU is translating.
+    pub fn instructions(&mut self, block: Handle) -> Vec<Instruction> {
+        // SAFETY: QEMU has passed `block` to the current callback, which runs on the vCPU thread.
+        unsafe {
+            if self.current_cpu.is_null() {
+                self.current_cpu = dlsym(null_mut(), c"current_cpu".as_ptr()).cast();
+            }
+            let handles =
+                (0..qemu_plugin_tb_n_insns(block)).map(|index| qemu_plugin_tb_get_insn(block, index));
+            let describe = |handle| Instruction {
+                handle,
+                pc: qemu_plugin_insn_vaddr(handle),
+                bytes: qemu_plugin_insn_size(handle),
+            };
+            handles.map(describe).collect()
+        }
+    }
+
+    /// Returns whether the last of a block's instructions may not belong to it. QEMU 7.2 also lists an x86 instruction
+    /// that it then moves to the next block, because it crosses a page boundary.
+    pub fn has_doubtful_end(&self, instructions: &[Instruction]) -> bool {
+        let is_near_boundary = |last: &Instruction| (last.pc - instructions[0].pc / PAGE * PAGE) + 15 > PAGE;
+        self.api_version < 4
+            && self.instruction_set == InstructionSet::X86
+            && instructions.len() > 1
+            && instructions.last().is_some_and(is_near_boundary)
+    }
+
+    /// Returns the encoding of an instruction.
+    pub fn encoding(&self, instruction: &Instruction) -> Vec<u8> {
+        let mut bytes = alloc::vec![0; instruction.bytes.min(INSTRUCTION_BYTES_MAX)];
+        // SAFETY: since API 3, the function fills the buffer. Before, it returned a pointer to all the bytes.
+        unsafe {
+            let data = (self.instruction_data)(instruction.handle, bytes.as_mut_ptr(), bytes.len());
+            if self.api_version < 3 {
+                data.copy_to(bytes.as_mut_ptr(), bytes.len());
+            }
+        }
+        bytes
+    }
+
+    /// Returns the kinds of access to register for. QEMU 7.2 misreads any choice other than both.
+    pub fn access_kinds(&self, is_write: bool) -> c_int {
+        match (self.api_version, is_write) {
+            (..2, _) => READS | WRITES,
+            (_, true) => WRITES,
+            (_, false) => READS,
+        }
+    }
+
+    #[inline(always)]
+    pub fn log_offset(&self) -> u64 {
+        self.log_offset.load(Ordering::Relaxed)
+    }
+
+    /// Returns the icount at the end of the block that is executing.
+    pub fn icount_after_block(&self) -> u64 {
+        self.read_counter(self.icount)
+    }
+
+    /// Returns the guest's clock at the end of the block that is executing.
+    pub fn clock_after_block(&self) -> u64 {
+        self.read_counter(self.clock)
+    }
+
+    /// Returns the guest's clock while the CPU is paused.
+    pub fn paused_clock(&self) -> u64 {
+        // SAFETY: the function may be called on any thread.
+        unsafe { (self.clock)() }
+    }
+
+    /// QEMU refuses to read its counters within a block, but only if the calling thread has a current CPU.
+    fn read_counter(&self, read: unsafe extern "C" fn() -> u64) -> u64 {
+        // SAFETY: this is the vCPU thread, and the variable is restored before QEMU can read it again.
+        unsafe {
+            (self.update_icount)(*self.current_cpu);
+            let cpu = self.current_cpu.replace(null_mut());
+            let value = read();
+            self.current_cpu.write(cpu);
+            value
+        }
+    }
+
+    /// Returns the physical address of the current access, and whether a device is there.
+    pub fn locate(&self, access: u32, address: u64) -> Option<(u64, bool)> {
+        // SAFETY: QEMU has passed both values to the current callback.
+        unsafe {
+            let location = qemu_plugin_get_hwaddr(access, address);
+            (!location.is_null())
+                .then(|| (qemu_plugin_hwaddr_phys_addr(location), qemu_plugin_hwaddr_is_io(location)))
+        }
+    }
+
+    /// Returns the value of `bytes` bytes at `offset` in the current access. Before QEMU 9.2, it must be read from
+    /// memory, which is not possible for a device.
+    pub fn value(&self, access: u32, address: u64, offset: u64, bytes: usize) -> Option<u64> {
+        // SAFETY: QEMU has passed `access` to the current callback, and the buffer holds `bytes` bytes.
+        unsafe {
+            if let Some(accessed_value) = self.accessed_value {
+                let AccessedValue { words: [low, high], .. } = accessed_value(access);
+                return Some(((u128::from(high) << 64 | u128::from(low)) >> (8 * offset)) as u64);
+            }
+            self.locate(access, address).filter(|(_, is_device)| !is_device)?;
+            let mut value = [0; 8];
+            let status = (self.read_virtual)(
+                *self.current_cpu,
+                address + offset,
+                value.as_mut_ptr(),
+                bytes.min(8),
+                false,
+            );
+            (status == 0).then_some(u64::from_le_bytes(value))
+        }
+    }
+}

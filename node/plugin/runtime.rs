@@ -1,0 +1,103 @@
+//! Memory allocation and file access without the standard library.
+
+use alloc::vec::Vec;
+use core::alloc::{GlobalAlloc, Layout};
+use core::ffi::{CStr, c_char, c_int, c_void};
+use core::sync::atomic::Ordering::Relaxed;
+use core::sync::atomic::{AtomicBool, AtomicI32};
+
+mod libc {
+    use super::{c_char, c_int, c_void};
+
+    unsafe extern "C" {
+        pub safe fn abort() -> !;
+        pub safe fn malloc(bytes: usize) -> *mut c_void;
+        pub fn realloc(memory: *mut c_void, bytes: usize) -> *mut c_void;
+        pub fn free(memory: *mut c_void);
+        pub fn open64(path: *const c_char, flags: c_int, ...) -> c_int;
+        pub fn read(file: c_int, buffer: *mut u8, bytes: usize) -> isize;
+        pub fn write(file: c_int, buffer: *const u8, bytes: usize) -> isize;
+        pub fn close(file: c_int) -> c_int;
+    }
+}
+
+/// `O_WRONLY | O_CREAT | O_TRUNC`.
+const CREATE: c_int = 0o1101;
+const STANDARD_ERROR: c_int = 2;
+
+static OUTPUT: AtomicI32 = AtomicI32::new(-1);
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
+struct Malloc;
+
+#[global_allocator]
+static ALLOCATOR: Malloc = Malloc;
+
+// SAFETY: `malloc` aligns to 16 bytes, and none of the plugin's types needs more.
+unsafe impl GlobalAlloc for Malloc {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        libc::malloc(layout.size()).cast()
+    }
+
+    unsafe fn realloc(&self, memory: *mut u8, _: Layout, bytes: usize) -> *mut u8 {
+        // SAFETY: `memory` came from `malloc`.
+        unsafe { libc::realloc(memory.cast(), bytes).cast() }
+    }
+
+    unsafe fn dealloc(&self, memory: *mut u8, _: Layout) {
+        // SAFETY: `memory` came from `malloc`.
+        unsafe { libc::free(memory.cast()) }
+    }
+}
+
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo) -> ! {
+    print_error(b"Heddle's plugin has run out of memory, or has a bug\n");
+    libc::abort()
+}
+
+/// Returns the contents of a file.
+pub fn read(path: &CStr) -> Option<Vec<u8>> {
+    // SAFETY: `path` is NUL-terminated.
+    let file = Some(unsafe { libc::open64(path.as_ptr(), 0) }).filter(|file| *file >= 0)?;
+    let (mut contents, mut buffer) = (Vec::new(), [0; 16 << 10]);
+    // SAFETY: the length is that of the buffer.
+    while let count @ 1.. = unsafe { libc::read(file, buffer.as_mut_ptr(), buffer.len()) } {
+        contents.extend_from_slice(&buffer[..count as usize]);
+    }
+    // SAFETY: nothing else uses the descriptor.
+    unsafe { libc::close(file) };
+    Some(contents)
+}
+
+/// Creates the file to which [`write_output`] writes from now on.
+pub fn create_output(path: &CStr) {
+    // SAFETY: `path` is NUL-terminated.
+    OUTPUT.store(unsafe { libc::open64(path.as_ptr(), CREATE, 0o600) }, Relaxed);
+}
+
+/// Appends to the output file.
+pub fn write_output(bytes: &[u8]) {
+    if write_all(OUTPUT.load(Relaxed), bytes).is_none() && !HAS_FAILED.swap(true, Relaxed) {
+        print_error(b"Heddle's plugin cannot write its results; the temporary directory may be full\n");
+    }
+}
+
+/// Returns whether any output was lost.
+pub fn has_failed() -> bool {
+    HAS_FAILED.load(Relaxed)
+}
+
+/// Writes to QEMU's standard error.
+pub fn print_error(text: &[u8]) {
+    write_all(STANDARD_ERROR, text);
+}
+
+fn write_all(file: c_int, mut bytes: &[u8]) -> Option<()> {
+    while !bytes.is_empty() {
+        // SAFETY: the length is that of the slice.
+        let written = unsafe { libc::write(file, bytes.as_ptr(), bytes.len()) };
+        bytes = bytes.get(usize::try_from(written).ok().filter(|written| *written > 0)?..)?;
+    }
+    Some(())
+}

@@ -1,0 +1,212 @@
+//! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
+
+use super::observe::Hits;
+use crate::observe::Job;
+use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
+use crate::observe::hits::{Kind, RawHit};
+use crate::observe::instructions::Exit;
+use crate::observe::job::Goal;
+use heddle_replay_engine::machine::Machine;
+use heddle_replay_engine::machine::hart::Trap;
+use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+const CACHE_ENTRIES: usize = 1 << 17;
+
+/// A block that lies in one function, with its executions since it entered the cache.
+#[derive(Clone, Copy)]
+#[repr(align(32))]
+struct Entry {
+    pc: u64,
+    function: u64,
+    count: u64,
+    shape: u32,
+    exit: Exit,
+}
+
+/// An observer that maintains the call tree of each hart.
+pub(super) struct Profiler {
+    /// A direct-mapped cache of blocks. A lookup in a hash map would take longer than most blocks do.
+    cache: Box<[Entry; CACHE_ENTRIES]>,
+    /// The executions of each block by its address and shape, apart from those that the cache has counted.
+    executed: HashMap<(u64, u32), Executed>,
+    tree: CallTree,
+    /// The cursor of each hart, and the address after its last block.
+    harts: Vec<(Cursor, u64)>,
+    job: Arc<Job>,
+    hits: Hits,
+}
+
+impl Profiler {
+    pub(super) fn new(job: Arc<Job>, machine: &Machine, hits: Hits) -> Profiler {
+        let empty = Entry { pc: 0, function: 0, count: 0, shape: 0, exit: Exit::Jump };
+        let mut tree = CallTree::default();
+        let start = |(number, pc): (usize, u64)| {
+            let mut cursor = Cursor::new(number as u32, machine.icount() == 0);
+            if machine.icount() > 0 {
+                // The hart's first event may be a trap, whose handler must know the function that it interrupts.
+                tree.enter(&mut cursor, pc, job.function_at(pc).0);
+            }
+            (cursor, 0)
+        };
+        let harts = machine.all_harts().map(|hart| hart.pc).enumerate().map(start).collect();
+        Profiler {
+            cache: vec![empty; CACHE_ENTRIES]
+                .try_into()
+                .unwrap_or_else(|_| unreachable!("the length is right")),
+            executed: HashMap::new(),
+            tree,
+            harts,
+            job,
+            hits,
+        }
+    }
+
+    /// Ends the span, and returns its counts without the guest's time.
+    pub(super) fn finish(mut self, machine: &Machine) -> SpanCounts {
+        for (number, hart) in machine.all_harts().enumerate() {
+            // Count a call that the hart's last instruction has made, because the next span cannot see it.
+            let (mut cursor, end) = self.harts[number];
+            if cursor.end().is_some() {
+                let function = self.job.function_at(hart.pc).0;
+                self.enter(
+                    &mut cursor,
+                    function,
+                    RawHit {
+                        related: end,
+                        ..RawHit::new(Kind::Call, machine.icount(), number as u8, hart.pc)
+                    },
+                );
+                self.harts[number].0 = cursor;
+            }
+        }
+        self.hits.flush();
+        if self.job.goal != Goal::Profile {
+            return SpanCounts::default();
+        }
+        (0..CACHE_ENTRIES).for_each(|slot| self.evict(slot));
+        SpanCounts {
+            nodes: self.tree.into_nodes(),
+            ends: self.harts.iter().filter_map(|(cursor, _)| cursor.end()).collect(),
+            executed: self.executed.into_values().collect(),
+            ..SpanCounts::default()
+        }
+    }
+
+    /// Moves a cursor to the block of `function` that `call` describes, and reports `call` if it is a wanted one.
+    #[inline(always)]
+    fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) {
+        let is_direct = !matches!(cursor.exit, Exit::Trap | Exit::TrapReturn);
+        if self.tree.enter(cursor, call.pc, function)
+            && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
+        {
+            self.hits.push(if is_direct { call } else { RawHit { related: 0, ..call } });
+        }
+    }
+
+    fn evict(&mut self, slot: usize) {
+        let Entry { pc, shape, count, .. } = self.cache[slot];
+        if let Some(executed) = self.executed.get_mut(&(pc, shape)) {
+            executed.count += count;
+        }
+    }
+
+    /// Puts a block into the cache and returns `None`. If the block runs on into another function, returns its two
+    /// parts instead.
+    #[cold]
+    fn load(&mut self, machine: &Machine, icount: u64, block: &ExecutedBlock) -> Option<[ExecutedBlock; 2]> {
+        let ((function, boundary), end) =
+            (self.job.function_at(block.pc), block.pc.wrapping_add(block.bytes.into()));
+        if boundary < end
+            && let Some(parts) = split(machine, block, boundary)
+        {
+            return Some(parts);
+        }
+        self.evict(slot(block));
+        let exit = match block.exit {
+            BlockExit::Other => Exit::Jump,
+            BlockExit::Call => Exit::Call,
+            BlockExit::Return => Exit::Return,
+            BlockExit::TrapReturn => Exit::TrapReturn,
+        };
+        self.cache[slot(block)] = Entry { pc: block.pc, function, count: 0, shape: block.shape(), exit };
+        self.executed.entry((block.pc, block.shape())).or_insert(Executed {
+            start: block.pc,
+            end,
+            count: 0,
+            first_icount: icount,
+        });
+        None
+    }
+}
+
+#[inline(always)]
+fn slot(block: &ExecutedBlock) -> usize {
+    (block.pc as usize / 2) % CACHE_ENTRIES
+}
+
+/// Splits a block before the first instruction at or after `boundary`.
+fn split(machine: &Machine, block: &ExecutedBlock, boundary: u64) -> Option<[ExecutedBlock; 2]> {
+    let mut first = ExecutedBlock { pc: block.pc, ..ExecutedBlock::default() };
+    while first.pc + u64::from(first.bytes) < boundary {
+        let mut opcode = [0];
+        (machine.peek(first.pc + u64::from(first.bytes), &mut opcode) == 1).then_some(())?;
+        first.bytes += if opcode[0] & 3 == 3 { 4 } else { 2 };
+        first.instructions += 1;
+    }
+    let rest = ExecutedBlock {
+        pc: first.pc + u64::from(first.bytes),
+        bytes: block.bytes.checked_sub(first.bytes)?,
+        instructions: block.instructions.checked_sub(first.instructions).filter(|count| *count > 0)?,
+        exit: block.exit,
+    };
+    Some([first, rest])
+}
+
+impl Observer for Profiler {
+    fn interest(&self) -> Interest {
+        Interest { blocks: true, ..Interest::default() }
+    }
+
+    fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
+        let hart = machine.current_hart();
+        let (mut cursor, mut counted) = (self.harts[hart].0, icount);
+        let end_before = |profiler: &Profiler, index: usize| match index.checked_sub(1) {
+            Some(last) => blocks[last].pc.wrapping_add(blocks[last].bytes.into()),
+            None => profiler.harts[hart].1,
+        };
+        for (index, block) in blocks.iter().enumerate() {
+            let cached = &self.cache[slot(block)];
+            if (cached.pc, cached.shape) != (block.pc, block.shape())
+                && let Some(parts) = self.load(machine, icount, block)
+            {
+                self.tree.add(&cursor, (icount - counted) as i64);
+                self.harts[hart] = (cursor, end_before(self, index));
+                self.blocks(machine, icount, &parts);
+                icount += u64::from(block.instructions);
+                (cursor, counted) = (self.harts[hart].0, icount);
+                continue;
+            }
+            let cached = &mut self.cache[slot(block)];
+            cached.count += 1;
+            let Entry { function, exit, .. } = *cached;
+            if !cursor.continues_in(function) {
+                self.tree.add(&cursor, (icount - std::mem::replace(&mut counted, icount)) as i64);
+                let call = RawHit {
+                    related: end_before(self, index),
+                    ..RawHit::new(Kind::Call, icount, hart as u8, block.pc)
+                };
+                self.enter(&mut cursor, function, call);
+            }
+            cursor.exit = exit;
+            icount += u64::from(block.instructions);
+        }
+        self.tree.add(&cursor, (icount - counted) as i64);
+        self.harts[hart] = (cursor, end_before(self, blocks.len()));
+    }
+
+    fn trap(&mut self, machine: &Machine, _: Trap) {
+        self.harts[machine.current_hart()].0.trap();
+    }
+}

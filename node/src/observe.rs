@@ -1,0 +1,70 @@
+//! Observations: replays of a span that collect hits or a profile. Both emulators take a [`Job`] and return
+//! [`Observed`].
+//!
+//! The submodules hold the logic that both emulators share. The QEMU plugin in `node/plugin` includes them too, so
+//! they use only `core` and `alloc`.
+
+pub mod call_tree;
+pub mod hits;
+pub mod instructions;
+pub mod job;
+
+use call_tree::SpanCounts;
+use heddle_proto::Verdict;
+use heddle_proto::query::Frame;
+use heddle_symbols::{Architecture, Cpu, Stack, Symbols};
+use instructions::{Exit, InstructionSet};
+pub use job::Job;
+use std::fs::File;
+
+/// The result of an observation.
+pub struct Observed {
+    /// The verdict of the replay. The other fields are empty unless it is a match.
+    pub verdict: Verdict,
+    /// A file without a name that holds the [`hits::RawHit`]s in order.
+    pub hits: Option<File>,
+    /// The profile, if the job asked for one.
+    pub counts: SpanCounts,
+}
+
+impl Observed {
+    /// Returns the result of a replay that has diverged.
+    pub(crate) fn diverged(verdict: Verdict) -> Observed {
+        Observed { verdict, hits: None, counts: SpanCounts::default() }
+    }
+}
+
+/// Unwinds the stack of a paused CPU. `read` fills a buffer from the CPU's virtual memory.
+pub(crate) fn backtrace(
+    symbols: &Symbols,
+    cpu: Cpu,
+    read: impl FnMut(u64, &mut [u8]) -> Option<()>,
+) -> Vec<Frame> {
+    let architecture = cpu.architecture;
+    symbols.backtrace(cpu, &mut GuestStack { architecture, read })
+}
+
+struct GuestStack<F> {
+    architecture: Architecture,
+    read: F,
+}
+
+impl<F: FnMut(u64, &mut [u8]) -> Option<()>> Stack for GuestStack<F> {
+    fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {
+        (self.read)(address, out)
+    }
+
+    fn follows_call(&mut self, address: u64) -> bool {
+        let (set, lengths): (_, &[usize]) = match self.architecture {
+            Architecture::X86 | Architecture::X86_64 => (InstructionSet::X86, &[5, 2, 3, 6, 7]),
+            Architecture::Arm => (InstructionSet::Arm, &[4, 2]),
+            Architecture::Aarch64 => (InstructionSet::Arm, &[4]),
+            Architecture::Riscv32 => (InstructionSet::Riscv32, &[4, 2]),
+            Architecture::Riscv64 => (InstructionSet::Riscv64, &[4, 2]),
+        };
+        lengths.iter().any(|length| {
+            let bytes = &mut [0; 8][..*length];
+            self.read(address.wrapping_sub(*length as u64), bytes).is_some() && set.exit(bytes) == Exit::Call
+        })
+    }
+}

@@ -1,0 +1,182 @@
+//! Selects and stores the hits of a search while the emulator runs.
+
+use super::job::to_bytes;
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+/// The maximum number of hits in one span. They wait in a temporary file until the span has been verified.
+pub const SPAN_HITS_MAX: u64 = 32_000_000;
+/// The number of hits that are written together.
+const BUFFERED_HITS: usize = 4096;
+
+/// The kind of a [`RawHit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Kind {
+    Read,
+    Write,
+    DeviceWrite,
+    Call,
+    Interrupt,
+    Exception,
+}
+
+/// A hit without symbols. A field that does not apply is 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RawHit {
+    /// The kind of event.
+    pub kind: Kind,
+    /// The number of instructions before the event.
+    pub icount: u64,
+    /// The CPU that was running.
+    pub cpu: u8,
+    /// The address of the instruction.
+    pub pc: u64,
+    /// The return address of a call, or the handler of a trap.
+    pub related: u64,
+    /// The accessed address, or the address that caused a trap.
+    pub address: u64,
+    /// The size of the access.
+    pub bytes: u32,
+    /// The value of an access of at most 8 bytes, or the cause of a trap, if the emulator provides it.
+    pub value: Option<u64>,
+}
+
+impl RawHit {
+    /// The size of an encoded hit.
+    pub const BYTES: usize = 48;
+
+    /// Creates a hit without details.
+    pub fn new(kind: Kind, icount: u64, cpu: u8, pc: u64) -> RawHit {
+        RawHit { kind, icount, cpu, pc, related: 0, address: 0, bytes: 0, value: None }
+    }
+
+    fn encode(&self) -> [u64; 6] {
+        let small = u32::from_le_bytes([self.kind as u8, self.cpu, self.value.is_some().into(), 0]);
+        let sizes = u64::from(self.bytes) << 32 | u64::from(small);
+        [sizes, self.icount, self.pc, self.related, self.address, self.value.unwrap_or(0)]
+    }
+
+    /// Decodes a hit that a [`HitLog`] has written.
+    pub fn decode(bytes: &[u8; RawHit::BYTES]) -> Option<RawHit> {
+        let [sizes, icount, pc, related, address, value] =
+            core::array::from_fn(|n| u64::from_le_bytes(bytes.as_chunks().0[n]));
+        let kinds =
+            [Kind::Read, Kind::Write, Kind::DeviceWrite, Kind::Call, Kind::Interrupt, Kind::Exception];
+        let (kind, cpu, value) =
+            (*kinds.get(usize::from(bytes[0]))?, bytes[1], (bytes[2] != 0).then_some(value));
+        Some(RawHit { kind, icount, cpu, pc, related, address, bytes: (sizes >> 32) as u32, value })
+    }
+}
+
+/// Selects the accesses to a range of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccessFilter {
+    /// The first address of the range.
+    pub address: u64,
+    /// The length of the range.
+    pub bytes: u64,
+    /// Whether a hit covers only the bytes within the range, instead of the whole access.
+    pub clips: bool,
+    /// Whether to select writes instead of reads.
+    pub is_write: bool,
+    /// Whether the range is physical instead of virtual.
+    pub is_physical: bool,
+    /// The only value to select. A negative number matches its two's complement in the size of the hit.
+    pub value: Option<i128>,
+}
+
+impl AccessFilter {
+    /// Returns whether an access overlaps the range.
+    #[inline(always)]
+    pub fn overlaps(&self, address: u64, bytes: u64) -> bool {
+        address.wrapping_sub(self.address) < self.bytes || self.address.wrapping_sub(address) < bytes
+    }
+
+    /// Fills in the details of `hit` for an access that overlaps the range. `read` returns the value of the bytes at
+    /// an offset from the start of the access. Returns `None` if the value is not the selected one.
+    pub fn select(
+        &self,
+        hit: RawHit,
+        (address, bytes): (u64, u64),
+        read: impl FnOnce(u64, usize) -> Option<u64>,
+    ) -> Option<RawHit> {
+        let skipped = Some(self.address.wrapping_sub(address))
+            .filter(|skipped| self.clips && *skipped < bytes)
+            .unwrap_or(0);
+        let address = address.wrapping_add(skipped);
+        let bytes = if self.clips {
+            (bytes - skipped).min(self.bytes - address.wrapping_sub(self.address))
+        } else {
+            bytes
+        };
+        let unused_bits = 64 - 8 * bytes.clamp(1, 8) as u32;
+        let value = (bytes <= 8)
+            .then(|| read(skipped, bytes as usize))
+            .flatten()
+            .map(|value| value << unused_bits >> unused_bits);
+        let is_selected = |wanted: i128| {
+            value.is_some_and(|value| {
+                [value.into(), ((value << unused_bits) as i64 >> unused_bits).into()].contains(&wanted)
+            })
+        };
+        self.value.is_none_or(is_selected).then_some(RawHit { address, bytes: bytes as u32, value, ..hit })
+    }
+}
+
+/// Selects hits by their position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Window {
+    /// The first icount.
+    pub from: u64,
+    /// The icount after the last.
+    pub before: u64,
+    /// The maximum number of hits.
+    pub limit: u64,
+    /// Whether to keep the last hits instead of the first.
+    pub keeps_last: bool,
+}
+
+impl Window {
+    /// The window that selects every hit.
+    pub const ALL: Window = Window { from: 0, before: u64::MAX, limit: u64::MAX, keeps_last: false };
+}
+
+/// Collects the hits within a window, and passes them to a function in their encoded form.
+pub struct HitLog<W> {
+    window: Window,
+    buffer: VecDeque<RawHit>,
+    count: u64,
+    write: W,
+}
+
+impl<W: FnMut(&[u8])> HitLog<W> {
+    /// Creates an empty log.
+    pub fn new(window: Window, write: W) -> HitLog<W> {
+        HitLog { window, buffer: VecDeque::new(), count: 0, write }
+    }
+
+    /// Adds a hit, unless it is outside the window. The log keeps one hit more than [`SPAN_HITS_MAX`], so that the
+    /// reader sees that the limit was exceeded.
+    pub fn push(&mut self, hit: RawHit) {
+        let Window { from, before, limit, keeps_last } = self.window;
+        if !(from..before).contains(&hit.icount)
+            || (!keeps_last && self.count >= limit.min(SPAN_HITS_MAX + 1))
+        {
+            return;
+        }
+        self.count += 1;
+        self.buffer.push_back(hit);
+        if keeps_last && self.count > limit {
+            self.buffer.pop_front();
+        } else if !keeps_last && self.buffer.len() == BUFFERED_HITS {
+            self.flush();
+        }
+    }
+
+    /// Writes the hits that are still in memory.
+    pub fn flush(&mut self) {
+        let words: Vec<u64> = self.buffer.drain(..).flat_map(|hit| hit.encode()).collect();
+        (self.write)(&to_bytes(&words));
+    }
+}

@@ -1,0 +1,122 @@
+//! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
+
+use super::hits::{AccessFilter, Window};
+use alloc::vec::Vec;
+
+/// The value that stands for the function of code that has no symbol.
+pub const NO_FUNCTION: u64 = u64::MAX;
+
+/// The data that an observation collects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// The accesses that pass the filter.
+    Accesses(AccessFilter),
+    /// The calls of the functions at these addresses.
+    Calls(Vec<u64>),
+    /// All interrupts and exceptions.
+    Traps,
+    /// The instructions of each call stack and each basic block.
+    Profile,
+}
+
+/// An observation of one span.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    /// The data to collect.
+    pub goal: Goal,
+    /// The hits to keep.
+    pub window: Window,
+    /// The start and end of each function, in ascending order.
+    pub functions: Vec<[u64; 2]>,
+}
+
+/// The facts about a span that the QEMU plugin cannot get from QEMU.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SpanFacts {
+    /// The version of the plugin API to declare.
+    pub api_version: u64,
+    /// Whether the CPU is a Cortex-M.
+    pub is_cortex_m: bool,
+    /// The icount at the start of the span.
+    pub from: u64,
+    /// The icount at the end of the span.
+    pub to: u64,
+    /// The icount of each trap in the log, and 1 for an interrupt or 0 for an exception.
+    pub traps: Vec<[u64; 2]>,
+}
+
+impl Job {
+    /// Returns the start of the function that contains `pc`, or [`NO_FUNCTION`]. Also returns the next address at
+    /// which the function changes.
+    pub fn function_at(&self, pc: u64) -> (u64, u64) {
+        match self.functions.get(self.functions.partition_point(|[_, end]| *end <= pc)) {
+            Some(&[start, end]) if start <= pc => (start, end),
+            Some(&[start, _]) => (NO_FUNCTION, start),
+            None => (NO_FUNCTION, u64::MAX),
+        }
+    }
+
+    /// Encodes the job for the plugin.
+    pub fn encode(&self, span: &SpanFacts) -> Vec<u8> {
+        let Window { from, before, limit, keeps_last } = self.window;
+        let mut words =
+            Vec::from([span.api_version, span.from, span.to, from, before, limit, keeps_last.into()]);
+        words.push(span.is_cortex_m.into());
+        for list in [&span.traps, &self.functions] {
+            words.push(list.len() as u64);
+            words.extend(list.as_flattened());
+        }
+        match &self.goal {
+            Goal::Accesses(filter) => {
+                let flags = [filter.clips, filter.is_write, filter.is_physical, filter.value.is_some()];
+                let value = filter.value.unwrap_or(0);
+                words.extend([0, filter.address, filter.bytes, value as u64, (value >> 64) as u64]);
+                words.extend(flags.map(u64::from));
+            }
+            Goal::Calls(functions) => words.extend([1].iter().chain(functions)),
+            Goal::Traps => words.push(2),
+            Goal::Profile => words.push(3),
+        }
+        to_bytes(&words)
+    }
+
+    /// Decodes the result of [`Job::encode`].
+    pub fn decode(bytes: &[u8]) -> Option<(Job, SpanFacts)> {
+        let words = to_words(bytes);
+        let (&[api_version, span_from, to, from, before, limit, keeps_last, is_cortex_m], mut rest) =
+            words.split_first_chunk()?;
+        let (traps, functions) = (split_list(&mut rest)?.to_vec(), split_list(&mut rest)?.to_vec());
+        let goal = match *rest {
+            [0, address, bytes, low, high, clips, is_write, is_physical, has_value] => {
+                let value = (has_value != 0).then_some(i128::from(high as i64) << 64 | i128::from(low));
+                let [clips, is_write, is_physical] = [clips, is_write, is_physical].map(|flag| flag != 0);
+                Goal::Accesses(AccessFilter { address, bytes, clips, is_write, is_physical, value })
+            }
+            [1, ref functions @ ..] => Goal::Calls(functions.to_vec()),
+            [2] => Goal::Traps,
+            [3] => Goal::Profile,
+            _ => return None,
+        };
+        let window = Window { from, before, limit, keeps_last: keeps_last != 0 };
+        Some((
+            Job { goal, window, functions },
+            SpanFacts { api_version, is_cortex_m: is_cortex_m != 0, from: span_from, to, traps },
+        ))
+    }
+}
+
+/// Splits a count, and that many items of `N` words, off the start of `words`.
+pub fn split_list<'a, const N: usize>(words: &mut &'a [u64]) -> Option<&'a [[u64; N]]> {
+    let count = usize::try_from(*words.split_off_first()?).ok()?;
+    Some(words.split_off(..count.checked_mul(N)?)?.as_chunks().0)
+}
+
+/// Converts words to little-endian bytes.
+pub fn to_bytes(words: &[u64]) -> Vec<u8> {
+    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+}
+
+/// Converts little-endian bytes to words.
+pub fn to_words(bytes: &[u8]) -> Vec<u64> {
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
+}

@@ -1,0 +1,168 @@
+//! Replays a span of a QEMU recording with a plugin: Heddle's own (`node/plugin`), or a user's.
+
+use crate::control::Control;
+use crate::error::{QueryError, Unsupported};
+use crate::observe::call_tree::SpanCounts;
+use crate::observe::job::SpanFacts;
+use crate::observe::{Job, Observed};
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::replay::replay_and_keep;
+use crate::qemu::span::{QemuSpan, RunningReplay};
+use crate::qemu::stepper::parse_pc;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use bytes::Bytes;
+use heddle_proto::qemu::QemuSpec;
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::{Body, QemuEvent, Verdict};
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+/// The shared library of Heddle's own plugin.
+pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_plugin.so"));
+/// The time that QEMU may take to exit, during which a plugin writes its results.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A plugin, and the input that it gets.
+#[derive(Clone)]
+pub(crate) struct Plugin {
+    library: Bytes,
+    /// The options for the plugin, separated by commas.
+    arguments: String,
+    /// The job of Heddle's own plugin.
+    job: Option<Bytes>,
+}
+
+impl Plugin {
+    /// Writes the plugin's files into QEMU's working directory, and returns QEMU's arguments.
+    pub(crate) fn install(&self, dir: &Path) -> Result<Vec<String>> {
+        for (name, bytes) in [("plugin.so", Some(&self.library)), ("observer-job", self.job.as_ref())] {
+            bytes
+                .map(|bytes| std::fs::write(dir.join(name), bytes))
+                .transpose()
+                .context("cannot write the plugin")?;
+        }
+        let plugin = format!("./plugin.so,{}", self.arguments);
+        Ok(["-plugin", plugin.trim_end_matches(','), "-d", "plugin"].map(String::from).into())
+    }
+}
+
+/// Replays `span` and collects what `job` describes. This call blocks until the replay ends.
+pub(crate) fn observe(
+    mut span: QemuSpan,
+    build: &QemuBuild,
+    job: &Job,
+    control: &Control,
+) -> Result<Observed> {
+    let traps = span.events.iter().filter_map(|event| match event.body {
+        Body::Qemu(QemuEvent::Exception) => Some([event.icount, 0]),
+        Body::Qemu(QemuEvent::Interrupt) => Some([event.icount, 1]),
+        _ => None,
+    });
+    let (api_version, from, to) = (api_version(&build.version), span.from.icount, span.to.icount);
+    let is_cortex_m = is_cortex_m(span.spec()?);
+    let job = job.encode(&SpanFacts { api_version, is_cortex_m, from, to, traps: traps.collect() });
+    span.plugin = Some(Plugin {
+        library: Bytes::from_static(OBSERVER),
+        arguments: String::new(),
+        job: Some(job.into()),
+    });
+    let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
+        Some(reason) => anyhow!(Unsupported(format!(
+            "{} cannot run queries, which need a QEMU that is built with plugins and modules, as those of Linux \
+             distributions are: {reason}",
+            build.name
+        ))),
+        None => error,
+    })?;
+    if !verdict.is_match() {
+        return Ok(Observed::diverged(verdict));
+    }
+    quit(&mut replay)?;
+    let dir = replay.scratch.path();
+    let counts = std::fs::read(dir.join("observer-counts")).ok().and_then(|bytes| SpanCounts::decode(&bytes));
+    let counts =
+        counts.with_context(|| format!("the plugin wrote no results: {}", replay.process.read_stderr()))?;
+    let hits = File::open(dir.join("observer-hits")).context("cannot open the plugin's hits")?;
+    Ok(Observed { verdict, hits: Some(hits), counts })
+}
+
+/// Replays `span` with a user's plugin, which `build` must isolate. Returns the verdict, and a file with everything that
+/// QEMU and the plugin have printed to standard error.
+pub(crate) fn run_user_plugin(
+    mut span: QemuSpan,
+    build: &QemuBuild,
+    (library, arguments): (Bytes, String),
+    control: &Control,
+) -> Result<(Verdict, File)> {
+    ensure!(build.is_uploaded, "a user's plugin must run in the namespaces of an uploaded emulator");
+    span.plugin = Some(Plugin { library, arguments, job: None });
+    let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
+        Some(reason) => {
+            anyhow!(QueryError::Invalid(format!("{} cannot load the plugin: {reason}", build.name)))
+        }
+        None => error.context("the replay with the plugin failed"),
+    })?;
+    if verdict.is_match() {
+        quit(&mut replay)?;
+    }
+    Ok((verdict, replay.process.stderr_file()?))
+}
+
+/// Returns QEMU's message if `error` means that QEMU has refused a plugin. QEMU may do so after it has opened its log.
+fn load_failure(error: &anyhow::Error) -> Option<String> {
+    let text = format!("{error:#}");
+    let is_refusal = ["Could not load plugin", "-plugin"].iter().any(|refusal| text.contains(refusal));
+    is_refusal.then(|| text.trim_start_matches("QEMU exited during the replay: ").trim().into())
+}
+
+fn run(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<(Verdict, RunningReplay)> {
+    let (replayed, replay) = replay_and_keep(span, build, control)?;
+    let TaskResult::Replay(verdict) = replayed.result else { bail!("the replay gave no verdict") };
+    Ok((verdict, replay))
+}
+
+/// Ends QEMU in the regular way, so that its plugins write their results.
+fn quit(replay: &mut RunningReplay) -> Result<()> {
+    let mut qmp = replay.process.qmp()?;
+    let pc = parse_pc(&qmp.hmp("info registers")?);
+    // A user's plugin may have put a link at this path.
+    let file = File::create_new(replay.scratch.path().join("observer-pc"));
+    std::io::Write::write_all(&mut file?, &pc.to_le_bytes())
+        .context("cannot write the final pc for the plugin")?;
+    // QEMU may close its monitor before it has answered.
+    let _ = qmp.command("quit", serde_json::json!({}));
+    let status = replay.process.wait(EXIT_TIMEOUT)?.context("QEMU did not exit after the replay")?;
+    ensure!(status.success(), "QEMU failed when it exited ({status}): {}", replay.process.read_stderr());
+    Ok(())
+}
+
+/// Returns whether the guest runs on one of QEMU's Cortex-M boards.
+fn is_cortex_m(spec: &QemuSpec) -> bool {
+    const BOARDS: [&str; 12] = [
+        "ast1030",
+        "b-l475e",
+        "emcraft",
+        "lm3s",
+        "max78000",
+        "microbit",
+        "mps2",
+        "mps3-an5",
+        "musca",
+        "netduino",
+        "olimex-stm32",
+        "stm32",
+    ];
+    // This one board of its family has a Cortex-R.
+    spec.machine_type != "mps3-an536" && BOARDS.iter().any(|board| spec.machine_type.starts_with(board))
+}
+
+/// Returns a version of the plugin API that this version of QEMU accepts.
+fn api_version(version: &str) -> u64 {
+    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+    match numbers[..] {
+        [..9, ..] => 1,
+        [9 | 10, ..] | [11, 0, ..] => 2,
+        _ => 7,
+    }
+}

@@ -1,0 +1,153 @@
+//! Reads the registers, the memory and the stack of a paused QEMU replay.
+
+use crate::error::QueryError;
+use crate::observe;
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::snapshot::Root;
+use crate::qemu::span::QemuSpan;
+use crate::qemu::stepper::{Reached, Stepper, parse_pc, parse_registers};
+use anyhow::{Result, anyhow, bail};
+use heddle_proto::QemuSpec;
+use heddle_proto::query::Frame;
+use heddle_replay_engine::page_tree::{BlockSource, PageTree};
+use heddle_symbols::{Architecture, Cpu, Kallsyms, PhysicalMemory, Symbols};
+use std::collections::HashMap;
+use std::io::Read;
+
+const PAGE: usize = 4096;
+/// The size of the pieces in which a backtrace reads memory. Some CPUs have pages of 1 KiB.
+const PIECE: u64 = 1024;
+
+/// A replay that is paused at a chosen icount.
+pub(crate) struct Paused {
+    pub(crate) stepper: Stepper,
+    /// The registers, as QEMU's monitor prints them.
+    pub(crate) registers: String,
+    target: String,
+}
+
+impl Paused {
+    /// Replays `span` up to `icount`, or up to its end if that comes first. This call blocks.
+    pub(crate) fn at(span: &QemuSpan, build: &QemuBuild, icount: u64) -> Result<Paused> {
+        let mut stepper = Stepper::start(span, build, false)?;
+        let reason = match stepper.advance(icount.min(span.to.icount))? {
+            Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),
+            Reached::Exited(output) => format!("QEMU ended before icount {icount}: {output}"),
+            Reached::Target | Reached::Stuck(_) => {
+                return Ok(Paused { registers: stepper.registers()?, stepper, target: build.arch.clone() });
+            }
+        };
+        Err(if span.start.is_some() {
+            span.blame_snapshot(anyhow!(reason))
+        } else {
+            QueryError::Diverged(reason).into()
+        })
+    }
+
+    /// Returns the name and value of each register that is one hexadecimal number of at most 64 bits.
+    pub(crate) fn register_values(&self) -> Vec<(String, u64)> {
+        let number = |(name, value): (String, String)| {
+            let value = u64::from_str_radix(value.split(' ').next()?, 16).ok()?;
+            Some((name.rsplit('/').next()?.to_lowercase(), value)).filter(|(name, _)| !name.is_empty())
+        };
+        parse_registers(&self.registers).into_iter().filter_map(number).collect()
+    }
+
+    /// Reads guest memory. Reading the registers of a device may change that device.
+    pub(crate) fn read(&mut self, address: u64, bytes: u64, is_virtual: bool) -> Result<Vec<u8>> {
+        let command = if is_virtual { "memsave" } else { "pmemsave" };
+        let error = self.stepper.hmp(&format!("{command} {address:#x} {bytes} \"memory\""))?;
+        if !error.is_empty() {
+            bail!(QueryError::Invalid(format!("no memory is mapped at {address:#x}:{bytes}")));
+        }
+        let (path, mut read) =
+            (self.stepper.started().scratch.path().join("memory"), vec![0; bytes as usize]);
+        let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
+        std::fs::File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)
+            .read_exact(&mut read)?;
+        Ok(read)
+    }
+
+    /// Unwinds the stack. For an architecture without an unwinder, returns only the innermost function.
+    pub(crate) fn backtrace(&mut self, symbols: &Symbols) -> Vec<Frame> {
+        let Some(cpu) = self.cpu() else { return symbols.frames(parse_pc(&self.registers)) };
+        let mut pieces: HashMap<u64, Option<Vec<u8>>> = HashMap::new();
+        observe::backtrace(symbols, cpu, |address, out| {
+            out.iter_mut().zip(0..).try_for_each(|(byte, offset)| {
+                let at = address.wrapping_add(offset);
+                let piece = pieces
+                    .entry(at / PIECE)
+                    .or_insert_with(|| self.read(at / PIECE * PIECE, PIECE, true).ok());
+                *byte = piece.as_ref()?[(at % PIECE) as usize];
+                Some(())
+            })
+        })
+    }
+
+    fn cpu(&self) -> Option<Cpu> {
+        let values: HashMap<String, u64> = self.register_values().into_iter().collect();
+        let words = |names: &str| names.split(' ').map(String::from).collect();
+        let numbered =
+            |prefix: &str, count: u32| Vec::from_iter((0..count).map(|n| format!("{prefix}{n:02}")));
+        let riscv = "zero ra sp gp tp t0 t1 t2 s0 s1 a0 a1 a2 a3 a4 a5 a6 a7 s2 s3 s4 s5 s6 s7 s8 s9 s10 s11 t3 t4 t5 t6";
+        // The names are in the order of their DWARF numbers.
+        let (architecture, names): (_, Vec<String>) = match self.target.as_str() {
+            "x86_64" if values.contains_key("rip") => {
+                (Architecture::X86_64, words("rax rdx rcx rbx rsi rdi rbp rsp r8 r9 r10 r11 r12 r13 r14 r15"))
+            }
+            "x86_64" | "i386" => (Architecture::X86, words("eax ecx edx ebx esp ebp esi edi")),
+            "aarch64" if values.contains_key("x00") => {
+                (Architecture::Aarch64, [numbered("x", 31), words("sp")].concat())
+            }
+            "aarch64" | "arm" => (Architecture::Arm, numbered("r", 15)),
+            "riscv32" => (Architecture::Riscv32, words(riscv)),
+            "riscv64" => (Architecture::Riscv64, words(riscv)),
+            _ => return None,
+        };
+        Some(Cpu::new(
+            architecture,
+            parse_pc(&self.registers),
+            names.iter().map(|name| values.get(name).copied()),
+        ))
+    }
+}
+
+/// Returns the architecture of the Linux kernels whose symbols can be found on a QEMU target, and the address of RAM on
+/// its usual board.
+pub(crate) fn linux_layout(target: &str) -> Option<(Architecture, u64)> {
+    match target {
+        "x86_64" => Some((Architecture::X86_64, 0)),
+        "aarch64" => Some((Architecture::Aarch64, 0x4000_0000)),
+        "riscv64" => Some((Architecture::Riscv64, 0x8000_0000)),
+        _ => None,
+    }
+}
+
+/// Searches the RAM of a snapshot for the symbols of a running Linux. This call blocks.
+pub(crate) fn kernel_symbols(
+    root: &Root,
+    source: &mut dyn BlockSource,
+    spec: &QemuSpec,
+    (architecture, base): (Architecture, u64),
+) -> Result<Option<Kallsyms>> {
+    let is_main = |(_, bytes, _): &&(String, u64, _)| *bytes == spec.memory_bytes;
+    let largest = || root.ram.iter().max_by_key(|(_, bytes, _)| *bytes);
+    let main = root.ram.iter().filter(is_main).find(|(name, ..)| name.ends_with("ram")).or_else(largest);
+    let Some((_, bytes, tree)) = main else { return Ok(None) };
+    let mut ram = vec![0; (*bytes as usize).next_multiple_of(PAGE)];
+    let store = |page: u32, bytes: &[u8]| {
+        let to = ram.chunks_exact_mut(PAGE).nth(page as usize).filter(|_| bytes.len() == PAGE);
+        to.map(|to| to.copy_from_slice(bytes))
+            .ok_or_else(|| "the snapshot has an invalid RAM page".to_string())
+    };
+    PageTree::restore((*bytes as usize).div_ceil(PAGE), *tree, source, store)
+        .map_err(|error| anyhow!(error))?;
+    // A PC with much RAM leaves a hole for devices below 4 GiB.
+    let low_bytes = match (architecture, spec.machine_type.contains("q35")) {
+        (Architecture::X86_64, true) if ram.len() >= 0xb000_0000 => 2 << 30,
+        (Architecture::X86_64, false) if ram.len() >= 0xe000_0000 => 3 << 30,
+        _ => ram.len(),
+    };
+    let (low, high) = ram.split_at(low_bytes);
+    Ok(Kallsyms::find(&PhysicalMemory { architecture, regions: vec![(base, low), (4 << 30, high)] }))
+}

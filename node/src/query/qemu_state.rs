@@ -1,0 +1,63 @@
+//! Reads the registers, the stack and the memory of a QEMU guest at a location in a recording.
+
+use super::location::{Location, resolve_within};
+use super::state::{MemoryDump, MemoryRequest, Register, StateRequest, check_hart};
+use super::symbols;
+use crate::backend::{Recording, with_paused_qemu};
+use crate::control::Control;
+use crate::qemu::paused::Paused;
+use crate::qemu::stepper::parse_pc;
+use anyhow::Result;
+use heddle_link::boxed;
+use heddle_proto::query::{Frame, Hex};
+use serde::Serialize;
+
+/// The state of a QEMU guest at one icount.
+#[derive(Clone, Debug, Serialize)]
+pub struct QemuState {
+    /// The number of instructions executed.
+    pub icount: u64,
+    /// The program counter.
+    pub pc: Hex,
+    /// The disassembled instruction at the program counter, if QEMU can disassemble it.
+    pub instruction: String,
+    /// The registers that hold one number.
+    pub registers: Vec<Register>,
+    /// All registers, as QEMU's monitor prints them.
+    pub register_dump: String,
+    /// The stack, innermost frame first. It is empty if the guest has no symbols.
+    pub backtrace: Vec<Frame>,
+    /// The requested memory.
+    pub memory: Option<MemoryDump>,
+}
+
+/// Replays a recording up to `location` and returns the guest's state there.
+#[boxed]
+pub async fn state_at(
+    recording: &Recording,
+    location: &Location,
+    request: StateRequest,
+) -> Result<QemuState> {
+    request.hart.map(|hart| check_hart(hart, 1)).transpose()?;
+    let icount = resolve_within(recording, location).await?;
+    let symbols = symbols::load(recording, &Control::default()).await?;
+    let read = move |paused: &mut Paused| {
+        let memory = request.memory.map(|MemoryRequest { address, bytes, is_virtual }| {
+            paused.read(address, bytes, is_virtual).map(|bytes| MemoryDump { address, is_virtual, bytes })
+        });
+        Ok(QemuState {
+            icount: paused.stepper.icount,
+            pc: Hex(parse_pc(&paused.registers)),
+            instruction: paused.stepper.instruction(&paused.registers),
+            registers: paused
+                .register_values()
+                .into_iter()
+                .map(|(name, value)| Register { name, value })
+                .collect(),
+            register_dump: paused.registers.replace('\r', ""),
+            memory: memory.transpose()?,
+            backtrace: if symbols.table.is_empty() { vec![] } else { paused.backtrace(&symbols.table) },
+        })
+    };
+    with_paused_qemu(recording, icount, read).await
+}

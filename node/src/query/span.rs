@@ -1,0 +1,131 @@
+//! Answers a question for one span. The span is replayed and verified first, and the answers are read afterwards, so
+//! that a slow reader does not hold a slot.
+
+use super::{console, profile, search, symbols};
+use crate::backend::{Recording, run_user_plugin};
+use crate::control::Control;
+use crate::error::QueryError;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::hits::Window;
+use crate::observe::job::Goal;
+use crate::observe::{Job, Observed};
+use crate::qemu::span::BrokenSnapshot;
+use anyhow::{Result, bail};
+use heddle_link::boxed;
+use heddle_proto::query::{Answer, Located, Question, Search, Subject};
+use heddle_proto::{Verdict, v1};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+/// The maximum output of a user's plugin in one span, and the size of the pieces in which it is sent.
+const OUTPUT_BYTES_MAX: u64 = 1 << 30;
+const OUTPUT_PIECE_BYTES: usize = 64 << 10;
+
+/// The answers for one span. Reading them may block.
+pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
+
+/// Answers `question` for the span `bounds` of a recording.
+#[boxed]
+pub async fn answer(
+    recording: &Recording,
+    question: &Question,
+    target: &v1::QueryTarget,
+    bounds: v1::SpanBounds,
+    control: Control,
+) -> Result<Answers> {
+    let answers: Vec<Answer> = match question {
+        Question::Search(search @ Search { subject: Subject::Console(text), .. }) => {
+            let console = console::replay(recording, control).await?;
+            console.check_range(target).map_err(|reason| QueryError::Invalid(reason.into()))?;
+            return Ok(Box::new(console.into_answers(text, search, target).map(Ok)) as Answers);
+        }
+        Question::Search(question) => {
+            let symbols = symbols::load(recording, &control).await?;
+            return search::search(recording, question, (target, bounds), symbols, control).await;
+        }
+        Question::Plugin { stored, arguments } => {
+            if recording.manifest.qemu().is_none() {
+                bail!(QueryError::Invalid("a plugin needs a recording of QEMU".into()));
+            }
+            let (verdict, output) =
+                run_user_plugin(recording, bounds, (*stored, arguments.clone()), control).await?;
+            return plugin_answers(verdict, output);
+        }
+        Question::Profile(coverage) => {
+            let notes = symbols::load(recording, &control).await?.notes.clone();
+            let (verdict, profile) = profile::span(recording, bounds, *coverage, control).await?;
+            let results = [Answer::Replayed(verdict.into()), Answer::SpanProfile(profile.into())];
+            results.into_iter().chain(notes.into_iter().map(Answer::Note)).collect()
+        }
+        Question::Locate { pc, icount } => {
+            vec![Answer::Located(locate(recording, *pc, *icount, control).await?)]
+        }
+    };
+    Ok(Box::new(answers.into_iter().map(Ok)))
+}
+
+/// Names the code at `pc`, and unwinds the stack at `icount`. Does not replay a guest that has no symbols.
+#[boxed]
+pub async fn locate(
+    recording: &Recording,
+    pc: Option<u64>,
+    icount: Option<u64>,
+    control: Control,
+) -> Result<Located> {
+    let symbols = symbols::load(recording, &control).await?;
+    let at = pc.map(|pc| symbols.table.frame(pc)).filter(|frame| frame.function.is_some());
+    let Some(icount) = icount.filter(|_| !symbols.table.is_empty()) else {
+        return Ok(Located { at, backtrace: vec![] });
+    };
+    let icount =
+        icount.clamp(recording.first_icount(), recording.row.committed_icount.max(recording.first_icount()));
+    match recording.backend().backtrace(recording, icount, symbols, control).await {
+        // The name of the function is still useful.
+        Err(_) if at.is_some() => Ok(Located { at, backtrace: vec![] }),
+        backtrace => Ok(Located { at, backtrace: backtrace? }),
+    }
+}
+
+/// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.
+pub(super) async fn observe(
+    recording: &Recording,
+    bounds: v1::SpanBounds,
+    (goal, window): (Goal, Window),
+    symbols: &GuestSymbols,
+    control: Control,
+) -> Result<Observed> {
+    let functions = match goal {
+        Goal::Accesses(_) | Goal::Traps => vec![],
+        Goal::Calls(_) | Goal::Profile => {
+            symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
+        }
+    };
+    let observed = recording
+        .backend()
+        .observe(recording, bounds, Arc::new(Job { goal, window, functions }), control)
+        .await;
+    let reason = match observed {
+        Err(error) if error.is::<BrokenSnapshot>() => format!("the replay from a snapshot failed: {error:#}"),
+        Ok(observed) => match observed.verdict.divergence() {
+            Some(divergence) => format!("the replay diverged: {divergence}"),
+            None => return Ok(observed),
+        },
+        Err(error) => return Err(error),
+    };
+    bail!(QueryError::Diverged(reason))
+}
+
+fn plugin_answers(verdict: Verdict, output: File) -> Result<Answers> {
+    let bytes = output.metadata()?.len();
+    if bytes > OUTPUT_BYTES_MAX {
+        bail!(QueryError::Invalid("the plugin printed more than 1 GiB in one span".into()));
+    }
+    let piece = move |offset: u64| {
+        let mut piece = vec![0; OUTPUT_PIECE_BYTES.min((bytes - offset) as usize)];
+        output.read_exact_at(&mut piece, offset)?;
+        Ok(Answer::Output(piece))
+    };
+    let pieces = (0..bytes).step_by(OUTPUT_PIECE_BYTES).map(piece);
+    Ok(Box::new([Ok(Answer::Replayed(verdict.into()))].into_iter().chain(pieces)))
+}

@@ -1,0 +1,97 @@
+//! Serves the coordinator's queries on single spans. They share the node's slots and memory with its leased tasks.
+
+use super::{Worker, needs_another_build};
+use crate::control::Control;
+use crate::error::{Inconclusive, QueryError};
+use crate::query::span::{self, Answers};
+use anyhow::{Context, Result};
+use heddle_proto::query::{Answer, Query, SymbolFile};
+use heddle_proto::v1::span_queries_server::SpanQueries;
+use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreError;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status};
+
+type Replies = mpsc::Sender<Result<v1::QueryReply, Status>>;
+
+#[tonic::async_trait]
+impl SpanQueries for Worker {
+    type QuerySpanStream = ReceiverStream<Result<v1::QueryReply, Status>>;
+
+    async fn query_span(
+        &self,
+        request: Request<v1::SpanQueryRequest>,
+    ) -> Result<Response<Self::QuerySpanStream>, Status> {
+        let (sender, replies) = mpsc::channel(2);
+        tokio::spawn(self.clone().serve_span(request.into_inner(), sender));
+        Ok(Response::new(ReceiverStream::new(replies)))
+    }
+}
+
+impl Worker {
+    async fn serve_span(self, request: v1::SpanQueryRequest, replies: Replies) {
+        let control = Control { slot: Some(self.slots.ticket()), ..Control::default() };
+        let (cancel, replay) = (control.cancel.clone(), self.replay_span(request, control));
+        tokio::pin!(replay);
+        let replayed = tokio::select! {
+            replayed = &mut replay => replayed,
+            () = replies.closed() => {
+                // Wait for the emulator to stop, because it needs its slot and its memory until then.
+                cancel.store(true, Ordering::Relaxed);
+                return drop(replay.await);
+            }
+        };
+        tokio::task::spawn_blocking(move || {
+            let sent = replayed.and_then(|(id, answers)| {
+                for answer in answers.chain([Ok(Answer::Finished)]) {
+                    answer?
+                        .to_replies(id)
+                        .into_iter()
+                        .try_for_each(|reply| replies.blocking_send(Ok(reply)))?;
+                }
+                Ok(())
+            });
+            if let Err(error) = sent {
+                let _gone = replies.blocking_send(Err(to_status(&error)));
+            }
+        });
+    }
+
+    async fn replay_span(
+        &self,
+        request: v1::SpanQueryRequest,
+        control: Control,
+    ) -> Result<(RecordingId, Answers)> {
+        let query: Query =
+            serde_json::from_slice(&request.query).context("cannot parse the query; upgrade this node")?;
+        let (target, bounds) = (request.target.unwrap_or_default(), request.span.unwrap_or_default());
+        let id = RecordingId::from_slice(&target.recording)?;
+        let (mut recording, _memory) = self.admit(id).await?;
+        if !query.symbol_files.is_empty() {
+            let labels = &mut recording.manifest.labels;
+            let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
+            labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
+        }
+        Ok((id, span::answer(&recording, &query.question, &target, bounds, control).await?))
+    }
+}
+
+/// Chooses the status code from which the coordinator decides whether another attempt may succeed.
+fn to_status(error: &anyhow::Error) -> Status {
+    let code = error.chain().find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
+        (Some(QueryError::Invalid(_)), _) => Some(Code::InvalidArgument),
+        (Some(QueryError::Diverged(_)), _) => Some(Code::Aborted),
+        (Some(QueryError::NotFound(_)), _) | (_, Some(StoreError::NotFound(_))) => Some(Code::NotFound),
+        (Some(QueryError::Corrupt(_)), _) | (_, Some(StoreError::Corrupt(_))) => Some(Code::DataLoss),
+        (_, Some(StoreError::Unavailable(_))) => Some(Code::Unavailable),
+        _ if cause.is::<Inconclusive>() => Some(Code::DeadlineExceeded),
+        _ => needs_another_build(cause).then_some(Code::Unimplemented),
+    });
+    // The message travels in an HTTP header, whose size is limited.
+    Status::new(
+        code.unwrap_or(Code::FailedPrecondition),
+        format!("{error:#}").chars().take(2000).collect::<String>(),
+    )
+}
