@@ -52,9 +52,15 @@ pub async fn push(
     let hold = labels_of(&row.manifest).remove(HOLD);
     let mut has_wrong_hold = history.current().is_some_and(|(_, entry)| entry.hold() != hold);
     // A changed label, and above all a legal hold, must reach the archive even if its quota is used up.
+    // New symbol files do not count, because they add data.
+    let own_labels = |manifest: &[u8]| {
+        let mut labels = labels_of(manifest);
+        labels.remove(heddle_proto::query::SymbolFile::LABEL);
+        labels
+    };
     let mut ignores_quota = history
         .current()
-        .is_some_and(|(_, entry)| labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest));
+        .is_some_and(|(_, entry)| own_labels(entry.manifest.as_bytes()) != own_labels(&row.manifest));
     // Verify a previously archived copy before evicting the local data, because it may have been damaged
     // since and is about to become the only copy.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
