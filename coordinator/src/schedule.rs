@@ -260,6 +260,15 @@ impl Scheduler {
         })
     }
 
+    /// Returns the nodes that offer `build`, have sent a recent heartbeat and are not quarantined, with their names.
+    pub fn live_nodes_offering(&self, build: &str, now: u64) -> impl Iterator<Item = (&String, &NodeState)> {
+        self.nodes.iter().filter(move |(_, node)| {
+            !node.is_quarantined
+                && now < node.last_heartbeat_ms + self.lease_ms
+                && offers(&node.known_builds(), build)
+        })
+    }
+
     /// Explains why no node can run a recording of the emulator `build` on the emulator `against`.
     pub fn explain_unoffered(&self, build: &str, against: &str) -> String {
         if is_faulty_qemu(against) {

@@ -11,6 +11,7 @@ mod leadership;
 mod metrics;
 mod notes;
 mod policies;
+mod queries;
 mod recorders;
 mod rows;
 mod rpc;
@@ -34,6 +35,7 @@ use heddle_proto::manifest::{HOLD, Manifest};
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::v1::coordinator_server::CoordinatorServer;
 use heddle_proto::v1::policies_server::PoliciesServer;
+use heddle_proto::v1::queries_server::QueriesServer;
 use heddle_proto::v1::tunnel_server::TunnelServer;
 use heddle_proto::wire::{BatchState, JobState, RecordingState};
 use heddle_proto::{RecordingId, v1};
@@ -107,6 +109,7 @@ pub struct Coordinator {
     commits: Commits,
     idle_nodes: IdleNodes,
     policies: Arc<policies::Policies>,
+    queries: Arc<queries::QueryState>,
     submissions: Submissions,
     tunnels: tunnel::Tunnels,
     build_finder: Arc<OnceLock<BuildFinder>>,
@@ -181,6 +184,7 @@ impl Coordinator {
             recorders: Arc::default(),
             idle_nodes: IdleNodes::default(),
             policies: Arc::default(),
+            queries: Arc::default(),
             submissions: Submissions::default(),
             tunnels,
             build_finder: Arc::default(),
@@ -266,6 +270,7 @@ impl Coordinator {
         routes
             .add_service(CoordinatorServer::new(self.clone()))
             .add_service(PoliciesServer::new(self.clone()))
+            .add_service(QueriesServer::new(self.clone()))
             .add_service(TunnelServer::new(self.clone()))
     }
 

@@ -57,6 +57,9 @@ pub enum Error {
     /// The coordinator is too old to store policies.
     #[error("the coordinator runs release 0.5.0 or older, which has no policies; upgrade the coordinator")]
     PoliciesUnsupported,
+    /// The coordinator is too old to answer queries.
+    #[error("the coordinator runs release 0.5.0 or older, which answers no queries; upgrade the coordinator")]
+    QueriesUnsupported,
     /// No policy has this name.
     #[error("no policy {0:?}; run `heddle get policies` to list them")]
     PolicyNotFound(String),

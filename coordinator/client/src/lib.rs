@@ -15,6 +15,7 @@ mod error;
 pub mod findings;
 mod follow;
 pub mod policies;
+pub mod queries;
 pub mod recordings;
 mod retry;
 mod submit;

@@ -32,6 +32,13 @@ impl Coordinator {
         Coordinator { node_tls_name: name.map(Into::into), ..self }
     }
 
+    /// Returns a new connection to the node that advertises `address`.
+    pub(super) fn connect_to_node(&self, address: &str) -> Result<channel::Channel, Status> {
+        let is_ip = host_and_port(address).is_some_and(|(host, _)| host.parse::<IpAddr>().is_ok());
+        let tls_name = self.node_tls_name.as_deref().filter(|_| is_ip);
+        channel::connect_as(address, tls_name).map_err(|error| Status::unavailable(error.to_string()))
+    }
+
     /// Waits until the job is leased, and returns the node that runs its guest or has run it.
     async fn wait_for_node(&self, job: &str) -> Result<ConsoleNode, Status> {
         let mut written = self.commits.subscribe();
@@ -88,10 +95,7 @@ impl Coordinator {
             .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
         let job = first.job.clone();
         let ConsoleNode { address, has_job_ended } = self.wait_for_node(&job).await?;
-        let is_ip = host_and_port(&address).is_some_and(|(host, _)| host.parse::<IpAddr>().is_ok());
-        let tls_name = self.node_tls_name.as_deref().filter(|_| is_ip);
-        let node = channel::connect_as(&address, tls_name)
-            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let node = self.connect_to_node(&address)?;
         let (sender, forwarded) = mpsc::channel(16);
         tokio::spawn(async move {
             let mut next = Some(first);

@@ -125,6 +125,7 @@ impl Coordinator {
             }
         }
         self.sweep_notes(retention.days).await?;
+        self.sweep_console_index().await?;
         ended.sort_unstable();
         let oldest = unix_ms().saturating_sub(u64::from(retention.days) * DAY_MS);
         let current_steps = self.current_policy_batches();

@@ -30,7 +30,7 @@ fn invalid(error: InvalidSpec) -> Status {
 }
 
 /// Fails if the recording is still open or has no events.
-fn ensure_replayable(row: &v1::RecordingRow) -> Result<(), Status> {
+pub(super) fn ensure_replayable(row: &v1::RecordingRow) -> Result<(), Status> {
     if row.state == RecordingState::Recording {
         return Err(Status::failed_precondition("the recording has not ended yet"));
     }
@@ -174,7 +174,7 @@ impl Coordinator {
     }
 
     /// Fails unless at least one node offers both emulator builds, `build` and `against`.
-    async fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
+    pub(super) async fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
         self.find_builds([build.into(), against.into()].into()).await?;
         let scheduler = self.scheduler();
         if scheduler.is_offered(&[build, against]) {

@@ -32,13 +32,18 @@ pub fn tasks(
     if manifest.is_tail && matches!(spec, JobSpec::Hunt { replaces_files: true, .. }) {
         return Err(InvalidSpec::NoPowerOn);
     }
-    let event_cost = if manifest.qemu().is_some() { EVENT_COST } else { 0 };
-    let mut spans = spans(row, manifest.beginning(&row.snapshots), span_count(spec, row, limits), event_cost);
+    let mut spans = split(row, manifest, span_count(spec, row, limits));
     if let JobSpec::Hunt { from_icount, .. } = spec {
         let first = spans.iter().rposition(|span| span.from_icount <= *from_icount);
         spans.drain(..first.unwrap_or(0));
     }
     Ok(spans.into_iter().map(|span| task(spec, span)).collect())
+}
+
+/// Splits the recording that `row` and `manifest` describe into at most `count` spans.
+pub fn split(row: &RecordingRow, manifest: &Manifest, count: usize) -> Vec<Span> {
+    let event_cost = if manifest.qemu().is_some() { EVENT_COST } else { 0 };
+    spans(row, manifest.beginning(&row.snapshots), count, event_cost)
 }
 
 /// Returns one task that covers a whole recording of `instructions` instructions.

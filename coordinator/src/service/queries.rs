@@ -1,0 +1,202 @@
+//! Answers queries: splits each recording into spans, has nodes replay them, and joins their answers in order.
+//!
+//! A query is not a stored job. It lives as long as its stream, and a client repeats it after a failover.
+
+mod console_index;
+mod node_slots;
+mod ordered;
+mod spans;
+
+use super::Coordinator;
+use super::submit::ensure_replayable;
+use console_index::IndexedPieces;
+use heddle_link::access::Role;
+use heddle_link::caller::Caller;
+use heddle_link::channel::is_transient;
+use heddle_proto::query::{Answer, LAST_HITS_MAX, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::v1::queries_server::Queries;
+use heddle_proto::{RecordingId, v1};
+use node_slots::NodeSlots;
+use ordered::Task;
+use spans::RecordingQuery;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+/// The minimum number of recordings on which a query works at the same time.
+const CONCURRENT_RECORDINGS_MIN: usize = 16;
+
+type Replies = mpsc::Sender<Result<v1::QueryReply, Status>>;
+
+/// The state that all queries share.
+#[derive(Default)]
+pub(super) struct QueryState {
+    slots: NodeSlots,
+    indexed: IndexedPieces,
+}
+
+/// The part of a request that is the same for all recordings.
+struct Asked {
+    query: Query,
+    encoded: prost::bytes::Bytes,
+    spans: u32,
+    caller: Caller,
+}
+
+impl Asked {
+    /// Returns the search and its text, if the question is a console search.
+    fn console_search(&self) -> Option<(&Search, &str)> {
+        match &self.query.question {
+            Question::Search(search @ Search { subject: Subject::Console(text), .. }) => Some((search, text)),
+            _ => None,
+        }
+    }
+
+    fn validate(&self) -> Result<(), Status> {
+        // A reader may read a console, because that role may also download the recording.
+        if self.console_search().is_none() && !self.caller.has(Role::Replayer) {
+            return Err(Status::permission_denied(format!("this query needs the role {}", Role::Replayer)));
+        }
+        let problem = match &self.query.question {
+            _ if self.query.symbol_files.len() > SymbolFile::COUNT_MAX => {
+                format!("a query can have at most {} symbol files", SymbolFile::COUNT_MAX)
+            }
+            Question::Search(Search { limit: Some(0), .. }) => "the limit must be at least 1".into(),
+            Question::Search(Search { is_backward: true, limit, .. })
+                if limit.is_none_or(|limit| limit > LAST_HITS_MAX) =>
+            {
+                format!("a search from the end needs a limit of at most {LAST_HITS_MAX}")
+            }
+            Question::Search(Search { subject: Subject::Console(text), .. }) if text.is_empty() => {
+                "the console text to search for is empty".into()
+            }
+            _ => return Ok(()),
+        };
+        Err(Status::invalid_argument(problem))
+    }
+}
+
+#[tonic::async_trait]
+impl Queries for Coordinator {
+    type QueryStream = ReceiverStream<Result<v1::QueryReply, Status>>;
+
+    async fn query(&self, request: Request<v1::QueryRequest>) -> Result<Response<Self::QueryStream>, Status> {
+        let caller = Caller::of(&request);
+        let v1::QueryRequest { query: encoded, targets, spans } = request.into_inner();
+        let query = serde_json::from_slice(&encoded).map_err(|error| {
+            Status::invalid_argument(format!(
+                "cannot parse the query: {error}; the client may be newer than the coordinator"
+            ))
+        })?;
+        let asked = Asked { query, encoded, spans, caller };
+        asked.validate()?;
+        let with_id =
+            |target: v1::QueryTarget| RecordingId::from_slice(&target.recording).map(|id| (id, target));
+        let targets = targets.into_iter().map(with_id).collect::<Result<Vec<_>, _>>();
+        let targets = targets.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if let [(id, _)] = &targets[..] {
+            asked.caller.touches(id);
+        }
+        let ((replies, stream), coordinator) = (mpsc::channel(2), self.clone());
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                result = coordinator.answer_all(Arc::new(asked), targets, &replies) => result,
+                reason = coordinator.stopped() => Err(Status::unavailable(reason)),
+                () = replies.closed() => Ok(()),
+            };
+            if let Err(status) = result {
+                let _gone = replies.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn index_console(
+        &self,
+        request: Request<v1::IndexConsoleRequest>,
+    ) -> Result<Response<v1::IndexConsoleReply>, Status> {
+        self.store_console_piece(request.into_inner())?;
+        Ok(Response::new(v1::IndexConsoleReply {}))
+    }
+}
+
+impl Coordinator {
+    /// Sends the answers for each target. Only a transient error ends the whole stream.
+    async fn answer_all(
+        &self,
+        asked: Arc<Asked>,
+        targets: Vec<(RecordingId, v1::QueryTarget)>,
+        replies: &Replies,
+    ) -> Result<(), Status> {
+        let (coordinator, ahead) =
+            (self.clone(), CONCURRENT_RECORDINGS_MIN.max(self.scheduler().slots() as usize));
+        let start = move |(id, target): (RecordingId, v1::QueryTarget)| {
+            let ((sender, answers), coordinator, asked) =
+                (mpsc::channel(1), coordinator.clone(), asked.clone());
+            let task = Task::spawn(async move { coordinator.answer(asked, id, target, sender).await });
+            std::future::ready((id, answers, task))
+        };
+        let mut recordings = ordered::prefetch(targets, ahead, start);
+        while let Some((id, mut answers, task)) = recordings.next().await {
+            while let Some(answer) = answers.recv().await {
+                send(replies, id, &answer).await?;
+            }
+            let last = match task.join().await? {
+                Ok(()) => Answer::Finished,
+                Err(status) if is_transient(&status) => return Err(status),
+                Err(status) => {
+                    Answer::Failed { code: status.code().into(), message: status.message().into() }
+                }
+            };
+            send(replies, id, &last).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the answers for one recording, apart from the one that ends them.
+    async fn answer(
+        self,
+        asked: Arc<Asked>,
+        id: RecordingId,
+        target: v1::QueryTarget,
+        answers: mpsc::Sender<Answer>,
+    ) -> Result<(), Status> {
+        let (row, manifest) = self.recording_row(id).await?;
+        asked.caller.may(&manifest.labels)?;
+        ensure_replayable(&row)?;
+        if let Question::Plugin { stored, .. } = &asked.query.question {
+            asked.caller.may(&self.recording_row(*stored).await?.1.labels)?;
+        }
+        if let Some((search, text)) = asked.console_search()
+            && let Some(console) = self.indexed_console(&row, &manifest).await?
+        {
+            console.check_range(&target).map_err(Status::invalid_argument)?;
+            for answer in console.into_answers(text, search, &target) {
+                answers.send(answer).await.map_err(|_| client_gone())?;
+            }
+            return Ok(());
+        }
+        self.ensure_offered(&manifest.build, &manifest.build).await?;
+        let adds_to_index = asked.console_search().is_some();
+        Arc::new(RecordingQuery { coordinator: self.clone(), asked, target, row, manifest })
+            .run(&answers)
+            .await?;
+        if adds_to_index {
+            // An embedded cluster stops when its command ends, so wait for the write. The answer does not depend on it.
+            let _written = self.read_durable(|_| ()).await;
+        }
+        Ok(())
+    }
+}
+
+async fn send(replies: &Replies, id: RecordingId, answer: &Answer) -> Result<(), Status> {
+    for reply in answer.to_replies(id) {
+        replies.send(Ok(reply)).await.map_err(|_| client_gone())?;
+    }
+    Ok(())
+}
+
+fn client_gone() -> Status {
+    Status::cancelled("the client has closed the query")
+}

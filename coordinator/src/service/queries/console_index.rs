@@ -1,0 +1,104 @@
+//! Stores the console index in the coordinator's rows, and deletes it with its recording.
+//!
+//! `console/ID/FROM-TO` holds one piece. `console-of/ID` marks a recording that has pieces, so that the sweep does not
+//! have to read them.
+
+use super::super::store_unavailable;
+use super::Coordinator;
+use heddle_proto::manifest::Manifest;
+use heddle_proto::query::console::{ConsolePiece, PIECE_BYTES_MAX};
+use heddle_proto::{Hash, RecordingId, v1};
+use parking_lot::Mutex;
+use std::collections::HashSet;
+use tonic::Status;
+
+const MARKER_PREFIX: &str = "console-of/";
+/// The amount of text above which a node searches a console instead, so that the coordinator's memory is bounded.
+const SEARCHED_BYTES_MAX: usize = 2 << 20;
+/// The number of pieces that the coordinator remembers. At this limit it forgets all of them.
+const REMEMBERED_MAX: usize = 200_000;
+
+/// The hashes of the pieces that this coordinator has written, so that repeated replays cause no writes.
+#[derive(Default)]
+pub(super) struct IndexedPieces(Mutex<HashSet<(RecordingId, Hash)>>);
+
+fn pieces_prefix(id: impl std::fmt::Display) -> String {
+    format!("console/{id}/")
+}
+
+impl Coordinator {
+    /// Queues the write of a piece. Does not wait for it, because a lost piece only makes a search replay the recording.
+    pub(super) fn store_console_piece(&self, request: v1::IndexConsoleRequest) -> Result<(), Status> {
+        let v1::IndexConsoleRequest { recording, from_icount, to_icount, piece } = request;
+        let id = RecordingId::from_slice(&recording)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if piece.len() > PIECE_BYTES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "a piece of the console index has at most {PIECE_BYTES_MAX} bytes"
+            )));
+        }
+        self.commits.can_write()?;
+        let mut indexed = self.queries.indexed.0.lock();
+        if indexed.len() >= REMEMBERED_MAX {
+            indexed.clear();
+        }
+        if indexed.insert((id, Hash::of(&piece))) {
+            let key = format!("{}{from_icount:020}-{to_icount:020}", pieces_prefix(id));
+            self.commits
+                .add_encoded([(format!("{MARKER_PREFIX}{id}"), vec![1]), (key, piece.into())].into_iter());
+        }
+        Ok(())
+    }
+
+    /// Returns the whole console output of a recording, if the index has it.
+    pub(super) async fn indexed_console(
+        &self,
+        row: &v1::RecordingRow,
+        manifest: &Manifest,
+    ) -> Result<Option<ConsolePiece>, Status> {
+        let rows = self.store.meta_scan(&pieces_prefix(manifest.id)).await.map_err(store_unavailable)?;
+        let first = manifest.beginning(&row.snapshots).map_or(0, |snapshot| snapshot.icount);
+        let (mut pieces, mut from, mut bytes) = (vec![], first, 0);
+        while bytes <= SEARCHED_BYTES_MAX {
+            // Replays with different spans leave pieces that overlap. The last row for a start has the longest piece.
+            let start = format!("{}{from:020}-", pieces_prefix(manifest.id));
+            let candidates = rows.iter().rev().filter(|stored| stored.key.starts_with(&start));
+            let follows = |piece: &ConsolePiece| {
+                piece.end == row.committed_icount && (piece.is_last || piece.to > from)
+            };
+            let Some(piece) =
+                candidates.filter_map(|stored| ConsolePiece::decode(&stored.value)).find(follows)
+            else {
+                break;
+            };
+            let is_last = piece.is_last;
+            (from, bytes) = (piece.to, bytes + piece.text.len());
+            pieces.push(piece);
+            if is_last {
+                return Ok(ConsolePiece::join(&pieces, first, row.committed_icount));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Deletes the console output of the recordings that the store no longer has.
+    pub(in crate::service) async fn sweep_console_index(&self) -> Result<(), Status> {
+        let markers = self.store.meta_scan(MARKER_PREFIX).await.map_err(store_unavailable)?;
+        if markers.is_empty() {
+            return Ok(());
+        }
+        let rows = self.store.list().await.map_err(store_unavailable)?;
+        let ids = rows.iter().filter_map(|row| RecordingId::from_slice(&row.recording).ok());
+        let stored: HashSet<String> = ids.map(|id| id.to_string()).collect();
+        for marker in
+            markers.into_iter().filter(|marker| !stored.contains(&marker.key[MARKER_PREFIX.len()..]))
+        {
+            let prefix = pieces_prefix(&marker.key[MARKER_PREFIX.len()..]);
+            let pieces = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
+            self.queries.indexed.0.lock().clear();
+            let keys = pieces.into_iter().chain([marker]).map(|row| row.key);
+            self.commits.written(self.commits.delete(keys)).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! Runs a query on the spans of one recording, and joins their answers.
+
+use super::node_slots::Slot;
+use super::ordered::{self, Task};
+use super::{Asked, Coordinator, client_gone};
+use crate::work::job::Span;
+use crate::work::plan::{self, Limits};
+use heddle_coordinator_client::queries::AnswerStream;
+use heddle_link::channel::is_transient;
+use heddle_proto::manifest::Manifest;
+use heddle_proto::query::{Answer, Question, Search, Stitcher, Subject};
+use heddle_proto::v1;
+use heddle_proto::v1::span_queries_client::SpanQueriesClient;
+use std::collections::HashSet;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tonic::{Code, Status};
+
+/// The number of spans per slot if the whole recording must be replayed. More spans balance the load better, but each
+/// has to restore a snapshot.
+const SPANS_PER_SLOT: usize = 4;
+/// The number of attempts at a span whose replay is inconclusive, for example because QEMU stalls.
+const ATTEMPTS_MAX: usize = 3;
+
+/// A query on one recording.
+pub(super) struct RecordingQuery {
+    pub(super) coordinator: Coordinator,
+    pub(super) asked: Arc<Asked>,
+    pub(super) target: v1::QueryTarget,
+    pub(super) row: v1::RecordingRow,
+    pub(super) manifest: Manifest,
+}
+
+/// The first answer for a span, and the stream of the others. The node has finished its replay.
+type SpanAnswers = (Answer, AnswerStream);
+
+impl RecordingQuery {
+    /// Sends the answers for the recording.
+    pub(super) async fn run(self: Arc<Self>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
+        let spans = self.plan();
+        let may_fall_back = spans.len() > 1
+            && self.manifest.qemu().is_some()
+            && matches!(self.asked.query.question, Question::Profile(_));
+        match self.join(spans, answers).await {
+            // QEMU does not restore the state of every device from a snapshot.
+            Err(status) if may_fall_back && status.code() == Code::Aborted => {
+                self.join(self.split(1), answers).await
+            }
+            result => result,
+        }
+    }
+
+    fn slots(&self) -> usize {
+        (self.coordinator.scheduler().slots() as usize).max(1)
+    }
+
+    fn split(&self, count: usize) -> Vec<Span> {
+        plan::split(&self.row, &self.manifest, count.min(Limits::SINGLE_JOB.spans_max))
+    }
+
+    /// Returns the spans to replay, in the order of their answers.
+    fn plan(&self) -> Vec<Span> {
+        let (from, before) = (self.target.from_icount, self.target.before_icount);
+        let search = match &self.asked.query.question {
+            Question::Locate { .. } | Question::Search(Search { subject: Subject::Console(_), .. }) => {
+                return self.split(1);
+            }
+            Question::Search(search) => Some(search),
+            Question::Profile(_) | Question::Plugin { .. } => None,
+        };
+        // The node only checks the names in a search of an empty range.
+        if before.is_some_and(|before| before <= from) {
+            return self.split(1);
+        }
+        let may_skip_spans =
+            search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
+        let mut spans = self.split(match self.asked.spans {
+            0 if may_skip_spans => usize::MAX,
+            0 => (SPANS_PER_SLOT * self.slots()).min(self.row.snapshots.len() + 1),
+            spans => spans as usize,
+        });
+        if let Some(search) = search {
+            // A trap at the icount of a snapshot can belong to the span that ends there.
+            spans.retain(|span| {
+                (span.to_icount == 0 || span.to_icount >= from)
+                    && (span.snapshot_root.is_empty()
+                        || before.is_none_or(|before| span.from_icount < before))
+            });
+            if search.is_backward {
+                spans.reverse();
+            }
+        }
+        spans
+    }
+
+    async fn join(self: &Arc<Self>, spans: Vec<Span>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
+        let mut wanted = match &self.asked.query.question {
+            Question::Search(Search { limit: Some(limit), .. }) => *limit,
+            _ => u64::MAX,
+        };
+        let query = self.clone();
+        // Slots are acquired here, one after another, so that the spans start in the order of their answers.
+        let start = move |span: Span| {
+            let query = query.clone();
+            async move {
+                let slot = query.coordinator.acquire_slot(&query.manifest.build, &[]).await;
+                Task::spawn(async move { query.replay(span, slot).await })
+            }
+        };
+        let ahead = if wanted == u64::MAX { 2 * self.slots() } else { self.slots() - 1 };
+        let mut started = ordered::prefetch(spans, ahead, start);
+        let (mut stitcher, mut notes, mut last_hit) = (Stitcher::default(), HashSet::new(), None);
+        while let Some(task) = started.next().await {
+            let (mut answer, mut stream) = task.join().await??;
+            // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
+            let mut neighbour = last_hit.clone();
+            while answer != Answer::Finished {
+                let forwarded = match answer {
+                    Answer::SpanProfile(profile) => {
+                        stitcher.add(*profile).map_err(|error| Status::data_loss(error.to_string()))?;
+                        None
+                    }
+                    Answer::Note(note) => notes.insert(note.clone()).then_some(Answer::Note(note)),
+                    Answer::Hits(mut hits) => {
+                        if neighbour.take().is_some_and(|neighbour| hits.first() == Some(&neighbour)) {
+                            hits.remove(0);
+                        }
+                        last_hit = hits.last().cloned().or(last_hit);
+                        hits.truncate(usize::try_from(wanted).unwrap_or(usize::MAX));
+                        wanted -= hits.len() as u64;
+                        Some(Answer::Hits(hits))
+                    }
+                    other => Some(other),
+                };
+                if let Some(answer) = forwarded {
+                    answers.send(answer).await.map_err(|_| client_gone())?;
+                }
+                if wanted == 0 {
+                    return Ok(());
+                }
+                answer = stream.next().await?.1;
+            }
+        }
+        if matches!(self.asked.query.question, Question::Profile(_)) {
+            answers.send(Answer::Profile(stitcher.finish().into())).await.map_err(|_| client_gone())?;
+        }
+        Ok(())
+    }
+
+    /// Has a node replay a span. Tries other nodes if that node cannot.
+    async fn replay(&self, mut span: Span, mut slot: Option<Slot>) -> Result<SpanAnswers, Status> {
+        let build = &self.manifest.build;
+        let (mut target, mut excluded, mut attempts) = (self.target.clone(), vec![], 1);
+        let mut error = Status::unimplemented(format!("no running node offers build {build}"));
+        while let Some(held) = slot {
+            let status = match self.ask(&held, &span, &target).await {
+                Ok(answers) => return Ok(answers),
+                Err(status) => status,
+            };
+            let is_search = matches!(self.asked.query.question, Question::Search(_));
+            let may_be_snapshot =
+                is_search && self.manifest.qemu().is_some() && !span.snapshot_root.is_empty();
+            match status.code() {
+                // QEMU does not restore the state of every device from a snapshot.
+                Code::Aborted if may_be_snapshot => {
+                    target.from_icount = target.from_icount.max(span.from_icount);
+                    span = span.extended_to_power_on();
+                }
+                Code::DeadlineExceeded if attempts < ATTEMPTS_MAX => attempts += 1,
+                Code::Unimplemented => {
+                    let reason = Some(status.message()).filter(|message| !message.is_empty());
+                    let reason = reason.unwrap_or("it runs release 0.5.0 or older; upgrade it");
+                    error = Status::unimplemented(format!(
+                        "node {} cannot answer the query: {reason}",
+                        held.node
+                    ));
+                    excluded.push(held.node.clone());
+                }
+                _ if is_transient(&status) => {
+                    let (node, address, reason) = (&held.node, &held.address, status.message());
+                    error = Status::unavailable(format!(
+                        "the query failed on node {node} at {address}: {reason}"
+                    ));
+                    excluded.push(held.node.clone());
+                }
+                _ => return Err(status),
+            }
+            drop(held);
+            slot = self.coordinator.acquire_slot(build, &excluded).await;
+        }
+        Err(error)
+    }
+
+    async fn ask(&self, slot: &Slot, span: &Span, target: &v1::QueryTarget) -> Result<SpanAnswers, Status> {
+        let request = v1::SpanQueryRequest {
+            query: self.asked.encoded.clone(),
+            target: Some(target.clone()),
+            span: Some(span.bounds()),
+        };
+        // Each span has its own connection, because the unread answers of later spans would fill the flow control
+        // window of a shared one.
+        let mut node = SpanQueriesClient::new(self.coordinator.connect_to_node(&slot.address)?);
+        let mut stream = AnswerStream::new(node.query_span(request).await?.into_inner());
+        Ok((stream.next().await?.1, stream))
+    }
+}
