@@ -15,6 +15,7 @@ pub mod machine;
 mod night;
 mod peers;
 pub mod qemu;
+mod query;
 pub mod soak;
 pub mod store;
 pub mod verify;
@@ -51,6 +52,7 @@ pub async fn run(args: Args) -> Result<u8> {
         Command::Bench(Bench::Soak(command)) => soak::soak(command, args.output).await,
         Command::Bench(Bench::Exec(command)) => exec::exec(&command, args.output),
         Command::Bench(Bench::Verify(command)) => verify::verify(command, args.output).await,
+        Command::Bench(Bench::Query(command)) => query::query(command, args.output).await,
         _ => Err(coded(USAGE, "heddle-bench runs only `heddle bench`; use heddle for other commands")),
     }
 }

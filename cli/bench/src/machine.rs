@@ -19,6 +19,8 @@ mod snapshots;
 mod speed;
 mod together;
 
+pub(crate) use engine::LINUX_APPEND;
+
 use super::peers::installed;
 use super::{Rows, start_cluster};
 use anyhow::{Context, Result};

@@ -28,6 +28,8 @@ pub enum Bench {
     Verify(BenchVerify),
     /// Compare the stand-ins of `heddle exec` with plain QEMU.
     Exec(BenchExec),
+    /// Compare queries and profiles with a plain replay and with gdb.
+    Query(BenchQuery),
 }
 
 /// The arguments of `heddle bench machine`.
@@ -255,5 +257,22 @@ pub struct BenchVerify {
 pub struct BenchExec {
     /// Number of pairs of runs. The median is reported.
     #[arg(long, default_value_t = 11, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
+    pub runs: u32,
+}
+
+/// The arguments of `heddle bench query`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct BenchQuery {
+    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    #[arg(long, value_name = "PART", value_parser = [
+        PossibleValue::new("builtin").help("A Linux boot on the built-in machine"),
+        PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
+    ])]
+    pub part: Vec<String>,
+    /// Directory of the Linux guests that `tests/linux-guest` and `tests/riscv-guest` create.
+    #[arg(long, value_name = "DIR", default_value = "target/guests")]
+    pub guests: PathBuf,
+    /// Number of times to run each replay, query and profile. The median is reported.
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
 }
