@@ -17,6 +17,7 @@ mod inspect;
 mod misspelled_holds;
 mod number_errors;
 mod policy;
+mod query;
 mod record;
 mod recordings;
 mod replay;
@@ -28,7 +29,8 @@ mod values;
 pub use archive::{Apply, Archive, ArchiveTargets, Audit, Backup, Restore, Set};
 pub use batch::{Accept, BatchSelection, Cancel, Rerun, Retry, Scheduling, WaitFor};
 pub use bench::{
-    Bench, BenchArchive, BenchExec, BenchFleet, BenchMachine, BenchQemu, BenchSoak, BenchStore, BenchVerify,
+    Bench, BenchArchive, BenchExec, BenchFleet, BenchMachine, BenchQemu, BenchQuery, BenchSoak, BenchStore,
+    BenchVerify,
 };
 pub use cluster::{
     AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Up,
@@ -36,11 +38,12 @@ pub use cluster::{
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
+pub use query::{ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
-pub use values::{MemoryRange, PositionArg, ValueError, nonzero_seconds, nonzero_size};
+pub use values::{MEMORY_RANGE_MAX, PositionArg, ValueError, nonzero_seconds, nonzero_size};
 
 use clap::error::ErrorKind;
 use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -250,7 +253,7 @@ pub enum Command {
     ///
     /// With two recordings, prints the first difference between their logs without replaying them.
     ///
-    /// With two good recordings and a bad one, replays all three and prints the console lines and functions that
+    /// With two good recordings and a bad one, replays all three and prints the console lines, functions and source lines that
     /// appear only in the bad run.
     ///
     /// With `batch` and two batch names, prints the findings that appeared or disappeared in the second batch.
@@ -272,10 +275,36 @@ pub enum Command {
     /// Replays the recording up to a position and prints the gdb command that connects to it. Breakpoints,
     /// watchpoints, reverse-stepi and reverse-continue work. Press Ctrl-C to end the session.
     Debug(Debug),
-    /// Show registers and memory at a position in a recording.
+    /// Show the backtrace, registers and memory at a position.
     ///
-    /// Also prints a hash of each component of the machine state. Works only for recordings of the built-in machine.
+    /// For the built-in machine, also prints a hash of each component of the machine state.
     State(State),
+    /// Find memory accesses, calls, traps or console text
+    ///
+    /// Replays the spans of a recording in parallel, and prints each hit with its source line and the command that
+    /// opens gdb there. Exits with 4 if there is no hit. The questions are:
+    ///
+    ///   writes MEMORY   Writes to a variable (counter, table+16:8) or to an address (0x80001000:8)
+    ///   reads MEMORY    Reads of a variable or an address
+    ///   calls FUNCTION  Calls of a function
+    ///   traps           Interrupts and exceptions
+    ///   console TEXT    Console lines that contain the text
+    #[command(
+        verbatim_doc_comment,
+        override_usage = "heddle query [OPTIONS] <RECORDING> <QUESTION>\n       \
+        heddle query [OPTIONS] --selector <SELECTOR> <QUESTION>"
+    )]
+    Query(Query),
+    /// Count a recording's instructions by function.
+    ///
+    /// Every instruction is counted; nothing is sampled. The command prints a table, and can write a flame graph, a
+    /// pprof file or lcov coverage.
+    Profile(Profile),
+    /// List or attach the symbol files of a recording.
+    ///
+    /// Heddle finds the symbols of recorded ELF files and of a running Linux by itself. Attach other files, such as
+    /// vmlinux or the ELF file of a raw firmware image. They are stored, exported and archived with the recording.
+    Symbols(Symbols),
     /// Check that the installed QEMUs can record and replay.
     ///
     /// Runs a small guest on each QEMU to test recording, replay, and saving and restoring snapshots. Exits with 6 if
@@ -337,6 +366,8 @@ impl Command {
             Command::Replay(command) => !command.is_local(),
             Command::Hunt(_)
             | Command::Index(_)
+            | Command::Query(_)
+            | Command::Profile(_)
             | Command::Rerun(_)
             | Command::Retry(_)
             | Command::Wait(_)

@@ -15,6 +15,7 @@ use crate::process::write_output_file;
 use crate::progress::{self, Progress};
 use crate::recordings::{self, Recording};
 use crate::serve::shutdown_signal;
+use crate::source::Source;
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
 use heddle_proto::finding::{Finding, ReplayOptions};
@@ -44,10 +45,19 @@ struct Summary<'a> {
     unreplayable: usize,
     /// The number of replays and hunts without a verdict: those that count as `failed`, and those that timed out.
     inconclusive: usize,
-    findings: Vec<Finding>,
+    findings: Vec<FindingView<'a>>,
     seconds: f64,
     #[serde(flatten)]
     runs: Option<&'a RunTotals>,
+}
+
+/// A finding with the source code at its divergence.
+#[derive(Serialize)]
+struct FindingView<'a> {
+    #[serde(flatten)]
+    finding: Finding,
+    #[serde(flatten)]
+    source: &'a Source,
 }
 
 /// The options that control how a command waits for a batch and reports its results.
@@ -240,7 +250,8 @@ async fn report_results(
         }
         false => vec![],
     };
-    results.iter_mut().for_each(|job| job.apply_findings(&findings));
+    let sources = Source::of_findings(cluster, &findings, deadline).await;
+    results.iter_mut().for_each(|job| job.apply_findings(&findings, &sources));
     // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
     // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
     // cancelled.
@@ -263,7 +274,7 @@ async fn report_results(
         if has_timed_out && gives_verdicts { (batch.jobs as usize).saturating_sub(results.len()) } else { 0 };
     let seconds = started.elapsed().as_secs_f64();
     let runs = RunTotals::new(cluster, &batch, &results, options.verifies_passing_runs, format).await;
-    print_summary(id, &batch, (&results, timed_out), (&findings, runs.as_ref()), seconds, format)?;
+    print_summary(id, &batch, (&results, timed_out), (&findings, &sources, runs.as_ref()), seconds, format)?;
     let code = match (combined_exit_code(&results), runs) {
         (OK, Some(runs)) => runs.exit_code(),
         (code, _) => code,
@@ -401,7 +412,7 @@ fn print_summary(
     id: &str,
     batch: &v1::BatchRow,
     (results, timed_out): (&[FinishedJob], usize),
-    (findings, runs): (&[Finding], Option<&RunTotals>),
+    (findings, sources, runs): (&[Finding], &[Source], Option<&RunTotals>),
     seconds: f64,
     format: Format,
 ) -> Result<()> {
@@ -414,7 +425,11 @@ fn print_summary(
         (count(Conclusion::Unreplayable), count(Conclusion::Inconclusive) + timed_out);
     match format {
         Format::Json | Format::Yaml => {
-            let findings = findings.iter().map(Finding::to_view).collect();
+            let findings = findings
+                .iter()
+                .zip(sources)
+                .map(|(finding, source)| FindingView { finding: finding.to_view(), source })
+                .collect();
             let summary = Summary {
                 batch: id,
                 recordings: batch.jobs,
@@ -433,7 +448,11 @@ fn print_summary(
         }
         Format::Name => Ok(()),
         Format::Table | Format::Wide => {
-            let findings: String = findings.iter().map(|finding| findings::text(finding) + "\n").collect();
+            let findings: String = findings
+                .iter()
+                .zip(sources)
+                .map(|(finding, source)| findings::text(finding) + &source.text() + "\n")
+                .collect();
             if let Some(runs) = runs {
                 let rate = bad as f64 / results.len().max(1) as f64 * 100.0;
                 return output::line(format!(

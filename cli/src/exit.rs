@@ -88,6 +88,7 @@ fn code_of_client_error(error: &ClientError) -> u8 {
         ClientError::JobFailed { is_incompatible: true, .. }
         | ClientError::FindingsUnsupported { .. }
         | ClientError::PoliciesUnsupported
+        | ClientError::QueriesUnsupported
         | ClientError::InvalidPolicyReply(_)
         | ClientError::Manifest { error: ManifestError::Version(_), .. } => INCOMPATIBLE,
         ClientError::Manifest { .. } => CORRUPT,

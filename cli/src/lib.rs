@@ -24,12 +24,14 @@ mod picture;
 mod process;
 pub mod progress;
 mod qemu_ending;
+mod queries;
 pub mod recordings;
 mod replacement;
 mod selection;
 mod series;
 pub mod serve;
 mod signals;
+pub mod source;
 mod stand_in;
 pub mod verification;
 

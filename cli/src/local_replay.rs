@@ -1,7 +1,8 @@
 //! Connects the commands that inspect a recording to the queries in `heddle_node`.
 
-use crate::args::PositionArg;
+use crate::args::{ExtraSymbols, PositionArg};
 use crate::cluster::Cluster;
+use crate::queries::read_symbol_files;
 use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_node::backend::{self, Emulators, TaskContext};
@@ -22,6 +23,18 @@ pub fn open_locally(cluster: &Cluster, recording: &Recording, qemu: &[PathBuf]) 
     backend::Recording { context, row: recording.row.clone(), manifest: recording.manifest.clone() }
 }
 
+/// Like [`open_locally`], but also reads the files of `--symbols`.
+pub fn open_with_symbols(
+    cluster: &Cluster,
+    recording: &Recording,
+    qemu: &[PathBuf],
+    symbols: &ExtraSymbols,
+) -> Result<backend::Recording> {
+    let mut recording = open_locally(cluster, recording, qemu);
+    recording.context.symbol_files = read_symbol_files(&symbols.files)?;
+    Ok(recording)
+}
+
 impl From<&PositionArg> for Location {
     fn from(place: &PositionArg) -> Location {
         match place {
@@ -29,6 +42,7 @@ impl From<&PositionArg> for Location {
             PositionArg::End(back) => Location::End(*back),
             PositionArg::Clock(time) => Location::Clock(*time),
             PositionArg::Text(text) => Location::Text(text.clone()),
+            PositionArg::Function(name) => Location::Function(name.clone()),
         }
     }
 }

@@ -9,7 +9,10 @@ pub const GLOBAL: &str = "Global options";
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Record", &["exec", "record", "shim", "rerun", "run", "import", "export", "label", "delete"]),
     ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
-    ("Inspect", &["get", "describe", "debug", "state", "events", "diff", "plot"]),
+    (
+        "Inspect",
+        &["get", "describe", "debug", "state", "query", "profile", "events", "diff", "plot", "symbols"],
+    ),
     ("Archive and back up", &["archive", "policy", "audit", "backup", "restore"]),
     ("Operate a cluster", &["up", "serve", "replica", "scrub", "certificate", "token"]),
     ("Other", &["demo", "doctor", "bench", "completions"]),

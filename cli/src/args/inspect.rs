@@ -1,7 +1,7 @@
 //! The arguments of the read-only commands: `get`, `describe`, `debug`, `state`, `events`, `diff` and `plot`.
 
+use super::PositionArg;
 use super::values::{self, position_help};
-use super::{MemoryRange, PositionArg};
 use clap::{Args as ClapArgs, ValueEnum};
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
@@ -77,7 +77,7 @@ pub struct Describe {
 pub struct Debug {
     /// Name or id of the recording.
     pub recording: String,
-    /// Position to stop at, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    /// Position to stop at, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to stop at"))]
     pub at: PositionArg,
     /// Wait for gdb on this TCP address instead of a private Unix socket (built-in machine only). Anyone who can reach
@@ -87,6 +87,9 @@ pub struct Debug {
     /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
     #[arg(long, value_name = "FILE")]
     pub qemu: Vec<PathBuf>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: super::ExtraSymbols,
 }
 
 /// The arguments of `heddle state`.
@@ -94,15 +97,16 @@ pub struct Debug {
 pub struct State {
     /// Name or id of the recording.
     pub recording: String,
-    /// Position to inspect, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    /// Position to inspect, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", long_help = position_help!("Position to inspect"))]
     pub at: PositionArg,
     /// Hart (CPU) to show, counting from 0. Defaults to the hart that is running at that position.
     #[arg(long, value_name = "N")]
     pub hart: Option<usize>,
-    /// Print up to 1 MiB of memory, such as 0x80000000:256. Without --virtual, ADDR is a physical address in RAM.
-    #[arg(long, value_name = "ADDR:LEN")]
-    pub memory: Option<MemoryRange>,
+    /// Print up to 1 MiB of memory: a variable (counter, table+16:8) or ADDR:LEN (0x80000000:256). Without --virtual,
+    /// ADDR is a physical address in RAM.
+    #[arg(long, value_name = "MEMORY", value_parser = values::memory_to_print)]
+    pub memory: Option<heddle_proto::query::MemoryRef>,
     /// Treat the address in --memory as virtual, and translate it with the hart's page table.
     #[arg(long, requires = "memory")]
     pub r#virtual: bool,
@@ -110,6 +114,9 @@ pub struct State {
     /// includes the full state.
     #[arg(long = "devices", alias = "leaves")]
     pub show_devices: bool,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: super::ExtraSymbols,
 }
 
 /// The arguments of `heddle events`.
@@ -123,7 +130,7 @@ pub struct Events {
     /// Print only events of this emulator thread: vcpu runs the guest's CPU, and iothread runs its devices.
     #[arg(long, value_parser = ["vcpu", "iothread"])]
     pub role: Option<String>,
-    /// Start at this position, such as 400M, end-1M, 7.5s or 'text:Run /init'.
+    /// Start at this position, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
     #[arg(long, value_name = "POSITION", default_value = "0", long_help = position_help!("Start at this position"))]
     pub from: PositionArg,
     /// Stop at this position.
@@ -147,6 +154,9 @@ pub struct Diff {
     /// batch.
     #[arg(value_name = "THIRD")]
     pub c: Option<String>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: super::ExtraSymbols,
 }
 
 /// The arguments of `heddle plot`.

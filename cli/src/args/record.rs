@@ -40,6 +40,10 @@ pub struct RecordCommon {
     /// Set a label on the recording (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
+    /// Attach an ELF file with symbols, such as vmlinux (repeatable). Add @ADDRESS if the program runs at another address
+    /// than it was linked for. The guest's own ELF files and Linux's function names need no such file.
+    #[arg(long, value_name = "FILE")]
+    pub symbols: Vec<String>,
     /// Wait for the console to print this text before sending each line of standard input to the guest.
     #[arg(long, value_name = "TEXT")]
     pub prompt: Option<String>,

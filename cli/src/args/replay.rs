@@ -11,6 +11,7 @@ const LOCAL: &str = "Options that replay in this process instead of on a node";
 
 /// The arguments of `heddle replay`.
 #[derive(ClapArgs, Debug, Clone)]
+#[command(group = clap::ArgGroup::new("upload").args(["against", "plugin"]))]
 pub struct Replay {
     /// Name or id of the recording.
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
@@ -32,9 +33,16 @@ pub struct Replay {
     /// xN after ICOUNT instructions.
     #[arg(long, value_name = "EMULATOR")]
     pub against: Option<String>,
-    /// Set a label on the QEMU that --against uploads (repeatable). A node runs that QEMU only if its
+    /// Run this QEMU plugin during the replay, and print its output. Options for the plugin follow a comma.
+    ///
+    /// The plugin runs separately in each span, and Heddle prints the outputs in order. Use --spans 1 for totals. A
+    /// plugin is native code, so only the embedded cluster and nodes started with --allow-emulators run it.
+    #[arg(long, value_name = "FILE[,ARGS]")]
+    #[arg(conflicts_with_all = ["selector", "console", "from", "to", "junit", "bisect"])]
+    pub plugin: Option<String>,
+    /// Set a label on the file that --against or --plugin uploads (repeatable). A node runs that file only if its
     /// --allow-emulators selector matches the labels.
-    #[arg(long = "label", value_name = "KEY=VALUE", requires = "against")]
+    #[arg(long = "label", value_name = "KEY=VALUE", requires = "upload")]
     pub labels: Vec<String>,
     /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
     /// batch is cancelled.
@@ -74,13 +82,13 @@ pub struct Replay {
     /// With --console, the QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
     #[arg(long, value_name = "FILE", requires = "console", conflicts_with = "spans", help_heading = LOCAL)]
     pub qemu: Vec<PathBuf>,
-    /// Verify only from this position, such as 400M or end-1M (built-in machine only).
+    /// Verify only from this position, such as 400M or end-1M.
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
     #[arg(long_help = position_help!(
-        "Verify only from this position (built-in machine only). The replay starts at the preceding snapshot"
+        "Verify only from this position. The replay starts at the preceding snapshot"
     ))]
     pub from: Option<PositionArg>,
-    /// Verify only up to this position (built-in machine only).
+    /// Verify only up to this position.
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
     pub to: Option<PositionArg>,
 }
@@ -123,6 +131,9 @@ pub struct Hunt {
     /// Compare with a replay that uses the event log of another recording (QEMU only).
     #[arg(long, value_name = "RECORDING", conflicts_with = "selector")]
     pub log: Option<String>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: super::ExtraSymbols,
     /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
     /// batch is cancelled.
     #[arg(long, value_name = "DURATION", value_parser = values::seconds)]

@@ -3,6 +3,7 @@
 
 use heddle_node::delivery::writer::KeepLength;
 use heddle_node::guest::{InvalidPattern, Masks};
+use heddle_proto::query::{InvalidMemory, MemoryBase, MemoryRef, parse_number};
 use heddle_proto::units::{self, UnitError};
 use heddle_replay_engine::machine::MachineVersion;
 use std::fmt;
@@ -13,7 +14,7 @@ use std::time::Duration;
 const GUEST_MEMORY_STEP: u64 = 2 << 20;
 const GUEST_MEMORY_MAX: u64 = 4 << 30;
 /// The maximum number of bytes that `heddle state --memory` prints.
-const MEMORY_RANGE_MAX: u64 = 1 << 20;
+pub const MEMORY_RANGE_MAX: u64 = 1 << 20;
 
 /// An invalid option value. clap prints the option and the value before this message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +32,10 @@ pub enum ValueError {
     /// The value is not a version of the built-in machine.
     #[error("expected a machine version from 1 to {}", MachineVersion::NEWEST.number())]
     UnknownMachine,
-    /// The length of a memory range is zero or too large.
+    /// The value names no range of memory.
+    #[error(transparent)]
+    Memory(#[from] InvalidMemory),
+    /// The length of a memory range is too large.
     #[error("LEN must be from 1 to {MEMORY_RANGE_MAX} bytes")]
     MemoryRangeLength,
 }
@@ -138,7 +142,8 @@ macro_rules! position_help {
         concat!(
             $summary,
             ".\n\nPOSITION is an instruction count (400M), a distance from the end (end, end-1M), a time on the \
-             guest's clock (7.5s, 20ms), or the moment when the console prints some text ('text:Run /init')."
+             guest's clock (7.5s, 20ms), the first call of a function (start_kernel), or the moment when the console \
+             prints some text ('text:Run /init')."
         )
     };
 }
@@ -155,6 +160,8 @@ pub enum PositionArg {
     Clock(Duration),
     /// The moment when the console has just printed this text.
     Text(String),
+    /// The first call of this function.
+    Function(String),
 }
 
 impl FromStr for PositionArg {
@@ -166,12 +173,17 @@ impl FromStr for PositionArg {
             Some(wanted) => return Ok(PositionArg::Text(wanted.into())),
             None => {}
         }
-        if let Some(offset) = text.strip_prefix("end") {
-            return match offset.strip_prefix('-') {
-                Some(count) => Ok(PositionArg::End(units::parse_count(count)?)),
-                None if offset.is_empty() => Ok(PositionArg::End(0)),
-                None => Err(ValueError::Expected("end, or a distance from the end like end-1M")),
-            };
+        if text == "end" {
+            return Ok(PositionArg::End(0));
+        }
+        if let Some(count) = text.strip_prefix("end-") {
+            return Ok(PositionArg::End(units::parse_count(count)?));
+        }
+        if text.starts_with("end+") || text.starts_with("end ") {
+            return Err(ValueError::Expected("end, or a distance from the end like end-1M"));
+        }
+        if text.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c)) {
+            return Ok(PositionArg::Function(text.into()));
         }
         // Try "s" last, because it is a suffix of the other units.
         for (unit, nanos) in [("ms", 1_000_000), ("us", 1_000), ("s", 1_000_000_000)] {
@@ -183,7 +195,7 @@ impl FromStr for PositionArg {
         }
         units::parse_count(text)
             .map(PositionArg::Icount)
-            .map_err(|_| ValueError::Expected("a position like 400M, end-1M, 7.5s or 'text:Run /init'"))
+            .map_err(|_| ValueError::Expected("a position like 400M, end-1M, 7.5s, main or 'text:Run /init'"))
     }
 }
 
@@ -195,36 +207,31 @@ impl fmt::Display for PositionArg {
             PositionArg::End(offset) => write!(f, "end-{offset}"),
             PositionArg::Clock(clock) => write!(f, "{}s", clock.as_secs_f64()),
             PositionArg::Text(text) => write!(f, "text:{text}"),
+            PositionArg::Function(name) => f.write_str(name),
         }
     }
 }
 
-/// A range of guest memory, as given to `heddle state --memory`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MemoryRange {
-    /// The address of the first byte.
-    pub address: u64,
-    /// The length in bytes.
-    pub bytes: u64,
+/// Parses the value of `state --memory`.
+pub fn memory_to_print(text: &str) -> Result<MemoryRef, ValueError> {
+    match text.parse()? {
+        MemoryRef { base: MemoryBase::Address(_), bytes: None, .. } => {
+            Err(ValueError::Expected("ADDR:LEN, such as 0x80000000:256"))
+        }
+        MemoryRef { bytes: Some(bytes), .. } if bytes > MEMORY_RANGE_MAX => {
+            Err(ValueError::MemoryRangeLength)
+        }
+        memory => Ok(memory),
+    }
 }
 
-impl FromStr for MemoryRange {
-    type Err = ValueError;
-
-    fn from_str(text: &str) -> Result<MemoryRange, ValueError> {
-        let number = |text: &str| match text.strip_prefix("0x") {
-            Some(digits) => u64::from_str_radix(digits, 16),
-            None => text.parse(),
-        };
-        let range = text.split_once(':').and_then(|(address, bytes)| {
-            Some(MemoryRange { address: number(address).ok()?, bytes: number(bytes).ok()? })
-        });
-        let range = range.ok_or(ValueError::Expected("ADDR:LEN, as in 0x80000000:256"))?;
-        if !(1..=MEMORY_RANGE_MAX).contains(&range.bytes) {
-            return Err(ValueError::MemoryRangeLength);
-        }
-        Ok(range)
-    }
+/// Parses a 64-bit number that may be negative or hexadecimal.
+pub fn signed_number(text: &str) -> Result<i128, ValueError> {
+    let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
+    let number = parse_number(digits)
+        .map(|number| sign * i128::from(number))
+        .filter(|number| *number >= i64::MIN.into());
+    number.ok_or(ValueError::Expected("a 64-bit number, such as 42, -1 or 0xdead"))
 }
 
 #[cfg(test)]
@@ -273,11 +280,13 @@ mod tests {
             ("7.5s", PositionArg::Clock(Duration::from_millis(7500))),
             ("20ms", PositionArg::Clock(Duration::from_millis(20))),
             ("text:Run /init", PositionArg::Text("Run /init".into())),
+            ("start_kernel", PositionArg::Function("start_kernel".into())),
+            ("ending", PositionArg::Function("ending".into())),
         ];
         for (text, expected) in positions {
             assert_eq!(text.parse(), Ok(expected), "{text}");
         }
-        for text in ["", "ending", "end+1", "text:", "-1s", "soon", "1e40s"] {
+        for text in ["", "end-soon", "end+1", "text:", "-1s", "1soon", "1e40s"] {
             assert!(text.parse::<PositionArg>().is_err(), "{text}");
         }
     }

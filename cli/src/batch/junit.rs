@@ -17,6 +17,15 @@ pub struct Case {
     pub outcome: Outcome,
 }
 
+impl Case {
+    /// Appends text to the details of a failure.
+    pub fn add_details(&mut self, text: &str) {
+        if let Outcome::Failed(_, details) = &mut self.outcome {
+            details.push_str(text);
+        }
+    }
+}
+
 /// Returns the class name of a test case, given the `suite` label of its recording.
 pub fn class(suite: Option<&String>) -> String {
     suite.cloned().unwrap_or_else(|| "recordings".into())

@@ -67,6 +67,8 @@ pub struct FinishedJob {
     pub judgement: Option<Judgement>,
     /// The reason why the divergence, if any, does not count as a new defect.
     pub exemption: Option<Exemption>,
+    /// The source lines and backtraces of the findings that affect the recording.
+    pub source_text: String,
 }
 
 /// One line of a batch's JSON output.
@@ -164,11 +166,20 @@ impl FinishedJob {
             output,
             judgement: Judgement::from_job(job),
             exemption: None,
+            source_text: String::new(),
         }
     }
 
     /// Sets `exemption` if the findings for the job's recording show that its divergence is not a new defect.
-    pub fn apply_findings(&mut self, findings: &[Finding]) {
+    /// `sources` has one entry for each finding.
+    pub fn apply_findings(&mut self, findings: &[Finding], sources: &[crate::source::Source]) {
+        for (finding, source) in findings.iter().zip(sources).filter(|(finding, _)| finding.affects(self.id))
+        {
+            let (text, shortest) = (source.text(), finding.recordings.first().map_or("", String::as_str));
+            if !text.is_empty() {
+                self.source_text += &format!("\nthe same finding in {}:{text}", plain(shortest));
+            }
+        }
         let relevant: Vec<&Finding> = findings.iter().filter(|finding| finding.affects(self.id)).collect();
         let all =
             |is: fn(&Finding) -> bool| !relevant.is_empty() && relevant.iter().all(|finding| is(finding));
@@ -338,6 +349,8 @@ impl FinishedJob {
             (Ok(_), _) => Outcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next),
             (Err(error), _) => judgement::error_outcome(error, self.judgement.as_ref()),
         };
-        Case { class, name, seconds: self.seconds, outcome }
+        let mut case = Case { class, name, seconds: self.seconds, outcome };
+        case.add_details(&self.source_text);
+        case
     }
 }

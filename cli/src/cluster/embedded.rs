@@ -116,6 +116,7 @@ impl Cluster {
             offers_planted: true,
             qemu: QemuOffer::on_demand(),
             emulators: None,
+            allows_all_plugins: true,
             memory_mib: None,
         })?;
         let finder = worker.clone();

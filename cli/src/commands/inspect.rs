@@ -6,4 +6,7 @@ pub(super) mod diff;
 pub(super) mod events;
 pub(super) mod get;
 pub(super) mod plot;
+pub(super) mod profile;
+pub(super) mod query;
 pub(super) mod state;
+pub(super) mod symbols;

@@ -85,6 +85,16 @@ async fn dispatch(args: Args) -> Result<u8> {
     {
         return builtin::dump_dtb(command, to);
     }
+    // A wrong path must be reported before anything is stored.
+    if let Command::Record(record) = &args.command {
+        let common = match record {
+            Record::Builtin(command) => &command.common,
+            Record::Qemu(command) => &command.common,
+        };
+        if common.on_cluster {
+            crate::queries::read_symbol_files(&common.symbols)?;
+        }
+    }
     junit_path(&args.command).map(junit::write_unfinished).transpose()?;
     let cluster = Cluster::open(args.cluster.as_deref()).await?;
     if args.interpret && args.command.uses_builtin_machine_on_nodes() && !cluster.has_node_in_this_process() {
@@ -121,6 +131,8 @@ fn trace_name(command: &Command) -> &'static str {
         Command::Replay(_) => "replay",
         Command::Hunt(_) => "hunt",
         Command::Index(_) => "index",
+        Command::Query(_) => "query",
+        Command::Profile(_) => "profile",
         Command::Import(_) => "import",
         Command::Export(_) => "export",
         _ => "command",
@@ -177,6 +189,9 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         }
         Command::Debug(command) => debug::run(cluster, command, format).await,
         Command::State(command) => state::run(cluster, command, format).await,
+        Command::Query(command) => inspect::query::run(cluster, command, format).await,
+        Command::Profile(command) => inspect::profile::run(cluster, command, format).await,
+        Command::Symbols(command) => inspect::symbols::run(cluster, command, format).await,
         Command::Plot(command) => plot::run(cluster, command).await,
         Command::Index(command) => index::run(cluster, command, format).await,
         Command::Diff(command) => diff::run(cluster, command, format).await,

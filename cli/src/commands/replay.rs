@@ -6,6 +6,7 @@ pub(super) mod cancel;
 pub(super) mod hunt;
 pub(super) mod index;
 mod local;
+mod plugin;
 pub(super) mod retry;
 mod selected;
 pub(super) mod wait;
@@ -19,6 +20,7 @@ use crate::output::divergence::{debug_command, noticed_at};
 use crate::output::{self, counted, grouped, plain};
 use crate::process::write_output_file;
 use crate::recordings::{self, Recording};
+use crate::source::{Point, Source};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
@@ -32,6 +34,15 @@ struct Judged {
     judgement: Judgement,
 }
 
+/// The JSON and YAML output for one recording.
+#[derive(serde::Serialize)]
+struct ReportView<'a> {
+    #[serde(flatten)]
+    report: &'a ReplayReport,
+    #[serde(flatten)]
+    source: &'a Source,
+}
+
 /// Runs `heddle replay`. The page `docs/verdicts.md` lists the exit codes.
 pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
     if let Some(selector) = &command.selector {
@@ -41,17 +52,30 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     if command.dry_run {
         return recordings::print_dry_run(&[recording], "replayed", format);
     }
+    if let Some(argument) = &command.plugin {
+        return plugin::run(cluster, &recording, &command, argument).await;
+    }
     let started = Instant::now();
     let result = match command.is_local() {
         true => local::run(cluster, &recording, &command, format).await,
         false => replay_on_cluster(cluster, &recording, &command, format).await,
     };
+    let seconds = started.elapsed().as_secs_f64();
+    let source = match result.as_ref().ok().and_then(|judged| judged.report.divergence.as_ref()) {
+        Some(divergence) if !command.bisect => {
+            let (pc, icount) =
+                (Some(divergence.pc).filter(|pc| *pc != 0), Some(noticed_at(&divergence.into())));
+            Source::find(cluster, Point { id: recording.id(), pc, icount }, &[]).await
+        }
+        _ => Source::default(),
+    };
     if let Some(path) = &command.junit {
-        let case = test_case(&recording, &result, started.elapsed().as_secs_f64());
+        let mut case = test_case(&recording, &result, seconds);
+        case.add_details(&source.text());
         write_output_file(path, junit::report(&command.recording, case.seconds, &[case]))?;
     }
     let judged = result.map_err(|error| report_error(error, &command.recording, started, format))?;
-    print(&judged, &command, format)?;
+    print(&judged, &source, &command, format)?;
     Ok(if judged.report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
 
@@ -110,16 +134,22 @@ fn test_case(recording: &Recording, result: &Result<Judged>, seconds: f64) -> Ca
 }
 
 /// Prints the report of a replay.
-fn print(Judged { report, judgement }: &Judged, command: &Replay, format: Format) -> Result<()> {
+fn print(
+    Judged { report, judgement }: &Judged,
+    source: &Source,
+    command: &Replay,
+    format: Format,
+) -> Result<()> {
     let name = &command.recording;
     let remark = match judgement.reason {
         Some(_) => format!("\n {}", plain(&judgement.to_string())),
         None => String::new(),
     };
     match format {
-        Format::Json | Format::Yaml => {
-            output::value(format, &WithJudgement { report, judgement: Some(judgement) })
-        }
+        Format::Json | Format::Yaml => output::value(
+            format,
+            &WithJudgement { report: &ReportView { report, source }, judgement: Some(judgement) },
+        ),
         // The verdict goes to standard error so that it does not mix with the guest's console output.
         _ if command.console => {
             let verdict = report.divergence.as_ref().map_or_else(|| "match".to_string(), ToString::to_string);
@@ -132,7 +162,9 @@ fn print(Judged { report, judgement }: &Judged, command: &Replay, format: Format
             }
             output::line(report.verdict.into())
         }
-        Format::Table | Format::Wide => output::line(text(name, report, judgement.conclusion) + &remark),
+        Format::Table | Format::Wide => {
+            output::line(text(name, report, judgement.conclusion) + &source.text() + &remark)
+        }
     }
 }
 

@@ -18,9 +18,9 @@ const LISTED_EVENTS_MAX: usize = 20;
 /// The facts that `heddle hunt` adds to the cluster's report.
 #[derive(Default, Serialize)]
 pub struct Details {
-    /// The function that contains the reported pc, if the recorded programs have symbols.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub function: Option<String>,
+    /// The source code at the divergence.
+    #[serde(flatten)]
+    pub source: crate::source::Source,
     /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,
@@ -119,10 +119,12 @@ pub fn detailed_text(card: &DivergenceReport, details: &Details, name: &str, opt
         out.push_str(&format!("   expected  {expected}\n   found     {found}\n"));
     }
     let debug = details.next.as_ref().map_or_else(String::new, |next| format!("   debug     {next}\n"));
+    let backtrace = details.source.backtrace_text();
+    let debug = backtrace.strip_prefix('\n').map_or_else(String::new, |lines| format!("{lines}\n")) + &debug;
     let Some(finding) = finding else {
         let mut events = card.events.as_deref().unwrap_or_default();
         if let Some(range) = &details.range {
-            out.push_str(&range.text(details.function.as_deref()));
+            out.push_str(&range.text(details.source.place().as_deref()));
             events = range.last_events(events);
         }
         for event in events.iter().take(LISTED_EVENTS_MAX) {
@@ -140,7 +142,7 @@ pub fn detailed_text(card: &DivergenceReport, details: &Details, name: &str, opt
     out.push_str(&format!(
         "   kind      {}\n   pc        {}\n   differs   {}  [recorded / candidate]\n",
         finding.kind,
-        location(finding.pc, finding.hart, details.function.as_deref(), &finding.instruction),
+        location(finding.pc, finding.hart, details.source.place().as_deref(), &finding.instruction),
         finding.differs.join(", ")
     ));
     for line in &finding.inputs {

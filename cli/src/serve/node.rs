@@ -60,6 +60,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         offers_planted: offer_planted,
         qemu: QemuOffer::fixed(find_qemu_builds(&qemu).await),
         emulators,
+        allows_all_plugins: false,
         memory_mib: memory,
     })?;
     tokio::select! {

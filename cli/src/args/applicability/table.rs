@@ -25,7 +25,7 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "",
         rules: &[
             warn(
-                "--cluster --tls --output --name --label --until --prompt --on-cluster --keep-last \
+                "--cluster --tls --output --name --label --symbols --until --prompt --on-cluster --keep-last \
                 --outbox --outbox-bytes --repeat --until-fail --jobs --fail-on --stall --keep \
                 --snapshot-every",
                 DUMP_DTB,
@@ -46,7 +46,7 @@ pub(super) const TABLE: &[Entry] = &[
     // --cluster and --tls
     Entry {
         commands: "exec, shim, record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
-            cancel, accept, get, describe, debug, state, events, diff, plot, archive, audit, \
+            cancel, accept, get, describe, debug, state, query, profile, symbols, events, diff, plot, archive, audit, \
             backup, restore, replica, scrub, policy",
         effective: "--cluster",
         rules: &[warn(
@@ -90,7 +90,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[],
     },
     Entry {
-        commands: "hunt, index, rerun, retry, wait, audit, policy run",
+        commands: "hunt, index, query, profile, rerun, retry, wait, audit, policy run",
         effective: "",
         rules: &[refuse("--interpret", mode("with --cluster", "--cluster"), NODE_SETTING)],
     },
@@ -126,7 +126,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[refuse("--interpret", ALWAYS, "each benchmark selects what it measures")],
     },
     Entry {
-        commands: "record qemu, exec, shim, import, export, label, delete, cancel, accept, get, describe, plot, \
+        commands: "record qemu, exec, shim, import, export, label, delete, cancel, accept, get, describe, plot, symbols, \
             archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
             serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, \
             policy resume, policy delete",
@@ -219,7 +219,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, cancel, accept, \
-            describe, debug, state, events, diff, archive, audit, backup, restore, up, scrub, \
+            describe, debug, state, profile, symbols, events, diff, archive, audit, backup, restore, up, scrub, \
             demo, doctor, bench",
         effective: "",
         rules: &[warn("--output=wide", ALWAYS, "only `heddle get` has more columns")],
@@ -242,7 +242,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record",
-        effective: "--name --label --until --prompt --on-cluster --keep-last --repeat --fail-on --stall \
+        effective: "--name --label --symbols --until --prompt --on-cluster --keep-last --repeat --fail-on --stall \
             --snapshot-every --verify --chaos --no-chaos --max-instructions --timeout --success-code",
         rules: &[
             warn(
@@ -292,8 +292,18 @@ pub(super) const TABLE: &[Entry] = &[
     // Replay
     Entry {
         commands: "replay",
-        effective: "--spans --against --timeout --bisect --selector --dry-run --console --from --to",
+        effective: "--spans --against --plugin --timeout --bisect --selector --dry-run --console --from --to",
         rules: &[
+            warn(
+                "--label",
+                mode("without --against FILE", "!--against~/ !--plugin"),
+                "no emulator is uploaded",
+            ),
+            refuse(
+                "--output --priority --slots",
+                mode("with --plugin", "--plugin !--dry-run"),
+                "it prints the plugin's output and starts no job",
+            ),
             warn("--junit", DRY_RUN, "there are no results to report"),
             warn("--fail-fast --max-hunts", ONE_RECORDING, "it applies to a batch"),
             warn(
@@ -313,14 +323,15 @@ pub(super) const TABLE: &[Entry] = &[
         ],
     },
     Entry {
-        commands: "replay, hunt",
-        effective: "",
-        rules: &[warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded")],
-    },
-    Entry {
         commands: "hunt",
         effective: "--selector --dry-run --priority --against --with --log --timeout",
         rules: &[
+            warn("--label", mode("without --against FILE", "!--against~/"), "no emulator is uploaded"),
+            refuse(
+                "--symbols",
+                mode("with --selector", "--selector"),
+                "attach the file with `heddle symbols`",
+            ),
             warn("--slots", mode("with --with", "--with"), UNBATCHED_HUNT),
             warn("--slots", mode("with --log", "--log"), UNBATCHED_HUNT),
         ],
@@ -339,8 +350,23 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--selector --sort --watch",
         rules: &[warn("--limit", mode("with a name", "NAME !TYPE~job"), "a name selects one row")],
     },
-    Entry { commands: "debug", effective: "--at --listen --qemu", rules: &[] },
-    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices", rules: &[] },
+    Entry { commands: "debug", effective: "--at --listen --qemu --symbols", rules: &[] },
+    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices --symbols", rules: &[] },
+    Entry {
+        commands: "query",
+        effective: "--selector --first --last --limit --before --after --value --physical --spans --symbols",
+        rules: &[
+            warn("--output=yaml", ALWAYS, "each hit is printed as a line of JSON"),
+            warn("--output=wide", ALWAYS, "the output has no more columns"),
+        ],
+    },
+    Entry {
+        commands: "profile",
+        effective: "--against --limit --spans --symbols --flamegraph --folded --pprof --lcov",
+        rules: &[],
+    },
+    Entry { commands: "symbols", effective: "--selector --add --clear", rules: &[] },
+    Entry { commands: "diff", effective: "--symbols", rules: &[] },
     Entry { commands: "events", effective: "--kind --role --from --to --follow", rules: &[] },
     Entry { commands: "plot", effective: "--out", rules: &[] },
     // Archive and back up
@@ -560,6 +586,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry { commands: "bench exec", effective: "--runs", rules: &[] },
     Entry { commands: "bench verify", effective: "--part --guests --runs", rules: &[] },
+    Entry { commands: "bench query", effective: "--part --guests --runs", rules: &[] },
     Entry {
         commands: "bench archive",
         effective: "--kernel --initrd --boots --url",

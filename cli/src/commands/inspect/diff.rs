@@ -26,11 +26,19 @@ struct DiffView<'a> {
 
 /// Runs the comparison. The exit code is 0 if there is no difference, and 3 otherwise.
 pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8> {
+    if !command.symbols.files.is_empty() && (command.c.is_none() || command.a == "batch") {
+        return Err(crate::exit::coded(
+            crate::exit::USAGE,
+            "--symbols applies only to `heddle diff GOOD GOOD BAD`",
+        ));
+    }
     match &command.c {
         Some(second) if command.a == "batch" => {
             return batches::run(cluster, &command.b, second, format).await;
         }
-        Some(bad) => return runs::run(cluster, [&command.a, &command.b, bad], format).await,
+        Some(bad) => {
+            return runs::run(cluster, [&command.a, &command.b, bad], &command.symbols, format).await;
+        }
         None => {}
     }
     let a = recordings::find(&cluster.store, &command.a).await?;

@@ -1,13 +1,20 @@
-//! `heddle state`: prints the registers, memory and device state of the built-in machine at one icount.
+//! `heddle state`: prints the backtrace, registers, memory and device state of a guest at one icount.
 
-use crate::args::{Format, MemoryRange, State};
+use crate::args::{Format, MEMORY_RANGE_MAX, State};
 use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::exit::{OK, USAGE, coded};
+use crate::output::divergence::location;
+use crate::source::{Source, backtrace_lines};
 use crate::{local_replay, output, recordings};
 use anyhow::Result;
+use heddle_node::backend::Recording;
+use heddle_node::control::Control;
+use heddle_node::query::qemu_state::{self, QemuState};
 use heddle_node::query::state::{
-    HartSummary, Leaf, MachineState, MemoryRequest, Register, StateRequest, state_at,
+    HartSummary, Leaf, MachineState, MemoryDump, MemoryRequest, Register, StateRequest, state_at,
 };
+use heddle_node::query::symbols;
+use heddle_proto::query::{Frame, MemoryBase, MemoryRef};
 use heddle_proto::verdict::on_hart;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -17,40 +24,107 @@ const REGISTERS_PER_LINE: usize = 4;
 
 /// The JSON and YAML output of the command.
 #[derive(Serialize)]
-struct StateView<'a> {
+struct StateView<'a, T> {
     recording: &'a str,
     #[serde(flatten)]
-    state: &'a MachineState,
+    state: &'a T,
+    #[serde(flatten)]
+    source: Source,
 }
 
 /// Replays up to `--at` and prints the machine's state there.
 pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8> {
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
-    let recording = local_replay::open_locally(cluster, &recording, &[]);
-    let is_virtual = command.r#virtual;
-    let memory =
-        command.memory.map(|MemoryRange { address, bytes }| MemoryRequest { address, bytes, is_virtual });
-    let request = StateRequest { hart: command.hart, memory };
-    let state = state_at(&recording, &(&command.at).into(), request).await?;
+    let name = &command.recording;
+    let recording = recordings::find(&cluster.store, name).await?;
+    let is_qemu = recording.manifest.qemu().is_some();
+    if is_qemu && command.show_devices {
+        return Err(coded(USAGE, "--devices applies only to recordings of the built-in machine"));
+    }
+    let recording = local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols)?;
+    let memory = match &command.memory {
+        Some(memory) => Some(memory_request(&recording, memory, command.r#virtual).await?),
+        None => None,
+    };
+    for note in &symbols::load(&recording, &Control::default()).await?.notes {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
+    }
+    let (at, request) = ((&command.at).into(), StateRequest { hart: command.hart, memory });
+    if is_qemu {
+        let state = qemu_state::state_at(&recording, &at, request).await?;
+        print(name, &state, &state.backtrace, format, || qemu_text(name, &state))
+    } else {
+        let state = state_at(&recording, &at, request).await?;
+        print(name, &state, &state.backtrace, format, || state_text(name, &state, command.show_devices))
+    }
+}
+
+/// Resolves `--memory`. The address of a variable is always virtual.
+async fn memory_request(
+    recording: &Recording,
+    memory: &MemoryRef,
+    is_virtual: bool,
+) -> Result<MemoryRequest> {
+    if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
+        return Ok(MemoryRequest { address: address.wrapping_add(offset), bytes, is_virtual });
+    }
+    let (address, bytes) = symbols::load(recording, &Control::default()).await?.resolve(memory)?;
+    // Linux's own symbol table has no sizes.
+    Ok(MemoryRequest { address, bytes: bytes.unwrap_or(8).min(MEMORY_RANGE_MAX), is_virtual: true })
+}
+
+fn print(
+    recording: &str,
+    state: &impl Serialize,
+    backtrace: &[Frame],
+    format: Format,
+    text: impl FnOnce() -> String,
+) -> Result<u8> {
     match format {
         Format::Json | Format::Yaml => {
-            let view = StateView { recording: &command.recording, state: &state };
-            output::value(format, &view)?;
+            output::value(
+                format,
+                &StateView { recording, state, source: Source::new(backtrace.first().cloned(), vec![]) },
+            )?;
         }
-        _ => output::line(state_text(&command.recording, &state, command.show_devices))?,
+        _ => output::line(text().trim_end().into())?,
     }
     Ok(OK)
 }
 
+fn qemu_text(name: &str, state: &QemuState) -> String {
+    let registers: String =
+        state.register_dump.lines().map(|line| format!("  {}\n", line.trim_end())).collect();
+    format!(
+        "{name} at icount {}\n  pc {}\n{}registers\n{registers}{}",
+        output::grouped(state.icount),
+        pc_text(state.pc.0, &state.backtrace, &state.instruction),
+        backtrace_text(&state.backtrace),
+        memory_text(state.memory.as_ref()),
+    )
+}
+
+fn pc_text(pc: u64, backtrace: &[Frame], instruction: &str) -> String {
+    location(pc, None, backtrace.first().and_then(Frame::source).as_deref(), instruction)
+}
+
+fn backtrace_text(backtrace: &[Frame]) -> String {
+    let lines: String = backtrace_lines(backtrace).iter().map(|line| format!("  {line}\n")).collect();
+    if lines.is_empty() { lines } else { format!("backtrace\n{lines}") }
+}
+
+fn memory_text(memory: Option<&MemoryDump>) -> String {
+    let Some(MemoryDump { address, is_virtual, bytes }) = memory else { return String::new() };
+    format!("memory, {}\n{}", if *is_virtual { "virtual" } else { "physical" }, hex_dump(*address, bytes))
+}
+
 fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> String {
     let mut text = format!(
-        "{name} at icount {}, event {}, {} mode{}\n  pc {:#x}  {}\n  virtual clock {} ns\n",
+        "{name} at icount {}, event {}, {} mode{}\n  pc {}\n  virtual clock {} ns\n",
         output::grouped(state.icount),
         output::grouped(state.event),
         state.mode,
         on_hart(state.smp.as_ref().map(|smp| smp.selected)),
-        state.pc,
-        state.instruction,
+        pc_text(state.pc, &state.backtrace, &state.instruction),
         output::grouped(state.virtual_ns.try_into().unwrap_or(0)),
     );
     if let Some(smp) = &state.smp {
@@ -60,17 +134,14 @@ fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> Strin
             text += &format!("  hart {hart}  pc {pc:#x}, {mode} mode{current}{waiting}\n");
         }
     }
+    text += &backtrace_text(&state.backtrace);
     for (title, registers) in
         [("registers", &state.registers), ("csrs", &state.csrs), ("floats", &state.floats)]
     {
         text += &format!("{title}\n{}", register_lines(registers));
     }
     text += &format!("digest {}\n{}", state.digest, leaf_lines(&state.leaves, with_leaf_values));
-    if let Some(memory) = &state.memory {
-        let kind = if memory.is_virtual { "virtual" } else { "physical" };
-        text += &format!("memory, {kind}\n{}", hex_dump(memory.address, &memory.bytes));
-    }
-    text.trim_end().to_string()
+    text + &memory_text(state.memory.as_ref())
 }
 
 fn register_lines(registers: &[Register]) -> String {
@@ -133,17 +204,5 @@ mod tests {
         let (short, long) = (leaf_lines(&leaves, false), leaf_lines(&leaves, true));
         assert!(!short.contains("device") && long.contains("\n    {\"is\":\"device\"}\n"), "{long}");
         assert!(!long.contains("\"hart\"") && long.contains("\n  ram                00"), "{long}");
-    }
-
-    #[test]
-    fn parses_memory_range() {
-        assert_eq!(
-            "0x80000000:16".parse::<MemoryRange>(),
-            Ok(MemoryRange { address: 0x8000_0000, bytes: 16 })
-        );
-        assert_eq!("4096:0x10".parse::<MemoryRange>(), Ok(MemoryRange { address: 4096, bytes: 16 }));
-        for invalid in ["", "1", "1:", "x:1", "1:0", "1:0x100001"] {
-            assert!(invalid.parse::<MemoryRange>().is_err(), "{invalid}");
-        }
     }
 }

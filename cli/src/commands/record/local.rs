@@ -14,6 +14,7 @@ use heddle_node::chaos;
 use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
+use heddle_node::symbol_files::{self, LocalSymbolFile};
 use heddle_proto::RecordingId;
 use heddle_proto::run::RunOptions;
 use heddle_replay_engine::io::RecordControls;
@@ -47,6 +48,8 @@ pub struct LocalRun {
     /// The zero-based index of the run in a series of `--repeat`.
     pub number: u32,
     pub format: Format,
+    /// The files of `--symbols`.
+    pub symbol_files: Vec<LocalSymbolFile>,
 }
 
 /// The JSON keys that a local recording adds to the summary of `heddle record`.
@@ -97,6 +100,7 @@ impl LocalRun {
             store: cluster.store.clone(),
             coordinator: cluster.file.coordinator.clone(),
             labels: parse_labels(&common.labels)?,
+            symbol_files: crate::queries::read_symbol_files(&common.symbols)?,
             outbox_dir: prepare_outbox(cluster, common).await?,
             name: common.name.clone(),
             options,
@@ -137,6 +141,17 @@ impl LocalRun {
                 Prepared::Qemu(Box::new(request))
             }
         })
+    }
+
+    /// Attaches the files of `--symbols` to a recording of this run. A failure is only a warning, because the recording
+    /// is complete without them.
+    pub async fn attach_symbols(&self, id: RecordingId) {
+        if let Err(error) = symbol_files::attach(&self.store, id, &self.symbol_files).await {
+            eprintln!(
+                "heddle: warning: {error:#}; try again with `heddle symbols {} --add FILE`",
+                id.short()
+            );
+        }
     }
 
     /// Returns the script that sends `input` to the guest.
@@ -219,6 +234,9 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         }),
     };
     let summary = Summary::new(&recorded, &watermarks, started, extra);
+    if is_kept {
+        run.attach_symbols(recorded.id).await;
+    }
     if !is_kept {
         if let Some(verification) = verification {
             verification::Verification::cancel(verification).await;

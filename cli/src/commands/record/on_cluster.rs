@@ -39,6 +39,8 @@ pub async fn run(
     options: RunOptions,
     format: Format,
 ) -> Result<u8> {
+    let files = crate::queries::read_symbol_files(&guest.common().symbols)?;
+    heddle_node::symbol_files::attach(&cluster.store, template, &files).await?;
     let template = Recording::from_row(cluster.store.get(template).await?)?;
     let (common, repeat) = (guest.common(), &guest.common().repeat);
     let is_repeated = repeat.repeat.is_some();

@@ -193,6 +193,7 @@ impl Series {
                             plain(&name),
                             series::seed_suffix(run.options.chaos_seed)
                         );
+                        run.attach_symbols(recorded.id).await;
                         self.summary.kept.push(name);
                         return Ok(());
                     }
@@ -204,11 +205,13 @@ impl Series {
                     if !self.keep.keeps_passing_run(self.summary.failed, self.passing_kept) {
                         return delete().await;
                     }
+                    run.attach_symbols(recorded.id).await;
                     self.passing_kept += 1;
                     self.to_verify.extend(run.guest.common().verify.then(|| (name.clone(), recorded.id)));
                     self.summary.kept.push(name);
                     return Ok(());
                 };
+                run.attach_symbols(recorded.id).await;
                 self.to_verify.push((name.clone(), recorded.id));
                 self.summary.kept.push(name.clone());
                 (Some(recorded.id), failure.reason, supervised.console_tail, recorded.stderr)
@@ -238,11 +241,16 @@ fn print(summary: &Summary, format: Format) -> Result<()> {
             ))?;
             output::line(series::variety(*runs as usize, summary.distinct_executions, summary.chaos_seed))?;
             match failures.iter().find(|failure| failure.id.is_some()) {
-                Some(first) => output::line(format!(
-                    "next: heddle replay {} --console; kept: {}",
-                    first.recording,
-                    kept.join(" ")
-                )),
+                Some(Failure { recording: bad, .. }) => {
+                    let mut passed =
+                        kept.iter().filter(|name| failures.iter().all(|failure| failure.recording != **name));
+                    output::line(format!("next: heddle replay {bad} --console; kept: {}", kept.join(" ")))?;
+                    let Some((a, b)) = passed.next().zip(passed.next()) else { return Ok(()) };
+                    let [a, b, bad] = [a, b, bad].map(|name| output::quoted(name));
+                    output::line(format!(
+                        "to find the code that only the failed run executes: heddle diff {a} {b} {bad}"
+                    ))
+                }
                 None => Ok(()),
             }
         }

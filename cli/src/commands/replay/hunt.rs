@@ -8,10 +8,10 @@ use crate::exit::{DIVERGED, INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::divergence::{Details, Range, Stop, debug_command, debug_icount, detailed_text};
 use crate::output::quoted;
 use crate::recordings::{self, Recording};
-use crate::{batch, local_replay, output};
+use crate::source::{Point, Source};
+use crate::{batch, output, queries};
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
-use heddle_node::query::symbols::function_at;
 use heddle_proto::report::{DivergenceReport, EventLine, HuntResult, Interval, Judgement, WithJudgement};
 use heddle_proto::verdict::{Overrides, TaskResult};
 use heddle_proto::wire::JobOutcome;
@@ -42,6 +42,8 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
     }
+    let symbol_files =
+        queries::store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
     let overrides = store_overrides(cluster, &recording, &command).await?;
     let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
     let request = work(overrides).for_recording(&recording, against);
@@ -67,8 +69,13 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let stopped = details.range.as_ref().and_then(|range| range.stop.as_ref());
     let icount = stopped.map(|stop| stop.icount).or(debug_icount(&card.hunted));
     details.next = icount.map(|icount| debug_command(recording.id(), icount));
-    if let Some(pc) = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc)) {
-        details.function = function_at(&local_replay::open_locally(cluster, &recording, &[]), pc).await;
+    let pc = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc));
+    details.source = Source::find(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
+    // An older cluster answers no queries, but the built-in machine's symbols can be read here.
+    if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
+        let local = crate::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols)?;
+        let located = heddle_node::query::span::locate(&local, pc, None, Default::default()).await;
+        details.source = Source::new(located.ok().and_then(|located| located.at), vec![]);
     }
     match format {
         Format::Json | Format::Yaml => output::value(

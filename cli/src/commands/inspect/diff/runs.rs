@@ -1,36 +1,100 @@
 //! `heddle diff GOOD GOOD BAD`: shows what distinguishes a bad run from two good runs.
 
-use crate::args::Format;
+use crate::args::{ExtraSymbols, Format};
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, OK};
-use crate::output::{self, grouped, plain};
-use crate::{local_replay, recordings};
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
+use crate::local_replay;
+use crate::output::divergence::debug_command;
+use crate::output::{self, counted, grouped, plain};
+use crate::recordings;
+use crate::source::Source;
 use anyhow::{Context, Result};
+use heddle_node::backend::Recording;
+use heddle_node::control::Control;
 use heddle_node::query::run_diff::{self, Line, Run, RunDiff};
+use heddle_node::query::{profile, span, symbols};
+use heddle_proto::query::Coverage;
+use serde::Serialize;
 
 /// The maximum number of functions in the text output.
 const FUNCTIONS_SHOWN: usize = 20;
+/// The maximum number of source lines in the text output.
+const LINES_SHOWN: usize = 8;
+
+/// The JSON and YAML output of the command.
+#[derive(Serialize)]
+struct DiffView<'a> {
+    #[serde(flatten)]
+    diff: &'a RunDiff,
+    /// The first code that only the bad run executes.
+    #[serde(flatten)]
+    source: &'a Source,
+    /// The command that opens gdb there.
+    next: Option<&'a str>,
+}
 
 /// Replays and compares the three recordings. The exit code is 0 if nothing distinguishes the bad run, and 3 otherwise.
-pub async fn run(cluster: &Cluster, [a, b, bad]: [&str; 3], format: Format) -> Result<u8> {
-    let good = [&observe(cluster, a).await?, &observe(cluster, b).await?];
-    let diff = run_diff::diff(good, &observe(cluster, bad).await?);
+pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, format: Format) -> Result<u8> {
+    let mut opened = vec![];
+    for name in names {
+        let recording = recordings::find(&cluster.store, name)
+            .await
+            .with_context(|| format!("cannot replay {}", plain(name)))?;
+        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], symbols)?);
+    }
+    let (a, b, bad) = tokio::join!(
+        observe(&opened[0], names[0]),
+        observe(&opened[1], names[1]),
+        observe(&opened[2], names[2])
+    );
+    let ((a, a_has_symbols), (b, b_has_symbols), (mut bad, has_symbols)) = (a?, b?, bad?);
+    // All code would count as unique to the bad run if the good runs had no names for it.
+    if has_symbols && !(a_has_symbols && b_has_symbols) {
+        output::eprint_line(
+            "heddle: note: the code is not compared, because a good run has no symbols; add them with --symbols",
+        );
+        bad.forget_code();
+    }
+    let diff = run_diff::diff([&a, &b], &bad);
+    let pc = diff.source_lines.first().map(|line| line.pc.0);
+    let located =
+        span::locate(&opened[2], pc, diff.first_icount, Control::default()).await.unwrap_or_default();
+    let source = Source::new(located.at, located.backtrace);
+    let next = diff.first_icount.map(|icount| debug_command(opened[2].manifest.id, icount));
     match format {
-        Format::Json | Format::Yaml => output::value(format, &diff)?,
-        _ => print(&diff, &plain(bad))?,
+        Format::Json | Format::Yaml => {
+            output::value(format, &DiffView { diff: &diff, source: &source, next: next.as_deref() })?
+        }
+        _ => print(&diff, &plain(names[2]), &source, next.as_deref())?,
     }
     Ok(if diff.equal { OK } else { DIVERGED })
 }
 
-async fn observe(cluster: &Cluster, name: &str) -> Result<Run> {
+/// Returns the behaviour of a run, and whether that includes its code.
+async fn observe(recording: &Recording, name: &str) -> Result<(Run, bool)> {
     let run = async {
-        let recording = recordings::find(&cluster.store, name).await?;
-        Run::observe(&local_replay::open_locally(cluster, &recording, &[])).await
+        let has_symbols = !symbols::load(recording, &Control::default()).await?.table.is_empty();
+        let profile = match has_symbols {
+            true => match profile::whole(recording, Coverage::Executed, Control::default()).await {
+                // The consoles can still be compared on a QEMU without plugins.
+                Err(error) if exit_code(&error) == INCOMPATIBLE => {
+                    output::eprint_line(format_args!(
+                        "heddle: note: cannot profile {}: {error:#}",
+                        plain(name)
+                    ));
+                    None
+                }
+                profile => Some(profile?),
+            },
+            false => None,
+        };
+        let is_profiled = profile.is_some();
+        anyhow::Ok((Run::observe(recording, profile.unwrap_or_default()).await?, is_profiled))
     };
     run.await.with_context(|| format!("cannot replay {}", plain(name)))
 }
 
-fn print(diff: &RunDiff, bad: &str) -> Result<()> {
+fn print(diff: &RunDiff, bad: &str, source: &Source, next: Option<&str>) -> Result<()> {
     if let Some(Line { line, text }) = &diff.only_bad {
         output::line(format!("only {bad} prints, in line {line}: {}", plain(text)))?;
     }
@@ -42,8 +106,21 @@ fn print(diff: &RunDiff, bad: &str) -> Result<()> {
         let more = if hidden.is_empty() { String::new() } else { format!(" and {} more", hidden.len()) };
         output::line(format!("only {bad} runs: {}{more}", plain(&shown.join(" "))))?;
     }
+    if !diff.source_lines.is_empty() {
+        output::line(format!(
+            "only {bad} runs {}, in this order:",
+            counted(diff.source_lines.len(), "source line")
+        ))?;
+    }
+    for line in diff.source_lines.iter().take(LINES_SHOWN) {
+        output::line(format!("   {}:{} at icount {}", plain(&line.file), line.line, grouped(line.icount)))?;
+    }
+    if let Some(next) = next {
+        output::line(format!("the first code that only {bad} runs:{}\n   debug     {next}", source.text()))?;
+    }
     if diff.equal {
         output::line(format!("no console line or function distinguishes {bad} from the good runs"))?;
+        output::eprint_line("heddle: note: the run that failed must be the last of the three");
     }
     let [a, b] = diff.instructions.good.map(grouped);
     output::line(format!("instructions: {a} and {b}; {bad}: {}", grouped(diff.instructions.bad)))

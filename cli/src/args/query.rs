@@ -1,0 +1,105 @@
+//! The arguments of `query`, `profile` and `symbols`.
+
+use super::PositionArg;
+use super::values::{self, position_help};
+use clap::Args as ClapArgs;
+use heddle_proto::selector::Selector;
+use std::path::PathBuf;
+
+const FILES: &str = "Output files";
+
+/// The option that gives a command more symbols.
+#[derive(ClapArgs, Debug, Clone, Default)]
+pub struct ExtraSymbols {
+    /// ELF file with more symbols, such as vmlinux (repeatable). Add @ADDRESS if the program runs at another address
+    /// than it was linked for. Use `heddle symbols` to attach the file to the recording instead.
+    #[arg(long = "symbols", id = "symbols", value_name = "FILE")]
+    pub files: Vec<String>,
+}
+
+/// The arguments of `heddle query`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Query {
+    /// Name or id of the recording (unless you give --selector), followed by the question.
+    #[arg(required = true, value_name = "RECORDING> <QUESTION", num_args = 1..)]
+    pub words: Vec<String>,
+    /// Ask all recordings that match this selector, such as 'suite=nightly,age<7d'.
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// Print only the first hit in each recording.
+    #[arg(long, conflicts_with_all = ["last", "limit"])]
+    pub first: bool,
+    /// Print only the last hit in each recording. With --limit, print that many hits, the latest first.
+    #[arg(long)]
+    pub last: bool,
+    /// Print at most this many hits for each recording.
+    #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
+    pub limit: Option<u64>,
+    /// Search only before this position, such as 400M, end-1M, panic or 'text:Oops'.
+    #[arg(long, value_name = "POSITION", long_help = position_help!("Search only before this position"))]
+    pub before: Option<PositionArg>,
+    /// Search only from this position on.
+    #[arg(long, value_name = "POSITION")]
+    pub after: Option<PositionArg>,
+    /// Print only the reads or writes of this value, such as 0, -1 or 0xdead.
+    #[arg(long, value_name = "NUMBER", allow_hyphen_values = true, value_parser = values::signed_number)]
+    pub value: Option<i128>,
+    /// Treat the address of `reads` or `writes` as physical instead of virtual.
+    #[arg(long)]
+    pub physical: bool,
+    /// Replay each recording in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub spans: Option<u32>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: ExtraSymbols,
+}
+
+/// The arguments of `heddle profile`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Profile {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Show how the recording differs from this one, which is the baseline.
+    #[arg(long, value_name = "RECORDING")]
+    pub against: Option<String>,
+    /// Number of functions to print. The default is 20 in a table, and all in other formats.
+    #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
+    pub limit: Option<u64>,
+    /// Replay in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub spans: Option<u32>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: ExtraSymbols,
+    /// Write a flame graph as SVG. With --against, red marks growth and blue marks a decrease.
+    #[arg(long, alias = "flame-graph", value_name = "FILE", help_heading = FILES)]
+    pub flamegraph: Option<PathBuf>,
+    /// Write one line for each call stack, with its instructions. With --against, the baseline's count comes first.
+    #[arg(long, value_name = "FILE", help_heading = FILES)]
+    pub folded: Option<PathBuf>,
+    /// Write a profile for `go tool pprof`.
+    #[arg(long, value_name = "FILE", conflicts_with = "against", help_heading = FILES)]
+    pub pprof: Option<PathBuf>,
+    /// Write line and function coverage for `genhtml`. The symbols must include debug information.
+    #[arg(long, value_name = "FILE", conflicts_with = "against", help_heading = FILES)]
+    pub lcov: Option<PathBuf>,
+}
+
+/// The arguments of `heddle symbols`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Symbols {
+    /// Name or id of the recording.
+    #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
+    pub recording: String,
+    /// Use all recordings that match this selector.
+    #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording")]
+    pub selector: Option<Selector>,
+    /// Attach this ELF file, in place of an attached file with the same name (repeatable). Add @ADDRESS if the program
+    /// runs at another address than it was linked for.
+    #[arg(long, alias = "symbols", value_name = "FILE")]
+    pub add: Vec<String>,
+    /// Detach all symbol files first.
+    #[arg(long)]
+    pub clear: bool,
+}

@@ -1,0 +1,233 @@
+//! `heddle profile`: counts every instruction of a recording by function and call stack.
+
+mod flame_graph;
+mod lcov;
+mod pprof;
+
+use crate::args::{self, Format};
+use crate::cluster::Cluster;
+use crate::exit::{OK, USAGE, coded};
+use crate::output::{self, counted, grouped, plain};
+use crate::process::write_output_file;
+use crate::queries;
+use crate::recordings::{self, Recording};
+use anyhow::Result;
+use heddle_proto::RecordingId;
+use heddle_proto::query::Coverage;
+use heddle_proto::query::profile::{CostChange, FunctionCost, Profile};
+use serde::Serialize;
+use std::path::Path;
+use std::time::Duration;
+
+/// The number of functions in a table without `--limit`.
+const TABLE_ROWS: u64 = 20;
+
+/// The totals of one recording.
+#[derive(Serialize)]
+struct Totals<'a> {
+    recording: &'a str,
+    id: RecordingId,
+    instructions: u64,
+    guest_ns: u64,
+    idle_ns: u64,
+}
+
+/// The JSON and YAML output of the command.
+#[derive(Serialize)]
+struct ProfileView<'a> {
+    #[serde(flatten)]
+    totals: Totals<'a>,
+    functions: Vec<FunctionCost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    baseline: Option<Totals<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changes: Option<Vec<CostChange>>,
+}
+
+impl Totals<'_> {
+    fn new<'a>(recording: &'a Recording, profile: &Profile) -> Totals<'a> {
+        let Profile { guest_ns, idle_ns, .. } = *profile;
+        Totals {
+            recording: &recording.manifest.name,
+            id: recording.id(),
+            instructions: profile.instructions(),
+            guest_ns,
+            idle_ns,
+        }
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "{}: {} instructions in {:.3?} of guest time; idle for {:.3?} ({})",
+            plain(self.recording),
+            grouped(self.instructions),
+            Duration::from_nanos(self.guest_ns),
+            Duration::from_nanos(self.idle_ns),
+            percent(self.idle_ns, self.guest_ns),
+        )
+    }
+}
+
+/// Profiles the recording and its baseline, writes the requested files, and prints the most expensive functions.
+pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> Result<u8> {
+    let mut recordings = vec![];
+    for name in [&command.recording].into_iter().chain(&command.against) {
+        recordings.push(recordings::find(&cluster.store, name).await?);
+    }
+    [&command.flamegraph, &command.folded, &command.pprof, &command.lcov]
+        .into_iter()
+        .flatten()
+        .try_for_each(|path| check_directory(path))?;
+    if command
+        .flamegraph
+        .as_ref()
+        .and_then(|path| path.extension())
+        .is_some_and(|extension| extension == "png")
+    {
+        return Err(coded(USAGE, "--flamegraph writes SVG; use a name that ends in .svg"));
+    }
+    let symbol_files = queries::store_symbol_files(cluster, &command.symbols, &recordings).await?;
+    let coverage = if command.lcov.is_some() { Coverage::All } else { Coverage::None };
+    let mut profiles = vec![];
+    for recording in &recordings {
+        queries::index_on_first_use(cluster, recording, command.spans, format).await;
+        profiles.push(
+            queries::profile(cluster, recording, (coverage, symbol_files.clone()), command.spans, format)
+                .await?,
+        );
+    }
+    let (profile, baseline) = (&profiles[0], profiles.get(1));
+    let view = ProfileView {
+        totals: Totals::new(&recordings[0], profile),
+        functions: profile.costs(),
+        baseline: baseline.map(|baseline| Totals::new(&recordings[1], baseline)),
+        changes: baseline.map(|baseline| profile.changes(baseline)),
+    };
+    if profile.functions.iter().all(|function| function.name.is_none()) {
+        output::eprint_line(
+            "heddle: note: the recording has no symbols for its code; add them with --symbols FILE",
+        );
+    }
+    write_files(&command, profile, baseline, &view.totals.text())?;
+    print(view, command.limit, format).map(|()| OK)
+}
+
+/// Reports a mistyped output path before the replay instead of after it.
+fn check_directory(path: &Path) -> Result<()> {
+    match path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.is_dir()) {
+        Some(parent) => Err(coded(
+            USAGE,
+            format!("cannot write {}: {} is not a directory", path.display(), parent.display()),
+        )),
+        None if path.is_dir() => {
+            Err(coded(USAGE, format!("cannot write {}: it is a directory", path.display())))
+        }
+        None => Ok(()),
+    }
+}
+
+fn write_files(
+    command: &args::Profile,
+    profile: &Profile,
+    baseline: Option<&Profile>,
+    title: &str,
+) -> Result<()> {
+    if let Some(path) = &command.flamegraph {
+        write_output_file(path, flame_graph::svg(profile, baseline, title)?)?;
+    }
+    if let Some(path) = &command.folded {
+        write_output_file(
+            path,
+            String::from_iter(flame_graph::folded(profile, baseline).map(|line| line + "\n")),
+        )?;
+    }
+    if let Some(path) = &command.pprof {
+        write_output_file(path, pprof::encode(profile)?)?;
+    }
+    match &command.lcov {
+        Some(_) if profile.lines.is_empty() => Err(coded(
+            USAGE,
+            "--lcov needs source lines; build the guest with -g, or add its ELF file with --symbols",
+        )),
+        Some(path) => write_output_file(path, lcov::report(profile)),
+        None => Ok(()),
+    }
+}
+
+fn print(mut view: ProfileView, limit: Option<u64>, format: Format) -> Result<()> {
+    let limit = limit.unwrap_or(if output::is_machine_readable(format) { u64::MAX } else { TABLE_ROWS });
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let hidden = view.changes.as_ref().map_or(view.functions.len(), Vec::len).saturating_sub(limit);
+    view.functions.truncate(limit);
+    view.changes.iter_mut().for_each(|changes| changes.truncate(limit));
+    let mut lines = match (format, &view.changes) {
+        (Format::Json | Format::Yaml, _) => return output::value(format, &view),
+        (Format::Name, Some(changes)) => {
+            return changes.iter().try_for_each(|change| output::line(plain(&change.function)));
+        }
+        (Format::Name, None) => {
+            return view.functions.iter().try_for_each(|cost| output::line(plain(&cost.function)));
+        }
+        (_, Some(changes)) if changes.is_empty() => {
+            vec!["every function has the same instructions and calls".into()]
+        }
+        (_, Some(changes)) => change_table(changes),
+        (_, None) => cost_table(&view.functions, view.totals.instructions),
+    };
+    if hidden > 0 {
+        lines.push(format!(
+            "and {}; raise --limit to see them",
+            counted(grouped(hidden as u64), "more function")
+        ));
+    }
+    let totals = [&view.totals].into_iter().chain(&view.baseline).map(Totals::text);
+    output::line(Vec::from_iter(totals.chain(lines)).join("\n"))
+}
+
+fn cost_table(costs: &[FunctionCost], all: u64) -> Vec<String> {
+    let row = |cost: &FunctionCost| {
+        let place = cost
+            .file
+            .as_ref()
+            .zip(cost.line)
+            .map_or_else(String::new, |(file, line)| format!("  {file}:{line}"));
+        let (own, total) = (cost.instructions, cost.total_instructions);
+        [
+            grouped(own),
+            percent(own, all),
+            grouped(total),
+            percent(total, all),
+            grouped(cost.calls),
+            plain(&format!("{}{place}", cost.function)),
+        ]
+    };
+    table(["SELF", "%", "WITH CALLEES", "%", "CALLS", "FUNCTION"], costs.iter().map(row))
+}
+
+fn change_table(changes: &[CostChange]) -> Vec<String> {
+    let row = |change: &CostChange| {
+        [
+            format!("{}{}", if change.change < 0 { '-' } else { '+' }, grouped(change.change.unsigned_abs())),
+            grouped(change.instructions),
+            grouped(change.baseline_instructions),
+            grouped(change.calls),
+            grouped(change.baseline_calls),
+            plain(&change.function),
+        ]
+    };
+    table(["CHANGE", "SELF", "BASELINE", "CALLS", "BASELINE CALLS", "FUNCTION"], changes.iter().map(row))
+}
+
+/// Aligns the five columns of numbers to the right.
+fn table(header: [&str; 6], rows: impl Iterator<Item = [String; 6]>) -> Vec<String> {
+    let rows = Vec::from_iter([header.map(String::from)].into_iter().chain(rows));
+    let widths = [0, 1, 2, 3, 4].map(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let line = |row: &[String; 6]| {
+        String::from_iter(row.iter().zip(widths).map(|(cell, width)| format!("{cell:>width$}  "))) + &row[5]
+    };
+    rows.iter().map(line).collect()
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    format!("{:.1}%", part as f64 * 100.0 / whole.max(1) as f64)
+}

@@ -1,0 +1,173 @@
+//! `heddle query`: lists the moments at which a guest accesses memory, calls a function, traps or prints a text.
+
+mod hit;
+mod question;
+
+use crate::args::{self, Format, PositionArg};
+use crate::batch::with_events;
+use crate::cluster::Cluster;
+use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::local_replay;
+use crate::output::{self, counted, grouped};
+use crate::queries::{self, Notes};
+use crate::recordings::{self, Recording, name_and_id};
+use anyhow::Result;
+use heddle_proto::query::{Answer, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::{RecordingId, v1};
+use std::collections::HashMap;
+
+/// The recordings for which the query has failed.
+struct Failures {
+    /// Whether the query goes on after a failure, because it has other recordings.
+    continues: bool,
+    count: usize,
+    exit_code: u8,
+}
+
+impl Failures {
+    fn add(&mut self, recording: &Recording, error: anyhow::Error) -> Result<()> {
+        if !self.continues {
+            return Err(error);
+        }
+        output::eprint_line(format_args!("heddle: {}: {error:#}", name_and_id(recording)));
+        // Code 4 would claim that the recording has no hits.
+        let code = Some(exit_code(&error)).filter(|code| *code != NOTHING).unwrap_or(crate::exit::UNEXPECTED);
+        (self.count, self.exit_code) = (self.count + 1, self.exit_code.max(code));
+        Ok(())
+    }
+}
+
+/// Prints the hits as they arrive. Returns exit code 4 if there are none.
+pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Result<u8> {
+    let (name, search) = question::parse(&command)?;
+    let recordings = match &command.selector {
+        Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
+        None => vec![recordings::find(&cluster.store, name).await?],
+    };
+    let symbol_files = queries::store_symbol_files(cluster, &command.symbols, &recordings).await?;
+    let is_selection = command.selector.is_some();
+    // The recordings of a selection are replayed in parallel anyway.
+    if !is_selection && !matches!(search.subject, Subject::Console(_)) {
+        check_names(cluster, &recordings[0], &search, &symbol_files).await?;
+        queries::index_on_first_use(cluster, &recordings[0], command.spans, format).await;
+    }
+    let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
+    let mut targets = vec![];
+    for recording in &recordings {
+        match target(cluster, recording, &command, &symbol_files).await {
+            Ok(target) => targets.push(target),
+            Err(error) => failures.add(recording, error)?,
+        }
+    }
+    let by_id: HashMap<RecordingId, &Recording> =
+        recordings.iter().map(|recording| (recording.id(), recording)).collect();
+    let no_hits = match &search.subject {
+        Subject::Accesses { memory, .. } => format!("no hits at {memory}"),
+        _ => "no hits".into(),
+    };
+    let query = Query { question: Question::Search(search), symbol_files };
+    let mut answers = queries::start(cluster, query, targets, command.spans)?;
+    let (mut notes, mut count) = (Notes::default(), 0);
+    while let Some((id, answer)) = answers.next().await? {
+        let Some(recording) = by_id.get(&id) else { continue };
+        match answer {
+            Answer::Hits(hits) => {
+                count += hits.len();
+                hit::print(&hits, recording, is_selection, format)?;
+            }
+            Answer::Note(note) => notes.print(note),
+            Answer::Failed { code, message } => {
+                failures.add(recording, queries::failure(id, code, &message))?
+            }
+            _ => {}
+        }
+    }
+    match (failures.count, count) {
+        (0, 0) => Err(coded(NOTHING, no_hits)),
+        (0, _) => Ok(OK),
+        (failed, _) => {
+            let text = format!("the query failed for {failed} of {}", counted(recordings.len(), "recording"));
+            Err(coded(failures.exit_code, text))
+        }
+    }
+}
+
+/// Fails if the search names an unknown symbol, so that a typo is reported before the recording is indexed.
+async fn check_names(
+    cluster: &Cluster,
+    recording: &Recording,
+    search: &Search,
+    symbol_files: &[SymbolFile],
+) -> Result<()> {
+    let query = Query { question: Question::Search(search.clone()), symbol_files: symbol_files.to_vec() };
+    let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
+    first_hit(cluster, query, empty, None).await.map(drop)
+}
+
+/// Resolves `--after` and `--before` in one recording.
+async fn target(
+    cluster: &Cluster,
+    recording: &Recording,
+    command: &args::Query,
+    symbol_files: &[SymbolFile],
+) -> Result<v1::QueryTarget> {
+    let mut icounts = [None; 2];
+    for (icount, position) in icounts.iter_mut().zip([&command.after, &command.before]) {
+        if let Some(position) = position {
+            *icount = Some(resolve(cluster, recording, position, (symbol_files, command.spans)).await?);
+        }
+    }
+    if let [Some(after), Some(before)] = icounts
+        && after > before
+    {
+        let (after, before) = (grouped(after), grouped(before));
+        return Err(coded(
+            USAGE,
+            format!("--after (icount {after}) is later than --before (icount {before})"),
+        ));
+    }
+    Ok(v1::QueryTarget {
+        from_icount: icounts[0].unwrap_or(0),
+        before_icount: icounts[1],
+        ..queries::whole(recording.id())
+    })
+}
+
+/// Returns the icount of a position. The cluster finds those that need a replay.
+async fn resolve(
+    cluster: &Cluster,
+    recording: &Recording,
+    position: &PositionArg,
+    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+) -> Result<u64> {
+    let (subject, missing) = match position {
+        PositionArg::Text(text) => {
+            (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
+        }
+        PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
+        _ => return local_replay::icount(cluster, recording, position).await,
+    };
+    let question = Question::Search(Search { subject, limit: Some(1), is_backward: false });
+    let query = Query { question, symbol_files: symbol_files.to_vec() };
+    // A search with a range fails if the icounts of the console output are unknown.
+    let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..queries::whole(recording.id()) };
+    let icount = first_hit(cluster, query, target, spans).await?;
+    icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
+}
+
+async fn first_hit(
+    cluster: &Cluster,
+    query: Query,
+    target: v1::QueryTarget,
+    spans: Option<u32>,
+) -> Result<Option<u64>> {
+    let (mut answers, mut first) = (queries::start(cluster, query, vec![target], spans)?, None);
+    while let Some((id, answer)) = answers.next().await? {
+        match answer {
+            Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),
+            Answer::Failed { code, message } => return Err(queries::failure(id, code, &message)),
+            _ => {}
+        }
+    }
+    Ok(first)
+}

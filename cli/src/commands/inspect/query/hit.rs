@@ -1,0 +1,111 @@
+//! Prints the hits of a query, one per line.
+
+use crate::args::Format;
+use crate::output::divergence::debug_command;
+use crate::output::{self, counted, grouped, plain};
+use crate::recordings::Recording;
+use anyhow::Result;
+use heddle_proto::RecordingId;
+use heddle_proto::query::{Frame, Hex, Hit, HitKind};
+use serde::Serialize;
+
+/// One line of the JSON output. A key is null if it is unknown or does not apply.
+#[derive(Serialize)]
+struct HitView<'a> {
+    recording: &'a str,
+    id: RecordingId,
+    icount: u64,
+    kind: HitKind,
+    cpu: Option<u32>,
+    pc: Option<Hex>,
+    function: Option<&'a str>,
+    module: Option<&'a str>,
+    file: Option<&'a str>,
+    line: Option<u32>,
+    address: Option<Hex>,
+    bytes: Option<u64>,
+    value: Option<Hex>,
+    text: Option<&'a str>,
+    caller: Option<&'a Frame>,
+    handler: Option<&'a Frame>,
+    /// The command that opens gdb at the hit.
+    next: String,
+}
+
+/// Prints hits of one recording. With `shows_recording`, each line of text starts with the recording's name.
+pub(super) fn print(
+    hits: &[Hit],
+    recording: &Recording,
+    shows_recording: bool,
+    format: Format,
+) -> Result<()> {
+    let (id, name) = (recording.id(), &recording.manifest.name);
+    let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
+    let width = grouped(recording.row.committed_icount).len();
+    let line = |hit: &Hit| {
+        Ok(match format {
+            Format::Json | Format::Yaml => serde_json::to_string(&view(hit, id, name))?,
+            Format::Name => format!("{prefix}{}", hit.icount),
+            Format::Table | Format::Wide => {
+                format!(
+                    "{prefix}{:>width$}  {}  [{}]",
+                    grouped(hit.icount),
+                    text(hit),
+                    debug_command(id, hit.icount)
+                )
+            }
+        })
+    };
+    output::line(hits.iter().map(line).collect::<Result<Vec<String>>>()?.join("\n"))
+}
+
+fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
+    let (at, related) = (hit.at.as_ref(), hit.related.as_ref());
+    HitView {
+        recording,
+        id,
+        icount: hit.icount,
+        kind: hit.kind,
+        cpu: hit.cpu,
+        pc: at.map(|at| at.pc),
+        function: at.and_then(|at| at.function.as_deref()),
+        module: at.and_then(|at| at.module.as_deref()),
+        file: at.and_then(|at| at.file.as_deref()),
+        line: at.and_then(|at| at.line),
+        address: hit.address,
+        bytes: hit.bytes,
+        value: hit.value,
+        text: hit.text.as_deref(),
+        caller: related.filter(|_| hit.kind == HitKind::Call),
+        handler: related.filter(|_| hit.kind != HitKind::Call),
+        next: debug_command(id, hit.icount),
+    }
+}
+
+fn text(hit: &Hit) -> String {
+    let place = |frame: &Frame| frame.source().unwrap_or_else(|| frame.pc.to_string());
+    let optional =
+        |prefix: &str, text: Option<String>| text.map_or_else(String::new, |text| format!("{prefix}{text}"));
+    let (at, related) = (hit.at.as_ref().map(place), hit.related.as_ref().map(place));
+    let (address, name) = (hit.address.map(|address| address.to_string()), hit.text.as_deref().map(plain));
+    let access = |verb: &str, preposition: &str| {
+        let bytes = counted(hit.bytes.unwrap_or(0), "byte");
+        let what = hit.value.map_or_else(|| bytes.clone(), |value| format!("{value} ({bytes})"));
+        format!("{verb} {what}{}{}", optional(preposition, address.clone()), optional(" in ", at.clone()))
+    };
+    let event = match hit.kind {
+        HitKind::Read => access("reads", " from "),
+        HitKind::Write => access("writes", " to "),
+        HitKind::DeviceWrite => access("a device writes", " to "),
+        HitKind::Call => format!("calls {}{}", at.clone().unwrap_or_default(), optional(" from ", related)),
+        HitKind::Interrupt | HitKind::Exception => format!(
+            "takes an {}{}{}{}",
+            if hit.kind == HitKind::Interrupt { "interrupt" } else { "exception" },
+            name.map_or_else(String::new, |name| format!(" ({name}{})", optional(", ", address.clone()))),
+            optional(" in ", at.clone()),
+            optional(", handled by ", related),
+        ),
+        HitKind::Console => name.unwrap_or_default(),
+    };
+    hit.cpu.map_or_else(String::new, |cpu| format!("cpu {cpu} ")) + &event
+}

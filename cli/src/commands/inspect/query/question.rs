@@ -1,0 +1,51 @@
+//! Turns the words and options of `heddle query` into a search.
+
+use crate::args::Query;
+use crate::exit::{USAGE, coded};
+use anyhow::Result;
+use heddle_proto::query::{LAST_HITS_MAX, Search, Subject};
+
+const QUESTIONS: [&str; 5] = ["writes", "reads", "calls", "traps", "console"];
+const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, traps or console TEXT";
+
+/// Returns the name of the recording, which is empty with a selector, and the search.
+pub(super) fn parse(command: &Query) -> Result<(&str, Search)> {
+    let usage = |text: String| coded(USAGE, text);
+    let words = Vec::from_iter(command.words.iter().map(String::as_str));
+    let is_question = |word: &&str| QUESTIONS.contains(word);
+    let (name, question) = match (&command.selector, &words[..]) {
+        (Some(_), [first, second, ..]) if !is_question(first) && is_question(second) => {
+            return Err(usage("give either a recording or --selector, not both".into()));
+        }
+        (None, [first, rest @ ..]) if is_question(first) && !rest.first().is_some_and(is_question) => {
+            return Err(usage(format!(
+                "name the recording first, as in `heddle query RECORDING {first} ...`"
+            )));
+        }
+        (None, [name, question @ ..]) => (*name, question),
+        (_, question) => ("", question),
+    };
+    let subject = match question {
+        [kind @ ("writes" | "reads"), memory] => Subject::Accesses {
+            memory: memory.parse().map_err(|error| usage(format!("invalid memory {memory:?}: {error}")))?,
+            is_write: *kind == "writes",
+            is_physical: command.physical,
+            value: command.value,
+        },
+        ["calls", function] => Subject::Calls(function.to_string()),
+        ["traps"] => Subject::Traps,
+        ["console", ""] => return Err(usage("the console text to search for is empty".into())),
+        ["console", text] => Subject::Console(text.to_string()),
+        ["console", _, _, ..] => return Err(usage("put the console text in quotes".into())),
+        [] => return Err(usage(format!("the question is missing; {EXPECTED}"))),
+        _ => return Err(usage(format!("invalid question {:?}; {EXPECTED}", question.join(" ")))),
+    };
+    if !matches!(subject, Subject::Accesses { .. }) && (command.physical || command.value.is_some()) {
+        return Err(usage("--value and --physical apply only to `writes` and `reads`".into()));
+    }
+    let limit = command.limit.or((command.first || command.last).then_some(1));
+    if command.last && limit > Some(LAST_HITS_MAX) {
+        return Err(usage(format!("with --last, --limit can be at most {LAST_HITS_MAX}")));
+    }
+    Ok((name, Search { subject, limit, is_backward: command.last }))
+}

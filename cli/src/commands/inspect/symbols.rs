@@ -1,0 +1,71 @@
+//! `heddle symbols`: lists, attaches and detaches the symbol files of recordings.
+
+use crate::args::{Format, Symbols};
+use crate::cluster::Cluster;
+use crate::exit::OK;
+use crate::output::{self, plain};
+use crate::queries::read_symbol_files;
+use crate::recordings::{self, Recording, name_and_id};
+use anyhow::{Context, Result};
+use heddle_node::symbol_files;
+use heddle_proto::query::{Hex, SymbolFile};
+use heddle_proto::{RecordingId, v1};
+use serde::Serialize;
+
+/// One attached file, as printed by `-o json`.
+#[derive(Serialize)]
+struct FileView {
+    recording: String,
+    id: RecordingId,
+    file: String,
+    bytes: u64,
+    address: Option<Hex>,
+}
+
+/// Changes the attached files if the options say so, and lists them.
+pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<u8> {
+    let added = read_symbol_files(&command.add)?;
+    let mut views = vec![];
+    for mut recording in
+        recordings::selected_or_named(cluster, command.selector.as_ref(), &command.recording).await?
+    {
+        let (id, name) = (recording.id(), name_and_id(&recording));
+        if command.clear {
+            let request = v1::LabelRequest {
+                recording: id.to_vec().into(),
+                remove: vec![SymbolFile::LABEL.into()],
+                ..Default::default()
+            };
+            cluster
+                .store
+                .label(request)
+                .await
+                .with_context(|| format!("cannot detach the symbol files of {name}"))?;
+        }
+        symbol_files::attach(&cluster.store, id, &added).await.with_context(|| name.clone())?;
+        if command.clear || !added.is_empty() {
+            recording = Recording::from_row(cluster.store.get(id).await?)?;
+        }
+        let files = SymbolFile::from_labels(&recording.manifest.labels);
+        if files.is_empty() && !output::is_machine_readable(format) {
+            output::line(format!("{name}: no symbol files are attached"))?;
+        }
+        for SymbolFile { image, address } in files {
+            let (recording, address) = (recording.manifest.name.clone(), address.map(Hex));
+            let view = FileView { recording, id, file: image.name, bytes: image.bytes, address };
+            let (file, at) =
+                (plain(&view.file), address.map_or_else(String::new, |address| format!(" at {address}")));
+            match format {
+                Format::Json | Format::Yaml => views.push(view),
+                Format::Name => output::line(file)?,
+                Format::Table | Format::Wide => {
+                    output::line(format!("{name}: {file}{at}, {}", output::bytes(view.bytes)))?
+                }
+            }
+        }
+    }
+    if matches!(format, Format::Json | Format::Yaml) {
+        output::value(format, &views)?;
+    }
+    Ok(OK)
+}
