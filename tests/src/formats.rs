@@ -14,6 +14,7 @@ mod guest_code;
 mod machine;
 pub mod mutate;
 mod qemu;
+mod query;
 mod recording;
 mod store;
 
@@ -72,6 +73,8 @@ pub const FORMATS: &[Format] = &[
     Format { name: "qcow2", check: qemu::check_qcow2, seeds: qemu::qcow2_seeds, cost: 10 },
     Format { name: "qemu-snapshot", check: qemu::check_snapshot, seeds: qemu::snapshot_seeds, cost: 1 },
     Format { name: "ring", check: qemu::check_ring, seeds: qemu::ring_seeds, cost: 10 },
+    Format { name: "symbols", check: query::check_symbols, seeds: query::symbols_seeds, cost: 4 },
+    Format { name: "console", check: query::check_console, seeds: query::console_seeds, cost: 1 },
 ];
 
 /// Runs the check of the named format on `bytes`. This is the entry point of the fuzz targets.

@@ -7,6 +7,8 @@ use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_coordinator_client::{Entry, JobSpec, Work, batch_messages};
 use heddle_link::access::Role;
 use heddle_proto::archive::Maintenance;
+use heddle_proto::query::{Query, Question, Search, Subject};
+use heddle_proto::v1::{QueryRequest, QueryTarget};
 use heddle_tests::{CommandOutput, Embedded, page, program, run, three_replicas, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -37,6 +39,10 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("events guest", EVERYONE, 0),
     ("state guest --at 1000", EVERYONE, 0),
     ("debug guest --at 1000", EVERYONE, 0),
+    ("symbols guest", EVERYONE, 0),
+    ("query guest console round", EVERYONE, 0),
+    ("query guest writes 0x80000000:0x1000000 --physical --first", REPLAYERS, 0),
+    ("profile guest", REPLAYERS, 0),
     ("plot guest --out {user}.svg", EVERYONE, 0),
     ("export guest --to exports", EVERYONE, 0),
     ("diff guest guest", EVERYONE, 0),
@@ -49,6 +55,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("record builtin --until round --label team=a --on-cluster --repeat 1", RECORDERS, 0),
     ("exec --label team=a -- true", EVERYONE, 0),
     ("import {user}.heddle", RECORDERS, 0),
+    ("symbols guest --clear", RECORDERS, 0),
     ("label guest by={user}", RECORDERS, 0),
     ("label held legal-hold=case", RECORDERS, 0),
     ("label held legal-hold={user}", "operator admin scoped", 0),
@@ -158,6 +165,7 @@ async fn each_user_gets_the_documented_access() {
             .expect(0);
     }
     scoped_user_sees_only_its_own_results(&users);
+    scoped_user_queries_only_its_own_recordings(&users);
     replayer_cannot_set_reserved_labels(&users);
     every_command(&users);
     no_client_can_submit_maintenance(&users);
@@ -193,6 +201,26 @@ fn scoped_user_sees_only_its_own_results(users: &Users) {
     }
 }
 
+fn scoped_user_queries_only_its_own_recordings(users: &Users) {
+    let output = users.run("scoped", "query -l team console round --first -o json").expect(0);
+    assert!(output.out.contains("\"guest\"") && !output.out.contains("foreign"), "{}", output.out);
+    // The CLI cannot find a recording outside the user's label scope, so ask the coordinator directly.
+    let foreign = users.run("admin", "get recording foreign -o json").expect(0).json();
+    let recording = hex::decode(foreign["id"].as_str().unwrap()).unwrap();
+    let search = Search { subject: Subject::Console("round".into()), limit: Some(1), is_backward: false };
+    let query = Query { question: Question::Search(search), symbol_files: vec![] };
+    let request = QueryRequest {
+        query: serde_json::to_vec(&query).unwrap().into(),
+        targets: vec![QueryTarget { recording: recording.into(), ..Default::default() }],
+        spans: 0,
+    };
+    for (user, is_allowed) in [("reader", true), ("scoped", false)] {
+        let reply = call_service(users, user, "Queries/Query", &request);
+        let outcome = (reply.contains("round"), reply.contains("is limited to"));
+        assert_eq!(outcome, (is_allowed, !is_allowed), "{user}: {reply}");
+    }
+}
+
 fn no_client_can_submit_maintenance(users: &Users) {
     let plan = Work::new(JobSpec::Maintenance(Maintenance::Compact)).batch_plan(String::new());
     let messages = batch_messages(&plan, vec![Entry::for_maintenance(Default::default())]);
@@ -220,16 +248,21 @@ fn notes(users: &Users, user: &str, prefix: &str) -> String {
     call(users, user, "Notes", &request)
 }
 
+/// Calls a method of the service `Coordinator`.
+fn call(users: &Users, user: &str, method: &str, request: &impl prost::Message) -> String {
+    call_service(users, user, &format!("Coordinator/{method}"), request)
+}
+
 /// Returns the headers and the body of the coordinator's reply to a call. It uses curl because a process can have only
 /// one set of credentials.
-fn call(users: &Users, user: &str, method: &str, request: &impl prost::Message) -> String {
+fn call_service(users: &Users, user: &str, method: &str, request: &impl prost::Message) -> String {
     let request = request.encode_to_vec();
     let frame = [&[0][..], &(request.len() as u32).to_be_bytes(), &request].concat();
     let mut curl = Command::new("curl");
     curl.current_dir(users.dir.join(user));
     curl.args("-isS --http2 --cacert ca.pem --cert cert.pem --key key.pem --data-binary @-".split(' '));
     curl.args(["-H", "content-type: application/grpc"]);
-    run(curl.arg(format!("{}/heddle.v1.Coordinator/{method}", users.coordinator)), &frame).out
+    run(curl.arg(format!("{}/heddle.v1.{method}", users.coordinator)), &frame).out
 }
 
 fn every_command(users: &Users) {

@@ -18,6 +18,7 @@ mod mtls;
 mod operations;
 mod options;
 mod otlp;
+mod queries;
 mod regression;
 mod remote_access;
 mod verdicts;

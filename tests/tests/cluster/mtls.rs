@@ -268,6 +268,7 @@ const ALLOWED: [(&str, &[&str], &str); 12] = [
     ("Coordinator", &["replayer", "operator", "admin"], "Cancel Note AcceptFindings"),
     ("Coordinator", &["recorder", "replayer", "operator", "admin"], "Submit SubmitBatch Console"),
     ("Tunnel", &["reader", "recorder", "replayer", "operator", "admin"], "OpenTunnel"),
+    ("Queries", &["reader", "recorder", "replayer", "operator", "admin"], "Query"),
     ("Policies", &["reader", "recorder", "replayer", "operator", "admin"], "ListPolicies"),
     ("Policies", &["operator", "admin"], "SetPolicy PlanPolicy ChangePolicy"),
 ];

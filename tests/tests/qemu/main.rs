@@ -16,6 +16,7 @@ mod hunt;
 mod keep_last;
 mod late_timers;
 mod monitor;
+mod queries;
 mod record_replay;
 mod semihosting;
 mod startup;

@@ -1,13 +1,14 @@
-//! Tests that the tap (the library preloaded into QEMU) loads into a QEMU whose glibc is older or newer than
-//! that of the build host.
+//! Tests that the tap (the library preloaded into QEMU) and Heddle's plugin load into a QEMU whose glibc is older or
+//! newer than that of the build host.
 
+use heddle_node::qemu::OBSERVER;
 use heddle_node::qemu::process::ring::write_tap;
 use heddle_tests::run;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-/// The oldest glibc version that the tap library supports.
+/// The oldest glibc version that the libraries support.
 const GLIBC_FLOOR: [u32; 2] = [2, 17];
 
 fn readelf(option: &str, file: &Path) -> String {
@@ -44,19 +45,33 @@ fn glibc_symbols() -> BTreeMap<String, Vec<u32>> {
 #[test]
 fn tap_needs_nothing_newer_than_the_glibc_floor() {
     let dir = tempfile::tempdir().unwrap();
-    let tap = write_tap(dir.path()).unwrap();
+    check_glibc_floor(&write_tap(dir.path()).unwrap(), |_| false);
+}
 
-    let (imports, introduced) = (symbols(&tap, true), glibc_symbols());
+#[test]
+fn plugin_needs_nothing_newer_than_the_glibc_floor() {
+    let dir = tempfile::tempdir().unwrap();
+    let plugin = dir.path().join("plugin.so");
+    std::fs::write(&plugin, OBSERVER).unwrap();
+    check_glibc_floor(&plugin, |import| import.starts_with("qemu_plugin_"));
+}
+
+/// Checks the dependencies of a library, and those of its imports that QEMU does not provide.
+fn check_glibc_floor(library: &Path, is_from_qemu: fn(&str) -> bool) {
+    let (imports, introduced) = (symbols(library, true), glibc_symbols());
     assert!(imports.iter().any(|import| import == "dlsym"), "{imports:?}");
-    for import in &imports {
-        assert!(!import.contains('@'), "the tap is bound to a symbol version of the build host: {import}");
+    for import in imports.iter().filter(|import| !is_from_qemu(import)) {
+        assert!(
+            !import.contains('@'),
+            "the library is bound to a symbol version of the build host: {import}"
+        );
         let version = introduced.get(import).unwrap_or_else(|| panic!("{import} is not a symbol of glibc"));
         assert!(version[..2] <= GLIBC_FLOOR[..], "{import} needs glibc {version:?}");
     }
 
-    // The tap must not need other libraries, because a stored QEMU includes only the libraries that QEMU
+    // The library must not need others, because a stored QEMU includes only the libraries that QEMU
     // itself needs.
-    let dynamic = readelf("--dynamic", &tap);
+    let dynamic = readelf("--dynamic", library);
     let libraries = |tag: &str| -> Vec<&str> {
         let entries = dynamic.lines().filter(|line| line.contains(tag));
         entries.filter_map(|line| line.split_once('[')?.1.strip_suffix(']')).collect()

@@ -1,0 +1,62 @@
+//! Tests queries on a cluster whose worker nodes fail.
+
+use super::Workspace;
+use heddle_tests::{Processes, until};
+use std::process::Stdio;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::task::block_in_place;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_search_needs_no_node_after_a_replay() {
+    let Some(mut workspace) = Workspace::new() else { return };
+    let mut processes = Processes::start(1, 60_000).await;
+    workspace.cluster = Some(processes.cluster.dir().into());
+    block_in_place(|| {
+        workspace.build("accesses", "guest.elf", "-DSTEPS=100");
+        workspace.record("guest", "");
+        workspace.heddle("replay guest").expect(0);
+    });
+    until("the console index", async || processes.client.store.meta_scan("console/").await.ok()?.pop()).await;
+    processes.cluster.kill("node-1").await.unwrap();
+    block_in_place(|| {
+        assert_eq!(workspace.hits("guest console done").len(), 10);
+        assert_eq!(workspace.hits("-l name=guest console halfway")[0]["text"], "halfway there");
+        workspace.assert_fails("query guest console absent", 4, "no hits");
+    });
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn killing_a_node_neither_loses_nor_repeats_hits() {
+    let Some(mut workspace) = Workspace::new() else { return };
+    let mut processes = Processes::start(2, 60_000).await;
+    workspace.cluster = Some(processes.cluster.dir().into());
+    block_in_place(|| {
+        workspace.build("counter", "guest.elf", "");
+        workspace.record("guest", "--snapshot-every 10M");
+    });
+    // Either node may be the one that is streaming the first span, so each is killed once.
+    for node in ["node-1", "node-2"] {
+        let mut query =
+            tokio::process::Command::from(workspace.command("query guest writes counter -o name"));
+        let mut query = query.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut lines = BufReader::new(query.stdout.take().unwrap()).lines();
+        let mut icounts: Vec<u64> = vec![];
+        while let Some(line) = lines.next_line().await.unwrap() {
+            icounts.push(line.parse().unwrap());
+            // The query cannot end before the kill, because its hits exceed every buffer on the way to this loop.
+            if icounts.len() == 1 {
+                processes.cluster.kill(node).await.unwrap();
+            }
+        }
+        assert!(query.wait().await.unwrap().success(), "the query failed after {node} was killed");
+        assert_eq!(icounts.len(), 200_000);
+        let distance = icounts[1] - icounts[0];
+        assert!(distance > 200, "{distance}");
+        assert_eq!(icounts.windows(2).find(|pair| pair[1] != pair[0] + distance), None);
+        if node == "node-1" {
+            processes.cluster.start_component(node).unwrap();
+        }
+    }
+    processes.cluster.stop().await;
+}
