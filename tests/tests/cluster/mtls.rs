@@ -245,7 +245,7 @@ async fn call(server: &str, method: &str, tls: &Path, request: Option<Vec<u8>>) 
 
 /// The documented permissions: a service, some roles, and the methods that they may call. Only the cluster's
 /// components may call the other methods.
-const ALLOWED: [(&str, &[&str], &str); 12] = [
+const ALLOWED: [(&str, &[&str], &str); 13] = [
     (
         "LogStore",
         &["reader", "recorder", "replayer", "operator", "admin"],
