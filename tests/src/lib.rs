@@ -11,6 +11,7 @@
 
 pub mod assembler;
 pub mod boot_sector;
+pub mod child;
 pub mod delay;
 pub mod device;
 pub mod formats;
@@ -28,6 +29,8 @@ pub mod stores;
 pub mod surface;
 pub mod workload;
 
+pub use child::{Child, CommandOutput, is_installed, run};
+
 use bytes::Bytes;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
@@ -37,12 +40,10 @@ use heddle_node::container::blocks_of;
 use heddle_proto::{Chunk, ChunkBuilder, Event, Hash, Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_store::StoreClient;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -103,59 +104,9 @@ pub fn multiboot(dir: &Path, source: &str) {
         "ld -m elf_i386 -Ttext 0x100000 -e _start -z max-page-size=0x1000 k.o -o k.elf",
     ] {
         let mut words = line.split(' ');
-        let made = Command::new(words.next().unwrap()).args(words).current_dir(dir).status().unwrap();
+        let made = Child::spawn(Command::new(words.next().unwrap()).args(words).current_dir(dir)).wait();
         assert!(made.success(), "{line}");
     }
-}
-
-/// The exit code and output of a finished command.
-pub struct CommandOutput {
-    /// The exit code, or -1 if a signal killed the process.
-    pub code: i32,
-    /// Standard output.
-    pub out: String,
-    /// Standard error.
-    pub err: String,
-}
-
-impl CommandOutput {
-    fn new(output: Output) -> CommandOutput {
-        CommandOutput {
-            code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
-    }
-
-    /// Parses standard output as JSON.
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("{e}: {} {}", self.out, self.err))
-    }
-
-    /// Returns whether the JIT executed any instruction. The command must have run with [`JIT_LOG`] as `RUST_LOG`, and
-    /// must have recorded or replayed in its own process.
-    pub fn has_used_jit(&self) -> bool {
-        let counts: Vec<&str> = self.err.split("the JIT executed ").skip(1).collect();
-        assert!(!counts.is_empty(), "the command did not log its use of the JIT: {}", self.err);
-        counts.iter().any(|count| !count.starts_with("0 "))
-    }
-
-    /// Asserts that the command exited with `code`, and returns `self`.
-    pub fn expect(self, code: i32) -> CommandOutput {
-        assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.out, self.err);
-        self
-    }
-}
-
-/// Runs a command to completion with `input` on its standard input.
-pub fn run(command: &mut Command, input: &[u8]) -> CommandOutput {
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut stdin = child.stdin.take().unwrap();
-    // The write fails if the child exits without reading its input.
-    let _ = stdin.write_all(input);
-    drop(stdin);
-    CommandOutput::new(child.wait_with_output().unwrap())
 }
 
 impl Embedded {
