@@ -1,6 +1,6 @@
 //! Builds small RISC-V guests from assembly source.
 
-use crate::{run, skip};
+use crate::{is_installed, run, skip};
 use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
@@ -12,7 +12,7 @@ impl Assembler {
     /// Creates an assembler. If the cross compiler is not installed, reports the test as skipped and returns
     /// `None`.
     pub fn new() -> Option<Assembler> {
-        if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
+        if !is_installed("riscv64-unknown-elf-gcc") {
             skip("riscv64-unknown-elf-gcc is not installed");
             return None;
         }

@@ -1,7 +1,7 @@
 //! A disk for tests of full disks and power loss: an ext4 or btrfs image, mounted through a loop device.
 //! Requires root.
 
-use crate::{leave_out, run};
+use crate::{Child, leave_out, run};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -132,8 +132,8 @@ impl Drop for Device {
     fn drop(&mut self) {
         let unmount = |lazily: &[&str]| {
             let mut command = Command::new("umount");
-            let done = command.args(lazily).arg(&self.path).stderr(Stdio::null()).status();
-            done.is_ok_and(|status| status.success())
+            let done = Child::try_spawn(command.args(lazily).arg(&self.path).stderr(Stdio::null()));
+            done.is_ok_and(|mut child| child.wait().success())
         };
         // Killed processes may keep the file system busy until they have exited.
         let deadline = Instant::now() + Duration::from_secs(5);

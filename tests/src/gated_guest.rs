@@ -1,11 +1,9 @@
 //! A guest for the built-in machine that runs until the test releases it, however fast or slow the host is.
 
-use crate::CommandOutput;
 use crate::assembler::Assembler;
+use crate::{Child, CommandOutput};
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
-use tokio::io::AsyncWriteExt;
-use tokio::process::Child;
 
 /// Each round executes about a million instructions and then sleeps for 5 ms. The sleep leaves the host's cores to other
 /// tests, and limits the guest to 200M instructions per second, which also limits the rate of its snapshots.
@@ -60,11 +58,10 @@ impl GatedGuest {
     }
 
     /// Adds this guest to a `heddle record builtin` command, and starts the command.
-    pub fn record(&self, command: Command) -> GatedRecorder {
-        let mut command = tokio::process::Command::from(command);
+    pub fn record(&self, mut command: Command) -> GatedRecorder {
         command.args(["--memory", "4M", "--bios"]).arg(&self.elf);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        GatedRecorder(command.kill_on_drop(true).spawn().unwrap())
+        GatedRecorder(Child::spawn(&mut command))
     }
 }
 
@@ -75,17 +72,18 @@ impl GatedRecorder {
     /// Lets the guest power off, and waits for the recorder to exit.
     pub async fn release(mut self) -> CommandOutput {
         // The write fails if the recorder has already exited. Its output then shows why.
-        let _ = self.0.stdin.as_mut().unwrap().write_all(b"x").await;
-        CommandOutput::new(self.0.wait_with_output().await.unwrap())
+        let _ = self.0.write_input(b"x");
+        self.0.ended().await;
+        CommandOutput::new(self.0.wait_with_output())
     }
 
     /// Kills the recorder with SIGKILL, and waits for it to exit.
-    pub async fn kill(mut self) {
-        self.0.kill().await.unwrap();
+    pub fn kill(mut self) {
+        self.0.kill();
     }
 
     /// Returns the recorder's exit status if it has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.0.try_wait().unwrap()
+        self.0.try_wait()
     }
 }

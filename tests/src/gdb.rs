@@ -1,16 +1,16 @@
 //! Runs a real gdb against `heddle debug`.
 
-use crate::run;
+use crate::{Child, run};
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 /// Settings that make gdb exit on an internal error, without prompting and without writing a core file.
 const SETTINGS: [&str; 2] = ["maint set internal-error quit yes", "maint set internal-error corefile no"];
 
 /// A running `heddle debug` process. Dropping the session kills it.
 pub struct Session {
-    child: Child,
+    _child: Child,
     /// The JSON that `heddle debug` printed at startup, with the position and the socket.
     pub startup: Value,
 }
@@ -20,15 +20,17 @@ impl Session {
     /// those that select the cluster.
     pub fn start(mut heddle: Command, recording: &str, at: u64, more: &[&str]) -> Session {
         heddle.args(["debug", recording, "--at", &at.to_string(), "-o", "json"]).args(more);
-        let mut child = heddle.stdout(Stdio::piped()).stdin(Stdio::null()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut child = Child::spawn_undrained(heddle.stdin(Stdio::null()));
+        let mut lines = BufReader::new(child.stdout()).lines();
         let mut text = String::new();
         while !text.trim_end().ends_with('}') {
             text.push_str(
                 &lines.next().expect("`heddle debug` exited without printing its position").unwrap(),
             );
         }
-        Session { child, startup: serde_json::from_str(&text).unwrap() }
+        drop(lines);
+        child.close_stdout();
+        Session { _child: child, startup: serde_json::from_str(&text).unwrap() }
     }
 
     /// Runs the commands in a RISC-V gdb and returns its output. Panics if gdb fails.
@@ -65,13 +67,6 @@ impl Session {
     /// Returns the initial pc in hexadecimal.
     pub fn pc(&self) -> String {
         format!("{:#x}", self.startup["pc"].as_u64().unwrap())
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -13,7 +13,7 @@
 //! discards them. This method works on kernels without `tc` actions. Unlike a blackhole route, it reports no
 //! error to the sender.
 
-use crate::{CommandOutput, leave_out, run};
+use crate::{Child, CommandOutput, leave_out, run};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -155,7 +155,8 @@ impl Drop for Network {
     fn drop(&mut self) {
         for host in (1..=self.hosts).chain([HUB]) {
             let mut command = Command::new("ip");
-            let _ = command.args(["netns", "del", &self.namespace(host)]).stderr(Stdio::null()).status();
+            command.args(["netns", "del", &self.namespace(host)]).stderr(Stdio::null());
+            let _ = Child::try_spawn(&mut command).map(|mut child| child.wait());
         }
     }
 }

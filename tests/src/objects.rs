@@ -3,10 +3,10 @@
 
 use crate::google::Google;
 use crate::http::FaultProxy;
-use crate::{CommandOutput, run, until};
+use crate::{Child, CommandOutput, run, until};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 /// Azurite's well-known default account key, in hexadecimal.
@@ -23,18 +23,10 @@ pub struct ObjectStore {
     pub url: String,
     /// The environment variables that clients need, such as the endpoint and credentials.
     pub environment: Vec<(String, String)>,
+    /// The server. It is declared before `dir`, so that it is killed before its files are deleted.
+    _process: Option<Child>,
     /// The directory with the service's files.
     pub dir: TempDir,
-    process: Option<Child>,
-}
-
-impl Drop for ObjectStore {
-    fn drop(&mut self) {
-        if let Some(process) = &mut self.process {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
 }
 
 fn installed(path: &str) -> Option<PathBuf> {
@@ -55,7 +47,7 @@ fn request(arguments: &[&str]) -> String {
 
 fn start(command: &mut Command, dir: &TempDir) -> Child {
     let log = File::create(dir.path().join("log")).unwrap();
-    command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
+    Child::spawn(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
 }
 
 impl ObjectStore {
@@ -63,7 +55,7 @@ impl ObjectStore {
     pub fn directory() -> ObjectStore {
         let dir = TempDir::new().unwrap();
         let url = format!("file:{}", dir.path().join("archive").display());
-        ObjectStore { url, environment: vec![], dir, process: None }
+        ObjectStore { url, environment: vec![], dir, _process: None }
     }
 
     /// Starts SeaweedFS as an S3 service. Returns `None` if it is not installed.
@@ -102,7 +94,8 @@ impl ObjectStore {
             ("AWS_ALLOW_HTTP", "true"),
         ]);
         // Create the value first, so that a timeout stops the process.
-        let store = ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, process };
+        let store =
+            ObjectStore { url: format!("s3://{BUCKET}/team/archive"), environment, dir, _process: process };
         until("SeaweedFS to make a bucket", async || (request(&create) == "200").then_some(())).await;
         Some(store)
     }
@@ -130,7 +123,7 @@ impl ObjectStore {
         fs::write(&file, account).unwrap();
         let environment =
             variables(&[("GOOGLE_SERVICE_ACCOUNT", file.to_str().unwrap()), ("GOOGLE_ALLOW_HTTP", "true")]);
-        (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, process: None }, google)
+        (ObjectStore { url: format!("gs://{BUCKET}/archive"), environment, dir, _process: None }, google)
     }
 
     /// Starts Azurite as an Azure Blob service. Returns `None` if it is not installed.
@@ -145,7 +138,7 @@ impl ObjectStore {
         let process = Some(start(&mut command, &dir));
         until("Azurite to make a container", async || (make_container() == "201").then_some(())).await;
         let environment = variables(&[("AZURE_STORAGE_USE_EMULATOR", "true"), ("AZURE_ALLOW_HTTP", "true")]);
-        Some(ObjectStore { url: format!("az://{BUCKET}/archive"), environment, dir, process })
+        Some(ObjectStore { url: format!("az://{BUCKET}/archive"), environment, dir, _process: process })
     }
 
     /// Runs `heddle` with the service's credentials.

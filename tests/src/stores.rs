@@ -1,15 +1,15 @@
 //! Starts storage replicas as individual processes, each with its own directory and port, as an operator
 //! would.
 
-use crate::{program, until};
+use crate::{Child, program, until};
 use heddle_store::StoreClient;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
@@ -64,32 +64,23 @@ impl Store {
         for (port, id) in ports.iter().zip(1..) {
             command.args(["--peer", &format!("{id}=http://127.0.0.1:{port}")]);
         }
-        Store { child: command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap() }
+        Store { child: Child::spawn(command.stdin(Stdio::null()).stderr(Stdio::piped())) }
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(&mut self) -> ExitStatus {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        self.child.signal(Signal::TERM);
         self.ended().await
     }
 
     /// Waits for the process to exit.
     pub async fn ended(&mut self) -> ExitStatus {
-        until("the replica to exit", async || self.child.try_wait().unwrap()).await
+        until("the replica to exit", async || self.child.try_wait()).await
     }
 
     /// Returns the standard error output. Blocks until the process has exited.
     pub fn stderr(&mut self) -> String {
-        let mut text = String::new();
-        std::io::Read::read_to_string(&mut self.child.stderr.take().unwrap(), &mut text).unwrap();
-        text
-    }
-}
-
-impl Drop for Store {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        std::io::read_to_string(self.child.stderr()).unwrap()
     }
 }
 
@@ -161,7 +152,8 @@ impl Stores {
     /// Replaces `to` with a copy of the directory `from`, using `cp -a` as an operator would.
     pub fn copy(from: &Path, to: &Path) {
         let _ = std::fs::remove_dir_all(to);
-        let copied = Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to).status().unwrap();
+        let copied =
+            Child::spawn(Command::new("cp").args(["-a", "--sparse=always"]).arg(from).arg(to)).wait();
         assert!(copied.success());
     }
 }

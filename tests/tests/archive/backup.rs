@@ -1,7 +1,7 @@
 //! Tests backups and restores, and the retention rules, repairs and audits of an archive.
 
-use heddle_tests::{Embedded, Processes, count, until};
-use rustix::process::{Pid, Signal, kill_process};
+use heddle_tests::{Child, Embedded, Processes, count, until};
+use rustix::process::Signal;
 use std::cell::Cell;
 
 #[test]
@@ -211,14 +211,14 @@ async fn audits_reach_every_recording() {
     };
     assert_eq!(stalest()["name"], "weft");
     let mut audits =
-        heddle.command().args(["audit", "-l", "age<1d", "--sample", "1", "--every", "1s"]).spawn().unwrap();
+        Child::spawn(heddle.command().args(["audit", "-l", "age<1d", "--sample", "1", "--every", "1s"]));
     let weft = until("both recordings to be audited", async || {
         Some(stalest()).filter(|row| row["name"] == "weft" && row["proved_by"].is_string())
     })
     .await;
     assert_eq!(weft["proved_by"], weft["build"]);
-    kill_process(Pid::from_child(&audits), Signal::INT).unwrap();
-    assert_eq!(audits.wait().unwrap().code(), Some(130));
+    audits.signal(Signal::INT);
+    assert_eq!(audits.wait().code(), Some(130));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use heddle_archive::Bucket;
 use heddle_tests::http::{FaultMode, Hang};
 use heddle_tests::objects::ObjectStore;
-use heddle_tests::{Embedded, Processes, boot_sector, count, leave_out, root, run, skip};
+use heddle_tests::{Embedded, Processes, boot_sector, count, is_installed, leave_out, root, run, skip};
 use serde_json::Value;
 use std::process::Command;
 
@@ -300,7 +300,7 @@ kill %1
 
 #[test]
 fn host_without_qemu_replays_with_archived_qemu() {
-    if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
+    if !is_installed("qemu-system-x86_64") {
         return skip("qemu-system-x86_64 is not installed");
     }
     check_replay_without_installed_qemu("qemu-system-x86_64");

@@ -8,7 +8,7 @@ use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
-use heddle_tests::{Embedded, program, three_replicas};
+use heddle_tests::{Child, Embedded, program, three_replicas};
 use serde_json::json;
 use site::{Site, assert_prints, files};
 use std::collections::BTreeMap;
@@ -299,10 +299,9 @@ fn up_reports_the_cluster_after_the_restore() {
     let mut command = Command::new(program());
     command.args(["up", "--replicas", "1", "--nodes", "0", "--data"]).arg(site.path("new"));
     command.arg("--restore").arg(format!("file:{}", site.path("archive").display()));
-    let mut up = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let lines = BufReader::new(up.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut up = Child::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
+    let lines = BufReader::new(up.stderr()).lines().map(Result::unwrap);
     let before: Vec<String> = lines.take_while(|line| !line.contains("the cluster is up")).collect();
-    up.kill().unwrap();
-    up.wait().unwrap();
+    up.kill();
     assert!(before.iter().any(|line| line.starts_with("restored 1 of 1")), "{before:?}");
 }

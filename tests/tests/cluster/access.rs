@@ -9,7 +9,7 @@ use heddle_link::access::Role;
 use heddle_proto::archive::Maintenance;
 use heddle_proto::query::{Query, Question, Search, Subject};
 use heddle_proto::v1::{QueryRequest, QueryTarget};
-use heddle_tests::{CommandOutput, Embedded, page, program, run, three_replicas, until};
+use heddle_tests::{Child, CommandOutput, Embedded, page, program, run, three_replicas, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -123,12 +123,10 @@ impl Users<'_> {
             return run(&mut command, b"");
         }
         // A debug session that has started prints its position, and then waits for gdb.
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = Child::spawn(command.stdout(Stdio::piped()));
         let mut out = String::new();
-        let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        stdout.read_line(&mut out).unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        BufReader::new(child.stdout()).read_line(&mut out).unwrap();
+        child.kill();
         CommandOutput { code: i32::from(!out.contains("icount")), out, err: String::new() }
     }
 
@@ -272,7 +270,9 @@ fn every_command(users: &Users) {
             .heddle(&["record", "builtin", "--until", "round", "--name", user, "--label", "team=a"])
             .expect(0);
         let file = std::fs::File::create(users.dir.join(format!("{user}.heddle"))).unwrap();
-        assert!(elsewhere.command().args(["export", user]).stdout(file).output().unwrap().status.success());
+        let mut export = elsewhere.command();
+        export.args(["export", user]).stdin(Stdio::null()).stdout(file).stderr(Stdio::piped());
+        assert!(Child::spawn(&mut export).wait_with_output().status.success());
     }
     // A label-scoped user sees only the batches of users with the same scope.
     let passed = users.batch("scoped", "replay -l name=guest", 0);

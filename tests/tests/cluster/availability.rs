@@ -2,9 +2,10 @@
 
 use heddle_proto::v1;
 use heddle_tests::stores::free_port;
-use heddle_tests::{CommandOutput, Processes, new_id, page, pages, program, run, until};
+use heddle_tests::{Child, CommandOutput, Processes, new_id, page, pages, program, run, until};
+use rustix::process::Signal;
 use std::fs::File;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,19 +22,6 @@ struct Server {
     child: Child,
     port: u16,
     url: String,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-impl Server {
-    fn signal(&self, name: &str) {
-        run(Command::new("kill").args([name, &self.child.id().to_string()]), b"").expect(0);
-    }
 }
 
 impl Site {
@@ -74,7 +62,7 @@ impl Site {
         let mut command = self.command(&format!("serve {line} --listen {ip}:{port}"));
         command.args(self.store.iter().flat_map(|store| ["--replica", &store.url]));
         let log = File::create(self.dir.path().join(format!("{port}.log"))).unwrap();
-        Server { child: command.stderr(log).spawn().unwrap(), port, url: self.url(port) }
+        Server { child: Child::spawn(command.stderr(log)), port, url: self.url(port) }
     }
 
     fn coordinator(&self, options: &str) -> Server {
@@ -124,7 +112,7 @@ async fn standby_forwards_tls_and_takes_over_from_a_stopped_leader() {
     let refused = site.heddle(&format!("--tls ann {cluster} cancel job-1")).await;
     assert!(refused.err.contains(r#""ann" has the role reader"#), "{}", refused.err);
 
-    leader.signal("-TERM");
+    leader.child.signal(Signal::TERM);
     wait_for(&standby.url, "/readyz", 200, "ready").await;
     assert!(!site.log(&standby).contains("heartbeat has stopped"), "the leader did not resign");
     site.heddle(&format!("{cluster} get nodes")).await.expect(0);
@@ -141,12 +129,12 @@ async fn node_certificate_must_have_the_expected_name() {
     std::fs::write(site.dir.path().join("wait.bin"), 0x6f_u32.to_le_bytes()).unwrap();
     let record = format!("--cluster {} record builtin --on-cluster --bios wait.bin", coordinator.url);
     let log = site.dir.path().join("record.log");
-    let mut command = tokio::process::Command::from(site.command(&record));
-    command.stdin(Stdio::null()).stderr(File::create(&log).unwrap()).kill_on_drop(true);
-    let mut client = command.spawn().unwrap();
+    let mut command = site.command(&record);
+    command.stdin(Stdio::null()).stderr(File::create(&log).unwrap());
+    let mut client = Child::spawn(&mut command);
     until("the certificate error", async || {
         let errors = std::fs::read_to_string(&log).unwrap();
-        assert!(client.try_wait().unwrap().is_none(), "the client has exited: {errors}");
+        assert!(client.try_wait().is_none(), "the client has exited: {errors}");
         errors.contains("the certificate of the server other.test").then_some(())
     })
     .await;
@@ -180,7 +168,7 @@ async fn forwarded_connection_closes_when_the_leader_changes() {
     client.write_all(b"/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
     client.read_u8().await.unwrap();
     // A frozen leader never closes the connection itself.
-    leader.signal("-STOP");
+    leader.child.signal(Signal::STOP);
     let closed = tokio::time::timeout(Duration::from_secs(60), client.read_to_end(&mut vec![])).await.is_ok();
     assert!(closed && site.log(&standby).contains("heartbeat has stopped"), "{}", site.log(&standby));
 }
@@ -207,7 +195,7 @@ async fn standby_that_has_lost_the_store_is_unavailable() {
     wait_for(&leader.url, "/readyz", 200, "ready").await;
     let standby = site.coordinator("--standby --forward");
     wait_for(&standby.url, "/availablez", 200, "available").await;
-    site.store.as_ref().unwrap().signal("-STOP");
+    site.store.as_ref().unwrap().child.signal(Signal::STOP);
     wait_for(&standby.url, "/availablez", 503, "the coordinator is waiting for the store").await;
 }
 

@@ -2,7 +2,7 @@
 //! Linux rows need the files that `tests/riscv-guest` builds.
 
 use heddle_tests::assembler::Assembler;
-use heddle_tests::{CommandOutput, program, root, run, skip, surface};
+use heddle_tests::{CommandOutput, is_installed, program, root, run, skip, surface};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Command;
@@ -95,11 +95,11 @@ fn bench_programs(files: &[PathBuf], timeout: &str) -> CommandOutput {
 }
 
 fn has_qemu() -> bool {
-    let is_installed = Command::new("qemu-system-riscv64").arg("--version").output().is_ok();
-    if !is_installed {
+    let has_qemu = is_installed("qemu-system-riscv64");
+    if !has_qemu {
         skip("qemu-system-riscv64 is not installed");
     }
-    is_installed
+    has_qemu
 }
 
 #[test]

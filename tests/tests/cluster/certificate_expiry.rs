@@ -5,8 +5,8 @@ use heddle_link::tls::{AUTHORITY, CERTIFICATE, Credentials, KEY};
 use heddle_proto::v1;
 use heddle_proto::wire::ReplicaRole;
 use heddle_store::StoreClient;
-use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{new_id, program, until};
+use heddle_tests::stores::free_port;
+use heddle_tests::{Child, new_id, program, until};
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
 use std::fs::{read_to_string, write};
 use std::path::Path;
@@ -61,9 +61,9 @@ async fn leader_with_expired_certificate_is_replaced_and_rejoins_after_renewal()
         for (id, url) in (1..).zip(&urls) {
             command.args(["--peer", &format!("{id}={url}")]);
         }
-        Store { child: command.spawn().unwrap() }
+        Child::spawn(&mut command)
     };
-    let _replicas: Vec<Store> = (1..).zip(&addresses).map(start).collect();
+    let _replicas: Vec<Child> = (1..).zip(&addresses).map(start).collect();
     let client = StoreClient::new(urls.to_vec());
     let expired = until("a leader", async || {
         // On an overloaded machine the certificates may expire before the first election.

@@ -1,6 +1,7 @@
 //! Runs `heddle demo` as a new user would.
 
-use heddle_tests::{count, program, run, surface};
+use heddle_tests::{Child, count, program, run, surface};
+use rustix::process::Signal;
 use std::process::{Command, Stdio};
 
 fn processes_named(word: &str) -> usize {
@@ -59,13 +60,11 @@ fn interrupted_demo_leaves_no_processes() {
     let keep = dir.path().join("kept");
     let mut demo = Command::new(program());
     demo.args(["demo", "--keep"]).arg(&keep).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = demo.spawn().unwrap();
-    let mut stdout = std::io::BufReader::new(child.stdout.take().unwrap());
+    let mut child = Child::spawn(&mut demo);
     let mut line = String::new();
-    std::io::BufRead::read_line(&mut stdout, &mut line).unwrap();
+    std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout()), &mut line).unwrap();
     assert!(line.contains("cluster"), "{line}");
-    let pid = child.id().to_string();
-    assert!(Command::new("kill").args(["-INT", &pid]).status().unwrap().success());
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    child.signal(Signal::INT);
+    assert_eq!(child.wait().code(), Some(130));
     assert_eq!(processes_named(keep.to_str().unwrap()), 0, "the demo left a process running");
 }

@@ -1,6 +1,6 @@
 //! Tests the background process that takes over the embedded cluster.
 
-use heddle_tests::{Embedded, program};
+use heddle_tests::{Child, Embedded, program};
 use std::fs::File;
 use std::io::Read;
 use std::process::{Command, Stdio};
@@ -16,10 +16,9 @@ fn successor_closes_inherited_files() {
     let mut command = Command::new("sh");
     command.args(["-c", r#"exec "$0" take-over 3>&1 >/dev/null"#]).arg(program());
     command.env("XDG_DATA_HOME", dir.parent().unwrap()).env_remove("HEDDLE_CLUSTER");
-    let mut successor = command.stdout(Stdio::piped()).spawn().unwrap();
-    successor.stdout.take().unwrap().read_to_end(&mut vec![]).unwrap();
+    let mut successor = Child::spawn(command.stdout(Stdio::piped()));
+    successor.stdout().read_to_end(&mut vec![]).unwrap();
     let is_running = std::fs::read_link(format!("/proc/{}/fd/1", successor.id())).is_ok();
-    successor.kill().unwrap();
-    successor.wait().unwrap();
+    successor.kill();
     assert!(is_running, "the successor kept the pipe open until it exited");
 }

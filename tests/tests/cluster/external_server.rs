@@ -1,9 +1,9 @@
 //! Runs a stand-in for a server outside the cluster, such as a telemetry collector or a token issuer.
 
 use axum::Router;
-use heddle_tests::{program, run};
+use heddle_tests::{Child, program, run};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -67,7 +67,7 @@ pub async fn add_tls(plain: &str, credentials: &Path, requires_client_certificat
 pub struct Replica {
     pub url: String,
     log: PathBuf,
-    child: Child,
+    _child: Child,
 }
 
 impl Replica {
@@ -77,17 +77,10 @@ impl Replica {
         let (url, log) = (format!("{scheme}://{address}"), dir.join("replica.log"));
         command.args(["serve", "storage", "--id", "1", "--listen", &address, "--peer", &format!("1={url}")]);
         command.arg("--dir").arg(dir.join("replica")).env_remove("RUST_LOG");
-        Replica { url, child: command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap(), log }
+        Replica { url, _child: Child::spawn(command.stderr(std::fs::File::create(&log).unwrap())), log }
     }
 
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
-    }
-}
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -2,7 +2,7 @@
 
 use heddle_replay_engine::schedule::SeededRng;
 use heddle_replay_engine::{Build, Fault};
-use heddle_tests::{Processes, count};
+use heddle_tests::{Child, Processes, count};
 use rustix::process::{Pid, Signal};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
@@ -41,13 +41,12 @@ async fn every_injected_fault_is_found_or_reported_as_masked() {
 }
 
 /// A process that loads the CPU. It is killed on drop.
-struct Load(std::process::Child);
+struct Load(Child);
 
 impl Drop for Load {
     fn drop(&mut self) {
         // `stress` forks its workers, so kill its whole process group.
-        let _ = rustix::process::kill_process_group(Pid::from_child(&self.0), Signal::KILL);
-        let _ = self.0.wait();
+        let _ = rustix::process::kill_process_group(Pid::from_raw(self.0.id() as i32).unwrap(), Signal::KILL);
     }
 }
 
@@ -55,11 +54,12 @@ impl Drop for Load {
 async fn replays_match_under_cpu_load() {
     let p = Processes::start(2, 20_000).await;
     // Both cores are busy while recording and while replaying.
-    let load = Command::new("stress")
-        .args(["--cpu", "2", "--timeout", "900"])
-        .stdout(Stdio::null())
-        .process_group(0)
-        .spawn();
+    let load = Child::try_spawn(
+        Command::new("stress")
+            .args(["--cpu", "2", "--timeout", "900"])
+            .stdout(Stdio::null())
+            .process_group(0),
+    );
     let _load = Load(load.expect("cannot run `stress`: install it with `./test install`"));
     let recorded = p
         .heddle(&["record", "builtin", "--name", "guest", "--snapshot-every", "20000000", "-o", "json"])

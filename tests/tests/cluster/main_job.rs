@@ -68,7 +68,7 @@ async fn committed_prefix_replays_after_recorder_is_killed() {
     let recorder = record(&p, &guest);
     let acknowledged = p.committed(NAME, 60_000_000).await;
     until("a snapshot", async || p.row(NAME).await.filter(|row| !row.snapshots.is_empty())).await;
-    recorder.kill().await;
+    recorder.kill();
     let truncated =
         until("the recording to be truncated", async || p.row(NAME).await.filter(|row| row.state == "cut"))
             .await;

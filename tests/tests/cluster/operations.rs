@@ -3,7 +3,7 @@
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::stores::free_port;
-use heddle_tests::{CommandOutput, leave_out, page, program, root, run, three_replicas, until};
+use heddle_tests::{Child, CommandOutput, leave_out, page, program, root, run, three_replicas, until};
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
     MetricsService, MetricsServiceServer,
 };
@@ -18,7 +18,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::trace::v1::Span;
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -116,7 +116,7 @@ async fn standby_coordinator_takes_over() {
         for replica in &replicas {
             command.args(["--replica", replica]);
         }
-        KillOnDrop(command.spawn().unwrap())
+        Child::spawn(&mut command)
     };
     let coordinator =
         |at: usize| serve(&["coordinator", "--standby", "--lease-ms", "2000", "--listen", &addresses[at]]);
@@ -167,16 +167,6 @@ async fn standby_coordinator_takes_over() {
     heddle(&[], &["--cluster", &url, "get", "nodes"]).await.expect(0);
     drop((first, second));
     cluster.stop().await;
-}
-
-/// A process that is killed when it is dropped.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,9 @@ use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::wire::JobKind;
 use heddle_proto::{Manifest, RecordingId};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{CommandOutput, Processes, count, root, run, skip, three_replicas, until};
+use heddle_tests::{
+    Child, CommandOutput, Processes, count, is_installed, root, run, skip, three_replicas, until,
+};
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -51,7 +53,7 @@ async fn heddle(cluster: &Path, args: &[&str]) -> CommandOutput {
 #[tokio::test(flavor = "multi_thread")]
 async fn rare_race_is_caught_and_identified() {
     let gcc = "riscv64-unknown-elf-gcc";
-    if Command::new(gcc).arg("--version").output().is_err() {
+    if !is_installed(gcc) {
         return skip(format_args!("{gcc} is missing"));
     }
     let processes = Processes::start(2, 10_000).await;
@@ -115,7 +117,7 @@ async fn batch_results_are_correct_when_components_are_killed() {
         .await
         .expect(0);
     let tick = root().join("replay-engine/guest/tick.elf").display().to_string();
-    if Command::new("qemu-system-x86_64").arg("--version").output().is_ok() {
+    if is_installed("qemu-system-x86_64") {
         let qemu =
             ["record", "qemu", "--label", "suite=s", "--", "qemu-system-x86_64", "-M", "pc", "-m", "16"];
         processes
@@ -324,7 +326,7 @@ async fn replay_resumes_on_another_node() {
         // With the JIT, the replay could end before the node is stopped.
         command.args(["--interpret", "--coordinator", &file.coordinator]);
         file.replicas.iter().for_each(|replica| _ = command.args(["--replica", replica]));
-        Store { child: command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap() }
+        Store { child: Child::spawn(command.stdin(Stdio::null()).stderr(Stdio::piped())) }
     };
     let guest = dir.path().join("guest");
     std::fs::write(&guest, countdown(0x2_ffff)).unwrap();

@@ -15,13 +15,12 @@ use heddle_store::StoreClient;
 use heddle_tests::gated_guest::GatedGuest;
 use heddle_tests::gdb::Session;
 use heddle_tests::network::Network;
-use heddle_tests::{CommandOutput, count, program, run, until};
+use heddle_tests::{Child, CommandOutput, count, program, run, until};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::Child;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
@@ -47,8 +46,8 @@ impl Site<'_> {
     }
 
     fn serve(&self, host: u64, line: &str) -> Child {
-        let mut command = tokio::process::Command::from(self.command(host, "part", &format!("serve {line}")));
-        command.env_remove("HEDDLE_CLUSTER").stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap()
+        let mut command = self.command(host, "part", &format!("serve {line}"));
+        Child::spawn(command.env_remove("HEDDLE_CLUSTER").stdin(Stdio::null()))
     }
 
     /// Starts a coordinator. The election of a standby takes seconds, so only the full run uses standbys.
@@ -148,7 +147,7 @@ async fn recording_survives_failover(
     let mut recorder = guest.record(site.command(OUTSIDE, "scoped", line));
     let row = async || store.list().await.unwrap().pop();
     let before = until("committed events", async || row().await.filter(|row| row.committed_events > 0)).await;
-    coordinator.kill().await.unwrap();
+    coordinator.kill();
     assert!(before.state == "recording" && recorder.exit_status().is_none());
     let successor = site.coordinator(1);
     until("more instructions to be committed", async || {

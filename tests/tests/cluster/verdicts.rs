@@ -4,7 +4,7 @@ use heddle_cli::verification;
 use heddle_proto::report::Conclusion;
 use heddle_proto::{Body, Manifest, RecordingId, v1};
 use heddle_store::log;
-use heddle_tests::{CommandOutput, Processes, copy, until};
+use heddle_tests::{Child, CommandOutput, Processes, copy, until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 
@@ -142,9 +142,9 @@ async fn failed_runs_of_a_repeated_guest_are_verified() {
 async fn verification_of_an_open_recording_leaves_the_only_slot_free() {
     let mut p = Processes::start(1, 10_000).await;
     heddle(&p, &record_line(&p, "other", &COUNTDOWN), 0).await;
-    let mut command = tokio::process::Command::from(p.command());
-    command.args(record_line(&p, "idle", &IDLE).split(' ')).stdin(Stdio::null()).kill_on_drop(true);
-    let mut recorder = command.spawn().unwrap();
+    let mut command = p.command();
+    command.args(record_line(&p, "idle", &IDLE).split(' ')).stdin(Stdio::null());
+    let mut recorder = Child::spawn(&mut command);
     let id = id_of(&p, "idle").await;
     verification::start(&p.client, id).await.unwrap().cancel().await;
     let verification = verification::start(&p.client, id).await.unwrap();
@@ -153,9 +153,8 @@ async fn verification_of_an_open_recording_leaves_the_only_slot_free() {
 
     p.cluster.kill("coordinator").await.unwrap();
     p.cluster.start_component("coordinator").unwrap();
-    let pid = rustix::process::Pid::from_raw(recorder.id().unwrap() as i32).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    recorder.wait().await.unwrap();
+    recorder.signal(rustix::process::Signal::TERM);
+    recorder.ended().await;
     assert_eq!(verification.finish().await.unwrap().to_string(), "verified");
     assert_eq!(selected(&p, "verified").await, "other idle");
     p.cluster.stop().await;

@@ -7,7 +7,7 @@ mod json;
 
 use heddle_cli::cluster::ClusterFile;
 use heddle_node::qemu::install::builds::QemuBuild;
-use heddle_tests::{Embedded, leave_out, root, run};
+use heddle_tests::{Child, Embedded, leave_out, root, run};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -72,7 +72,7 @@ fn unpack(archive: &Path, dir: &Path) {
     let tar = dir.join("unpacked.tar");
     let mut to = std::fs::File::create(&tar).unwrap();
     zstd::stream::copy_decode(std::fs::File::open(archive).unwrap(), &mut to).unwrap();
-    assert!(Command::new("tar").arg("-xf").arg(&tar).arg("-C").arg(dir).status().unwrap().success());
+    assert!(Child::spawn(Command::new("tar").arg("-xf").arg(&tar).arg("-C").arg(dir)).wait().success());
     std::fs::remove_file(tar).unwrap();
 }
 

@@ -5,14 +5,14 @@ use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
 use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
-    Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
+    Child, Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
 };
 use rustix::fs::{FlockOperation, flock};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{Signal, geteuid};
 use std::fs::File;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Returns a command that runs `program` as the user `nobody`.
@@ -150,11 +150,10 @@ async fn leases_expire_when_the_clock_is_set_back() {
     let state =
         |kind| run(&mut heddle(&["get", kind, "-o", "json"]), b"").expect(0).json()[0]["state"].clone();
     let mut recorder =
-        heddle(&["record", "builtin", "--kernel"]).arg(kernel).stdin(Stdio::piped()).spawn().unwrap();
+        Child::spawn(heddle(&["record", "builtin", "--kernel"]).arg(kernel).stdin(Stdio::piped()));
     let are_alive = || [state("nodes") == "ready", state("recordings") == "recording"];
     until("the node and the recorder to be alive", async || (are_alive() == [true; 2]).then_some(())).await;
-    recorder.kill().unwrap();
-    recorder.wait().unwrap();
+    recorder.kill();
     cluster.kill("node-1").await.unwrap();
     std::fs::write(&clock, "-1h").unwrap();
     until("the leases of the node and the recorder to expire", async || {
@@ -199,7 +198,7 @@ async fn coordinator_logs_that_it_waits_for_the_store() {
         let listen = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new(program());
         command.args(["serve", "coordinator", "--listen", &listen, "--replica", &store]).args(more);
-        let _coordinator = Store { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap() };
+        let _coordinator = Child::spawn(command.stderr(File::create(&log).unwrap()));
         until("the coordinator to name the store", async || {
             let output = std::fs::read_to_string(&log).unwrap();
             output
@@ -286,7 +285,7 @@ async fn record_idle_guest(heddle: &Embedded, dir: &Path, name: &str, open: usiz
     std::fs::write(&kernel, waiting_guest()).unwrap();
     let mut command = heddle.command();
     command.args(["record", "builtin", "--name", name, "--kernel"]).arg(&kernel);
-    let child = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let child = Child::spawn(command.stdin(Stdio::piped()).stderr(Stdio::null()));
     let outbox = heddle.path().join("outbox");
     until("the recording to be open", async || {
         (std::fs::read_dir(&outbox).ok()?.count() >= open).then_some(())
@@ -302,14 +301,14 @@ async fn command_exits_while_others_use_its_embedded_cluster() {
     let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
     let warning = heddle.heddle(&["replay", "missing", "--interpret"]).expect(4).err;
     assert!(warning.contains("another heddle process is serving the embedded cluster"), "{warning}");
-    kill_process(Pid::from_child(&first), Signal::INT).unwrap();
-    until("the first to end", async || first.try_wait().unwrap()).await;
-    assert_eq!(second.try_wait().unwrap(), None);
+    first.signal(Signal::INT);
+    until("the first to end", async || first.try_wait()).await;
+    assert_eq!(second.try_wait(), None);
     let replays =
         |name| heddle.heddle(&["replay", name, "-o", "json"]).expect(0).json()["verdict"] == "match";
     assert!(replays("first"));
-    kill_process(Pid::from_child(&second), Signal::INT).unwrap();
-    assert_eq!(second.wait().unwrap().code(), Some(130));
+    second.signal(Signal::INT);
+    assert_eq!(second.wait().code(), Some(130));
     assert!(replays("second"));
     let lock = File::open(heddle.path().join("lock")).unwrap();
     until("the embedded cluster to stop", async || {
@@ -323,10 +322,9 @@ async fn recording_ends_normally_after_the_server_of_the_embedded_cluster_is_kil
     let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
     let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
     let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
-    first.kill().unwrap();
-    first.wait().unwrap();
-    kill_process(Pid::from_child(&second), Signal::INT).unwrap();
-    let status = until("the second recorder to end", async || second.try_wait().unwrap()).await;
+    first.kill();
+    second.signal(Signal::INT);
+    let status = until("the second recorder to end", async || second.try_wait()).await;
     assert_eq!(status.code(), Some(130));
     let recording = heddle.heddle(&["describe", "recording", "second", "-o", "json"]).expect(0).json();
     assert_eq!(recording["state"], "sealed", "{recording}");
@@ -365,8 +363,8 @@ async fn idle_guests_use_little_cpu_and_memory() {
     let memory = pids[1..].iter().map(|pid| memory_mib(*pid)).sum::<u64>() / (count - 1);
     assert!(memory < 24, "{memory} MiB for each guest");
     for child in children.iter_mut().rev() {
-        kill_process(Pid::from_child(child), Signal::INT).unwrap();
-        assert_eq!(child.wait().unwrap().code(), Some(130));
+        child.signal(Signal::INT);
+        assert_eq!(child.wait().code(), Some(130));
     }
     let all = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
     let few = |row: &&serde_json::Value| row["committed_events"].as_u64().unwrap() < 20;

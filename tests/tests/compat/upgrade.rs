@@ -6,9 +6,9 @@ use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
 use heddle_storage::state::levels::{LEVEL, PACKS};
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
-use heddle_tests::{append, chunks, leave_out, new_id, program, root, run, three_replicas, until};
+use heddle_tests::{Child, append, chunks, leave_out, new_id, program, root, run, three_replicas, until};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 /// An earlier release, and which of the current version's data it can read.
 struct Release {
@@ -122,20 +122,8 @@ async fn upgrade_replicas(release: &Release) {
     check(&stores, &all).await;
 }
 
-/// The process of a component. It is killed on drop.
-struct Component(Child);
-
-impl Component {
-    fn start(program: &Path, arguments: &[&str]) -> Component {
-        Component(Command::new(program).args(arguments).stdin(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for Component {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_component(program: &Path, arguments: &[&str]) -> Child {
+    Child::spawn(Command::new(program).args(arguments).stdin(Stdio::null()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -158,11 +146,11 @@ async fn mix_components(release: &Release) {
         let address = format!("127.0.0.1:{}", free_port());
         let cluster = format!("http://{address}");
         let listen = ["serve", "coordinator", "--listen", &address, "--replica", &replica];
-        let _coordinator = Component::start(coordinator, &listen);
+        let _coordinator = start_component(coordinator, &listen);
         let address = format!("127.0.0.1:{}", free_port());
         let mut work = vec!["serve", "node", "--name", "a", "--listen", &address, "--replica", &replica];
         work.extend(["--coordinator", &cluster]);
-        let _node = Component::start(node, &work);
+        let _node = start_component(node, &work);
         let heddle = |program: &Path, arguments: &[&str]| {
             let mut command = Command::new(program);
             run(command.args(["--cluster", &cluster]).args(arguments), b"")

@@ -17,7 +17,7 @@ use heddle_replay_engine::guest;
 use heddle_replay_engine::machine::MachineVersion;
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::standalone::Standalone;
-use heddle_tests::{Embedded, root, run, skip};
+use heddle_tests::{Embedded, is_installed, root, run, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
@@ -50,8 +50,7 @@ impl Files {
     fn new() -> Option<Files> {
         let guest = root().join("target/guests/riscv");
         let (gcc, qemu) = ("riscv64-unknown-elf-gcc", "qemu-system-riscv64");
-        let is_there = |program: &str| Command::new(program).arg("--version").output().is_ok();
-        if !guest.join("stamp").exists() || !is_there(gcc) || !is_there(qemu) {
+        if !guest.join("stamp").exists() || !is_installed(gcc) || !is_installed(qemu) {
             skip(format_args!("{gcc}, {qemu} or {} is missing", guest.display()));
             return None;
         }

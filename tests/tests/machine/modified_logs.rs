@@ -2,7 +2,7 @@
 //! must locate it between the last state check that matches and the first that fails.
 
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, v1};
-use heddle_tests::{Processes, copy};
+use heddle_tests::{Child, Processes, copy};
 
 async fn log(p: &Processes, row: &v1::RecordingRow) -> Vec<Event> {
     let id = heddle_proto::RecordingId::from_slice(&row.recording).unwrap();
@@ -104,7 +104,7 @@ async fn errors_have_the_documented_exit_codes() {
     let mut full_stderr = std::process::Command::new(heddle_tests::program());
     full_stderr.arg("--cluster").arg(p.cluster.dir()).args(["events", "nobody"]);
     full_stderr.stderr(std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap());
-    assert_eq!(full_stderr.status().unwrap().code(), Some(4));
+    assert_eq!(Child::spawn(&mut full_stderr).wait().code(), Some(4));
     p.heddle(&["record", "builtin", "--name", "x", "--kernel", "/no/such/file"]).await.expect(2);
     let nonsense = p.cluster.dir().join("nonsense");
     std::fs::write(&nonsense, b"\x7fELF but no more").unwrap();

@@ -10,10 +10,10 @@ mod program;
 use heddle_replay_engine::machine::hart::{Hart, status};
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Exit, Machine, NullHost};
-use heddle_tests::{count, root, skip};
+use heddle_tests::{Child, count, root, skip};
 use program::{CODE, CODE_BYTES, PAGE, Program, SCRATCH, State};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::io::{BufRead, BufReader, Read};
+use std::process::{Command, Stdio};
 
 /// The address of the trap handler, which is past the end of every program.
 const TRAPS: u64 = CODE + 0x8000;
@@ -54,8 +54,6 @@ fn run_builtin(code: &[u8], before: &State) -> Result<State, String> {
 /// A Unicorn process that runs one program after another.
 struct Unicorn {
     child: Child,
-    requests: ChildStdin,
-    answers: BufReader<ChildStdout>,
 }
 
 impl Unicorn {
@@ -65,21 +63,17 @@ impl Unicorn {
         if !python.exists() {
             return Err(format!("{} is missing: run ./test install", python.display()));
         }
-        let mut child = Command::new(python)
-            .arg(root().join("tests/oracle.py"))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .map_err(|error| error.to_string())?;
-        let requests = child.stdin.take().unwrap();
-        let mut answers = BufReader::new(child.stdout.take().unwrap());
+        let mut command = Command::new(python);
+        command.arg(root().join("tests/oracle.py")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = Child::try_spawn(&mut command).map_err(|error| error.to_string())?;
         let mut ready = String::new();
-        answers.read_line(&mut ready).map_err(|error| error.to_string())?;
+        // The process prints nothing more until it gets a request, so the buffer holds only this line.
+        BufReader::new(child.stdout()).read_line(&mut ready).map_err(|error| error.to_string())?;
         if !ready.starts_with("ready ") {
-            return Err(format!("unicorn does not start: {}", child.wait().unwrap()));
+            return Err(format!("unicorn does not start: {}", child.wait()));
         }
         eprintln!("unicorn {}", ready["ready ".len()..].trim());
-        Ok(Unicorn { child, requests, answers })
+        Ok(Unicorn { child })
     }
 
     /// Runs `code` on Unicorn. Returns the final state, or `None` after an exception.
@@ -89,29 +83,22 @@ impl Unicorn {
         let registers = before.x[1..].iter().chain(&before.f).chain([&before.fcsr]);
         request.extend(registers.flat_map(|value| value.to_le_bytes()));
         request.extend_from_slice(&before.memory);
-        self.requests.write_all(&request).unwrap();
-        self.requests.flush().unwrap();
+        self.child.write_input(&request).unwrap();
+        let mut answers = self.child.stdout();
         let mut head = [0; 9];
-        self.answers.read_exact(&mut head).unwrap();
+        answers.read_exact(&mut head).unwrap();
         let mut word = || {
             let mut bytes = [0; 8];
-            self.answers.read_exact(&mut bytes).unwrap();
+            answers.read_exact(&mut bytes).unwrap();
             u64::from_le_bytes(bytes)
         };
         let mut after = State { x: [0; 32], f: [0; 32], fcsr: 0, memory: vec![0; PAGE] };
         after.x[1..].iter_mut().for_each(|x| *x = word());
         after.f.iter_mut().for_each(|f| *f = word());
         after.fcsr = word();
-        self.answers.read_exact(&mut after.memory).unwrap();
+        answers.read_exact(&mut after.memory).unwrap();
         let pc = u64::from_le_bytes(head[1..].try_into().unwrap());
         (head[0] == 0 && pc == CODE + code.len() as u64).then_some(after)
-    }
-}
-
-impl Drop for Unicorn {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -4,7 +4,7 @@
 //! [`DIFFERS`] lists the expected differences. The test is skipped if QEMU is missing or `tests/riscv-guest`
 //! has not built the images.
 
-use heddle_tests::{Embedded, root, run, skip};
+use heddle_tests::{Embedded, is_installed, root, run, skip};
 use std::process::Command;
 
 /// A kernel command line that runs the initramfs's script without its interactive shell.
@@ -53,7 +53,7 @@ fn comparable(console: &str) -> Vec<String> {
 #[test]
 fn console_output_matches_qemu() {
     let files = root().join("target/guests/riscv");
-    let has_qemu = Command::new("qemu-system-riscv64").arg("--version").output().is_ok();
+    let has_qemu = is_installed("qemu-system-riscv64");
     if !files.join("stamp").exists() || !has_qemu {
         return skip(format_args!("qemu-system-riscv64 or {} is missing", files.display()));
     }

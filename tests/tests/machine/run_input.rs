@@ -1,8 +1,8 @@
 //! Tests how `heddle run` passes standard input to the guest.
 
 use heddle_tests::assembler::Assembler;
-use heddle_tests::{program, run};
-use std::io::{Read, Seek, Write};
+use heddle_tests::{Child, child, program, run};
+use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -46,8 +46,7 @@ fn guest_takes_only_the_lines_that_it_waits_for() {
     ] {
         std::fs::write(assembler.file("input"), "one\ntwo\n").unwrap();
         let mut input = std::fs::File::open(assembler.file("input")).unwrap();
-        let ended =
-            heddle(&guest(&assembler, name, &code)).stdin(input.try_clone().unwrap()).output().unwrap();
+        let ended = child::output(&mut heddle(&guest(&assembler, name, &code)), input.try_clone().unwrap());
         assert!(ended.status.success(), "{name}: {ended:?}");
         assert_eq!(
             (ended.stdout, input.stream_position().unwrap()),
@@ -66,14 +65,13 @@ fn input_arrives_at_the_same_instruction_from_a_file_and_from_a_late_writer() {
     );
     let elf = guest(&assembler, "counts", &code);
     std::fs::write(assembler.file("input"), "x\n").unwrap();
-    let from_file =
-        heddle(&elf).stdin(std::fs::File::open(assembler.file("input")).unwrap()).output().unwrap();
+    let from_file = child::output(&mut heddle(&elf), std::fs::File::open(assembler.file("input")).unwrap());
 
-    let mut child = heddle(&elf).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = Child::spawn(heddle(&elf).stdin(Stdio::piped()).stdout(Stdio::piped()));
     let mut printed = vec![0];
-    child.stdout.as_mut().unwrap().read_exact(&mut printed).unwrap();
-    child.stdin.as_mut().unwrap().write_all(b"x\n").unwrap();
-    printed.extend(child.wait_with_output().unwrap().stdout);
+    child.stdout().read_exact(&mut printed).unwrap();
+    child.write_input(b"x\n").unwrap();
+    printed.extend(child.wait_with_output().stdout);
     assert_eq!((printed.len(), printed), (4, from_file.stdout));
 }
 
@@ -87,7 +85,7 @@ fn open_but_silent_input_does_not_hang_the_run() {
         ("sleeps", format!("{ENABLE_INTERRUPT}\nwfi"), 1, "pass --console"),
     ] {
         let (reader, _writer) = std::io::pipe().unwrap();
-        let ended = heddle(&guest(&assembler, name, &code)).stdin(reader).output().unwrap();
+        let ended = child::output(&mut heddle(&guest(&assembler, name, &code)), reader);
         let has_message = String::from_utf8_lossy(&ended.stderr).contains(message);
         assert!(ended.status.code() == Some(expected) && has_message, "{name}: {ended:?}");
     }

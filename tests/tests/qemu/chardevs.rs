@@ -5,7 +5,7 @@ use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::record::{QemuRequest, plan, record};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::stores::free_port;
-use heddle_tests::{CommandOutput, Embedded, Processes, multiboot, run, until};
+use heddle_tests::{Child, CommandOutput, Embedded, Processes, multiboot, run, until};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -77,7 +77,7 @@ impl Guest {
     }
 
     fn start(&self, name: &str, options: &str) -> Child {
-        self.recorder(name, options).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap()
+        Child::spawn(self.recorder(name, options).stdin(Stdio::null()).stdout(Stdio::piped()))
     }
 
     /// Runs `line` with the QEMU at the path `program` as the candidate, and with JSON output.
@@ -137,7 +137,7 @@ fn multiplexed_pipe_records_input_and_has_a_monitor() {
     assert!(read_until(&mut output, "VM status: running").contains("monitor - type 'help'"));
     input.write_all(format!("\x14c{BURST}").as_bytes()).unwrap();
     read_until(&mut output, "dog.");
-    assert!(recorder.wait().unwrap().success());
+    assert!(recorder.wait().success());
     assert!(std::fs::read_to_string(guest.path("log")).unwrap().ends_with(BURST));
     assert!(guest.replay("pipe").starts_with(&format!("><{BURST}")));
     for pipe in ["con.in", "con.out"] {
@@ -156,7 +156,7 @@ fn sockets_wait_for_a_client_and_lose_no_input() {
     assert_eq!(read_until(&mut client, ">"), ">");
     client.write_all(BURST.as_bytes()).unwrap();
     assert_eq!(read_until(&mut client, "."), BURST);
-    assert!(recorder.wait().unwrap().success());
+    assert!(recorder.wait().success());
     assert_eq!(std::fs::read(guest.path("debug")).unwrap(), b"<");
     std::fs::remove_file(guest.path("debug")).unwrap();
     assert!(guest.replay("unix").starts_with(&format!(">{BURST}")));
@@ -171,7 +171,7 @@ fn sockets_wait_for_a_client_and_lose_no_input() {
     assert_eq!(read_until(&mut client, "b"), "a\x01b");
     client.write_all(b"\x01x").unwrap();
     read_until(&mut client, "QEMU: Terminated\n\r");
-    assert!(recorder.wait().unwrap().success());
+    assert!(recorder.wait().success());
     guest.replay("telnet");
 }
 
@@ -180,13 +180,13 @@ fn virtio_console_records_input_from_a_pty_and_from_stdio() {
     let guest = Guest::new(VIRTIO_ECHO);
     let device = "-device virtio-serial-pci,addr=5 -device virtconsole,chardev=c";
     let mut recorder = guest.start("pty", &format!("{device} -chardev pty,id=c"));
-    let message = read_until(recorder.stdout.as_mut().unwrap(), " (label c)\n");
+    let message = read_until(&mut recorder.stdout(), " (label c)\n");
     let mut terminal = open(message.split(' ').find(|word| word.starts_with("/dev/")).unwrap());
     // A pseudo-terminal discards unread output when it is closed, so the guest exits only after the test has read.
     terminal.write_all(BURST.trim_end_matches('.').as_bytes()).unwrap();
     assert_eq!(read_until(&mut terminal, "dog") + ".", BURST);
     terminal.write_all(b".").unwrap();
-    assert!(recorder.wait_with_output().unwrap().status.success());
+    assert!(recorder.wait_with_output().status.success());
     assert!(guest.replay("pty").starts_with(BURST));
     guest.run("rerun pty --timeout 60").expect(0);
     assert!(guest.run("export pty --qemu-log log").err.contains("plain QEMU cannot replay"));

@@ -3,12 +3,12 @@
 use heddle_replay_engine::guest;
 use heddle_tests::gdb::{Session, values};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{CommandOutput, Embedded, multiboot, run, skip, until};
+use heddle_tests::{Child, CommandOutput, Embedded, child, is_installed, multiboot, run, skip, until};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -45,12 +45,16 @@ impl Guests {
         command
     }
 
+    fn run_plain(&self, line: &str) -> ExitStatus {
+        Child::spawn(&mut self.plain(line)).wait()
+    }
+
     /// Boots a guest on plain QEMU until it prints "ready", and saves its state as the disk snapshot `booted`
     /// and as the file `state`.
     fn save(&self, line: &str) {
         let saving =
             format!("{line} -serial file:printed -monitor unix:m,server=on,wait=off -icount shift=5");
-        let mut saving = self.plain(&saving).spawn().unwrap();
+        let mut saving = Child::spawn(&mut self.plain(&saving));
         let limit = Instant::now() + Duration::from_secs(30);
         while std::fs::read(self.path("printed")).unwrap_or_default() != b"ready\n" {
             assert!(Instant::now() < limit, "the guest did not print ready within 30 s");
@@ -58,7 +62,7 @@ impl Guests {
         }
         let mut monitor = UnixStream::connect(self.path("m")).unwrap();
         monitor.write_all(b"savevm booted\nmigrate \"exec:cat >state\"\nquit\n").unwrap();
-        assert!(saving.wait().unwrap().success());
+        assert!(saving.wait().success());
     }
 
     /// Records a guest, checks that its replay matches, and returns the recorder's output.
@@ -74,12 +78,8 @@ impl Guests {
 #[test]
 fn typical_command_line_records_with_warnings() {
     let guests = Guests::new();
-    let disk = guests.plain("qemu-img create -q -f qcow2 below.qcow2 8M").status().unwrap().success()
-        && guests
-            .plain("qemu-img create -q -f qcow2 -F qcow2 -b below.qcow2 d.qcow2")
-            .status()
-            .unwrap()
-            .success();
+    let disk = guests.run_plain("qemu-img create -q -f qcow2 below.qcow2 8M").success()
+        && guests.run_plain("qemu-img create -q -f qcow2 -F qcow2 -b below.qcow2 d.qcow2").success();
     assert!(disk, "qemu-img failed");
     let line = format!(
         "{X86} -M pc,accel=kvm -enable-kvm -cpu host -smp 2 -m 64M -snapshot -kernel tick.elf -serial stdio \
@@ -94,7 +94,7 @@ fn typical_command_line_records_with_warnings() {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let recorder = recorder.spawn().unwrap();
+    let recorder = Child::spawn(&mut recorder);
     let limit = Instant::now() + Duration::from_secs(30);
     let mut monitor = loop {
         match UnixStream::connect(guests.path("m")) {
@@ -106,7 +106,7 @@ fn typical_command_line_records_with_warnings() {
     let mut greeting = [0; 4];
     monitor.read_exact(&mut greeting).unwrap();
     let _ = monitor.write_all(b"info status\n");
-    let ended = recorder.wait_with_output().unwrap();
+    let ended = recorder.wait_with_output();
     let (out, err) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
     assert!(ended.status.success() && out.contains(DONE), "{out} {err}");
     for option in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
@@ -123,7 +123,7 @@ fn plain_qemu_log_round_trips_through_import_and_export() {
     let line = format!("{X86} -M pc -m 16 -display none -nic none -kernel tick.elf");
     let record =
         format!("timeout 20 {line} -no-reboot -serial file:printed -icount shift=5,rr=record,rrfile=old.log");
-    guests.plain(&record).status().unwrap();
+    guests.run_plain(&record);
     let printed = std::fs::read_to_string(guests.path("printed")).unwrap();
     assert!(printed.contains(DONE), "{printed}");
     let line = format!("{line} -no-reboot -serial file:printed -icount shift=5,rr=record,rrfile=old.log");
@@ -136,7 +136,7 @@ fn plain_qemu_log_round_trips_through_import_and_export() {
     assert!(bytes("old.log") == bytes("new.log"), "the exported log differs from the imported log");
     // Plain QEMU has a race at the end of a replay in which the guest powers off, so check only the console
     // output.
-    guests.plain(&format!("timeout 20 {}", replay_command.trim())).status().unwrap();
+    guests.run_plain(&format!("timeout 20 {}", replay_command.trim()));
     assert_eq!(std::fs::read_to_string(guests.path("serial0")).unwrap(), printed);
     std::fs::write(guests.path("no.log"), [7; 64]).unwrap();
     let refused = guests.run(&format!("import --qemu-log no.log -- {line}")).expect(5);
@@ -153,7 +153,7 @@ const ECHO: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov $
 fn recording_starts_from_a_saved_state() {
     let guests = Guests::new();
     multiboot(guests.dir.path(), ECHO);
-    assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
+    assert!(guests.run_plain("qemu-img create -q -f qcow2 d.qcow2 8M").success());
     let line =
         format!("{X86} -M pc -m 64 -no-reboot -display none -kernel k.elf -drive file=d.qcow2,if=virtio");
     guests.save(&line);
@@ -175,7 +175,7 @@ fn recording_starts_from_a_saved_state() {
     // An export includes the saved state, and a rerun also starts from that state.
     let elsewhere = Guests::new();
     let file = std::fs::File::create(elsewhere.path("saved.heddle")).unwrap();
-    assert!(guests.heddle.command().args(["export", "saved"]).stdout(file).status().unwrap().success());
+    assert!(Child::spawn(guests.heddle.command().args(["export", "saved"]).stdout(file)).wait().success());
     elsewhere.run("import saved.heddle").expect(0);
     elsewhere.run("replay saved --timeout 60").expect(0);
     elsewhere.run("rerun saved --timeout 60").expect(0);
@@ -194,7 +194,7 @@ fn ready_on_arm() -> Vec<u8> {
 #[test]
 fn aarch64_guest_replays_from_snapshots() {
     let guests = Guests::new();
-    if Command::new("qemu-system-aarch64").arg("--version").output().is_err() {
+    if !is_installed("qemu-system-aarch64") {
         return skip("qemu-system-aarch64 is not installed");
     }
     std::fs::write(guests.path("a.bin"), ready_on_arm()).unwrap();
@@ -231,7 +231,7 @@ fn echo_on_arm() -> Vec<u8> {
 fn boards_keep_their_default_network_cards() {
     let guests = Guests::new();
     std::fs::write(guests.path("a.bin"), echo_on_arm()).unwrap();
-    assert!(guests.plain("qemu-img create -q -f qcow2 d.qcow2 8M").status().unwrap().success());
+    assert!(guests.run_plain("qemu-img create -q -f qcow2 d.qcow2 8M").success());
     let line = "qemu-system-aarch64 -M virt -cpu cortex-a57 -display none -kernel a.bin -drive file=d.qcow2";
     guests.save(line);
     let line = format!("record qemu --name saved -- {line} -serial stdio -icount shift=5 -loadvm booted");
@@ -287,7 +287,7 @@ fn guest_in_a_trap_loop_can_be_interrupted() {
     // Use the environment of the embedded cluster.
     command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
     let started = Instant::now();
-    command.output().unwrap();
+    child::output(&mut command, Stdio::null());
     assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     let row = guests.run("get recordings -o json").expect(0).json();
     assert_eq!(row[0]["name"], "trap", "{row}");
@@ -355,12 +355,12 @@ async fn traffic_to_a_forwarded_port_is_recorded() {
     );
     let mut recorder = guests.heddle.command();
     recorder.current_dir(guests.dir.path()).args(line.split_whitespace());
-    let mut recorder = recorder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    recorder.stdout.as_mut().unwrap().read_exact(&mut [0; 6]).unwrap();
+    let mut recorder = Child::spawn(recorder.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    recorder.stdout().read_exact(&mut [0; 6]).unwrap();
     let _caller = TcpStream::connect(("127.0.0.1", port)).unwrap();
     until("a packet", async || guests.run("events port").out.contains("async net").then_some(())).await;
-    recorder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
-    assert!(recorder.wait().unwrap().success());
+    recorder.write_input(b"x").unwrap();
+    assert!(recorder.wait().success());
     let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
     guests.run("replay port --timeout 60").expect(0);
 }
@@ -429,8 +429,8 @@ fn recorder(guests: &Guests, options: &str, line: &str) -> Store {
     command.args(format!("record qemu --name guest {options} -- {line} -m 16 -serial stdio").split(' '));
     command.current_dir(guests.dir.path()).env("TMPDIR", guests.dir.path());
     command.stderr(std::fs::File::create(guests.path("stderr")).unwrap());
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let mut child = Child::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+    child.stdout().read_exact(&mut [0]).unwrap();
     Store { child }
 }
 

@@ -1,9 +1,9 @@
 //! Tests which PC devices replay. The firmware boots from each disk controller and network card, and a boot
 //! sector reads and writes the disk. The results must match the table in `docs/qemu-machines.md`.
 
-use heddle_tests::{Embedded, boot_sector, run, skip};
+use heddle_tests::{Embedded, boot_sector, is_installed, run, skip};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 /// How well a recording with a device replays, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
@@ -98,7 +98,7 @@ fn record_and_classify(heddle: &Embedded, dir: &Path, name: &str, device: &str) 
 
 #[test]
 fn devices_replay_as_documented() {
-    if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
+    if !is_installed("qemu-system-x86_64") {
         return skip("qemu-system-x86_64 is not installed");
     }
     let dir = tempfile::tempdir().unwrap();

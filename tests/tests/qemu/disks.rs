@@ -3,11 +3,11 @@
 use heddle_node::qemu::record::{self, WriteBack};
 use heddle_qemu::command::{Disk, Plan, PlanMode, WritableImage};
 use heddle_tests::gdb::Session;
-use heddle_tests::{CommandOutput, Embedded, multiboot, run};
-use std::io::{Read, Write};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run};
+use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 const PC: &str = "qemu-system-x86_64 -m 16 -nic none -display none -serial stdio -kernel k.elf \
@@ -103,8 +103,8 @@ impl Site {
     fn start(&self, options: &str, drives: &str) -> Child {
         let mut command = self.command(&format!("record qemu {options} -- {PC} {drives}"));
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut recorder = command.spawn().unwrap();
-        if recorder.stdout.as_mut().unwrap().read_exact(&mut [0; 5]).is_err() {
+        let mut recorder = Child::spawn(command);
+        if recorder.stdout().read_exact(&mut [0; 5]).is_err() {
             panic!("the guest did not start: {:?}", recorder.wait_with_output());
         }
         recorder
@@ -137,8 +137,8 @@ impl Site {
 
 /// Lets the guest exit, checks the recorder's exit code, and returns its standard error.
 fn finish(mut recorder: Child, code: i32) -> String {
-    recorder.stdin.as_mut().unwrap().write_all(b"x").unwrap();
-    let output = recorder.wait_with_output().unwrap();
+    recorder.write_input(b"x").unwrap();
+    let output = recorder.wait_with_output();
     let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(code), "{err}");
     err
@@ -260,7 +260,7 @@ fn killed_qemu_is_reported_to_have_lost_writes() {
     let recorder =
         site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw {FLASH} -pidfile pid"));
     site.shell("kill -KILL $(cat pid)").expect(0);
-    let err = String::from_utf8(recorder.wait_with_output().unwrap().stderr).unwrap();
+    let err = String::from_utf8(recorder.wait_with_output().stderr).unwrap();
     assert!(err.contains("disk.img may lack writes"), "{err}");
     assert_eq!(site.read("variables")[0], b'F');
 }

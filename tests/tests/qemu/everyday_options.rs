@@ -1,6 +1,6 @@
 //! Tests the options of common harnesses that name files, and relative paths in monitor commands.
 
-use heddle_tests::{Embedded, multiboot, run};
+use heddle_tests::{Child, Embedded, multiboot, run};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
 use std::process::Stdio;
@@ -47,8 +47,9 @@ fn monitor_commands_use_the_working_directory() {
         let _ = monitor.read_to_end(&mut vec![]);
     });
     let line = format!("record qemu -- {PC} -monitor unix:monitor");
-    let status = heddle.command().current_dir(&dir).args(line.split(' ')).stdin(Stdio::null()).status();
-    assert!(status.unwrap().success());
+    let status =
+        Child::spawn(heddle.command().current_dir(&dir).args(line.split(' ')).stdin(Stdio::null())).wait();
+    assert!(status.success());
     monitor.join().unwrap();
     assert_eq!(std::fs::metadata(dir.path().join("dump")).unwrap().len(), 16);
 }

@@ -1,6 +1,6 @@
 //! Tests `heddle exec` and `heddle shim` with small shell scripts that use QEMU as test harnesses do.
 
-use heddle_tests::{CommandOutput, Embedded, multiboot, run, until};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -164,10 +164,11 @@ fn signal_for_exec_reaches_the_command() {
         "",
         "$QEMU -serial stdio -kernel halts.elf & trap 'kill $!; trap - TERM; kill $$' TERM; wait",
     );
-    let mut exec = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-    exec.stdout.take().unwrap().read_exact(&mut [0; 6]).unwrap();
-    kill_process(Pid::from_child(&exec), Signal::TERM).unwrap();
-    assert_eq!(exec.wait().unwrap().signal(), Some(15));
+    let mut exec = Child::spawn_undrained(command.stdin(Stdio::null()));
+    exec.stdout().read_exact(&mut [0; 6]).unwrap();
+    exec.close_stdout();
+    exec.signal(Signal::TERM);
+    assert_eq!(exec.wait().signal(), Some(15));
     assert_eq!(suite.recordings(), ["halts sealed"]);
 }
 
@@ -175,13 +176,12 @@ fn signal_for_exec_reaches_the_command() {
 fn control_c_on_a_terminal_reaches_the_guest() {
     let suite = Suite::new();
     let script = r#"script -qec "$QEMU -nographic -kernel key.elf" /dev/null"#;
-    let mut exec =
-        suite.harness("--verify", script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut keys, mut screen) =
-        (exec.stdin.take().unwrap(), BufReader::new(exec.stdout.take().unwrap()).lines());
-    assert!(screen.any(|line| line.unwrap().contains("ready")));
+    // The keyboard stays open during the wait, because `script` reacts to the end of its input.
+    let (keyboard, mut keys) = std::io::pipe().unwrap();
+    let mut exec = Child::spawn(suite.harness("--verify", script).stdin(keyboard).stdout(Stdio::piped()));
+    assert!(BufReader::new(exec.stdout()).lines().any(|line| line.unwrap().contains("ready")));
     keys.write_all(b"\x03").unwrap();
-    assert_eq!(exec.wait().unwrap().code(), Some(7));
+    assert_eq!(exec.wait().code(), Some(7));
 }
 
 #[tokio::test]
@@ -203,9 +203,9 @@ async fn paused_daemon_outlives_exec_and_is_started_through_qmp() {
 async fn output_waits_for_a_harness_that_reads_late() {
     let suite = Suite::new();
     let mut command = suite.harness("", "$QEMU -serial stdio -kernel floods.elf");
-    let exec = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let exec = Child::spawn_undrained(command.stdin(Stdio::null()));
     until("the seal", async || (suite.recordings() == ["floods sealed"]).then_some(())).await;
-    assert_eq!(exec.wait_with_output().unwrap().stdout.len(), 300_006);
+    assert_eq!(exec.wait_with_output().stdout.len(), 300_006);
 }
 
 #[test]

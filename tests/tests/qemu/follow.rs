@@ -11,7 +11,7 @@ use heddle_proto::{
     Body, Chunk, DivergenceKind, Event, Hash, Manifest, QemuEvent, RecordingId, SnapshotPlace, Verdict,
 };
 use heddle_store::log::read_all;
-use heddle_tests::{Processes, append, chunks, multiboot, new_id, run, until};
+use heddle_tests::{Child, Processes, append, chunks, multiboot, new_id, run, until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::error::Error;
 use std::path::Path;
@@ -59,15 +59,15 @@ async fn follow_running_guest(dir: &Path, record: &str) {
     let processes = Processes::start(0, 60_000).await;
     let mut command = processes.command();
     command.current_dir(dir).args(record.split_whitespace()).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut recorder = KillOnDrop(command.spawn().unwrap());
+    let mut recorder = Child::spawn(&mut command);
     let id = RecordingId::from_slice(&processes.committed("guest", 0).await.recording).unwrap();
     let follower = Follower::start(&processes, id).await;
     follower.wait_for_icount(60_000_000).await;
     assert_eq!(processes.client.store.get(id).await.unwrap().state, "recording");
-    kill_process(Pid::from_child(&recorder.0), Signal::TERM).unwrap();
+    recorder.signal(Signal::TERM);
 
     let followed = follower.verdict().await;
-    recorder.0.wait().unwrap();
+    recorder.wait();
     assert!(followed.is_match() && followed.digest.is_some(), "{followed:?}");
     let recording = open(&processes, id).await;
     assert_same(followed, &verdict(recording.replay(None, Control::default()).await.unwrap()));
@@ -158,15 +158,6 @@ fn find_qemu(memory_mib: u32) -> Pid {
         Pid::from_raw(entry.file_name().to_str()?.parse().ok()?).filter(|_| is_wanted)
     });
     pids.next().unwrap()
-}
-
-struct KillOnDrop(std::process::Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 async fn open(processes: &Processes, id: RecordingId) -> Recording {

@@ -111,7 +111,7 @@ async fn killed_recorder_leaves_a_replayable_tail() {
             .then_some(())
     })
     .await;
-    recorder.kill().await;
+    recorder.kill();
     let left = until("the remaining recordings to be sealed", async || {
         Some(all().await).filter(|all| all.iter().all(|row| row.state != "recording"))
     })

@@ -11,7 +11,9 @@ use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifes
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::{infer_role, is_pinned};
 use heddle_replay_engine::guest;
-use heddle_tests::{CommandOutput, Embedded, Processes, copy, count, leave_out, root, run, surface, until};
+use heddle_tests::{
+    Child, CommandOutput, Embedded, Processes, copy, count, leave_out, root, run, surface, until,
+};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -169,12 +171,12 @@ async fn committed_prefix_replays_after_qemu_or_recorder_is_killed() {
     let dir = p.cluster.dir().display().to_string();
     // If QEMU is killed, the recorder stores the events that QEMU had logged.
     let mut child = recorder(&p, "killed", &[], &linux(&files, "quiet"));
-    let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = Child::spawn(child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()));
     p.committed("killed", 60_000_000).await;
     for id in qemu_pids(&dir) {
-        assert!(Command::new("kill").args(["-9", &id.to_string()]).status().unwrap().success());
+        assert!(Child::spawn(Command::new("kill").args(["-9", &id.to_string()])).wait().success());
     }
-    let status = tokio::task::spawn_blocking(move || child.wait()).await.unwrap().unwrap();
+    let status = tokio::task::spawn_blocking(move || child.wait()).await.unwrap();
     assert_eq!(status.code(), Some(128 + 9));
     let row = p.row("killed").await.unwrap();
     assert_eq!(row.state, "cut");
@@ -184,10 +186,9 @@ async fn committed_prefix_replays_after_qemu_or_recorder_is_killed() {
 
     // If the recorder is killed, QEMU exits too, and the next recorder recovers the outbox.
     let mut child = recorder(&p, "left", &[], &linux(&files, "quiet"));
-    let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut child = Child::spawn(child.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()));
     p.committed("left", 60_000_000).await;
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
     until("QEMU to die with its node", async || qemu_pids(&dir).is_empty().then_some(())).await;
     let output = record(&p, "next", &[], &files.tick(), b"").await.expect(0);
     assert!(output.err.contains("sealed as truncated") || output.err.contains("is kept"), "{}", output.err);
@@ -203,19 +204,18 @@ async fn guest_without_events_is_verified_by_instruction_count() {
     let (source, image) = (files.path("still.S"), files.path("still.elf"));
     let program = ".globl _start\n_start: li t0, 40000000\n1: addi t0, t0, -1\n bnez t0, 1b\n li t0, 0x100000\n li t1, 0x5555\n sw t1, 0(t0)\n2: j 2b\n";
     std::fs::write(&source, program).unwrap();
-    let built = Command::new("riscv64-unknown-elf-gcc")
-        .args([
-            "-march=rv64i",
-            "-mabi=lp64",
-            "-nostdlib",
-            "-static",
-            "-Wl,-Ttext=0x80000000",
-            "-o",
-            &image,
-            &source,
-        ])
-        .status();
-    assert!(built.unwrap().success());
+    let built = Child::spawn(Command::new("riscv64-unknown-elf-gcc").args([
+        "-march=rv64i",
+        "-mabi=lp64",
+        "-nostdlib",
+        "-static",
+        "-Wl,-Ttext=0x80000000",
+        "-o",
+        &image,
+        &source,
+    ]))
+    .wait();
+    assert!(built.success());
     let line = format!("{RISCV} -M virt -m 16 -nographic -bios none -kernel {image}");
     let line: Vec<String> = line.split(' ').map(String::from).collect();
     let output = record(&p, "still", &["-o", "json"], &line, b"").await.expect(0).json();
@@ -360,12 +360,13 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
         .args(["debug", "tick", "--at", "9000000", "-o", "json"])
         .stdout(Stdio::piped())
         .stdin(Stdio::null());
-    let mut session = debug.spawn().unwrap();
+    let mut session = Child::spawn(&mut debug);
     let mut text = String::new();
-    let mut lines = BufReader::new(session.stdout.take().unwrap()).lines();
+    let mut lines = BufReader::new(session.stdout()).lines();
     while !text.trim_end().ends_with('}') {
         text.push_str(&lines.next().unwrap().unwrap());
     }
+    drop(lines);
     let value: Value = serde_json::from_str(&text).unwrap();
     let target = format!("target remote {}", value["socket"].as_str().unwrap());
     let steps = ["p/x $pc", "stepi", "stepi", "reverse-stepi", "reverse-stepi", "p/x $pc", "disconnect"];
@@ -380,8 +381,7 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
     assert_eq!(values.len(), 2, "{} {}", output.out, output.err);
     assert_eq!(values[0], values[1], "{}", output.out);
     assert_eq!(values[0], format!("{:#x}", value["pc"].as_u64().unwrap()), "{}", output.out);
-    session.kill().unwrap();
-    session.wait().unwrap();
+    session.kill();
 
     for picture in ["plot.svg", "plot.png"] {
         p.heddle(&["plot", "tick", "-o", &files.path(picture)]).await.expect(0);
@@ -437,13 +437,14 @@ fn plain_log(dir: &Path, program: &str, line: &[&str], image: &[u8]) -> Vec<u8> 
     let (log, kernel): (PathBuf, PathBuf) = (dir.join("log"), dir.join("guest.elf"));
     std::fs::File::create(&kernel).unwrap().write_all(image).unwrap();
     let icount = format!("shift=auto,rr=record,rrfile={}", log.display());
-    let status = Command::new(program)
-        .args(line)
-        .args(["-nographic", "-nic", "none", "-kernel", kernel.to_str().unwrap(), "-icount", &icount])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .status()
-        .unwrap();
+    let status = Child::spawn(
+        Command::new(program)
+            .args(line)
+            .args(["-nographic", "-nic", "none", "-kernel", kernel.to_str().unwrap(), "-icount", &icount])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null()),
+    )
+    .wait();
     assert!(status.success());
     std::fs::read(log).unwrap()
 }
@@ -513,7 +514,7 @@ async fn imported_recording_cannot_access_host_files() {
         copy(&p.client.store, &changed, &name, &events, |event| event).await;
         let exported = home.path().join("exported");
         let out = std::fs::File::create(&exported).unwrap();
-        assert!(p.command().args(["export", &name]).stdout(out).status().unwrap().success());
+        assert!(Child::spawn(p.command().args(["export", &name]).stdout(out)).wait().success());
         elsewhere.heddle(&["import", exported.to_str().unwrap()]).expect(0);
         let mut replay = elsewhere.command();
         replay.env("HOME", home.path()).args(["replay", &name]);

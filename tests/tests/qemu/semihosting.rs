@@ -1,6 +1,6 @@
 //! Tests that semihosting requests work as in plain QEMU while recording, and replay without the host.
 
-use heddle_tests::{CommandOutput, Embedded, run, skip};
+use heddle_tests::{Child, CommandOutput, Embedded, run, skip};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -32,8 +32,9 @@ impl Workspace {
         workspace.write("guest.c", source);
         let flags = "-O1 -march=rv32im -mabi=ilp32 -ffreestanding -nostdlib -fno-toplevel-reorder \
                      -Wl,--no-relax,-Ttext=0x80000000 guest.c -o guest.elf";
-        let built = Command::new(GCC).args(flags.split_whitespace()).current_dir(&workspace.dir).status();
-        assert!(built.ok()?.success());
+        let built =
+            Child::try_spawn(Command::new(GCC).args(flags.split_whitespace()).current_dir(&workspace.dir));
+        assert!(built.ok()?.wait().success());
         Some(workspace)
     }
 

@@ -3,7 +3,7 @@
 use heddle_node::qemu::install::builds::find;
 use heddle_node::qemu::record::{MissingFile, plan};
 use heddle_qemu::command::PlanMode;
-use heddle_tests::{CommandOutput, Embedded, multiboot, run};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -99,22 +99,19 @@ fn embedded_cluster_probes_only_the_needed_qemu() {
 #[test]
 fn joining_process_replays_with_qemu_outside_the_path() {
     let host = Host::new();
-    let mut server = host.command("get recordings --watch").stdout(Stdio::null()).spawn().unwrap();
+    let mut server = Child::spawn(host.command("get recordings --watch").stdout(Stdio::null()));
     while !host.cluster.path().join("heddle.sock").exists() {
-        assert!(server.try_wait().unwrap().is_none(), "the first process has exited");
+        assert!(server.try_wait().is_none(), "the first process has exited");
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     let before = host.offered();
-    let checks = std::panic::catch_unwind(|| {
-        host.record("guest", INSTALLED);
-        host.heddle("replay guest").expect(0);
-        host.heddle(&format!("replay guest --against {}", host.offered()[0])).expect(0);
-        let missing = host.heddle("replay guest --against qemu-x86_64-7.0.0-000000000000").expect(6);
-        assert!(missing.err.contains("no node offers"), "{}", missing.err);
-    });
-    server.kill().unwrap();
-    server.wait().unwrap();
-    assert!(before.is_empty() && checks.is_ok(), "{before:?}");
+    host.record("guest", INSTALLED);
+    host.heddle("replay guest").expect(0);
+    host.heddle(&format!("replay guest --against {}", host.offered()[0])).expect(0);
+    let missing = host.heddle("replay guest --against qemu-x86_64-7.0.0-000000000000").expect(6);
+    assert!(missing.err.contains("no node offers"), "{}", missing.err);
+    server.kill();
+    assert!(before.is_empty(), "{before:?}");
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Checks the dependencies between crates, the source files, and the generated files in the repository.
 
-use heddle_tests::{root, skip};
+use heddle_tests::{Child, child, is_installed, root, skip};
 use prost::Message;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The packages that each crate must not depend on, directly or indirectly.
 const FORBIDDEN: [(&str, &[&str]); 8] = [
@@ -27,12 +27,12 @@ struct Dependencies {
 
 impl Dependencies {
     fn read() -> Dependencies {
-        let output = Command::new(env!("CARGO"))
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo
             .args(["metadata", "--format-version", "1", "--offline", "--filter-platform"])
             .arg(format!("{}-unknown-linux-gnu", std::env::consts::ARCH))
-            .current_dir(root())
-            .output()
-            .unwrap();
+            .current_dir(root());
+        let output = child::output(&mut cargo, Stdio::null());
         let metadata: Value = serde_json::from_slice(&output.stdout)
             .unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)));
         let text = |value: &Value| value.as_str().unwrap().to_string();
@@ -171,7 +171,7 @@ fn generated_grpc_code_is_current() {
 
 #[test]
 fn bundled_guests_are_reproducible() {
-    if Command::new("riscv64-unknown-elf-gcc").arg("--version").output().is_err() {
+    if !is_installed("riscv64-unknown-elf-gcc") {
         return skip("riscv64-unknown-elf-gcc is not installed");
     }
     let dir = tempfile::tempdir().unwrap();
@@ -182,7 +182,7 @@ fn bundled_guests_are_reproducible() {
         ("build-bench", dir.path().join("bench.bin")),
     ];
     for (script, out) in scripts {
-        assert!(Command::new(guest.join(script)).arg(out).status().unwrap().success());
+        assert!(Child::spawn(Command::new(guest.join(script)).arg(out)).wait().success());
     }
     for name in ["loom.elf", "tick.elf", "tick-riscv.elf", "tick-arm64.elf", "tick-arm.elf", "bench.bin"] {
         let same = std::fs::read(dir.path().join(name)).unwrap() == std::fs::read(guest.join(name)).unwrap();

@@ -7,7 +7,9 @@ use heddle_proto::{AsyncEvent, Body, Chunk, ChunkBuilder, Event, RecordingId, Ro
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::device::{Device, may_mount};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Embedded, append_once, count, new_id, page, program, root, run, three_replicas, until};
+use heddle_tests::{
+    Child, Embedded, append_once, count, new_id, page, program, root, run, three_replicas, until,
+};
 use rand::RngCore;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -79,7 +81,7 @@ async fn full_store_refuses_appends_until_space_is_freed() {
         }
     };
     eprintln!("{} MiB appended, then: {}", recording.bytes() >> 20, refused.message());
-    let mut replay = heddle(&format!("replay {warp} --timeout 120")).spawn().unwrap();
+    let mut replay = Child::spawn(&mut heddle(&format!("replay {warp} --timeout 120")));
     // Repeated refused appends must leave no data behind.
     for _ in 0..count(20, 500) {
         let _ = recording.append(&store).await;
@@ -90,7 +92,7 @@ async fn full_store_refuses_appends_until_space_is_freed() {
     assert_eq!(store.list().await.unwrap().len(), 2);
     assert_all_running(&mut cluster);
     devices.iter().for_each(Device::release);
-    assert!(replay.wait().unwrap().success());
+    assert!(replay.wait().success());
     until("the store to accept appends", async || recording.append(&store).await.ok()).await;
     for _ in 0..20 {
         recording.append(&store).await.unwrap();
@@ -145,7 +147,7 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
         let replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
         let mut command = Command::new(program());
         command.args(["serve", "coordinator", "--standby", "--listen", &listen, "--replica", &address]);
-        let coordinator = Store { child: command.args(["--lease-ms", "800"]).spawn().unwrap() };
+        let coordinator = Child::spawn(command.args(["--lease-ms", "800"]));
         until("the coordinator to become leader", async || {
             (page(&format!("{url}/readyz"), None).await.0 == 200).then_some(())
         })
@@ -211,7 +213,7 @@ async fn preallocated_segment_stays_writable_on_full_btrfs() {
         key += 1;
         let row = v1::MetaRow { key: format!("{key:0100}"), value: vec![7].into() };
         let _may_be_refused = store.meta_write(epoch, vec![row], vec![]).await;
-        assert!(replica.child.try_wait().unwrap().is_none(), "{}", replica.stderr());
+        assert!(replica.child.try_wait().is_none(), "{}", replica.stderr());
         has_reexecuted(&replica)
     })
     .await;

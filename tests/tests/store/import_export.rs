@@ -4,7 +4,7 @@ use heddle_node::delivery::heartbeat::Heartbeat;
 use heddle_node::delivery::outbox::Outbox;
 use heddle_node::recovery::Recovery;
 use heddle_proto::{Body, Event, Hash, RecordingId, Role};
-use heddle_tests::{Processes, append, chunks, copy, count, new_id, until};
+use heddle_tests::{Child, Processes, append, chunks, copy, count, new_id, until};
 
 /// A recording stays open for as long as its writer sends heartbeats, and is truncated when they stop.
 #[tokio::test(flavor = "multi_thread")]
@@ -90,7 +90,7 @@ async fn interrupted_import_can_be_restarted() {
     let path = dir.path().join("copy.heddle");
     let mut command = p.command();
     command.args(["export", "copy"]).stdout(std::fs::File::create(&path).unwrap());
-    assert!(tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap().success());
+    assert!(tokio::task::spawn_blocking(move || Child::spawn(&mut command).wait()).await.unwrap().success());
     let name = path.to_str().unwrap();
 
     let check =
@@ -134,7 +134,7 @@ async fn exported_recording_replays_elsewhere_and_corrupt_file_is_rejected() {
     let path = dir.path().join("loom.heddle");
     let mut command = from.command();
     command.args(["export", "loom"]).stdout(std::fs::File::create(&path).unwrap());
-    assert!(tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap().success());
+    assert!(tokio::task::spawn_blocking(move || Child::spawn(&mut command).wait()).await.unwrap().success());
     let whole = std::fs::read(&path).unwrap();
     let name = path.to_str().unwrap();
 
@@ -172,7 +172,7 @@ async fn exported_recording_replays_elsewhere_and_corrupt_file_is_rejected() {
     // An imported recording can be exported again.
     let mut command = to.command();
     command.args(["export", "loom"]).stdout(std::fs::File::create(&changed).unwrap());
-    assert!(tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap().success());
+    assert!(tokio::task::spawn_blocking(move || Child::spawn(&mut command).wait()).await.unwrap().success());
     from.client.store.delete(RecordingId::from_slice(&a.recording).unwrap()).await.unwrap();
     from.heddle(&["import", changed.to_str().unwrap()]).await.expect(0);
     from.cluster.stop().await;

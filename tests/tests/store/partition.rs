@@ -8,14 +8,14 @@ use heddle_store::placement::placement;
 use heddle_store::{StoreClient, StoreError};
 use heddle_tests::network::Network;
 use heddle_tests::workload::Workload;
-use heddle_tests::{append_once, count, new_id, pages, program, seed, until};
+use heddle_tests::{Child, append_once, count, new_id, pages, program, seed, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::slice::from_ref;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -368,7 +368,7 @@ impl Cluster {
         }
         let log = File::create(self.log(replica)).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        command.spawn().unwrap()
+        Child::spawn(&mut command)
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -381,7 +381,7 @@ impl Cluster {
 
     fn assert_all_running(&mut self) {
         for (child, replica) in self.replicas.iter_mut().zip(1..) {
-            let ended = child.try_wait().unwrap();
+            let ended = child.try_wait();
             assert!(ended.is_none(), "replica {replica} has ended: {ended:?}");
         }
     }
@@ -389,10 +389,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for child in &mut self.replicas {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.replicas.clear();
         for replica in (1..=3).filter(|_| std::thread::panicking()) {
             let log = std::fs::read_to_string(self.log(replica)).unwrap_or_default();
             eprintln!("log of replica {replica}: {}", log.trim());

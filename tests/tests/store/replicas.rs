@@ -8,7 +8,7 @@ use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role, v1};
 use heddle_store::StoreClient;
 use heddle_tests::delay::DelayingProxy;
 use heddle_tests::stores::{Stores, free_port};
-use heddle_tests::{append, chunks, new_id, until};
+use heddle_tests::{Child, append, chunks, new_id, until};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -140,8 +140,9 @@ async fn older_copy_is_refused_when_restored_in_place() {
         until("replica 1 to get ahead of the copy", async || has(&direct, second, 700).await.then_some(()))
             .await;
         stores.kill(1);
-        let over = Command::new("cp").arg("-aT").arg(copy.join(subdir)).arg(dir.join(subdir)).status();
-        assert!(over.unwrap().success());
+        let over =
+            Child::spawn(Command::new("cp").arg("-aT").arg(copy.join(subdir)).arg(dir.join(subdir))).wait();
+        assert!(over.success());
         stores.start(1, &[]);
         let status = stores.replica(1).ended().await;
         let log = stores.replica(1).stderr();
@@ -244,7 +245,7 @@ async fn clients_do_not_wait_for_a_frozen_replica() {
     let id = store(&client, "a", 100).await;
     let leading = until("leaders of all shards", async || leaders(&client).await).await;
     let pid = stores.replica(leading[0] as usize).child.id().to_string();
-    let signal = |name: &str| assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
+    let signal = |name: &str| assert!(Child::spawn(Command::new("kill").args([name, &pid])).wait().success());
     signal("-STOP");
     // A new client tries the first address in its list first, so test each order.
     let mut slowest = Duration::ZERO;

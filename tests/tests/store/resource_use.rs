@@ -7,10 +7,10 @@ use heddle_storage::journal::disk::Directory;
 use heddle_storage::journal::{Journal, JournalConfig, bulk_frame};
 use heddle_store::StoreClient;
 use heddle_tests::stores::Stores;
-use heddle_tests::{Processes, copy, new_id, pages, until};
+use heddle_tests::{Child, Processes, copy, new_id, pages, until};
 use rand::RngCore;
 use std::os::unix::fs::MetadataExt;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 
 const MIB: u64 = 1 << 20;
@@ -126,10 +126,10 @@ async fn events_and_diff_do_not_load_the_whole_log() {
         let peak = async |name| {
             let mut command = p.command();
             command.args(line.replace("NAME", name).split(' ')).stdout(Stdio::null());
-            let (mut child, mut peak) = (command.spawn().unwrap(), None);
+            let (mut child, mut peak) = (Child::spawn(&mut command), None);
             let status = until("the command to end", async || {
                 peak = peak_bytes(&child).or(peak);
-                child.try_wait().unwrap()
+                child.try_wait()
             });
             assert!(status.await.success(), "{line}");
             peak.unwrap()

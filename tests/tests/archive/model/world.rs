@@ -8,7 +8,7 @@ use heddle_proto::v1;
 use heddle_tests::google::{Crash, Google, State};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
-use heddle_tests::{CommandOutput, Embedded, program, run, three_replicas, until};
+use heddle_tests::{Child, CommandOutput, Embedded, program, run, three_replicas, until};
 use rustix::process::Pid;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -82,16 +82,15 @@ impl World {
         };
         let mut child = {
             let mut state = self.google.state();
-            let child =
-                self.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-            state.crash = Some(Crash { requests_left, process: Some(Pid::from_child(&child)) });
+            let child = Child::spawn(self.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()));
+            state.crash = Some(Crash { requests_left, process: Pid::from_raw(child.id() as i32) });
             child
         };
         // Hold the mock's lock while reaping the command, so that the mock cannot kill another process that
         // reuses its process id.
         until("the command to end", async || {
             let mut state = self.google.state();
-            child.try_wait().unwrap().map(|_| state.crash.as_mut().unwrap().process = None)
+            child.try_wait().map(|_| state.crash.as_mut().unwrap().process = None)
         })
         .await;
         until("the node to finish its jobs", async || {
@@ -99,7 +98,7 @@ impl World {
             reply.into_inner().batches.iter().all(|batch| batch.state != "running").then_some(())
         })
         .await;
-        let output = child.wait_with_output().unwrap();
+        let output = child.wait_with_output();
         let mut state = self.google.state();
         if state.crash.take().unwrap().requests_left > 0 {
             let text = |bytes| String::from_utf8(bytes).unwrap();

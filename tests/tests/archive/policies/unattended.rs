@@ -9,7 +9,7 @@ use heddle_proto::view::PolicyView;
 use heddle_proto::{Manifest, v1};
 use heddle_store::StoreClient;
 use heddle_tests::objects::ObjectStore;
-use heddle_tests::{CommandOutput, Embedded, count, page, program, run, skip, three_replicas, until};
+use heddle_tests::{Child, CommandOutput, Embedded, count, page, program, run, skip, three_replicas, until};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -38,7 +38,7 @@ struct Servers<'a> {
     replicas: Vec<String>,
     /// Bound sockets, which reserve each server's port while it is down.
     ports: [TcpSocket; 4],
-    children: BTreeMap<usize, tokio::process::Child>,
+    children: BTreeMap<usize, Child>,
     dir: &'a TempDir,
 }
 
@@ -52,27 +52,25 @@ impl Servers<'_> {
     }
 
     /// Starts a server, after killing it with SIGKILL if it is running.
-    async fn restart(&mut self, server: usize) {
-        self.kill(server).await;
+    fn restart(&mut self, server: usize) {
+        self.kill(server);
         let role = match COORDINATORS.contains(&server) {
             true => "coordinator --standby --lease-ms 2000".into(),
             false => {
                 format!("node --name n{server} --slots 2 --qemu /bin/false --coordinator {}", self.url())
             }
         };
-        let mut command = tokio::process::Command::new(program());
+        let mut command = Command::new(program());
         command.arg("serve").args(role.split(' ')).args(["--with-parent", "--listen", &self.address(server)]);
         command.args(self.replicas.iter().flat_map(|replica| ["--replica", replica]));
         if NODES.contains(&server) {
             command.envs(self.objects.environment.iter().cloned());
         }
-        self.children.insert(server, command.stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap());
+        self.children.insert(server, Child::spawn(command.stdout(Stdio::null())));
     }
 
-    async fn kill(&mut self, server: usize) {
-        if let Some(mut child) = self.children.remove(&server) {
-            child.kill().await.unwrap();
-        }
+    fn kill(&mut self, server: usize) {
+        self.children.remove(&server);
     }
 
     async fn leader(&self) -> usize {
@@ -162,10 +160,10 @@ async fn policies_run_unattended_while_servers_are_killed() {
     let (replicas, ports) = (cluster.file().replicas, [(); 4].map(|()| reserve_port()));
     let store = StoreClient::new(replicas.clone());
     let mut servers = Servers { objects: &objects, replicas, ports, children: BTreeMap::new(), dir: &dir };
-    servers.restart(COORDINATORS[0]).await;
+    servers.restart(COORDINATORS[0]);
     servers.leader().await;
     for server in [COORDINATORS[1], NODES[0], NODES[1]] {
-        servers.restart(server).await;
+        servers.restart(server);
     }
     for (name, suite) in RECORDINGS {
         servers
@@ -182,7 +180,7 @@ async fn policies_run_unattended_while_servers_are_killed() {
         let leader = servers.leader().await;
         wait_for_work(&store, killed_unix_ms).await;
         for server in [leader, NODES[0], NODES[1]] {
-            servers.kill(server).await;
+            servers.kill(server);
         }
         killed_unix_ms = unix_ms();
         // Remove the killed nodes' deletion leases, instead of waiting 40 s for them to expire.
@@ -190,7 +188,7 @@ async fn policies_run_unattended_while_servers_are_killed() {
             servers.request("DELETE", &format!("/{key}"));
         }
         for server in [leader, NODES[0], NODES[1]] {
-            servers.restart(server).await;
+            servers.restart(server);
         }
     }
 

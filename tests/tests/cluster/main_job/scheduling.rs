@@ -3,9 +3,8 @@
 //! The clusters here have no nodes. Each test acts as a node itself, to see in which order the tasks are leased.
 
 use heddle_proto::{Manifest, v1};
-use heddle_tests::{Processes, until};
+use heddle_tests::{Child, Processes, until};
 use std::process::Stdio;
-use tokio::process::Command;
 
 const NODE: &str = "test-node";
 
@@ -24,16 +23,16 @@ async fn lease_order(commands: &[(&str, &str)]) -> Vec<usize> {
 
     let mut jobs: Vec<String> = vec![];
     for (user, line) in commands {
-        let mut command: Command = p.command().into();
+        let mut command = p.command();
         command.env("USER", user).args(line.split(' ')).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut client = command.kill_on_drop(true).spawn().unwrap();
+        let mut client = Child::spawn(&mut command);
         let job = until("the job to be queued", async || {
             let listed = coordinator.jobs(v1::JobsRequest::default()).await.ok()?.into_inner().jobs;
             listed.into_iter().find(|job| !jobs.contains(&job.id))
         })
         .await;
         jobs.push(job.id);
-        client.kill().await.unwrap();
+        client.kill();
     }
 
     let mut order = vec![];

@@ -1,9 +1,9 @@
 //! Tests queries on a cluster whose worker nodes fail.
 
 use super::Workspace;
-use heddle_tests::{Processes, until};
+use heddle_tests::{Child, Processes, until};
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::block_in_place;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,19 +37,19 @@ async fn killing_a_node_neither_loses_nor_repeats_hits() {
     });
     // Either node may be the one that is streaming the first span, so each is killed once.
     for node in ["node-1", "node-2"] {
-        let mut query =
-            tokio::process::Command::from(workspace.command("query guest writes counter -o name"));
-        let mut query = query.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-        let mut lines = BufReader::new(query.stdout.take().unwrap()).lines();
+        let mut command = workspace.command("query guest writes counter -o name");
+        let mut query = Child::spawn_undrained(command.stdin(Stdio::null()));
+        let mut lines = BufReader::new(query.stdout()).lines();
         let mut icounts: Vec<u64> = vec![];
-        while let Some(line) = lines.next_line().await.unwrap() {
-            icounts.push(line.parse().unwrap());
+        while let Some(line) = block_in_place(|| lines.next()) {
+            icounts.push(line.unwrap().parse().unwrap());
             // The query cannot end before the kill, because its hits exceed every buffer on the way to this loop.
             if icounts.len() == 1 {
                 processes.cluster.kill(node).await.unwrap();
             }
         }
-        assert!(query.wait().await.unwrap().success(), "the query failed after {node} was killed");
+        drop(lines);
+        assert!(query.ended().await.success(), "the query failed after {node} was killed");
         assert_eq!(icounts.len(), 200_000);
         let distance = icounts[1] - icounts[0];
         assert!(distance > 200, "{distance}");

@@ -2,16 +2,15 @@
 
 use super::{Workspace, hex, icount, line_of};
 use heddle_tests::gdb::{Session, icounts, values};
-use heddle_tests::{seed, skip};
+use heddle_tests::{is_installed, seed, skip};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use std::process::Command;
 
 const PLACES: usize = 50;
 const ARCHITECTURE: &str = "set architecture riscv:rv64";
 
 fn workspace_with_gdb() -> Option<Workspace> {
-    if Command::new("gdb-multiarch").arg("--version").output().is_err() {
+    if !is_installed("gdb-multiarch") {
         skip("gdb-multiarch is not installed");
         return None;
     }

@@ -1,6 +1,8 @@
 //! Tests the ways to give symbols to a recording of a stripped guest.
 
 use super::{RECORD, Workspace, place, place_of, values};
+use heddle_tests::child;
+use std::process::Stdio;
 
 /// Creates a workspace with `guest.elf` and its stripped copy, `stripped.elf`.
 fn with_stripped_guest() -> Option<Workspace> {
@@ -72,7 +74,7 @@ fn symbols_survive_export_and_import() {
     let Some(workspace) = with_stripped_guest() else { return };
     workspace.record("stripped", "--symbols guest.elf");
     let elsewhere = Workspace::new().unwrap();
-    let exported = workspace.command("export stripped").output().unwrap();
+    let exported = child::output(&mut workspace.command("export stripped"), Stdio::null());
     assert!(exported.status.success(), "{}", String::from_utf8_lossy(&exported.stderr));
     std::fs::write(elsewhere.file("stripped.heddle"), exported.stdout).unwrap();
     elsewhere.heddle("import stripped.heddle").expect(0);

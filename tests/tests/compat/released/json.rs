@@ -4,10 +4,10 @@
 
 use super::cluster::{ACCEPTED_FAULT, Sample};
 use super::{sample, unpack};
-use heddle_tests::{Embedded, root, skip, surface};
+use heddle_tests::{Child, Embedded, is_installed, root, skip, surface};
 use serde_json::{Deserializer, Value};
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 /// Runs the commands that release 0.4.0 had, on its data directory.
 #[test]
@@ -83,11 +83,10 @@ impl Keys {
     fn add_debug(&mut self, name: &str, recording: &str) {
         let mut command = self.cluster.command();
         command.args(["debug", recording, "--at", "1000", "-o", "json"]);
-        let mut session = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-        let value = Deserializer::from_reader(session.stdout.as_mut().unwrap()).into_iter::<Value>().next();
-        let pid = rustix::process::Pid::from_child(&session);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        session.wait().unwrap();
+        let mut session = Child::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()));
+        let value = Deserializer::from_reader(session.stdout()).into_iter::<Value>().next();
+        session.signal(rustix::process::Signal::TERM);
+        session.wait();
         self.seen.extend(surface::keys(name, &value.unwrap().unwrap()));
     }
 }
@@ -167,7 +166,7 @@ fn archive_commands_keep_their_keys() {
 
 #[test]
 fn qemu_commands_keep_their_keys() {
-    if Command::new("qemu-system-x86_64").arg("--version").output().is_err() {
+    if !is_installed("qemu-system-x86_64") {
         return skip("qemu-system-x86_64 is not installed");
     }
     let mut keys = Keys::new();

@@ -1,7 +1,7 @@
 //! Tests how `rerun` repeats a run's input and end, and how it compares the console.
 
 use super::{Bench, EMULATORS, Emulator, json_lines};
-use heddle_tests::{multiboot, until};
+use heddle_tests::{Child, multiboot, until};
 use serde_json::json;
 use std::process::Stdio;
 
@@ -99,12 +99,11 @@ async fn interrupted_run_is_repeated_up_to_the_same_output() {
     let mut record = bench.embedded.command();
     record.args(["record", "builtin", "--name", "g", "--kernel"]).arg(bench.dir.path().join("old.elf"));
     let mut child =
-        record.stdin(Stdio::null()).stdout(std::fs::File::create(&console).unwrap()).spawn().unwrap();
+        Child::spawn(record.stdin(Stdio::null()).stdout(std::fs::File::create(&console).unwrap()));
     until("the guest's output", async || (std::fs::read(&console).unwrap() == b"ready\n").then_some(()))
         .await;
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    child.signal(rustix::process::Signal::INT);
+    assert_eq!(child.wait().code(), Some(130));
     for _ in 0..2 {
         bench.heddle("rerun g --fail-on-diff").expect(0);
     }
@@ -150,10 +149,9 @@ async fn killed_command_leaves_no_passing_report() {
     bench.heddle("rerun g --junit r.xml").expect(0);
     let line = "rerun g --junit r.xml --with kernel=spins.elf --max-instructions 1000G";
     let mut child =
-        bench.embedded.command().current_dir(bench.dir.path()).args(line.split(' ')).spawn().unwrap();
+        Child::spawn(bench.embedded.command().current_dir(bench.dir.path()).args(line.split(' ')));
     until("the report of an unfinished command", async || has_error().then_some(())).await;
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
     assert!(has_error());
 }
 

@@ -4,7 +4,7 @@
 
 use super::{Replays, Replays::*, check, check_reverse_steps, linux_dir, qemu_program, replays};
 use heddle_node::qemu::self_test::SelfTest;
-use heddle_tests::{Embedded, run};
+use heddle_tests::{Child, Embedded, run};
 use std::io::Read;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -142,14 +142,14 @@ fn record_and_classify(
         }
     };
     let disk = ["create", "-q", "-f", "qcow2", "scratch.qcow2", "16M"];
-    assert!(Command::new("qemu-img").args(disk).current_dir(dir.path()).status().unwrap().success());
+    assert!(Child::spawn(Command::new("qemu-img").args(disk).current_dir(dir.path())).wait().success());
     let more = more.replace("DISK", DISK_AND_NIC).replace("STATES", "-drive file=scratch.qcow2,if=none");
     record.args(
         format!("-machine {board} {HARNESS} -icount shift={shift},rr=record,rrfile=replay.bin {more}")
             .split_whitespace(),
     );
     let listener = UnixListener::bind(dir.path().join("console")).unwrap();
-    let mut recorder = record.stdin(Stdio::null()).spawn().unwrap();
+    let mut recorder = Child::spawn(record.stdin(Stdio::null()));
     let (pid, (sender, receiver)) = (recorder.id().to_string(), std::sync::mpsc::channel());
     std::thread::spawn(move || {
         let (mut console, _) = listener.accept().unwrap();
@@ -163,10 +163,10 @@ fn record_and_classify(
             printed += &String::from_utf8_lossy(&part[..bytes]);
         }
         sender.send(printed).unwrap();
-        Command::new("kill").args(["-INT", &pid]).output().unwrap();
+        run(Command::new("kill").args(["-INT", &pid]), b"");
         let _rest = std::io::copy(&mut console, &mut std::io::sink());
     });
-    recorder.wait().unwrap();
+    recorder.wait();
     let printed = receiver.recv_timeout(SILENT_RUN_TIME).ok();
     if !printed.as_ref().is_some_and(|printed| printed.contains(stop_text.unwrap_or_default())) {
         println!(
