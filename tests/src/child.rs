@@ -164,6 +164,7 @@ impl Child {
     }
 
     /// Starts the process, and drains only its standard error.
+    #[expect(clippy::disallowed_methods, reason = "every process of a test starts here")]
     fn start(command: &mut Command) -> io::Result<Child> {
         let mut process = command.spawn()?;
         let mut child = Child {
