@@ -86,6 +86,11 @@ impl Addresses {
         self.write().reached.insert(id, address.into());
     }
 
+    /// Returns whether a replica has accepted this replica's greeting since it started.
+    pub(crate) fn has_reached(&self, id: u64) -> bool {
+        self.read().reached.contains_key(&id)
+    }
+
     /// Updates the table from the member rows of shard 0 and the actual members of the groups, if known. A
     /// replica that is being removed keeps its address until it has left every group.
     pub fn update(&self, rows: &BTreeMap<u64, MemberRow>, members: Option<BTreeSet<u64>>) {

@@ -8,7 +8,7 @@ use crate::error::{Error, IoContext};
 use crate::server::atomic_file::write_synced;
 use heddle_proto::v1;
 use heddle_store::replica_id::number;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -41,20 +41,27 @@ struct Known {
     /// The runs of peers on copied directories that have called `Greet` but sent no Raft message yet. These
     /// runs are not persisted, because another peer may still reject the copied directory.
     greeted: BTreeMap<u64, PeerRun>,
+    is_closed: bool,
 }
 
 impl KnownPeers {
     /// Loads the records that are stored in the data directory `dir`.
     pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
         let (incarnations, runs) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(RUNS))?);
-        let known = Known { incarnations, runs, greeted: BTreeMap::new() };
+        let known = Known { incarnations, runs, greeted: BTreeMap::new(), is_closed: false };
         Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
+    }
+
+    /// Waits for a write in progress, and rejects all later calls from peers. Their connections outlast the replica,
+    /// and must not write to its directory any more.
+    pub(crate) fn close(&self) {
+        self.known.lock().is_closed = true;
     }
 
     /// Rejects a message if the peer has a different data directory than before, or if the peer has not
     /// called `Greet` since it started.
     pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
-        let mut known = self.known.lock();
+        let mut known = self.lock_if_open()?;
         self.check_incarnation(&mut known, peer, incarnation)?;
         // Release 0.4.0 has no run ids, and sends 0 instead.
         if life == 0 || known.runs.get(&peer).is_some_and(|seen| seen.name == life) {
@@ -72,7 +79,7 @@ impl KnownPeers {
     /// Handles a peer's `Greet` call, which announces that the peer has started, and records the new run.
     /// Rejects a run that does not descend from the last run that this replica saw.
     pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
-        let mut known = self.known.lock();
+        let mut known = self.lock_if_open()?;
         self.check_incarnation(&mut known, peer, incarnation)?;
         let seen = known.runs.get(&peer).copied();
         if seen.is_some_and(|seen| seen.name == life.name) {
@@ -92,6 +99,11 @@ impl KnownPeers {
         }
         known.runs.insert(peer, seen);
         self.write(RUNS, &known.runs)
+    }
+
+    fn lock_if_open(&self) -> Result<MutexGuard<'_, Known>, Status> {
+        let known = self.known.lock();
+        if known.is_closed { Err(Status::unavailable("the replica has stopped")) } else { Ok(known) }
     }
 
     fn check_incarnation(&self, known: &mut Known, peer: u64, incarnation: u64) -> Result<(), Status> {

@@ -272,11 +272,13 @@ impl Replica {
         }
     }
 
+    /// Stops everything that writes to the data directory.
     fn join(&mut self) {
         self.handle.send(Input::Stop);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
+        self.known.close();
         self.run.end();
     }
 }
@@ -292,4 +294,82 @@ fn lock(dir: &Path) -> Result<File, Error> {
         what: "another process serves this directory".into(),
     })?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Envelope;
+    use crate::raft::recover::FIRST;
+    use heddle_proto::v1;
+    use raft::eraftpb::{Entry, Message, MessageType};
+
+    /// Starts replica 1 of a new cluster. It cannot reach its peer, replica 2.
+    fn start(dir: &Path) -> Replica {
+        let config = ReplicaConfig {
+            id: 1,
+            cluster: 7,
+            dir: dir.to_path_buf(),
+            peers: BTreeMap::from([(1, String::new()), (2, String::new())]),
+            shards: 1,
+            joins: false,
+            trusts_copy: false,
+            archive: None,
+        };
+        Replica::start(config).unwrap()
+    }
+
+    /// Refuses the replica as a peer would, and returns whether its directory can be discarded.
+    async fn is_empty_when_refused(replica: &Replica) -> bool {
+        replica.handle.send(Input::Refused("a different directory".into()));
+        matches!(replica.stopped().await, StopReason::RefusedEmpty { .. })
+    }
+
+    #[tokio::test]
+    async fn stays_empty_until_the_sending_peer_has_accepted_it() {
+        for is_accepted in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let replica = start(dir.path());
+            if is_accepted {
+                replica.service.addresses.record_reached(2, "");
+            }
+            let (index, log_term) = FIRST;
+            let entries = vec![Entry { index: index + 1, term: 5, ..Entry::default() }].into();
+            let mut append =
+                Message { from: 2, to: 1, term: 5, index, log_term, entries, ..Message::default() };
+            append.set_msg_type(MessageType::MsgAppend);
+            replica.handle.send(Input::Message(2, Envelope::Raft { group: 0, message: Box::new(append) }));
+            // The core stores entries at the end of a round, which this many inputs are certain to outlast.
+            for _ in 0..=threads::INPUTS_MAX {
+                replica.handle.status().await.unwrap();
+            }
+            assert_eq!(is_empty_when_refused(&replica).await, !is_accepted);
+            replica.stop();
+        }
+    }
+
+    /// Connections from and to peers stay open until the process restarts. A file that one of them wrote would make
+    /// the new replica refuse the directory.
+    #[tokio::test]
+    async fn late_calls_do_not_write_to_a_discarded_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let replica = start(dir.path());
+        let known = replica.known.clone();
+        let run = replica.run.clone();
+        assert!(is_empty_when_refused(&replica).await);
+        replica.discard_if_empty().unwrap();
+
+        let life = v1::Life { number: 1, name: 5, ..Default::default() };
+        let greeted = known.greet(2, 9, &life);
+        let checked = known.check(3, 9, 0);
+        run.record_rejection();
+        run.renew();
+        assert!(!Replica::is_in(dir.path()));
+        Replica::check_dir(dir.path()).unwrap();
+        // Any other code would make the peer stop.
+        assert_eq!(
+            [greeted, checked].map(|result| result.unwrap_err().code()),
+            [tonic::Code::Unavailable; 2]
+        );
+    }
 }

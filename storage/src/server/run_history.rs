@@ -116,6 +116,8 @@ pub(crate) struct Run {
     /// The members that have not yet accepted this copied directory.
     waits_for: Mutex<BTreeSet<u64>>,
     may_participate: AtomicBool,
+    /// Whether the run has ended, after which it no longer writes to the directory.
+    is_closed: AtomicBool,
     started: Instant,
 }
 
@@ -176,6 +178,7 @@ impl Run {
             dir: dir.into(),
             stored: Mutex::new(stored),
             may_participate: AtomicBool::new(waits_for.is_empty()),
+            is_closed: AtomicBool::new(false),
             waits_for: Mutex::new(waits_for),
             started: Instant::now(),
         }
@@ -247,14 +250,21 @@ impl Run {
 
     /// Records a clean shutdown, after which the directory contains everything from this run.
     pub(crate) fn end(&self) {
+        let end = |stored: &mut RunRecord| {
+            stored.has_ended = true;
+            self.is_closed.store(true, Ordering::Relaxed);
+        };
         // If this fails, the next start treats the run as killed, which is safe.
-        if let Err(error) = self.change(|stored| stored.has_ended = true) {
+        if let Err(error) = self.change(end) {
             tracing::debug!(%error, "cannot record the clean shutdown");
         }
     }
 
     fn change(&self, change: impl FnOnce(&mut RunRecord)) -> Result<(), Error> {
         let mut stored = self.stored.lock();
+        if self.is_closed.load(Ordering::Relaxed) {
+            return Err(Error::Stopped);
+        }
         change(&mut stored);
         if stored.name == 0 { Ok(()) } else { store(&self.dir, &stored) }
     }

@@ -29,7 +29,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The maximum number of queued inputs that the core processes in one round.
-const INPUTS_MAX: usize = 2048;
+pub(super) const INPUTS_MAX: usize = 2048;
 /// After being idle for this long, the journal writer appends a marker which records that its last batch was
 /// synced.
 const IDLE: Duration = Duration::from_secs(1);
@@ -321,6 +321,14 @@ impl CoreLoop {
         // channel closes.
         let is_always_allowed = matches!(input, Input::Status(_) | Input::Refused(_) | Input::PeerLevel(..));
         if !is_always_allowed && !self.outbound.may_participate() {
+            return Ok(());
+        }
+        // The peer may yet refuse this directory, and `--replace` can discard it only while it is empty. A reply
+        // could not reach the peer before it has accepted this replica anyway.
+        if let Input::Message(peer, _) = input
+            && self.core.is_empty()
+            && !self.outbound.addresses().has_reached(peer)
+        {
             return Ok(());
         }
         self.core.take(input)
