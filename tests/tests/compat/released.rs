@@ -13,9 +13,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The emulator version that made the QEMU recordings of release 0.5.0.
-const QEMU_0_5_0: &str = "qemu-x86_64-7.2.22-70defc5b0745";
-
 /// Returns the path of a sample such as `0.4.0/loom.heddle`.
 fn sample(name: &str) -> PathBuf {
     root().join("tests/released").join(name)
@@ -42,16 +39,21 @@ fn restored(heddle: impl Fn() -> Command, name: &str, archive: &Path) -> Embedde
 
 fn replays(heddle: &Embedded, name: &str, spans: &[u32]) {
     for spans in BTreeSet::from_iter(spans) {
-        let spans = spans.to_string();
-        let output = heddle.heddle(&["replay", name, "--spans", &spans, "-o", "json"]).expect(0).json();
-        assert_eq!(
-            (&output["verdict"], &output["role_mismatches"]),
-            (&"match".into(), &0.into()),
-            "{name}: {output}"
-        );
-        assert!(output["role_checked"].as_u64().unwrap() > 100, "{name}: {output}");
+        assert!(checked_roles(heddle, name, *spans) > 100, "{name}");
     }
     println!("{name} replays to a match");
+}
+
+/// Replays a recording to a match, and returns the number of events whose thread role was checked.
+fn checked_roles(heddle: &Embedded, name: &str, spans: u32) -> u64 {
+    let output =
+        heddle.heddle(&["replay", name, "--spans", &spans.to_string(), "-o", "json"]).expect(0).json();
+    assert_eq!(
+        (&output["verdict"], &output["role_mismatches"]),
+        (&"match".into(), &0.into()),
+        "{name}: {output}"
+    );
+    output["role_checked"].as_u64().unwrap()
 }
 
 #[test]
@@ -62,6 +64,7 @@ fn exported_recordings_replay_to_a_match() {
         ("uboot-dtb", "0.4.0/uboot-dtb", 1),
         ("loom", "0.5.0/loom", 5),
         ("uboot", "0.5.0/uboot", 7),
+        ("uboot", "0.6.0/uboot", 7),
     ] {
         check_exported(&sample(&format!("{file}.heddle")), name, spans);
     }
@@ -164,18 +167,51 @@ fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
 }
 
-/// Replays the recording only if the QEMU version that made it is installed. On other hosts, the test of the
-/// large cluster sample covers this case, using the QEMU from that sample's archive.
+/// Imports a QEMU recording and reads its events. Returns the cluster only if the QEMU that made the recording is
+/// installed, and reports a skipped test otherwise.
+fn import_for_installed_qemu(release: &str, name: &str, events: usize, program: &str) -> Option<Embedded> {
+    let heddle = Embedded::default();
+    heddle.heddle(&["import", sample(&format!("{release}/{name}.heddle")).to_str().unwrap()]).expect(0);
+    assert_eq!(heddle.heddle(&["events", name, "-o", "name"]).expect(0).out.lines().count(), events);
+    let recordings = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
+    let needed = recordings[0]["build"].as_str().unwrap();
+    if !QemuBuild::probe(Path::new(program)).is_ok_and(|build| build.name == needed) {
+        leave_out(format_args!("{needed} is not installed"));
+        return None;
+    }
+    Some(heddle)
+}
+
+/// On hosts with another QEMU, the test of the large cluster sample covers this case, using the QEMU from that
+/// sample's archive.
 #[test]
 fn qemu_recording_of_0_5_0_replays_on_the_installed_qemu() {
-    let heddle = Embedded::default();
-    heddle.heddle(&["import", sample("0.5.0/seabios-1.heddle").to_str().unwrap()]).expect(0);
-    assert_eq!(heddle.heddle(&["events", "seabios-1", "-o", "name"]).expect(0).out.lines().count(), 19_962);
-    let installed = QemuBuild::probe(Path::new("qemu-system-x86_64"));
-    if !installed.is_ok_and(|build| build.name == QEMU_0_5_0) {
-        return leave_out(format_args!("{QEMU_0_5_0} is not installed"));
-    }
+    let Some(heddle) = import_for_installed_qemu("0.5.0", "seabios-1", 19_962, "qemu-system-x86_64") else {
+        return;
+    };
     replays(&heddle, "seabios-1", &[4]);
+}
+
+#[test]
+fn qemu_recording_of_0_6_0_replays_with_its_disk() {
+    let Some(heddle) = import_for_installed_qemu("0.6.0", "disk", 1226, "qemu-system-x86_64") else { return };
+    replays(&heddle, "disk", &[1]);
+}
+
+#[test]
+fn qemu_recording_of_0_6_0_replays_with_semihosting() {
+    let Some(heddle) = import_for_installed_qemu("0.6.0", "cortex-m", 23, "qemu-system-arm") else { return };
+    assert_eq!(checked_roles(&heddle, "cortex-m", 1), 19);
+}
+
+#[test]
+fn firmware_of_0_6_0_replays_and_keeps_its_symbols() {
+    let heddle = Embedded::default();
+    heddle.heddle(&["import", sample("0.6.0/firmware.heddle").to_str().unwrap()]).expect(0);
+    assert_eq!(checked_roles(&heddle, "firmware", 1), 7);
+    let hit =
+        heddle.heddle(&["query", "firmware", "calls", "print", "--last", "-o", "json"]).expect(0).json();
+    assert_eq!((&hit["icount"], &hit["line"]), (&2_006_354.into(), &29.into()), "{hit}");
 }
 
 #[test]

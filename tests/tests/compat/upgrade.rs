@@ -15,11 +15,13 @@ struct Release {
     version: &'static str,
     /// The highest feature level of the store that it supports.
     level: u32,
-    reads_new_recordings: bool,
+    /// The newest machine version that it replays, or `None` if it cannot read this version's recordings at all.
+    machine: Option<&'static str>,
 }
 
-const V0_4_0: Release = Release { version: "0.4.0", level: 0, reads_new_recordings: false };
-const V0_5_0: Release = Release { version: "0.5.0", level: 2, reads_new_recordings: true };
+const V0_4_0: Release = Release { version: "0.4.0", level: 0, machine: None };
+const V0_5_0: Release = Release { version: "0.5.0", level: 2, machine: Some("2") };
+const V0_6_0: Release = Release { version: "0.6.0", level: 2, machine: Some("3") };
 
 /// Returns the program of a release, if it was built.
 fn old_release(Release { version, .. }: &Release) -> Option<PathBuf> {
@@ -81,6 +83,11 @@ async fn replicas_upgrade_one_by_one_from_0_5_0() {
     upgrade_replicas(&V0_5_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_6_0() {
+    upgrade_replicas(&V0_6_0).await;
+}
+
 /// Upgrades three replicas in turn. Each replica can still be downgraded until the cluster raises its feature
 /// level.
 async fn upgrade_replicas(release: &Release) {
@@ -136,6 +143,11 @@ async fn components_work_with_those_of_0_5_0() {
     mix_components(&V0_5_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_6_0() {
+    mix_components(&V0_6_0).await;
+}
+
 /// Records and replays with each combination of old and new components that occurs during an upgrade.
 async fn mix_components(release: &Release) {
     let Some(old) = old_release(release) else { return };
@@ -163,13 +175,15 @@ async fn mix_components(release: &Release) {
         for (recorder, name) in [(&old, "old"), (&new, "new")] {
             let mut record = vec!["record", "builtin", "--name", name];
             // An old node has no newer machine than the one that it was released with.
-            if *recorder == new && release.reads_new_recordings {
-                record.extend(["--machine", "2"]);
+            if *recorder == new
+                && let Some(machine) = release.machine
+            {
+                record.extend(["--machine", machine]);
             }
             heddle(recorder, &record).expect(0);
             for replayer in [&old, &new] {
                 // If the old release cannot read new recordings, recorders are upgraded last.
-                if !release.reads_new_recordings && *recorder == new && (*replayer == old || *node == old) {
+                if release.machine.is_none() && *recorder == new && (*replayer == old || *node == old) {
                     continue;
                 }
                 let output =

@@ -1,13 +1,16 @@
-//! The data directories, archives and backups that release 0.5.0 wrote.
+//! The data directories, archives and backups that releases wrote.
 
 use super::{large, sample, unpack};
-use heddle_tests::{CommandOutput, Embedded, leave_out, program, run};
+use heddle_cli::local::{LocalCluster, LocalConfig};
+use heddle_tests::{CommandOutput, Embedded, leave_out, program, run, three_replicas};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The injected fault whose finding is accepted in the samples.
 pub const ACCEPTED_FAULT: &str = "+flip:5000000:x2:20";
 
+/// The releases that have a small sample.
+const RELEASES: [&str; 2] = ["0.5.0", "0.6.0"];
 /// The recordings in the small sample's archive. The first two are compacted.
 const ARCHIVED: [&str; 3] = ["base", "compacted", "plain"];
 /// All recordings of the small sample.
@@ -17,9 +20,9 @@ const ALL: [&str; 4] = ["base", "compacted", "plain", "local"];
 pub struct Sample(Embedded);
 
 impl Sample {
-    pub fn unpack() -> Sample {
+    pub fn unpack(release: &str) -> Sample {
         let unpacked = Sample(Embedded::default());
-        unpack(&sample("0.5.0/cluster.tar.zst"), &unpacked.dir());
+        unpack(&sample(&format!("{release}/cluster.tar.zst")), &unpacked.dir());
         unpacked
     }
 
@@ -35,14 +38,29 @@ impl Sample {
         command
     }
 
+    /// Starts the sample's second cluster, which has a policy. `--cluster up` selects it.
+    pub async fn start_up(&self) -> LocalCluster {
+        let config =
+            LocalConfig { replicas: 1, shards: 1, nodes: 1, ..three_replicas(&self.dir().join("up")) };
+        LocalCluster::start(config).await.unwrap()
+    }
+
     /// Runs `heddle` with the words of `line`.
     pub fn heddle(&self, line: &str) -> CommandOutput {
         run(self.command().args(line.split(' ')), b"")
     }
 }
 
-/// Asserts that a cluster has exactly these recordings of the small sample, its legal hold and its accepted finding.
-fn assert_complete(cluster: &Sample, names: &[&str]) {
+/// Asserts that a cluster has exactly these recordings of the small sample, its legal hold, its accepted finding
+/// and its symbol file.
+fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
+    if release != "0.5.0" {
+        // No replay has run yet, so the data directory answers this from the console index that the release wrote.
+        let line = cluster.heddle("query base console late --limit 1 -o json").expect(0).json();
+        assert_eq!(line["icount"], 9_662_365, "{line}");
+        let trap = cluster.heddle("query base traps --limit 1 -o json").expect(0).json();
+        assert_eq!(trap["function"], "loom", "{trap}");
+    }
     let listed = cluster.heddle("get recordings -o name").expect(0).out;
     assert_eq!(listed.lines().collect::<Vec<_>>(), names);
     let replayed = cluster.heddle("replay -l suite=nightly").expect(0).out;
@@ -58,7 +76,11 @@ fn assert_complete(cluster: &Sample, names: &[&str]) {
 
 #[test]
 fn data_directory_opens_with_its_archive() {
-    let cluster = Sample::unpack();
+    RELEASES.into_iter().for_each(check_data_directory);
+}
+
+fn check_data_directory(release: &str) {
+    let cluster = Sample::unpack(release);
     for objects in ["archive/data", "archive/dense"] {
         assert!(std::fs::read_dir(cluster.dir().join(objects)).unwrap().count() > 1, "{objects}");
     }
@@ -73,21 +95,51 @@ fn data_directory_opens_with_its_archive() {
     ] {
         cluster.heddle(line).expect(0);
     }
-    assert_complete(&cluster, &ALL);
+    assert_complete(&cluster, release, &ALL);
 }
 
 #[test]
 fn archive_restores_into_a_new_cluster() {
-    let (old, new) = (Sample::unpack(), Sample(Embedded::default()));
-    new.heddle(&format!("archive restore file:{}/archive", old.dir().display())).expect(0);
-    assert_complete(&new, &ARCHIVED);
+    for release in RELEASES {
+        let old = Sample::unpack(release);
+        let new = Sample(Embedded::default());
+        new.heddle(&format!("archive restore file:{}/archive", old.dir().display())).expect(0);
+        assert_complete(&new, release, &ARCHIVED);
+    }
 }
 
 #[test]
 fn backup_restores_into_a_new_cluster() {
-    let (old, new) = (Sample::unpack(), Sample(Embedded::default()));
-    new.heddle(&format!("restore {}/backup", old.dir().display())).expect(0);
-    assert_complete(&new, &ALL);
+    for release in RELEASES {
+        let old = Sample::unpack(release);
+        let new = Sample(Embedded::default());
+        new.heddle(&format!("restore {}/backup", old.dir().display())).expect(0);
+        assert_complete(&new, release, &ALL);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_of_0_6_0_keeps_its_settings_and_runs_again() {
+    let sample = Sample::unpack("0.6.0");
+    let cluster = sample.start_up().await;
+    let describe = || sample.heddle("--cluster up describe policy nightly -o json").expect(0).json();
+    let policy = describe();
+    let settings = serde_json::json!({
+        "selector": "suite=nightly",
+        "state": "paused",
+        "verify": true,
+        "audit": "1%",
+        "every_seconds": 7 * 86_400,
+        "delete_after_seconds": 90 * 365 * 86_400_u64,
+    });
+    for (key, value) in settings.as_object().unwrap() {
+        assert_eq!(&policy[key], value, "{key}");
+    }
+    assert_eq!(policy["runs"].as_array().unwrap().len(), 2);
+    sample.heddle("--cluster up policy run nightly --wait").expect(0);
+    assert_eq!(describe()["runs"].as_array().unwrap().len(), 3);
+    sample.heddle("--cluster up replay kept").expect(0);
+    cluster.stop().await;
 }
 
 /// Opens the large sample in a mount namespace, where its archive is at the URL that the cluster has stored. The

@@ -63,8 +63,8 @@ struct Keys {
 }
 
 impl Keys {
-    fn new() -> Keys {
-        Keys { cluster: Sample::unpack(), seen: BTreeSet::new() }
+    fn new(release: &str) -> Keys {
+        Keys { cluster: Sample::unpack(release), seen: BTreeSet::new() }
     }
 
     /// Runs a command line and collects its keys as `name`. The last value of a batch is its summary, which has keys of
@@ -93,7 +93,7 @@ impl Keys {
 
 #[test]
 fn batch_commands_keep_their_keys() {
-    let mut keys = Keys::new();
+    let mut keys = Keys::new("0.5.0");
     let batches = keys.cluster.heddle("get batches -o name").expect(0).out;
     let [good, bad, ..] = batches.lines().collect::<Vec<_>>()[..] else { panic!("{batches}") };
     let nodes = keys.cluster.heddle("get replicas -o name").expect(0).out;
@@ -132,7 +132,7 @@ fn batch_commands_keep_their_keys() {
 
 #[test]
 fn archive_commands_keep_their_keys() {
-    let mut keys = Keys::new();
+    let mut keys = Keys::new("0.5.0");
     let url = keys.cluster.heddle("get archives -o name").expect(0).out;
     keys.cluster.heddle(&format!("archive set {} --limit 1G --quota 1T", url.trim())).expect(0);
     for (name, line) in [
@@ -169,7 +169,7 @@ fn qemu_commands_keep_their_keys() {
     if !is_installed("qemu-system-x86_64") {
         return skip("qemu-system-x86_64 is not installed");
     }
-    let mut keys = Keys::new();
+    let mut keys = Keys::new("0.5.0");
     std::fs::copy(root().join("replay-engine/guest/tick.elf"), keys.cluster.dir().join("tick.elf")).unwrap();
     let qemu = "qemu-system-x86_64 -M pc -m 16 -nographic -nic none -kernel tick.elf";
     keys.add("record-qemu", 0, &format!("record qemu --name tick -- {qemu}"));
@@ -178,4 +178,38 @@ fn qemu_commands_keep_their_keys() {
     // These keys count the kinds of events, which depend on the timing of the recording.
     keys.seen.retain(|key| !key.contains(".checkpoints."));
     surface::assert_keys_kept("json-qemu.txt", &keys.seen);
+}
+
+#[test]
+fn query_commands_keep_their_keys() {
+    let mut keys = Keys::new("0.6.0");
+    keys.cluster.heddle(&format!("import {}", sample("0.6.0/firmware.heddle").display())).expect(0);
+    for (name, line) in [
+        ("query-calls", "query firmware calls print"),
+        ("query-writes", "query firmware writes 0x10000000"),
+        ("query-traps", "query base traps --limit 1"),
+        ("query-console", "query base console round"),
+        ("profile", "profile firmware"),
+        ("profile-against", "profile firmware --against firmware"),
+        ("symbols", "symbols base"),
+    ] {
+        keys.add(name, 0, line);
+    }
+    surface::assert_keys_kept("json-queries.txt", &keys.seen);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_commands_keep_their_keys() {
+    let mut keys = Keys::new("0.6.0");
+    let cluster = keys.cluster.start_up().await;
+    for (name, line) in [
+        ("get-policies", "get policies"),
+        ("describe-policy", "describe policy nightly"),
+        ("policy-run", "policy run nightly --wait"),
+        ("policy-set-dry-run", "policy set other -l name=kept --delete-after 1s --dry-run"),
+    ] {
+        keys.add(name, 0, &format!("--cluster up {line}"));
+    }
+    cluster.stop().await;
+    surface::assert_keys_kept("json-policies.txt", &keys.seen);
 }
