@@ -189,6 +189,9 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
 /// On btrfs, overwriting a file needs new space unless the file disables copy-on-write.
 #[tokio::test(flavor = "multi_thread")]
 async fn preallocated_segment_stays_writable_on_full_btrfs() {
+    if std::env::var_os("HEDDLE_FULL").is_none() {
+        return heddle_tests::leave_out("HEDDLE_FULL is not set");
+    }
     if !may_mount() {
         return;
     }
