@@ -34,6 +34,11 @@ in_message {
     if (/<\/(failure|error)>|\/>$/) in_message = 0
 }
 
+# The runner says why it stopped a test, or which signal killed it.
+result == "failed" && reason == "" && match($0, /(^|<system-err>)\.\/test: /) {
+    reason = substr($0, RSTART + RLENGTH)
+}
+
 result == "passed" && match($0, /(^|<system-out>|\.\.\. )skipped: /) {
     result = "skipped"
     reason = substr($0, RSTART + RLENGTH)

@@ -28,7 +28,7 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A child process of a test. It stays in the test's process group, unless its command says otherwise.
 ///
-/// - A test may wait for one child for five minutes in total, or two hours with `HEDDLE_FULL`. Waiting for its
+/// - A test may wait for one child for eight minutes in total, or two hours with `HEDDLE_FULL`. Waiting for its
 ///   exit, reading its output and writing its input all count. Other time does not, so a server may run for as long
 ///   as the test does. At the deadline, the process and its descendants are killed and the test panics.
 /// - Threads drain piped output, so the process never blocks on it. The test panics if a stream has more than
@@ -173,7 +173,7 @@ impl Child {
             process,
             status: None,
             command_line: format!("{command:?}"),
-            time_left: Duration::from_secs(count(5 * 60, 2 * 60 * 60)),
+            time_left: Duration::from_secs(count(8 * 60, 2 * 60 * 60)),
         };
         child.stderr.iter_mut().for_each(Stream::drain);
         if let Some(stdin) = &child.process.stdin {
