@@ -62,22 +62,9 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     let root = emulator_dir.join("root");
     mount("tmpfs", &root, "tmpfs", MountFlags::NOSUID, None)
         .context("cannot mount the sandbox's root file system")?;
-    let scratch_top_dir = scratch.iter().nth(1).context("the scratch directory is not an absolute path")?;
-    for entry in fs::read_dir(emulator_dir.join("files"))? {
-        let entry = entry?;
-        let target = root.join(entry.file_name());
-        // The scratch directory's mount point cannot be created inside a read-only mount. If it belongs below
-        // this directory, create the directory instead of mounting it, and mount its entries one by one.
-        if entry.file_name() == scratch_top_dir && entry.file_type()?.is_dir() {
-            fs::create_dir(&target)?;
-            for inner in fs::read_dir(entry.path())? {
-                let inner = inner?;
-                bind_read_only(&inner.path(), &target.join(inner.file_name()))?;
-            }
-        } else {
-            bind_read_only(&entry.path(), &target)?;
-        }
-    }
+    let relative_scratch =
+        scratch.strip_prefix("/").context("the scratch directory is not an absolute path")?;
+    bind_entries(&emulator_dir.join("files"), &root, relative_scratch)?;
     fs::create_dir_all(root.join("dev"))?;
     fs::create_dir_all(root.join("proc"))?;
     fs::create_dir_all(root.join("tmp"))?;
@@ -89,8 +76,7 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     }
     // Containers may forbid mounting /proc. The emulator works without it.
     let _missing = mount("proc", root.join("proc"), "proc", MountFlags::NOSUID, None);
-    let scratch_mount =
-        root.join(scratch.strip_prefix("/").context("the scratch directory is not an absolute path")?);
+    let scratch_mount = root.join(relative_scratch);
     fs::create_dir_all(&scratch_mount)?;
     mount_bind(&scratch, &scratch_mount).context("cannot bind-mount the scratch directory")?;
     // After these calls, the host's other files are unreachable.
@@ -110,6 +96,25 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
         command.env("LD_PRELOAD", tap);
     }
     Err(command.exec()).with_context(|| format!("cannot start {}", Path::new(program).display()))
+}
+
+/// Bind-mounts the entries of the directory `source` read-only into `target`.
+///
+/// A mount point cannot be created inside a read-only mount. The directories on the relative path `writable` are
+/// therefore created instead of mounted, and their entries are mounted one by one.
+fn bind_entries(source: &Path, target: &Path, writable: &Path) -> Result<()> {
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        let target = target.join(entry.file_name());
+        match writable.strip_prefix(entry.file_name()) {
+            Ok(rest) if entry.file_type()?.is_dir() => {
+                fs::create_dir(&target)?;
+                bind_entries(&entry.path(), &target, rest)?;
+            }
+            _ => bind_read_only(&entry.path(), &target)?,
+        }
+    }
+    Ok(())
 }
 
 /// Bind-mounts the file or directory `source` read-only at `target`.
