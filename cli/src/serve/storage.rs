@@ -163,7 +163,13 @@ fn next_step(end: StopReason, uptime: Duration, may_replace: bool) -> Result<Nex
             tracing::warn!("{why}; this directory holds no data, so --replace discards it");
             Ok(NextStep::Replace)
         }
-        StopReason::Removed(why) | StopReason::RefusedEmpty { why, is_removed: true } => {
+        StopReason::RefusedEmpty { why, is_removed: true } => {
+            tracing::warn!(
+                "{why}: this directory holds no data; to rejoin the cluster, start it with --replace"
+            );
+            Ok(NextStep::Stop)
+        }
+        StopReason::Removed(why) => {
             tracing::warn!("{why}: its directory is no longer needed");
             Ok(NextStep::Stop)
         }

@@ -342,11 +342,14 @@ pub struct TransportService {
 impl RaftTransport for TransportService {
     async fn greet(&self, request: Request<v1::GreetRequest>) -> Result<Response<v1::GreetReply>, Status> {
         let request = request.into_inner();
-        self.check_recipient(request.cluster, request.to)?;
         let peer = request.from;
-        if self.addresses.is_removed(peer) {
+        // A replica that restarts with an empty directory knows only the original ids. If all of them have been
+        // replaced, only a replacement can tell it that it was removed.
+        let is_for_this_number = (request.cluster, number(request.to)) == (self.cluster, number(self.me));
+        if is_for_this_number && self.addresses.is_removed(peer) {
             return Err(Status::failed_precondition(format!("{REMOVED}: replica {}", number(peer))));
         }
+        self.check_recipient(request.cluster, request.to)?;
         if request.founds && self.addresses.is_non_member(peer) {
             return Err(Status::failed_precondition(format!(
                 "replica {} is not a member of this cluster: start it with --join, and add it with \

@@ -436,15 +436,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     assert!(dir.join("notes.txt").exists());
 
     // The member with the old directory stays valid until its replacement has become a voter.
-    until("the old member to be removed from every shard", async || {
-        let rows = client.replicas().await;
-        let is_replaced = |row: &v1::ReplicaRow| {
-            !row.shards.is_empty()
-                && row.shards.iter().all(|shard| shard.voters.len() == 3 && !shard.voters.contains(&2))
-        };
-        (rows.len() == 3 && rows.iter().all(is_replaced)).then_some(())
-    })
-    .await;
+    until_removed(&client, 2).await;
 
     // The cluster now refuses the old directory. `--replace` must not discard that directory, because it
     // holds a recording.
@@ -457,4 +449,40 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
         std::fs::read(old.join("identity.json")).unwrap()
     );
     assert!(dir.join("journal/0000000000000001.seg").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replace_works_after_every_original_replica_was_replaced() {
+    let mut stores = Stores::new(3);
+    let client = stores.client();
+    let id = store(&client, "kept", 500).await;
+    for replica in 1..=3 {
+        stores.kill(replica);
+        std::fs::remove_dir_all(stores.dir(replica)).unwrap();
+        stores.start(replica, &["--replace"]);
+        until_removed(&client, replica as u64).await;
+    }
+
+    stores.kill(2);
+    std::fs::remove_dir_all(stores.dir(2)).unwrap();
+    stores.start(2, &[]);
+    stores.replica(2).ended().await;
+    assert!(stores.replica(2).stderr().contains("start it with --replace"));
+    stores.start(2, &["--replace"]);
+    until_removed(&client, heddle_store::replica_id::next(2)).await;
+    let direct = StoreClient::new(vec![client.addresses()[1].clone()]);
+    until("replica 2 to catch up", async || has(&direct, id, 500).await.then_some(())).await;
+}
+
+/// Waits until three replicas are the voters of every shard, and the member `id` is not among them.
+async fn until_removed(client: &StoreClient, id: u64) {
+    until("the old member to be removed from every shard", async || {
+        let rows = client.replicas().await;
+        let is_replaced = |row: &v1::ReplicaRow| {
+            !row.shards.is_empty()
+                && row.shards.iter().all(|shard| shard.voters.len() == 3 && !shard.voters.contains(&id))
+        };
+        (rows.len() == 3 && rows.iter().all(is_replaced)).then_some(())
+    })
+    .await;
 }
