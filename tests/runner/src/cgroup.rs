@@ -56,6 +56,12 @@ impl Cgroups {
         events.and_then(|events| number_after("oom_kill", &events)).unwrap_or(0)
     }
 
+    /// Returns the number of threads and processes that could not start because of the limit.
+    pub fn refused_forks(&self) -> u64 {
+        let events = self.pids.as_ref().and_then(|dir| fs::read_to_string(dir.join("pids.events")).ok());
+        events.and_then(|events| number_after("max", &events)).unwrap_or(0)
+    }
+
     fn dirs(&self) -> impl Iterator<Item = &PathBuf> {
         self.memory.iter().chain(&self.pids)
     }

@@ -26,7 +26,7 @@ impl Limits {
         Ok(Limits {
             time: Duration::from_secs(variable("HEDDLE_TEST_SECONDS", hours * 3600)?),
             memory_mib: variable("HEDDLE_TEST_MEMORY_MIB", host_mib * 2 / 3)?,
-            threads: variable("HEDDLE_TEST_THREADS", cores * THREADS_PER_CORE)?,
+            threads: variable("HEDDLE_TEST_PROCESSES", cores * THREADS_PER_CORE)?,
             disk_mib: variable("HEDDLE_TEST_DISK_MIB", DISK_MIB)?,
         })
     }
@@ -43,7 +43,11 @@ fn variable(name: &str, default: u64) -> Result<u64> {
 pub fn check_disk_space(dirs: &[PathBuf], needed_mib: u64) -> Result<()> {
     for dir in dirs {
         let free = free_disk_mib(dir).with_context(|| format!("cannot inspect {}", dir.display()))?;
-        ensure!(free >= needed_mib, "{} has {free} MiB free, but needs {needed_mib} MiB", dir.display());
+        ensure!(
+            free >= needed_mib,
+            "too little disk space: {} has {free} MiB free, but needs {needed_mib} MiB (HEDDLE_TEST_DISK_MIB)",
+            dir.display()
+        );
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::limits::{Limits, check_disk_space};
 use crate::log::{Log, tell};
 use crate::processes::Family;
 use crate::watchdog::Sample;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::fs::{self, Permissions};
@@ -28,9 +28,14 @@ const TIMED_OUT: u8 = 124;
 /// Starts a command as the first process of new namespaces. When that process or the runner ends, even by SIGKILL,
 /// the kernel kills the other processes and removes their mounts.
 const UNSHARE: &str = "setpriv --pdeathsig KILL unshare --pid --fork --kill-child --mount-proc";
-/// The first process of the namespaces. It stays in place, because it must reap orphans. `ip netns` keeps its names
-/// in `/run/netns`, where they would otherwise outlast the run.
-const INIT: &str = r#"mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && "$@"; exit"#;
+/// The first process of the namespaces. It stays in place, because it must reap orphans. The files in `/run/netns`
+/// and `/dev/shm` would outlast the run, so it gets its own, unless that would hide its working files.
+const INIT: &str = r#"
+for dir in /run/netns /dev/shm; do
+    [[ "$PWD $TMPDIR" == *$dir* ]] || { mkdir -p $dir && mount -t tmpfs tmpfs $dir; } || exit
+done
+"$@"
+exit"#;
 /// Enters the cgroup of its first argument, and executes the other arguments.
 const ENTER_CGROUP: &str = r#"echo $$ >"$0" && exec "$@""#;
 
@@ -38,8 +43,7 @@ const ENTER_CGROUP: &str = r#"echo $$ >"$0" && exec "$@""#;
 pub fn run(command: &[String]) -> Result<u8> {
     let limits = Limits::from_environment()?;
     let disks = [std::env::current_dir()?.join("target"), std::env::temp_dir()];
-    check_disk_space(&disks, limits.disk_mib)
-        .context("too little disk space; free some, or set HEDDLE_TEST_DISK_MIB")?;
+    check_disk_space(&disks, limits.disk_mib)?;
     let log = Log::create()?;
     let signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM])?;
 
@@ -113,6 +117,7 @@ impl Watch<'_> {
         let started = Instant::now();
         let mut logged = started;
         let mut oom_kills = 0;
+        let mut has_refused_forks = false;
         loop {
             let sample = Sample::take();
             let stop = |code: u8, why: String| {
@@ -142,6 +147,12 @@ impl Watch<'_> {
                 self.log.report(format_args!(
                     "the kernel killed a process for lack of memory. Running: {running}"
                 ));
+            }
+            if !has_refused_forks && self.cgroups.refused_forks() > 0 {
+                has_refused_forks = true;
+                let running = sample.running();
+                self.log
+                    .report(format_args!("the kernel refused a new thread at the limit. Running: {running}"));
             }
             if let Some(code) = family.try_wait() {
                 return Ok(code);
