@@ -1,6 +1,7 @@
 //! Finds, waits for and kills the descendants of this process.
 
 use anyhow::{Context, Result, ensure};
+use rustix::param::clock_ticks_per_second;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 use std::collections::HashMap;
 use std::process::Command;
@@ -80,6 +81,14 @@ fn signal_descendants(signal: Signal) -> Vec<Pid> {
     descendants
 }
 
+/// Returns the CPU time of the descendants that have exited and were waited for.
+pub fn reaped_cpu_time() -> Duration {
+    // These are the fields `cutime` and `cstime`.
+    let stat = read(getpid(), "stat");
+    let ticks: u64 = fields(&stat).skip(13).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
+    Duration::from_millis(ticks * 1000 / clock_ticks_per_second())
+}
+
 /// The children of each process at one moment.
 pub struct Tree(HashMap<Pid, Vec<Pid>>);
 
@@ -117,9 +126,13 @@ pub fn read(pid: Pid, file: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Returns the parent's id from a `stat` file. The name in parentheses may itself contain any character.
+/// Returns the fields of a `stat` file that follow the name in parentheses, which may itself contain any character.
+fn fields(stat: &str) -> impl Iterator<Item = &str> {
+    stat.rsplit_once(") ").into_iter().flat_map(|(_, fields)| fields.split(' '))
+}
+
 fn parent(stat: &str) -> Option<Pid> {
-    parse_pid(stat.rsplit_once(") ")?.1.split(' ').nth(1)?)
+    parse_pid(fields(stat).nth(1)?)
 }
 
 fn parse_pid(text: &str) -> Option<Pid> {

@@ -3,7 +3,7 @@
 //! nextest signals only the test's process group, which emulators and daemons leave.
 
 use crate::log::{Log, tell};
-use crate::processes::Family;
+use crate::processes::{Family, reaped_cpu_time};
 use anyhow::Result;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXFSZ};
 use signal_hook::iterator::Signals;
@@ -56,7 +56,9 @@ pub fn run(command: &[String]) -> Result<u8> {
         tell(&outcome);
     }
     if let Some(name) = &name {
-        log.write(format_args!("end {name} after {:.1} s: {outcome}", started.elapsed().as_secs_f64()));
+        let seconds = started.elapsed().as_secs_f64();
+        let cpu_seconds = reaped_cpu_time().as_secs_f64();
+        log.write(format_args!("end {name} after {seconds:.1} s and {cpu_seconds:.1} CPU s: {outcome}"));
     }
     Ok(code)
 }
