@@ -299,11 +299,14 @@ pub fn pages(seed: u64, count: usize) -> Vec<(Hash, Bytes)> {
 pub fn chunks(id: RecordingId, events: &[Event], each: usize) -> Vec<Chunk> {
     let mut builder = ChunkBuilder::new(id);
     let mut chunks = vec![];
+    let mut is_due = false;
     for (i, event) in events.iter().enumerate() {
         builder.push(event);
         let next_is_async = events.get(i + 1).is_some_and(|next| next.body.is_async());
-        if (i + 1) % each == 0 && !next_is_async {
+        is_due |= (i + 1) % each == 0;
+        if is_due && !next_is_async {
             chunks.extend(builder.take());
+            is_due = false;
         }
     }
     chunks.extend(builder.take());
@@ -393,4 +396,23 @@ pub fn new_id() -> RecordingId {
 /// Returns the root directory of the workspace.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_proto::{AsyncEvent, Body, Role};
+
+    #[test]
+    fn chunk_ends_after_the_asynchronous_events_at_its_boundary() {
+        let event = |icount| {
+            let body = match icount {
+                3 => Body::Async(AsyncEvent::BottomHalf { id: 1 }),
+                _ => Body::Check { value: 0, output: 0 },
+            };
+            Event { icount, role: Role::Vcpu, body }
+        };
+        let chunks = chunks(RecordingId(rand::random()), &Vec::from_iter((0..5).map(event)), 3);
+        assert_eq!(Vec::from_iter(chunks.iter().map(|chunk| chunk.header.end_event())), [4, 5]);
+    }
 }
