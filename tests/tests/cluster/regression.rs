@@ -44,6 +44,12 @@ fn lines(output: &CommandOutput) -> Vec<Value> {
     output.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
+/// Returns the ids of the runs that passed and were kept.
+fn kept_passes(runs: &[Value]) -> Vec<String> {
+    let kept = runs.iter().filter(|run| run["failure"].is_null() && run["is_kept"] == true);
+    kept.filter_map(|run| run["id"].as_str().map(String::from)).collect()
+}
+
 async fn heddle(cluster: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(heddle_tests::program());
     command.arg("--cluster").arg(cluster).args(args);
@@ -66,21 +72,23 @@ async fn rare_race_is_caught_and_identified() {
         .arg(root().join("tests/guests/race.S"));
     run(&mut compile, b"").expect(0);
     let guest = guest.display().to_string();
-    let record =
-        ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--name", "race"];
+    let record = ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--on-cluster"];
     // The guest's race condition makes one boot in 300 fail, so the chance that 6,000 boots all pass is below
     // one in 100 million.
-    let repeat = ["--on-cluster", "--repeat", "6000", "--until-fail", "-o", "json"];
+    let repeat = ["--name", "race", "--repeat", "6000", "--until-fail", "-o", "json"];
     let output = processes.heddle(&[&record[..], &repeat].concat()).await.expect(3);
     let runs = lines(&output);
     let bad = runs.iter().find(|run| run["failure"].is_string()).unwrap();
     assert!(bad["failure"].as_str().unwrap().contains("BUG: "), "{bad}");
     println!("it failed in run {}", bad["recording"].as_str().unwrap());
-    let good: Vec<&str> = runs
-        .iter()
-        .filter(|run| run["failure"].is_null() && run["is_kept"] == true)
-        .filter_map(|run| run["id"].as_str())
-        .collect();
+    let mut good = kept_passes(&runs);
+    // The guest can fail before two runs have passed.
+    if good.len() < 2 {
+        assert!(runs.iter().all(|run| run["is_kept"] != false), "a passing run was not kept: {runs:?}");
+        let repeat = ["--name", "more", "--repeat", "20", "-o", "json"];
+        good = kept_passes(&lines(&processes.heddle(&[&record[..], &repeat].concat()).await));
+    }
+    let good = Vec::from_iter(good.iter().map(String::as_str));
     let diff = processes.heddle(&["diff", good[0], good[1], bad["id"].as_str().unwrap(), "-o", "json"]).await;
     let diff = diff.expect(3).json();
     assert_eq!(diff["only_bad"]["text"], "BUG: an update was lost", "{diff}");
