@@ -9,10 +9,10 @@ use std::process::Command;
 
 const PROGRAM: &str = "heddle-bench";
 
-/// Replaces this process with `heddle-bench` from the same directory. In a source checkout, builds
-/// `heddle-bench` first if it is missing.
+/// Replaces this process with `heddle-bench` from the same directory. If it is missing in a source checkout,
+/// builds and runs the optimized one.
 pub fn run() -> Result<u8> {
-    let program =
+    let mut program =
         std::env::current_exe().context("cannot find the heddle executable")?.with_file_name(PROGRAM);
     if !program.exists() {
         let is_checkout = |dir: &&Path| dir.join("cli/bench/Cargo.toml").exists();
@@ -23,13 +23,18 @@ pub fn run() -> Result<u8> {
             );
             return Err(coded(USAGE, message));
         };
-        eprintln!("heddle: building {PROGRAM} for its first use");
-        let built =
-            Command::new("cargo").args(["build", "--release", "-p", PROGRAM]).current_dir(checkout).status();
+        eprintln!("heddle: building {PROGRAM} with optimizations");
+        // The benchmarks start the `heddle` in their own directory, which `cargo run` alone has not built.
+        let arguments = ["build", "--release", "-p", PROGRAM, "-p", env!("CARGO_PKG_NAME")];
+        let built = Command::new("cargo").args(arguments).current_dir(checkout).status();
         ensure!(
             built.context("cannot start cargo")?.success(),
             "cannot build {PROGRAM}; see cargo's output above"
         );
+        // Replace the directory of this program's profile.
+        program.pop();
+        program.set_file_name("release");
+        program.push(PROGRAM);
     }
     Err(Command::new(&program).args(std::env::args_os().skip(1)).exec())
         .with_context(|| format!("cannot start {}", program.display()))
