@@ -26,7 +26,17 @@ pub fn run() -> Result<u8> {
         eprintln!("heddle: building {PROGRAM} with optimizations");
         // The benchmarks start the `heddle` in their own directory, which `cargo run` alone has not built.
         let arguments = ["build", "--release", "-p", PROGRAM, "-p", env!("CARGO_PKG_NAME")];
-        let built = Command::new("cargo").args(arguments).current_dir(checkout).status();
+        let mut cargo = Command::new("cargo");
+        // `cargo run` sets these variables, and cargo rebuilds the crates whose build scripts watch them.
+        for (name, _) in std::env::vars_os() {
+            if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+                .iter()
+                .any(|prefix| name.to_string_lossy().starts_with(prefix))
+            {
+                cargo.env_remove(name);
+            }
+        }
+        let built = cargo.args(arguments).current_dir(checkout).status();
         ensure!(
             built.context("cannot start cargo")?.success(),
             "cannot build {PROGRAM}; see cargo's output above"
