@@ -26,7 +26,8 @@ impl Site {
     async fn start(nodes: u64, recordings: &[&str]) -> Site {
         let site = Site { processes: Processes::start(nodes, 3000).await, dir: TempDir::new().unwrap() };
         for name in recordings {
-            site.heddle(&["record", "builtin", "--name", name, "--until", "round 0"]).await;
+            // The recordings must have similar sizes. With `--until`, the guest runs on for a varying time.
+            site.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "0"]).await;
         }
         site
     }
