@@ -23,7 +23,9 @@ pub fn run() -> Result<u8> {
             );
             return Err(coded(USAGE, message));
         };
-        eprintln!("heddle: building {PROGRAM} with optimizations");
+        eprintln!(
+            "heddle: building {PROGRAM} with optimizations, which takes several minutes the first time"
+        );
         // The benchmarks start the `heddle` in their own directory, which `cargo run` alone has not built.
         let arguments = ["build", "--release", "-p", PROGRAM, "-p", env!("CARGO_PKG_NAME")];
         let mut cargo = Command::new("cargo");
