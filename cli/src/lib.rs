@@ -48,7 +48,10 @@ pub fn main() -> ExitCode {
     }
     if first == stand_in::recorder::ENTER {
         heddle_node::user_settings::apply_own();
-        return block_on(telemetry::SERVICE, stand_in::recorder::run(arguments.collect()));
+        return block_on(telemetry::SERVICE, stand_in::recorder::run());
+    }
+    if first == stand_in::daemon::ENTER {
+        return stand_in::daemon::main().into();
     }
     if first == namespace::ENTER {
         // Enter the sandbox before any other thread starts, because Linux changes namespaces and capabilities

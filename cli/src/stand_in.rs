@@ -7,9 +7,10 @@
 //!
 //! The *front* has the process id, the terminal and the standard streams that the harness knows. It exits as soon as QEMU
 //! has. The *recorder* is in its own process group, so it can seal the recording after that, even if the harness has
-//! killed the front.
+//! killed the front. With `-daemonize`, the front exits early, and a *daemon* has the process id instead.
 
 mod channel;
+pub mod daemon;
 pub mod front;
 mod link;
 mod naming;

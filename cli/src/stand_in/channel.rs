@@ -1,13 +1,17 @@
-//! The messages that the recorder sends to the front. The other direction of their socket carries only standard input.
+//! The messages that the recorder sends to the front. The other direction of their socket carries the stand-in's
+//! arguments, and then standard input.
 //!
 //! ```text
-//! message: tag u8 | length u32, little-endian | payload
+//! message:   tag u8 | length u32, little-endian | payload
+//! arguments: length u32, little-endian | each argument, followed by a zero byte
 //! ```
 //!
 //! Both processes are the same program, so the format may change freely.
 
 use heddle_qemu::command::StdinUse;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -65,4 +69,21 @@ impl Message {
             _ => return Err(io::ErrorKind::InvalidData.into()),
         })
     }
+}
+
+/// Returns the bytes that send `arguments` to the recorder. They are not on its command line, so that
+/// `pkill -9 -f qemu` spares the recorder, and with it the guest's disk writes.
+pub fn encode_arguments<'a>(arguments: impl Iterator<Item = &'a OsStr>) -> Vec<u8> {
+    let payload: Vec<u8> = arguments.flat_map(|argument| [argument.as_bytes(), &[0]].concat()).collect();
+    [&(payload.len() as u32).to_le_bytes()[..], &payload].concat()
+}
+
+/// Reads the result of [`encode_arguments`].
+pub fn read_arguments(from: &mut impl Read) -> io::Result<Vec<OsString>> {
+    let mut length = [0; 4];
+    from.read_exact(&mut length)?;
+    let mut payload = vec![0; u32::from_le_bytes(length) as usize];
+    from.read_exact(&mut payload)?;
+    let arguments = payload.split_inclusive(|byte| *byte == 0);
+    Ok(arguments.map(|bytes| OsStr::from_bytes(&bytes[..bytes.len() - 1]).into()).collect())
 }

@@ -1,6 +1,6 @@
 //! The process that a harness takes for QEMU. It relays signals and the standard streams, and exits as QEMU does.
 
-use super::channel::Message;
+use super::channel::{Message, encode_arguments};
 use super::script::Script;
 use super::{exit_like, recorder, report};
 use crate::console::RawTerminal;
@@ -67,8 +67,7 @@ fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
         // The command is a temporary, so that this process does not keep the recorder's end of the socket open.
         let recorder = Command::new("/proc/self/exe")
             .arg0("heddle")
-            .args([recorder::ENTER.as_ref(), path.as_os_str()])
-            .args(arguments)
+            .arg(recorder::ENTER)
             .envs(search_path.clone())
             .envs(&script.settings.environment)
             // A harness that is written in Rust sets this variable for itself.
@@ -79,6 +78,8 @@ fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
             .process_group(0)
             .spawn()
             .context("cannot start the recorder")?;
+        let line = [path.as_os_str()].into_iter().chain(arguments.iter().map(OsString::as_os_str));
+        (&socket).write_all(&encode_arguments(line)).context("cannot send the arguments to the recorder")?;
         if let Some(status) = runtime.block_on(relay(socket, Pid::from_child(&recorder), signals))? {
             return Ok(exit_like(status));
         }

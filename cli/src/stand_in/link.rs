@@ -3,9 +3,10 @@
 //! Until QEMU has visibly started, the recorder can still let the front run plain QEMU instead. The harness then gets
 //! QEMU's own errors about its own command line. QEMU's standard error is held back until that decision.
 
-use super::channel::Message;
+use super::channel::{self, Message};
 use heddle_qemu::command::StdinUse;
 use parking_lot::Mutex;
+use std::ffi::OsString;
 use std::io::{PipeReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -33,6 +34,11 @@ impl Link {
             has_started: OnceLock::new(),
             warnings: Mutex::default(),
         }))
+    }
+
+    /// Receives the script's path followed by QEMU's arguments. Call this first.
+    pub fn read_arguments(&self) -> std::io::Result<Vec<OsString>> {
+        channel::read_arguments(&mut &self.socket)
     }
 
     /// Sends a message. Does nothing if the front has exited.

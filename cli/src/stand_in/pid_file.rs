@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 /// A locked file with a process id. It is removed on drop.
 pub struct PidFile {
-    path: PathBuf,
+    /// The file to remove.
+    path: Option<PathBuf>,
     _locked: File,
 }
 
@@ -25,13 +26,18 @@ impl PidFile {
             Ok(file)
         };
         let locked = create().with_context(|| format!("cannot create the PID file {}", path.display()))?;
-        Ok(PidFile { path: path.into(), _locked: locked })
+        Ok(PidFile { path: Some(path.into()), _locked: locked })
+    }
+
+    /// Unlocks the file but leaves it, as a killed QEMU does. The harness may give it to the next QEMU at once.
+    pub fn abandon(mut self) {
+        self.path = None;
     }
 }
 
 impl Drop for PidFile {
     fn drop(&mut self) {
         // The harness may have removed the file already.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = self.path.take().map(std::fs::remove_file);
     }
 }

@@ -2,6 +2,7 @@
 //! a log.
 
 use super::channel::Message;
+use super::daemon::Daemon;
 use super::link::Link;
 use super::naming;
 use super::pending_writes;
@@ -24,8 +25,7 @@ use heddle_proto::run::RunOptions;
 use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
-use std::ffi::OsString;
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt;
@@ -53,6 +53,9 @@ const POLL: Duration = Duration::from_millis(10);
 struct Recorder {
     script: Script,
     link: Arc<Link>,
+    front: Pid,
+    /// The process that takes the place of the front, with `-daemonize`.
+    daemon: Mutex<Option<Daemon>>,
     reporter: Reporter,
     /// The guest's name without a number.
     base_name: String,
@@ -71,21 +74,26 @@ struct Recorder {
     exit: Mutex<Option<QemuExit>>,
 }
 
-/// Records the guest. `arguments` are the script's path followed by QEMU's arguments.
-pub async fn run(arguments: Vec<OsString>) -> Result<u8> {
-    let (path, arguments) = arguments.split_first().context("the path of the stand-in is missing")?;
-    let (script, mut signals) = (Script::load(path.as_ref())?, Signals::catch()?);
+/// Records the guest of the front, which is this process's parent.
+pub async fn run() -> Result<u8> {
+    let mut signals = Signals::catch()?;
     // If the harness kills the front, stop the guest cleanly.
     set_parent_process_death_signal(Some(Signal::TERM))?;
     let front = socket_peercred(std::io::stdin()).context("cannot identify the stand-in")?.pid;
     ensure!(getppid() == Some(front), "the stand-in was killed before it could start its guest");
+    let link = Link::open()?;
+    let arguments = link.read_arguments().context("cannot receive the stand-in's command line")?;
+    let (path, arguments) = arguments.split_first().context("the path of the stand-in is missing")?;
+    let script = Script::load(path.as_ref())?;
     let texts: Vec<String> = arguments.iter().map(|argument| argument.to_string_lossy().into()).collect();
     let base_name = naming::guest_name(&texts);
     let recorder = Arc::new(Recorder {
         reporter: Reporter::new(script.run_dir.as_deref(), base_name.clone()),
         base_name,
         name: OnceLock::new(),
-        link: Link::open()?,
+        link,
+        front,
+        daemon: Mutex::default(),
         signal: Arc::default(),
         has_ended: AtomicBool::new(false),
         pid_file: Mutex::default(),
@@ -178,7 +186,7 @@ impl Recorder {
     ) -> Result<()> {
         let (stdin, (stop_sender, stop)) = (planned.plan.stdin, mpsc::unbounded_channel());
         let has_images = !planned.plan.disks.is_empty();
-        let (request, link) = (self.request(cluster, planned)?, self.link.clone());
+        let (request, link) = (self.request(cluster, planned, arguments)?, self.link.clone());
         let output = Box::new(move |bytes: &[u8]| {
             link.start(stdin);
             link.send(Message::Stdout(bytes.into()));
@@ -203,7 +211,7 @@ impl Recorder {
                 recorded = &mut recording => break recorded?,
                 () = &mut starting => {}
                 // Storing a large disk takes long, and must not delay the end.
-                signal = signals.next() => match watermarks.recording.get() {
+                signal = self.next_signal(signals) => match watermarks.recording.get() {
                     None => return self.abort(signal),
                     Some(_) if !self.has_ended.load(Ordering::SeqCst) && self.signal.set(signal).is_ok() => {
                         self.reporter.update(|report| report.guest.state = State::Ending);
@@ -221,12 +229,20 @@ impl Recorder {
         Ok(())
     }
 
-    fn request(self: &Arc<Self>, cluster: &Cluster, planned: Planned) -> Result<QemuRequest> {
+    fn request(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        planned: Planned,
+        arguments: &[String],
+    ) -> Result<QemuRequest> {
         let (plan, name) = (&planned.plan, self.name());
         let (stdin, is_daemon) = (plan.stdin, plan.lifecycle.is_daemon);
+        let mut pid = self.front;
+        if is_daemon {
+            pid = self.daemon.lock().insert(Daemon::start(&self.script.qemu, arguments)?).pid;
+        }
         if let Some(path) = &plan.lifecycle.pid_file {
-            let pid = if is_daemon { Some(getpid()) } else { getppid() };
-            *self.pid_file.lock() = Some(PidFile::create(path, Pid::as_raw(pid))?);
+            *self.pid_file.lock() = Some(PidFile::create(path, pid.as_raw_nonzero().get())?);
         }
         self.reporter.update(|report| {
             (report.guest.recording, report.guest.notes) = (name.clone(), plan.notes.clone());
@@ -291,9 +307,33 @@ impl Recorder {
         self.stderr.lock().take().and_then(|thread| thread.join().ok()).unwrap_or_default()
     }
 
+    /// Waits for a signal. If it came from the death of the process in the PID file, gives up that file at once.
+    async fn next_signal(&self, signals: &mut Signals) -> Signal {
+        let signal = signals.next().await;
+        self.abandon_pid_file_if_killed();
+        signal
+    }
+
+    fn abandon_pid_file_if_killed(&self) {
+        let is_dead =
+            self.daemon.lock().as_ref().map_or_else(|| getppid() != Some(self.front), Daemon::is_dead);
+        if let Some(pid_file) = self.pid_file.lock().take_if(|_| is_dead) {
+            pid_file.abandon();
+        }
+    }
+
+    /// Removes the PID file, and ends the daemon.
+    fn release_pid(&self) {
+        self.abandon_pid_file_if_killed();
+        self.pid_file.lock().take();
+        if let Some(daemon) = self.daemon.lock().take() {
+            daemon.stop();
+        }
+    }
+
     /// Makes the front exit as QEMU did, if that has not happened yet.
     fn pass_on_exit(&self) {
-        self.pid_file.lock().take();
+        self.release_pid();
         match self.exit.lock().take() {
             Some(QemuExit::Status(status) | QemuExit::NotStarted(status)) => {
                 self.link.send(Message::Exit(status))
@@ -347,7 +387,7 @@ impl Recorder {
             // The front reads only the first message that ends it.
             return self.link.fail(&reason);
         }
-        self.pid_file.lock().take();
+        self.release_pid();
         let is_invalid = fails_on_plain_qemu(error);
         if self.script.settings.is_strict && !is_invalid {
             report(State::Refused);
