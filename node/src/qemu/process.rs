@@ -169,7 +169,7 @@ impl Process {
         }
         let qmp_path = launch.scratch.join("qmp");
         let mode = if launch.mode == Mode::Record { "record" } else { "replay" };
-        let mut icount = format!("{},rr={mode},rrfile={}", launch.icount, launch.log.display());
+        let mut icount = format!("{},rr={mode},rrfile={}", launch.icount, option_value(&launch.log));
         if let Some(snapshot) = launch.snapshot {
             icount.push_str(&format!(",rrsnapshot={snapshot}"));
         }
@@ -215,13 +215,13 @@ impl Process {
             .arg("-drive")
             .arg(format!(
                 "if=none,id={VM_STATE},format=qcow2,cache=unsafe,file={}",
-                launch.vm_state.display()
+                option_value(&launch.vm_state)
             ))
             .args(&launch.arguments)
             .args(["-icount", &icount])
             .args(["-name", "debug-threads=on", "-action", "shutdown=pause"])
             .arg("-chardev")
-            .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", qmp_path.display()))
+            .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", option_value(&qmp_path)))
             .args(["-qmp", "chardev:heddle-qmp"])
             .args([
                 "-sandbox",
@@ -262,7 +262,8 @@ impl Process {
         if launch.is_pinned {
             process._core = process.pin();
         }
-        process.wait_for_startup(launch.program, launch.is_tapped)?;
+        let bypassed_log = (launch.is_tapped && launch.mode == Mode::Record).then_some(launch.log.as_path());
+        process.wait_for_startup(launch.program, launch.is_tapped, bypassed_log)?;
         ensure!(
             chardevs.is_empty() || process.ring.registers_chardevs()?,
             device_log::unsupported(&chardevs)
@@ -356,7 +357,14 @@ impl Process {
         }
     }
 
-    fn wait_for_startup(&mut self, program: &Path, is_tapped: bool) -> Result<()> {
+    /// `bypassed_log` is a file that QEMU creates only if it has failed to load the tap. The guest must not run then,
+    /// because the caller may start it again on plain QEMU.
+    fn wait_for_startup(
+        &mut self,
+        program: &Path,
+        is_tapped: bool,
+        bypassed_log: Option<&Path>,
+    ) -> Result<()> {
         let mut stopwatch = self.stopwatch();
         loop {
             if self.ring.stage()? >= Stage::Open || (!is_tapped && self.qmp_path.exists()) {
@@ -369,7 +377,7 @@ impl Process {
                 }
                 bail!(ExitedEarly { program: program.into(), status, stderr: self.read_stderr() });
             }
-            if stopwatch.elapsed()? > STARTUP_TIMEOUT {
+            if bypassed_log.is_some_and(Path::exists) || stopwatch.elapsed()? > STARTUP_TIMEOUT {
                 let stage = self.ring.stage()?;
                 bail!(
                     "{} did not open its log through Heddle's tap library (stage: {stage:?}); thread roles \
@@ -556,6 +564,11 @@ impl Process {
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
     }
+}
+
+/// Returns a path as the value in a list of QEMU's options, where commas are doubled.
+pub(crate) fn option_value(path: &Path) -> String {
+    path.to_string_lossy().replace(',', ",,")
 }
 
 /// Returns the value of a variable that holds a colon-separated list: this process's own entries if `inherits` is set,

@@ -11,7 +11,7 @@ use crate::signals::unless_ignored;
 use crate::stand_in;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::{RUN_VARIABLE, Script, Settings};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::temporary::Temporary;
 use heddle_node::qemu::install::discovery::{installed_qemus, is_qemu};
@@ -42,6 +42,11 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
     let selector = format!("{RUN_LABEL}={run}");
     settings.environment = recorder_environment();
     let dir = Temporary::new("heddle-exec-").context("cannot create a directory for the stand-ins")?;
+    ensure!(
+        !dir.path().to_string_lossy().contains(':'),
+        "cannot put {} on the PATH, because it contains a colon; set TMPDIR to another directory",
+        dir.path().display()
+    );
     settings.save(dir.path())?;
     let child = with_stand_ins(&command, dir.path())?;
     let cluster = Cluster::open(settings.cluster.as_deref()).await?;
@@ -183,7 +188,7 @@ async fn collect_reports(run_dir: &Path) -> Vec<Report> {
         let (mut report, is_alive) = report::read(&path);
         if !is_alive && matches!(report.guest.state, State::Running | State::Ending) {
             report.guest.state = State::Failed;
-            report.guest.problems.push("its recorder was killed".into());
+            report.guest.problems.push("its recorder was killed, so its disk writes may be lost".into());
         }
         report
     });

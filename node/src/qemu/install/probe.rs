@@ -113,9 +113,13 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<Pa
     let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
     let ring_path = dir.path().join("ring");
     let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
-    let output = probe_command(program)
+    let (mut command, tap) = (probe_command(program), write_tap(dir.path())?);
+    if tap.is_relative() {
+        command.current_dir(dir.path());
+    }
+    let output = command
         .args(arguments)
-        .env("LD_PRELOAD", write_tap(dir.path())?)
+        .env("LD_PRELOAD", tap)
         .env("HEDDLE_TAP_RING", &ring_path)
         .output()
         .with_context(|| format!("cannot start {}", program.display()))?;

@@ -112,11 +112,13 @@ pub struct Ring {
     fed: u64,
 }
 
-/// Writes the tap's shared library into `dir` and returns its path.
+/// Writes the tap's shared library into `dir`, and returns its entry for `LD_PRELOAD`. That variable cannot hold a space
+/// or a colon, so the entry is relative to `dir` if the path has one.
 pub fn write_tap(dir: &Path) -> Result<PathBuf> {
-    let path = dir.join("libheddle_tap.so");
+    const NAME: &str = "libheddle_tap.so";
+    let path = dir.join(NAME);
     std::fs::write(&path, TAP).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(path)
+    Ok(if path.to_string_lossy().contains([' ', ':']) { Path::new(".").join(NAME) } else { path })
 }
 
 impl Ring {
