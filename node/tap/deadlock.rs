@@ -1,8 +1,9 @@
-//! Ends the deadlock of a monitor command that waits for a disk request while QEMU records.
+//! Ends the deadlock of a monitor command or a device that waits for a disk request while QEMU records.
 //!
 //! QEMU queues the completion of each request until the vCPU thread logs it. That thread needs the replay lock, which
 //! the main thread holds for as long as it runs a monitor command. A command such as `drive-backup` therefore waits for
-//! ever.
+//! ever. So does a device that waits on the vCPU thread, unless the planner knows it and has left out its `blkreplay`
+//! layer.
 //!
 //! When the tap finds this deadlock, it makes QEMU deliver asynchronous events at once, as it does without
 //! record/replay, for the rest of the run. Logging the command's events would be useless, because a replay does not
@@ -10,7 +11,7 @@
 
 use super::exported::any_symbol;
 use super::runtime::{SetOnce, errno};
-use super::{IOTHREAD, Timespec, close, field, is_recording, open64, syscall, thread};
+use super::{IOTHREAD, Timespec, VCPU, close, field, is_recording, open64, syscall, thread};
 use core::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use core::ptr::{null, null_mut};
 use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
@@ -21,7 +22,7 @@ unsafe extern "C" {
     fn closedir(directory: *mut c_void) -> c_int;
 }
 
-/// The longest poll of the main thread. It exceeds the interval of the node's status queries, so that a main loop that
+/// The longest poll of a watched thread. It exceeds the interval of the node's status queries, so that a main loop that
 /// is not stuck rarely reaches it.
 pub static POLL_MAX: Timespec = Timespec { seconds: 0, nanoseconds: 300_000_000 };
 /// The number of times in a row that QEMU must look deadlocked. One look could miss a thread that wakes another.
@@ -50,12 +51,17 @@ struct Qemu {
 static QEMU: SetOnce<Option<Qemu>> = SetOnce::new();
 static LOOKED: AtomicU32 = AtomicU32::new(0);
 
-/// Returns whether a poll of the main thread with this timeout must be shortened to [`POLL_MAX`].
+/// Returns whether the calling thread can run into the deadlock.
+pub fn is_watched() -> bool {
+    is_recording() && matches!(thread(), IOTHREAD | VCPU)
+}
+
+/// Returns whether a poll of such a thread with this timeout must be shortened to [`POLL_MAX`].
 pub fn is_long(timeout: Option<&Timespec>) -> bool {
     timeout.is_none_or(|timeout| timeout.seconds > 0 || timeout.nanoseconds > POLL_MAX.nanoseconds)
 }
 
-/// Handles the end of a poll of the main thread. `has_expired` is true if nothing happened for [`POLL_MAX`].
+/// Handles the end of a poll of such a thread. `has_expired` is true if nothing happened for [`POLL_MAX`].
 pub fn polled(has_expired: bool) {
     let looked = LOOKED.swap(0, Ordering::Relaxed);
     // The main loop releases the replay lock before it polls, but a wait inside a command does not.
@@ -73,7 +79,7 @@ pub fn polled(has_expired: bool) {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn io_uring_submit_and_wait(ring: *mut c_int, count: c_uint) -> c_int {
     let submit = |count| next!(c"io_uring_submit_and_wait", fn(*mut c_int, c_uint) -> c_int, ring, count);
-    if count == 0 || !is_recording() || thread() != IOTHREAD {
+    if count == 0 || !is_watched() {
         return submit(count);
     }
     let submitted = submit(0);

@@ -184,7 +184,7 @@ pub unsafe extern "C" fn ppoll(
             time = (&raw const nap).cast();
         }
     }
-    let is_recording_loop = count > 0 && super::is_recording() && thread() == IOTHREAD;
+    let is_recording_loop = count > 0 && deadlock::is_watched();
     // SAFETY: `time` is null or points to a `timespec`.
     let is_shortened = is_recording_loop && deadlock::is_long(unsafe { time.cast::<Timespec>().as_ref() });
     if is_shortened {
@@ -200,6 +200,8 @@ pub unsafe extern "C" fn ppoll(
     );
     if ready >= 0 && is_recording_loop {
         deadlock::polled(is_shortened && ready == 0);
+    }
+    if ready >= 0 && is_recording_loop && thread() == IOTHREAD {
         // SAFETY: the caller passes `count` entries, and the kernel has just written to them.
         super::input::polled(unsafe { core::slice::from_raw_parts_mut(fds.cast(), count as usize) });
     }
