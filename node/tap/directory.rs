@@ -11,14 +11,18 @@ use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI32, AtomicPtr, Ordering};
 
 unsafe extern "C" {
+    fn access(path: *const c_char, mode: c_int) -> c_int;
     fn fchdir(fd: c_int) -> c_int;
     fn openat(directory: c_int, path: *const c_char, flags: c_int, ...) -> c_int;
 }
 
 const VARIABLE: &CStr = c"HEDDLE_TAP_DIRECTORY";
-const O_CREAT: c_int = 0o100;
+const F_OK: c_int = 0;
+/// `O_WRONLY | O_RDWR | O_CREAT`.
+const WRITE_FLAGS: c_int = 0o1 | 0o2 | 0o100;
+const O_CLOEXEC: c_int = 0o2000000;
 /// `O_PATH | O_CLOEXEC`.
-const DIRECTORY_FLAGS: c_int = 0o10000000 | 0o2000000;
+const DIRECTORY_FLAGS: c_int = 0o10000000 | O_CLOEXEC;
 
 /// The descriptor of the user's directory until QEMU has entered it, and otherwise -1.
 static USER: AtomicI32 = AtomicI32::new(-1);
@@ -49,19 +53,24 @@ pub fn enter() {
     }
 }
 
-/// Opens `path` in the scratch directory if it names one of the guest's files there, such as `file0` or `disk1`.
-/// QEMU opens a disk again when its permissions change, and some boards load a file again at each reset.
+/// Opens `path` in the scratch directory if it names one of the guest's files there, such as `file0`, because some
+/// boards load a file again at each reset.
+///
+/// These files are links to the user's kernel and firmware, so they are never opened for writing. QEMU's block layer
+/// gets the user's own file of that name, if there is one. Unlike a board's loader, it sets `O_CLOEXEC`.
 pub unsafe fn reopen(path: *const c_char, flags: c_int) -> Option<c_int> {
     let scratch = SCRATCH.load(Ordering::Relaxed);
-    if scratch < 0 || path.is_null() || flags & O_CREAT != 0 {
+    if scratch < 0 || path.is_null() || flags & WRITE_FLAGS != 0 {
         return None;
     }
     // SAFETY: the caller passes a NUL-terminated path.
-    let name = unsafe { CStr::from_ptr(path) }.to_bytes();
-    let number = name.strip_prefix(b"file").or_else(|| name.strip_prefix(b"disk"))?;
+    let number = unsafe { CStr::from_ptr(path) }.to_bytes().strip_prefix(b"file")?;
     let is_numbered = !number.is_empty() && number.iter().all(u8::is_ascii_digit);
     // SAFETY: as above.
-    is_numbered.then(|| unsafe { openat(scratch, path, flags) }).filter(|fd| *fd >= 0)
+    unsafe {
+        let is_users = || flags & O_CLOEXEC != 0 && access(path, F_OK) == 0;
+        (is_numbered && !is_users()).then(|| openat(scratch, path, flags)).filter(|fd| *fd >= 0)
+    }
 }
 
 /// Replaces GLib's `g_main_context_acquire`. QEMU's main thread first calls it when it enters the main loop, which

@@ -216,6 +216,10 @@ fn disk_clusters(
     blocks: &mut Vec<(Hash, Bytes)>,
 ) -> Result<Vec<u8>> {
     let image = Qcow2::open(file)?;
+    // `savevm` skips a read-only drive.
+    if !image.snapshot_names()?.iter().any(|found| found == name) && !image.has_clusters()? {
+        return Ok(vec![]);
+    }
     let (snapshot, mut count) = (image.snapshot(name)?, 0u64);
     image.visit_clusters(&snapshot, |_, _| {
         count += 1;

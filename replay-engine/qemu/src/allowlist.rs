@@ -254,26 +254,21 @@ fn is_drive(properties: &[(String, String)]) -> bool {
             let keys = ["id", "index", "bus", "unit", "media", "readonly"];
             is_word(interface) && rest.iter().all(|(key, value)| keys.contains(key) && is_word(value))
         }
-        [("file", disk), ("if", "none"), ("format", "qcow2"), ("cache", "unsafe"), ("id", id)] => {
-            is_placeholder(disk, "{disk:") && id.strip_suffix("-image").is_some_and(is_word)
-        }
         [("file", disk), ("if", "pflash"), ("format", "qcow2"), ("cache", "unsafe"), ref unit @ ..] => {
             is_placeholder(disk, "{disk:")
                 && matches!(unit, [] | [("unit", _)])
                 && unit.iter().all(|(_, unit)| is_number(unit))
         }
-        [("driver", "blkreplay"), ("if", interface), ("image", image), ("id", id), ref location @ ..] => {
-            let location = location.strip_suffix(&[("readonly", "on")]).unwrap_or(location);
-            let is_location = |(key, value): &(&str, &str)| match *key {
-                "index" | "bus" | "unit" => is_number(value),
-                "media" => *value == "cdrom",
-                _ => false,
-            };
-            is_word(interface)
-                && image.strip_suffix("-image") == Some(id)
-                && is_word(id)
-                && (interface != "none" || location.is_empty())
-                && location.iter().all(is_location)
+        [
+            ("file", disk),
+            ("if", interface),
+            ("format", "qcow2"),
+            ("cache", "unsafe"),
+            ("id", id),
+            ref rest @ ..,
+        ] => is_placeholder(disk, "{disk:") && is_attachment(interface, id, rest),
+        [("driver", "blkreplay"), ("if", interface), ("image", image), ("id", id), ref rest @ ..] => {
+            image.strip_suffix("-image") == Some(id) && is_attachment(interface, id, rest)
         }
         [("file", file), ("if", "pflash"), ("format", "raw"), ("readonly", "on"), ref unit @ ..] => {
             is_file(file)
@@ -282,6 +277,20 @@ fn is_drive(properties: &[(String, String)]) -> bool {
         }
         _ => false,
     }
+}
+
+/// Validates the properties of a drive that say where it is attached. `rest` holds those that follow its `id`.
+fn is_attachment(interface: &str, id: &str, rest: &[(&str, &str)]) -> bool {
+    let location = rest.strip_suffix(&[("readonly", "on")]).unwrap_or(rest);
+    let is_location = |(key, value): &(&str, &str)| match *key {
+        "index" | "bus" | "unit" => is_number(value),
+        "media" => *value == "cdrom",
+        _ => false,
+    };
+    is_word(interface)
+        && is_word(id)
+        && (interface != "none" || location.is_empty())
+        && location.iter().all(is_location)
 }
 
 fn is_device(kind: &str, properties: &[(String, String)]) -> bool {

@@ -97,18 +97,13 @@ pub(super) fn refused_device(name: &str) -> Option<&'static str> {
 }
 
 /// Devices that QEMU accepts but cannot replay, each as a name prefix, the problem and a replacement.
-const UNREPLAYABLE_DEVICES: [(&str, &str, &str); 5] = [
+const UNREPLAYABLE_DEVICES: [(&str, &str, &str); 3] = [
     ("nvme", STALLS, "virtio-blk-pci"),
     ("usb-ehci", STALLS, "qemu-xhci"),
     ("ich9-usb-ehci", STALLS, "qemu-xhci"),
-    ("sdhci-pci", HANGS, "virtio-blk-pci"),
-    ("floppy", HANGS, "ide-hd"),
 ];
 /// The problem of devices that do their work in QEMU's main loop, at a moment that the log does not record.
 const STALLS: &str = "QEMU cannot replay this controller, so the recording will be unreplayable once the guest or its firmware uses it";
-/// The problem of devices that wait for the disk within one guest instruction. While recording, a disk request
-/// completes only between instructions.
-const HANGS: &str = "QEMU hangs while recording when the guest reads a disk through this device";
 
 /// Returns the problem and a replacement if the device `name` is known not to replay.
 pub(super) fn unreplayable_device(name: &str) -> Option<String> {

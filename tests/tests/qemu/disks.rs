@@ -1,9 +1,9 @@
 //! Tests copying a guest's writes to the user's images, and spans of guests with flash or unloadable snapshots.
 
-use heddle_node::qemu::record::{self, WriteBack};
+use heddle_node::qemu::record::{self, SourceLocks, WriteBack};
 use heddle_qemu::command::{Disk, Plan, PlanMode, WritableImage};
 use heddle_tests::gdb::Session;
-use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run};
+use heddle_tests::{Child, CommandOutput, Embedded, boot_sector, multiboot, run};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -129,8 +129,9 @@ impl Site {
             start_snapshot,
         };
         let mut plan = Plan { disks, writable_images: vec![image], ..Plan::default() };
+        let write_back = WriteBack::lock(&mut plan).unwrap();
         let failures =
-            WriteBack::lock(&mut plan).unwrap().apply(&[self.path("overlay.qcow2")], Vec::new).failures;
+            write_back.apply(&[self.path("overlay.qcow2")], &mut SourceLocks::default(), Vec::new).failures;
         assert!(failures.is_empty(), "{failures:?}");
     }
 }
@@ -205,19 +206,21 @@ fn snapshot_name_is_not_taken_for_the_id_of_another_snapshot() {
 }
 
 #[test]
-fn stand_in_does_not_take_another_format_for_raw() {
+fn another_format_is_not_taken_for_raw() {
     let site = Site::new();
-    let plan = |properties: &str| {
+    let plan = |properties: &str, mode| {
         let drive = format!("file={},{properties}", site.path("other").display());
         let line = ["qemu-system-x86_64", "-display", "none", "-drive", drive.as_str()].map(String::from);
-        record::plan(&line, false, PlanMode::StandIn).map(drop)
+        record::plan(&line, false, mode).map(drop)
     };
     for format in ["vmdk", "vdi", "vpc", "qed"] {
         site.shell(&format!("qemu-img create -f {format} other 1M")).expect(0);
-        let error = plan("snapshot=on").unwrap_err().to_string();
-        assert!(error.contains("neither raw nor qcow2"), "{format}: {error}");
+        for mode in [PlanMode::StandIn, PlanMode::Adaptive, PlanMode::Strict, PlanMode::ExistingLog] {
+            let error = plan("if=virtio", mode).unwrap_err().to_string();
+            assert!(error.contains("neither raw nor qcow2"), "{format}: {error}");
+        }
     }
-    plan("snapshot=on,format=raw").unwrap();
+    plan("snapshot=on,format=raw", PlanMode::StandIn).unwrap();
 }
 
 #[test]
@@ -243,6 +246,7 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
     assert!(second.err.contains("another process is using the image"), "{}", second.err);
 
     site.open("disk.img").write_all_at(b"changed", 3 * CLUSTER as u64).unwrap();
+    site.open("disk.img").set_len(3 << 20).unwrap();
     let changed = site.read("disk.img");
     let err = finish(recorder, 1);
     assert!(site.read("disk.img") == changed);
@@ -250,6 +254,7 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
     let commands = err.lines().find_map(|line| line.split_once("to apply them, run: ")).expect(&err).1;
     site.shell(&format!("{commands} && rm {}", commands.rsplit(' ').next().unwrap())).expect(0);
     let mut expected = written_disk();
+    expected.resize(3 << 20, 0);
     expected[3 * CLUSTER..][..7].copy_from_slice(b"changed");
     assert!(site.read("disk.img") == expected);
 }
@@ -336,4 +341,73 @@ fn image_of_a_killed_stand_in_stays_locked_until_it_has_the_writes() {
     );
     run(site.command("exec -- timeout 60 sh -c").arg(harness), b"").expect(0);
     assert!(site.read("copy.img") == written_disk());
+}
+
+#[test]
+fn recovery_commands_do_not_corrupt_a_dirty_image() {
+    let site = Site::new();
+    let make = "qemu-img create -f qcow2 -o lazy_refcounts=on d.qcow2 4M
+        qemu-io -c 'write -P 7 3M 1M' -c flush -c 'sigraise 9' d.qcow2; true";
+    site.shell(make).expect(0);
+    let recorder = site.start("--write-back --success-code 33", &format!("{VIRTIO},file=d.qcow2"));
+    site.shell("touch d.qcow2").expect(0);
+    let err = finish(recorder, 1);
+    let commands = err.lines().find_map(|line| line.split_once("to apply them, run: ")).expect(&err).1;
+    site.shell(&format!("{commands} && rm {}", commands.rsplit(' ').next().unwrap())).expect(0);
+    site.shell("qemu-img check d.qcow2 && qemu-io -c 'read -P 7 3M 1M' -c 'read -P 87 512 512' d.qcow2")
+        .expect(0);
+}
+
+#[test]
+fn killing_a_guest_by_its_command_line_spares_its_writes() {
+    let site = Site::new();
+    for options in ["", "-daemonize"] {
+        let name = format!("{:x}.img", rand::random::<u64>());
+        let qemu = PC.replace("stdio", &format!("file:{name}.log"));
+        let harness = format!(
+            "cp disk.img {name}
+            {qemu} {VIRTIO},file={name},format=raw {options} &
+            until grep -qs ready {name}.log; do sleep 0.01; done
+            pkill -9 -f file={name}"
+        );
+        run(&mut site.command("exec --strict -- sh"), harness.as_bytes()).expect(0);
+        assert!(site.read(&name) == written_disk(), "{options}");
+    }
+}
+
+/// Heddle does not see which device uses a drive that `-global` assigns.
+#[test]
+fn unknown_synchronous_device_does_not_hang() {
+    let site = Site::new();
+    boot_sector::write(site.dir.path());
+    let line = "record qemu --timeout 60 -- qemu-system-x86_64 -nographic -no-reboot -nic none -device sdhci-pci \
+                -device sd-card -global sd-card.drive=d -drive file=disk.img,format=raw,if=none,id=d";
+    let output = site.heddle(line).expect(0);
+    assert!(output.out.contains("disk: ok") && output.err.contains("may not replay"), "{}", output.err);
+}
+
+#[test]
+fn guest_with_floppy_disks_replays_from_snapshots() {
+    let site = Site::new();
+    boot_sector::write(site.dir.path());
+    site.shell("truncate -s 1440K a b").expect(0);
+    let line = "record qemu --name c -- qemu-system-x86_64 -nographic -no-reboot -nic none -hda disk.img \
+                -fda a -drive file=b,if=floppy,index=1,readonly=on";
+    assert!(site.heddle(line).expect(0).out.contains("disk: ok"));
+    site.heddle("index c --snapshots 1").expect(0);
+    let replayed = site.heddle("replay c --spans 2 -o json").expect(0);
+    assert_ne!(replayed.json()["spans"][1]["from"].as_u64().unwrap(), 0, "{}", replayed.err);
+    assert!(replayed.json()["digest"].is_string());
+}
+
+#[test]
+fn temporary_directory_may_have_a_space_and_a_comma() {
+    let site = Site::new();
+    std::fs::create_dir(site.path("a b,c")).unwrap();
+    let mut command = site.command("exec --strict --verify -- sh -c");
+    command
+        .env("TMPDIR", site.path("a b,c"))
+        .arg(format!("{PC} {VIRTIO},file=disk.img,format=raw; [ $? = {EXITED} ]"));
+    run(&mut command, b"x").expect(0);
+    assert!(site.read("disk.img") == written_disk());
 }

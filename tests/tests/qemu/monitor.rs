@@ -1,6 +1,8 @@
 //! Tests monitor commands that use the disks of a guest that is being recorded.
 
 use heddle_tests::{CommandOutput, Embedded, run};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -30,7 +32,7 @@ fn commands_that_wait_for_disk_requests_work() {
         printf '%s\n' 'snapshot_blkdev d top.qcow2' 'qemu-io d "write -P 66 0 512"' quit
     } | $QEMU -drive file=d.qcow2,if=virtio,id=d > out"#;
     let summary = exec(&dir, script).err;
-    assert!(summary.contains("may not replay past that command"), "{summary}");
+    assert!(summary.contains("may not replay past that point"), "{summary}");
     for (image, byte) in [("d.qcow2", 65), ("copy.img", 65)] {
         assert_starts_with(&dir, image, byte);
     }
@@ -67,8 +69,94 @@ fn commit_loses_no_write_and_drives_have_their_default_names() {
         printf '%s\n' 'qemu-io virtio0 "write -P 65 0 512"' 'commit all' 'qemu-io ide0-hd1 "write -P 66 0 512"' \
             'snapshot_blkdev_internal ide0-hd1 mine' quit | $QEMU -drive file=top.qcow2,if=virtio -hdb ide.qcow2"#;
     let summary = exec(&dir, script).err;
-    assert!(summary.contains("the writes are in top.qcow2 itself"), "{summary}");
     assert_eq!(summary.matches("the internal snapshot").count(), 1, "{summary}");
+    assert!(summary.contains("the writes are in top.qcow2 itself"), "{summary}");
     assert_starts_with(&dir, "top.qcow2", 65);
     assert_starts_with(&dir, "ide.qcow2", 66);
+}
+
+#[test]
+fn commit_never_changes_a_backing_file_and_says_so() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"qemu-img create -q -f qcow2 -F qcow2 -b d.qcow2 top; qemu-io -c 'write -P 65 0 512' top
+        printf '%s\n' 'commit all' quit | $QEMU -drive file=top,if=virtio"#;
+    let summary = exec(&dir, script).err;
+    assert!(summary.contains("to move them, run: qemu-img commit top"), "{summary}");
+    assert_starts_with(&dir, "top", 65);
+    assert_starts_with(&dir, "d.qcow2", 0);
+}
+
+#[test]
+fn commit_does_not_change_an_earlier_snapshot() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"printf '%s\n' 'savevm mine' 'qemu-io d "write -P 65 0 512"' 'commit all' 'loadvm mine' quit |
+        $QEMU -drive file=d.qcow2,if=virtio,id=d"#;
+    let summary = exec(&dir, script).err;
+    let kept = summary.split_whitespace().find(|word| word.ends_with("/disk0.qcow2")).expect(&summary);
+    assert_starts_with(&dir, kept, 0);
+    assert_starts_with(&dir, "d.qcow2", 0);
+}
+
+#[test]
+fn no_commit_changes_an_image_without_write_back() {
+    let commands = [
+        r#"{"execute": "qmp_capabilities"}"#,
+        r#"{"execute": "human-monitor-command", "arguments": {"command-line": "qemu-io d \"write -P 65 0 512\""}}"#,
+        r#"{"execute": "human-monitor-command", "arguments": {"command-line": "commit all"}}"#,
+        r#"{"execute": "block-commit", "arguments": {"device": "d"}}"#,
+        r#"{"execute": "quit"}"#,
+    ];
+    for (format, snapshot) in [("raw", "off"), ("raw", "on"), ("qcow2", "off"), ("qcow2", "on")] {
+        let (dir, embedded) = (TempDir::new().unwrap(), Embedded::default());
+        let image = dir.path().join("image");
+        run(Command::new("qemu-img").args(["create", "-f", format]).arg(&image).arg("1M"), b"").expect(0);
+        let original = std::fs::read(&image).unwrap();
+        let listener = UnixListener::bind(dir.path().join("qmp")).unwrap();
+        let client = std::thread::spawn(move || {
+            let mut qmp = BufReader::new(listener.accept().unwrap().0);
+            commands.map(|command| {
+                writeln!(qmp.get_mut(), "{command}").unwrap();
+                let is_answer = |line: &String| line.starts_with("{\"return") || line.starts_with("{\"error");
+                (&mut qmp).lines().map_while(Result::ok).find(is_answer).unwrap_or_default()
+            })
+        });
+        let qemu = QEMU.replace("-monitor stdio", "-qmp unix:qmp");
+        let line = format!(
+            "record qemu -- {qemu} -drive file=image,format={format},snapshot={snapshot},if=virtio,id=d"
+        );
+        let err = run(embedded.command().current_dir(&dir).args(line.split(' ')), b"").expect(0).err;
+        let answers = client.join().unwrap();
+        assert!(answers[2].contains(r#""return": """#) && answers[3].contains("error"), "{answers:?}");
+        assert!(err.contains("wrote to image, but the image is unchanged"), "{err}");
+        assert!(std::fs::read(&image).unwrap() == original);
+    }
+}
+
+#[test]
+fn users_files_are_not_taken_for_those_of_heddle() {
+    let dir = TempDir::new().unwrap();
+    let script = r#"cp /usr/share/seabios/bios.bin firmware; truncate -s 1M file0 disk0
+        for name in file0 disk0; do
+            echo "drive_add 0 if=none,id=$name,format=raw,file=$name"; echo "qemu-io $name \"write -P 65 0 512\""
+        done > commands
+        echo quit | cat commands - | $QEMU -bios firmware -drive file=d.qcow2,if=virtio
+        cmp firmware /usr/share/seabios/bios.bin"#;
+    exec(&dir, script);
+    for (image, byte) in [("file0", 65), ("disk0", 65), ("d.qcow2", 0)] {
+        assert_starts_with(&dir, image, byte);
+    }
+}
+
+#[test]
+fn snapshot_from_before_a_resize_is_left_to_plain_qemu() {
+    let (dir, embedded) = (TempDir::new().unwrap(), Embedded::default());
+    let qemu = format!("{QEMU} -drive file=d.qcow2,if=virtio");
+    let setup = format!(
+        "qemu-img create -f qcow2 d.qcow2 2M; printf 'savevm mine\nquit\n' | {qemu} -icount shift=auto
+        qemu-img resize --shrink d.qcow2 1M"
+    );
+    run(Command::new("sh").current_dir(&dir).args(["-ec", &setup]), b"").expect(0);
+    let line = format!("exec -- {qemu} -icount shift=auto -loadvm mine");
+    let summary = run(embedded.command().current_dir(&dir).args(line.split(' ')), b"quit\n").expect(0).err;
+    assert!(summary.contains("d.qcow2 was resized after snapshot mine"), "{summary}");
 }

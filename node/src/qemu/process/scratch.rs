@@ -1,6 +1,15 @@
 //! The scratch directory of a QEMU run, which holds the files that its command line refers to.
+//!
+//! ```text
+//! replay     overlay > stored image
+//! recording  overlay > commit layer > user's image
+//! ```
+//!
+//! The *commit layer* receives the writes that the monitor command `commit` moves out of the overlay, so that QEMU never
+//! writes to the user's image.
 
 use crate::disk_image::DiskImage;
+use crate::qemu::process::option_value;
 use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
 use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
 use anyhow::{Context, Result, bail, ensure};
@@ -24,6 +33,8 @@ pub struct Scratch {
     shared: Vec<DiskImage>,
     /// Whether the directory contains the recording's firmware.
     has_firmware: bool,
+    /// Whether the directory is for a recording.
+    is_recording: bool,
     /// The paths of the disks' qcow2 overlays, in the manifest's order.
     pub overlays: Vec<PathBuf>,
 }
@@ -39,6 +50,11 @@ pub struct Contents {
     pub firmware: Vec<(String, Bytes)>,
     /// The saved VM state from which the guest starts, if it does not start at power-on.
     pub state: Option<Bytes>,
+}
+
+/// Returns the path of the commit layer below a recording's `overlay`.
+pub fn commit_layer(overlay: &Path) -> PathBuf {
+    overlay.with_extension("commit")
 }
 
 /// Rejects a stored disk that has a backing file, because QEMU would open that path on this host.
@@ -65,6 +81,7 @@ impl Scratch {
             bases: disks.clone().map(|number| path("base", number)).collect(),
             shared: vec![],
             has_firmware: false,
+            is_recording: false,
             overlays: disks.map(|number| path("disk", number)).collect(),
             dir,
         })
@@ -77,7 +94,7 @@ impl Scratch {
         bases: Vec<PathBuf>,
         state: Option<&[u8]>,
     ) -> Result<Scratch> {
-        let scratch = Scratch::new(spec)?;
+        let scratch = Scratch { is_recording: true, ..Scratch::new(spec)? };
         for (link, original) in scratch.files.iter().zip(&files).chain(scratch.bases.iter().zip(&bases)) {
             std::os::unix::fs::symlink(original, link)
                 .with_context(|| format!("cannot create the link {}", link.display()))?;
@@ -157,9 +174,22 @@ impl Scratch {
         write_vm_state(&self.vm_state(), state.map(snapshot))?;
         for (number, disk) in spec.disks.iter().enumerate() {
             let (overlay, base) = (&self.overlays[number], &self.bases[number]);
-            write_overlay(overlay, disk.guest_bytes, base, &disk.format, state.map(|_| snapshot(&[])))?;
+            let snapshot = state.map(|_| snapshot(&[]));
+            if self.is_recording {
+                let layer = commit_layer(overlay);
+                write_overlay(&layer, disk.guest_bytes, base, &disk.format, None)?;
+                write_overlay(overlay, disk.guest_bytes, &layer, "qcow2", snapshot)?;
+            } else {
+                write_overlay(overlay, disk.guest_bytes, base, &disk.format, snapshot)?;
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether `commit` has moved writes out of an overlay, which a snapshot would therefore lack.
+    pub fn has_committed_writes(&self) -> bool {
+        let has_clusters = |overlay: &Path| Qcow2::open(&File::open(commit_layer(overlay))?)?.has_clusters();
+        self.overlays.iter().any(|overlay| has_clusters(overlay).unwrap_or(false))
     }
 
     /// Returns the directory's path.
@@ -177,7 +207,14 @@ impl Scratch {
     pub fn arguments(&self, spec: &QemuSpec) -> Result<Vec<String>> {
         let name = |path: &PathBuf| PathBuf::from(path.file_name().unwrap_or_default());
         let files: Vec<PathBuf> = self.files.iter().map(name).collect();
-        let overlays: Vec<PathBuf> = self.overlays.iter().map(name).collect();
+        // A recording QEMU opens its overlays again after it has moved to the user's directory. A guest cannot see
+        // their names.
+        let whole = |path: &PathBuf| PathBuf::from(option_value(path));
+        let overlays: Vec<PathBuf> = self
+            .overlays
+            .iter()
+            .map(|path| if self.is_recording { whole(path) } else { name(path) })
+            .collect();
         let mut arguments = recorded::arguments(spec, &files, &overlays, Path::new("."))?;
         if self.has_firmware {
             arguments.splice(0..0, ["-L".into(), FIRMWARE.into()]);

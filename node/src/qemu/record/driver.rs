@@ -109,6 +109,8 @@ pub(super) struct Session {
     status_checked_at: Instant,
     /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
     is_unsavable: bool,
+    /// Whether the monitor command `commit` has moved writes out of an overlay, so that a snapshot would be incomplete.
+    has_committed_writes: bool,
     /// The meaning of the latest run state.
     progress: Progress,
 }
@@ -145,6 +147,7 @@ impl Driver {
             cpu_seconds: 0.0,
             status_checked_at: Instant::now(),
             is_unsavable: false,
+            has_committed_writes: false,
             progress: Progress::Continues,
         };
         let status = match self.connect(&mut session, process)? {
@@ -348,9 +351,10 @@ impl Driver {
         };
         let wants_final = has_stopped || requested_code != NO_STOP;
         let wants_periodic = session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
-        // `save` skips a periodic snapshot after unlogged events, so do not stop the guest for one.
-        let has_unlogged_events = self.input_progress.is_unlogged.load(Ordering::Relaxed);
-        let is_due = wants_final || (wants_periodic && !has_unlogged_events);
+        // Do not stop the guest for a periodic snapshot that `save` would skip.
+        let is_skipped =
+            self.input_progress.is_unlogged.load(Ordering::Relaxed) || session.has_committed_writes;
+        let is_due = wants_final || (wants_periodic && !is_skipped);
         if is_due
             && session.capturing.is_none()
             && (wants_final || !(session.is_paused || qmp.has_pending_poll()))
@@ -376,9 +380,10 @@ impl Driver {
         self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
         // No replay reaches a state that follows unlogged events, and QEMU would also save it in the user's new drives.
-        // Read the flag only now, because stopping the guest may have waited for the monitor command that sets it.
-        let has_unlogged_events = process.ring.has_unlogged_events()?;
-        if has_unlogged_events && !is_final {
+        // Check only now, because stopping the guest may have waited for the monitor command that is the cause.
+        session.has_committed_writes = scratch.has_committed_writes();
+        let is_skipped = process.ring.has_unlogged_events()? || session.has_committed_writes;
+        if is_skipped && !is_final {
             // QEMU refuses `cont` if the guest has powered off meanwhile.
             if !is_guest_off(qmp)? {
                 qmp.command("cont", serde_json::json!({}))?;
@@ -386,8 +391,7 @@ impl Driver {
             return Ok(());
         }
         let name = format!("heddle-{}", session.saved);
-        let mut is_wanted =
-            (self.last_snapshot || !is_final) && !session.is_unsavable && !has_unlogged_events;
+        let mut is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable && !is_skipped;
         let is_saved = match is_wanted.then(|| qmp.try_save(&name)).transpose() {
             // The log is complete without the final state, for example if the disk has no room for the guest's RAM.
             Err(error) if is_final => {

@@ -61,11 +61,15 @@ pub(crate) fn flatten(plan: &mut Plan, at: Option<&str>) -> Result<(Option<Tempo
     for number in 0..plan.disks.len() {
         let disk = &plan.disks[number];
         let at = at.filter(|name| snapshot_id(&disk.path, name).is_some());
-        if at.is_none() && !needs_flattening(disk)? {
+        let is_layered = needs_flattening(disk)?;
+        if at.is_none() && !is_layered {
             continue;
         }
+        if is_layered && plan.writable_images.iter().any(|image| image.disk == number) {
+            plan.live_disks.committable.insert(number);
+        }
         if !is_directory(&disk.path) {
-            locks.add(number, &disk.path, plan.uses_locks(number))?;
+            locks.add(number, &disk.path, !plan.live_disks.unlocked.contains(&number))?;
         }
         let dir = match &dir {
             Some(dir) => dir,

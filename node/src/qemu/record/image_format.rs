@@ -62,7 +62,7 @@ pub fn format_warnings(plan: &Plan) -> String {
 }
 
 /// Returns the first sector of an image. Returns nothing for a pipe, because reading would consume its data.
-fn read_start(path: &Path) -> Result<Vec<u8>> {
+pub(super) fn read_start(path: &Path) -> Result<Vec<u8>> {
     let mut start = vec![];
     if path.metadata().is_ok_and(|file| file.is_file() || file.file_type().is_block_device()) {
         File::open(path)

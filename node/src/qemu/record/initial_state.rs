@@ -2,7 +2,7 @@
 
 use crate::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};
 use heddle_qemu::saved_state::reset_icount;
 use std::fs::File;
@@ -52,20 +52,28 @@ pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
 
 /// Reads the VM state of snapshot `name`. `savevm` stores it in the first disk that supports snapshots.
 fn read_from_disks(name: &str, disks: &[Disk]) -> Result<Vec<u8>> {
+    let mut state = None;
     for disk in disks {
         let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
         let Ok(image) = Qcow2::open(&file) else { continue };
-        if let Ok(snapshot) = image.snapshot(name)
-            && snapshot.vm_state_bytes > 0
-        {
-            return image
-                .vm_state(&snapshot)
-                .with_context(|| format!("cannot read snapshot {name} in {}", disk.path.display()));
+        let Ok(snapshot) = image.snapshot(name) else { continue };
+        let path = disk.path.display();
+        // `qemu-img convert` would give the snapshot the image's current size.
+        ensure!(
+            snapshot.guest_bytes == image.guest_bytes,
+            "{path} was resized after snapshot {name}; revert it first with `qemu-img snapshot -a`"
+        );
+        if state.is_none() && snapshot.vm_state_bytes > 0 {
+            state = Some(
+                image
+                    .vm_state(&snapshot)
+                    .with_context(|| format!("cannot read snapshot {name} in {path}"))?,
+            );
         }
     }
-    bail!(
-        "no disk has a snapshot {name} with a VM state; list a disk's snapshots with `qemu-img snapshot -l FILE`"
-    )
+    state.with_context(|| {
+        format!("no disk has a snapshot {name} with a VM state; list a disk's snapshots with `qemu-img snapshot -l FILE`")
+    })
 }
 
 /// Returns the ID of the snapshot called `name`, if `disk` is a qcow2 image that has one.

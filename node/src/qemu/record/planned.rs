@@ -72,8 +72,8 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
             input_file::validate_program(path)?;
         }
     }
+    plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;
     if plan_mode == PlanMode::StandIn {
-        plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;
         check_omitted_options(&build, &plan, arguments)?;
     }
     let state = initial_state::load(&plan, plan_mode)?;

@@ -2,27 +2,33 @@
 
 use crate::delivery::DiskWrites;
 use crate::qemu::process::sandbox::SandboxPolicy;
+use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{ExitedEarly, Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, Finished, StartError};
 use crate::qemu::record::manifest::create_scratch;
 use crate::qemu::record::write_back::{WriteBack, unapplied_writes};
 use crate::qemu::record::{Caller, Planned, QemuExit, user_snapshots};
+use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
+use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
 
 const CONSOLE_BYTES: usize = 16 << 10;
-const UNLOGGED_EVENTS: &str = "a monitor command waited for a disk request, so QEMU stopped logging disk requests and \
-                               input, and the recording may not replay past that command";
+const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk request, so QEMU stopped logging disk \
+                               requests and input, and the recording may not replay past that point";
+const RESIZED: &str =
+    "block_resize changed the size of a disk, so the recording may not replay past that command";
+const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
 const REBASE_NEW_IMAGES: &str =
-    "if the command created an image with a backing file, point it at your image with `qemu-img rebase -u`";
-const NEW_IMAGES_UNUSABLE: &str = "if the command created an image with a backing file, do not use it, because your image may lack the guest's earlier writes";
+    "if a command created an image with a backing file, point it at your image with `qemu-img rebase -u`";
+const NEW_IMAGES_UNUSABLE: &str = "if a command created an image with a backing file, do not use it, because your image may lack the guest's earlier writes";
 
 /// A guest whose files are stored and whose recording is open.
 pub(super) struct Run {
@@ -45,7 +51,8 @@ pub(super) struct Run {
 impl Run {
     /// Records the guest. Also returns the end of QEMU's standard error, and the disk writes that are not in the images.
     pub(super) fn run(self) -> Result<(Finished, String, DiskWrites)> {
-        let (Planned { build, plan, .. }, driver, caller) = (&self.planned, self.driver, self.caller);
+        let Planned { build, plan, mut locks, temp_dir: _temp_dir } = self.planned;
+        let (plan, driver, caller) = (&plan, self.driver, self.caller);
         let spec = self.manifest.qemu().context("the manifest does not describe a QEMU recording")?;
         let scratch = create_scratch(spec, plan)?;
         // Add the host-specific arguments, which are not stored in the recording.
@@ -109,6 +116,7 @@ impl Run {
         driver.watermarks.is_running.store(false, Ordering::Relaxed);
         process.kill();
         let writes_back = self.write_back.is_some() && plan.writable_images.len() == plan.disks.len();
+        let replay_warnings = replay_warnings(spec, &scratch);
         let mut disk_writes = match self.write_back {
             // With `-loadvm`, write-back reverts the image, which plain QEMU does only if the guest starts.
             Some(_) if ran.as_ref().is_err_and(|error| error.is::<StartError>()) => DiskWrites::default(),
@@ -117,12 +125,13 @@ impl Run {
                 if let (Ok((session, _)), false) = (&ran, plan.writable_images.is_empty()) {
                     session.wait_for_capture();
                 }
-                write_back.apply(&scratch.overlays, || user_snapshots::keep(plan, &scratch))
+                write_back.apply(&scratch.overlays, &mut locks, || user_snapshots::keep(plan, &scratch))
             }
             None => unapplied_writes(plan, &scratch.overlays),
         };
         // A harness may write to a backing file as soon as it learns of the exit.
-        drop(self.planned.locks);
+        drop(locks);
+        disk_writes.warnings.extend(replay_warnings);
         if process.ring.has_unlogged_events().unwrap_or(false) {
             let is_written = writes_back && disk_writes.failures.is_empty();
             let advice = if is_written { REBASE_NEW_IMAGES } else { NEW_IMAGES_UNUSABLE };
@@ -146,4 +155,13 @@ impl Run {
         let done = ran.and_then(|(session, status)| driver.finish(session, &mut process, status));
         done.map_err(|error| disk_writes.add_to(error)).map(|done| (done, process.read_stderr(), disk_writes))
     }
+}
+
+/// Returns a warning for each kind of monitor command that has changed an overlay in a way that a replay does not.
+fn replay_warnings(spec: &QemuSpec, scratch: &Scratch) -> Vec<String> {
+    let size = |overlay: &Path| Some(Qcow2::open(&File::open(overlay).ok()?).ok()?.guest_bytes);
+    let mut disks = spec.disks.iter().zip(&scratch.overlays);
+    let is_resized = disks.any(|(disk, overlay)| size(overlay).is_some_and(|size| size != disk.guest_bytes));
+    let warnings = [is_resized.then_some(RESIZED), scratch.has_committed_writes().then_some(COMMITTED)];
+    warnings.into_iter().flatten().map(String::from).collect()
 }

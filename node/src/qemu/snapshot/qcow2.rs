@@ -45,6 +45,8 @@ pub struct Qcow2<'f> {
     pub guest_bytes: u64,
     /// Whether the image has a backing file.
     pub has_backing: bool,
+    /// Whether the reference counts may be wrong, because the image has `lazy_refcounts` and was not closed.
+    pub is_dirty: bool,
     snapshots: (u32, u64),
     /// The offset and the number of entries of the L1 table for the current contents.
     l1: (u64, u64),
@@ -60,6 +62,8 @@ pub struct Snapshot {
     l1: Vec<u64>,
     /// The size of the snapshot's VM state in bytes.
     pub vm_state_bytes: u64,
+    /// The size that the virtual disk had. The VM state is mapped after it.
+    pub guest_bytes: u64,
 }
 
 /// A cluster that is allocated in the image itself, not in its backing file.
@@ -100,6 +104,7 @@ impl<'f> Qcow2<'f> {
             cluster: 1 << bits,
             guest_bytes: be64(&header, 24),
             has_backing: be64(&header, 8) != 0,
+            is_dirty: incompatible & 1 != 0,
             snapshots: (be32(&header, 60), be64(&header, 64)),
             l1: (be64(&header, 40), be32(&header, 36).into()),
             refcounts: (be64(&header, 48), be32(&header, 56).into()),
@@ -144,7 +149,8 @@ impl<'f> Qcow2<'f> {
                 let l1 = l1.chunks_exact(8).map(|entry| be64(entry, 0)).collect();
                 let id =
                     String::from_utf8_lossy(&rest[extra_bytes as usize..][..id_bytes as usize]).into_owned();
-                return Ok(Snapshot { id, l1, vm_state_bytes });
+                let guest_bytes = if extra_bytes >= 16 { be64(&rest, 8) } else { self.guest_bytes };
+                return Ok(Snapshot { id, l1, vm_state_bytes, guest_bytes });
             }
             at = (at + 40 + extra_bytes + id_bytes + name_bytes).next_multiple_of(8);
         }
@@ -185,7 +191,7 @@ impl<'f> Qcow2<'f> {
     /// Returns the allocated clusters of the snapshot's virtual disk, with their indexes.
     pub fn clusters(&self, snapshot: &Snapshot) -> Result<Vec<(u64, Cluster)>> {
         ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
-        self.clusters_from(snapshot, 0, self.guest_bytes.div_ceil(self.cluster))
+        self.clusters_from(snapshot, 0, snapshot.guest_bytes.div_ceil(self.cluster))
     }
 
     /// Calls `visit` with each cluster that [`Qcow2::clusters`] would return, but keeps only one table in memory.
@@ -195,7 +201,7 @@ impl<'f> Qcow2<'f> {
         mut visit: impl FnMut(u64, Cluster) -> Result<()>,
     ) -> Result<()> {
         ensure!(self.cluster == CLUSTER as u64, "unsupported qcow2 cluster size of {} bytes", self.cluster);
-        let count = self.guest_bytes.div_ceil(self.cluster);
+        let count = snapshot.guest_bytes.div_ceil(self.cluster);
         for (table, _) in snapshot.l1.iter().enumerate().filter(|(_, entry)| *entry & OFFSET != 0) {
             let first = table as u64 * L2_ENTRIES;
             for (index, cluster) in self.clusters_from(snapshot, first, count.min(first + L2_ENTRIES))? {
@@ -225,7 +231,7 @@ impl<'f> Qcow2<'f> {
 
     /// Reads a snapshot's VM state.
     pub fn vm_state(&self, snapshot: &Snapshot) -> Result<Vec<u8>> {
-        let first = vm_state_table(self.guest_bytes, self.cluster) * (self.cluster / 8);
+        let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
         let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
         let mut bytes = vec![0; usize::try_from(snapshot.vm_state_bytes)?];
         let clusters = self.clusters_from(snapshot, first, first + count)?;
@@ -260,7 +266,7 @@ impl<'f> Qcow2<'f> {
     /// never complete during a recording.
     pub fn punch_vm_state(&self, snapshot: &Snapshot) -> Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
-        let first = vm_state_table(self.guest_bytes, self.cluster) * (self.cluster / 8);
+        let first = vm_state_table(snapshot.guest_bytes, self.cluster) * (self.cluster / 8);
         let count = snapshot.vm_state_bytes.div_ceil(self.cluster);
         for (_, cluster) in self.clusters_from(snapshot, first, first + count)? {
             if let Cluster::At(offset) = cluster {

@@ -101,10 +101,7 @@ impl Planner<'_> {
                 format!("the host file named by {key} cannot be stored with the recording"),
             );
         }
-        // A floppy drive without a disk is harmless.
-        if name != "floppy" || properties.iter().any(|(key, _)| key == "drive") {
-            self.check_replayable(&name, format!("-device {name}"))?;
-        }
+        self.check_replayable(&name, format!("-device {name}"))?;
         if name.starts_with("virtio-net")
             && !properties.iter().any(|(key, _)| key == "tx")
             && self.wants_tx_timer()

@@ -1,15 +1,17 @@
 //! Converts drive options into a recordable form. Each drive becomes a copy-on-write overlay on its image,
 //! with a `blkreplay` layer on top, and is attached to the bus that QEMU would choose.
 
+mod live;
 mod spellings;
 mod writes;
 
+pub use live::LiveDisks;
 pub(super) use spellings::with_drives;
 pub use writes::WritableImage;
 pub(super) use writes::WriteSettings;
 
 use super::boolean::is_on;
-use super::{Disk, PlanMode, Planner, Refused, options, pairs, refuse, take};
+use super::{Disk, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
 use std::path::PathBuf;
 
 /// Drive properties that are dropped, because they affect only the host or are determined by the drive's
@@ -34,6 +36,9 @@ const HOST_PROPERTIES: [&str; 16] = [
 ];
 /// The suffix that marks a `-drive` argument as read-only.
 const READ_ONLY: &str = ",readonly=on";
+/// The interfaces, and the prefixes of the devices, that wait for a disk request within one guest instruction.
+const SYNCHRONOUS_INTERFACES: [&str; 2] = ["sd", "floppy"];
+const SYNCHRONOUS_DEVICES: [&str; 4] = ["sd-card", "emmc", "floppy", "at24c-eeprom"];
 
 /// The properties of a drive that the guest can observe.
 struct Attachment {
@@ -92,9 +97,6 @@ impl Planner<'_> {
             self.push("drive", format!("file={placeholder},if=pflash,format=raw,readonly=on{unit}"));
             return Ok(());
         }
-        if interface == "floppy" && self.target.is_x86() {
-            self.check_replayable("floppy", format!("the floppy disk {path}"))?;
-        }
         let number = self.plan.disks.len();
         let id =
             id.or_else(|| self.default_id(&attachment)).unwrap_or_else(|| format!("heddle-disk{number}"));
@@ -116,6 +118,12 @@ impl Planner<'_> {
         let id = match attachment.interface.as_str() {
             _ if self.target.mode != PlanMode::StandIn => return None,
             "virtio" => format!("virtio{}", attachment.index.unwrap_or(self.virtio_disks.len() as u32 / 2)),
+            interface @ ("sd" | "floppy" | "mtd") => {
+                let layer = format!("driver=blkreplay,if={interface},");
+                let earlier = self.plan.arguments.iter().filter(|argument| argument.starts_with(&layer));
+                let unit = attachment.index.or(attachment.unit.as_ref().and_then(|unit| unit.parse().ok()));
+                format!("{interface}{}", unit.unwrap_or(earlier.count() as u32))
+            }
             "ide" => {
                 let taken = self.ide_taken.len();
                 let (bus, unit) =
@@ -215,6 +223,37 @@ impl Planner<'_> {
             let Some(drive) = argument.strip_suffix(READ_ONLY) else { continue };
             if drive.starts_with("driver=blkreplay,if=sd,") || ends.iter().any(|end| drive.ends_with(end)) {
                 argument.truncate(drive.len());
+            }
+        }
+    }
+
+    /// Attaches each synchronous device directly to its overlay. A `blkreplay` layer completes a request only between two
+    /// instructions, so such a device would wait for ever. Its requests need no log, because their timing is invisible.
+    pub(super) fn remove_layers_of_synchronous_devices(&mut self) {
+        let plan = &mut self.plan;
+        for disk in 0..plan.disks.len() {
+            let Some((overlay, Some(layer))) = writes::find_drives(&plan.arguments, disk) else { continue };
+            let device = writes::find_device(&plan.arguments, &plan.arguments[layer]);
+            let device = device.first().map_or("", |(name, _)| name.as_str());
+            let mut properties = pairs(&plan.arguments[layer]);
+            let interface = take(&mut properties, "if").unwrap_or_default();
+            if !SYNCHRONOUS_INTERFACES.contains(&interface.as_str())
+                && !SYNCHRONOUS_DEVICES.iter().any(|prefix| device.starts_with(prefix))
+            {
+                continue;
+            }
+            properties.retain(|(key, _)| key != "driver" && key != "image");
+            plan.arguments[overlay] = format!(
+                "file={{disk:{disk}}},if={interface},format=qcow2,cache=unsafe,{}",
+                join(&properties)
+            );
+            plan.arguments.drain(overlay + 1..=layer);
+            for live in &mut plan.live {
+                if let HostArgument::Replace(at, _) = live
+                    && *at > layer
+                {
+                    *at -= layer - overlay;
+                }
             }
         }
     }

@@ -245,14 +245,14 @@ fn attaches_drives_to_default_bus_of_board() {
     assert!(plan_for_arch("x86_64", "-M q35 -hdb d").contains("ide-hd,drive=heddle-disk0,bus=ide.1,unit=0"));
     assert!(plan_for_arch("aarch64", "-M virt -hda d").contains("virtio-blk-pci,drive="));
     assert!(plan_for_arch("riscv64", "-M virt d").contains("virtio-blk-pci,drive="));
-    assert!(plan_for_arch("aarch64", "-M raspi3b -drive file=d").contains("blkreplay,if=sd,"));
+    assert!(plan_for_arch("aarch64", "-M raspi3b -drive file=d").contains("{disk:0},if=sd,"));
     assert!(!plan_for_arch("aarch64", "-M raspi3b -drive file=d,readonly=on").contains("readonly"));
     assert!(
         plan_for_arch("ppc64", "-drive file=d,index=2")
             .contains("blkreplay,if=scsi,image=heddle-disk0-image,id=heddle-disk0,index=2")
     );
     assert!(plan_for_arch("s390x", "-drive file=d").contains("virtio-blk-ccw,drive="));
-    assert!(plan_for_arch("x86_64", "-fda f").contains("blkreplay,if=floppy,"));
+    assert!(plan_for_arch("x86_64", "-fda f").contains("{disk:0},if=floppy,"));
     assert!(
         plan_for_arch("x86_64", "-pflash v").contains("file={disk:0},if=pflash,format=qcow2,cache=unsafe")
     );
@@ -271,13 +271,10 @@ fn warns_about_devices_that_stop_replay() {
     for (line, named, replacement) in [
         ("-device nvme,serial=1 -device nvme-ns,drive=d -device virtio-rng-pci", "nvme", "virtio-blk-pci"),
         ("-device serial=1,driver=nvme", "nvme", "virtio-blk-pci"),
-        ("-device sdhci-pci", "sdhci-pci", "virtio-blk-pci"),
         ("-device usb-ehci", "usb-ehci", "qemu-xhci"),
         ("-device ich9-usb-ehci2", "ich9-usb-ehci2", "qemu-xhci"),
         ("-usb -M q35", "-usb", "qemu-xhci"),
         ("-M pc-q35-7.2,usb=on", "-usb", "qemu-xhci"),
-        ("-fda boot.img", "boot.img", "ide-hd"),
-        ("-device floppy,drive=d", "floppy", "ide-hd"),
     ] {
         let is_clear =
             |text: &str| text.contains(named) && text.contains(&format!("use -device {replacement}"));
@@ -285,7 +282,7 @@ fn warns_about_devices_that_stop_replay() {
         assert!(matches!(&warnings[..], [warning] if is_clear(warning)), "{line}: {warnings:?}");
         assert!(is_clear(&strict(line).unwrap_err().to_string()), "{line}");
     }
-    for line in ["-M pc -usb", "-M q35", "-M q35 -usb -M usb=off", "-device qemu-xhci", "-device floppy"] {
+    for line in ["-M pc -usb", "-M q35", "-M q35 -usb -M usb=off", "-device qemu-xhci", "-fda boot.img"] {
         assert_eq!(strict(line).unwrap().warnings, Vec::<String>::new(), "{line}");
     }
 }

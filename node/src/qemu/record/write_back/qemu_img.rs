@@ -9,6 +9,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+/// The options that open a qcow2 image, up to its path.
+const IMAGE: &str = "driver=qcow2,file.locking=off,file.filename=";
+
 /// Fails if `qemu-img` cannot be run.
 pub(super) fn ensure_installed() -> Result<()> {
     run(Command::new("qemu-img").arg("--version"))
@@ -16,27 +19,28 @@ pub(super) fn ensure_installed() -> Result<()> {
 
 /// Reverts `image` to the internal snapshot with this ID. A name would be ambiguous, because `qemu-img` matches IDs first.
 pub(super) fn revert(image: &Path, id: &str) -> Result<()> {
-    let options = with_path("driver=qcow2,file.locking=off,file.filename=", image);
-    run(Command::new("qemu-img").args(["snapshot", "-a", id, "--image-opts"]).arg(options))
+    run(Command::new("qemu-img").args(["snapshot", "-a", id, "--image-opts"]).arg(with_path(IMAGE, image)))
+}
+
+/// Grows or shrinks the virtual disk of `image`.
+pub(super) fn resize(image: &Path, guest_bytes: u64) -> Result<()> {
+    run(Command::new("qemu-img")
+        .args(["resize", "-q", "--shrink", "--image-opts"])
+        .arg(with_path(IMAGE, image))
+        .arg(guest_bytes.to_string()))
 }
 
 /// Copies the clusters of `overlay` into `image`. Neither the overlay's contents nor the image's backing file change.
 pub(super) fn commit(overlay: &Path, image: &Path) -> Result<()> {
-    let mut options = with_path("driver=qcow2,file.filename=", overlay);
+    let mut options = with_path(IMAGE, overlay);
+    // QEMU repairs the reference counts of a dirty image only if it opens the image for writing at once. If it reopened
+    // the image for writing later, it would allocate clusters that are in use.
+    options.push(",backing.read-only=off");
     options.push(with_path(
         ",backing.driver=qcow2,backing.discard=unmap,backing.file.locking=off,backing.file.filename=",
         image,
     ));
     run(Command::new("qemu-img").args(["commit", "-q", "-d", "--image-opts"]).arg(options))
-}
-
-/// Makes `image` the backing file of `overlay`, and copies into the overlay whatever differs in its old backing file.
-pub(super) fn rebase(overlay: &Path, image: &Path) -> Result<()> {
-    let file = serde_json::json!({"driver": "file", "locking": "off", "filename": image.to_string_lossy()});
-    let backing = format!("json:{}", serde_json::json!({"driver": "qcow2", "file": file}));
-    run(Command::new("qemu-img")
-        .args(["rebase", "-q", "-f", "qcow2", "-F", "qcow2", "-b", &backing])
-        .arg(overlay))
 }
 
 /// Appends a path to a list of options, in which commas must be doubled.

@@ -13,10 +13,16 @@ use std::os::unix::fs::FileExt;
 
 /// The unit in which contents are compared, which is the block size of most file systems.
 const BLOCK: usize = 4096;
+/// QEMU rounds the size of a disk up to this unit.
+pub(super) const SECTOR: u64 = 512;
 
 /// Makes `image` equal to the disk that `overlay` presents. `is_detected` states that the user named no format.
 pub(super) fn copy(overlay: &Qcow2, image: &File, is_detected: bool) -> Result<()> {
-    let end = overlay.guest_bytes.min(image.metadata()?.len());
+    // After `block_resize`, the sizes differ by more than the padding of a partial last sector.
+    if image.metadata()?.len().next_multiple_of(SECTOR) != overlay.guest_bytes {
+        image.set_len(overlay.guest_bytes)?;
+    }
+    let end = image.metadata()?.len();
     overlay.visit_current_clusters(|index, cluster| {
         let start = (index * CLUSTER as u64).min(end);
         let range = start..end.min(start + CLUSTER as u64);

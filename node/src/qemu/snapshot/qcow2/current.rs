@@ -11,9 +11,25 @@ use std::io;
 impl Qcow2<'_> {
     /// Calls `visit` with the index of each allocated cluster of the virtual disk, in ascending order.
     pub fn visit_current_clusters(&self, visit: impl FnMut(u64, Cluster) -> Result<()>) -> Result<()> {
-        let current =
-            Snapshot { id: String::new(), l1: self.table(self.l1.0, self.l1.1)?, vm_state_bytes: 0 };
+        let l1 = self.table(self.l1.0, self.l1.1)?;
+        let current = Snapshot { id: String::new(), l1, vm_state_bytes: 0, guest_bytes: self.guest_bytes };
         self.visit_clusters(&current, visit)
+    }
+
+    /// Returns whether any cluster of the virtual disk is allocated.
+    pub fn has_clusters(&self) -> Result<bool> {
+        let mut has_clusters = false;
+        self.visit_current_clusters(|_, _| {
+            has_clusters = true;
+            Ok(())
+        })?;
+        Ok(has_clusters)
+    }
+
+    /// Returns whether QEMU has emptied an image that [`super::write`] created, as it does after a `commit`. QEMU then
+    /// moves the refcount table to the second cluster, unless the image has snapshots.
+    pub fn was_emptied(&self) -> bool {
+        self.refcounts.0 == self.cluster
     }
 
     /// Returns whether the file has data that no table refers to. QEMU writes a cluster's data at once and its table

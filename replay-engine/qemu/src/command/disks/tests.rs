@@ -101,8 +101,38 @@ fn write_back_records_discards_but_not_locks() {
     plan.prepare_write_back();
     assert_eq!((count(&plan.arguments, "discard"), count(&plan.arguments, "locking")), (2, 0));
     assert_eq!(
-        (count(&plan.live_arguments(), "discard"), count(&plan.live_arguments(), "locking=off")),
+        (count(&plan.live_arguments(), "discard="), count(&plan.live_arguments(), "locking=off")),
         (2, 3)
     );
     check(&plan.arguments).unwrap();
+}
+
+#[test]
+fn only_synchronous_devices_have_no_blkreplay_layer() {
+    for (line, is_synchronous) in [
+        ("-sd a -nic user,hostfwd=::5555-:22", true),
+        ("-device sd-card,drive=x -drive file=a,if=none,id=x", true),
+        (
+            "-drive file=a,if=none,id=x -drive driver=blkreplay,if=none,image=x,id=y -device floppy,drive=y",
+            true,
+        ),
+        ("-drive file=a,if=none,id=x -device at24c-eeprom,drive=x", true),
+        ("-drive file=a,if=none,id=x -device ide-hd,drive=x -device sd-card", false),
+        ("-drive file=a,if=mtd", false),
+        ("-drive file=a,if=floppy,index=1,readonly=on", true),
+    ] {
+        let plan = stand_in(line).unwrap();
+        assert_eq!(plan.arguments.join(" ").contains("blkreplay"), !is_synchronous, "{line}");
+        let live = plan.live_arguments();
+        assert!(live.windows(2).all(|pair| pair[1].contains("hostfwd") == (pair[0] == "-netdev" && line.contains("hostfwd"))), "{live:?}");
+        check(&plan.arguments).unwrap();
+    }
+}
+
+#[test]
+fn cards_and_floppy_disks_have_their_default_names() {
+    let line = stand_in("-fdb a -sd b -drive file=c,if=sd").unwrap().arguments.join(" ");
+    for id in ["id=floppy1", "id=sd0", "id=sd1"] {
+        assert!(line.contains(id), "{id} is missing from {line}");
+    }
 }

@@ -1,15 +1,13 @@
 //! Determines which images plain QEMU would write to, and how.
 
 use super::{READ_ONLY, is_on};
-use crate::command::{HostArgument, Plan, PlanMode, Planner, Refused, StateSource, pairs, refuse, take};
+use crate::command::{Plan, PlanMode, Planner, Refused, StateSource, pairs, refuse, take};
 use std::path::PathBuf;
 
-/// The suffix of an overlay's `-drive` that keeps QEMU from locking the image below the overlay.
-const WITHOUT_LOCK: &str = ",backing.file.locking=off";
 /// The suffix of a `-drive` that makes QEMU carry out the guest's discards.
 const WITH_DISCARDS: &str = ",discard=unmap";
 
-/// An image to which plain QEMU would send the guest's writes.
+/// An image to which plain QEMU would send the guest's writes, at once or at the monitor command `commit`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritableImage {
     /// The index of the disk in [`Plan::disks`].
@@ -64,11 +62,8 @@ impl Planner<'_> {
     pub(in crate::command) fn find_writable_images(&mut self) -> Result<(), Refused> {
         for (number, settings) in self.write_settings.iter().enumerate() {
             let plan = &mut self.plan;
-            let Some((overlay, layer)) = find_drives(&plan.arguments, number) else { continue };
-            if !settings.uses_locks {
-                plan.live
-                    .push(HostArgument::Replace(overlay, plan.arguments[overlay].clone() + WITHOUT_LOCK));
-            }
+            let Some((_, layer)) = find_drives(&plan.arguments, number) else { continue };
+            plan.live_disks.unlocked.extend((!settings.uses_locks).then_some(number));
             let layer = layer.map_or("", |at| plan.arguments[at].as_str());
             let device = find_device(&plan.arguments, layer);
             let is_cdrom =
@@ -90,15 +85,15 @@ impl Planner<'_> {
                     format!("QEMU finds no snapshot in {path} if the drive has -snapshot or snapshot=on"),
                 );
             }
-            if is_drive_read_only || is_temporary {
+            if is_drive_read_only || (is_temporary && is_directory) {
                 continue;
             }
-            plan.probed_images.extend(disk.format.is_none().then(|| disk.path.clone()));
+            plan.probed_images.extend((disk.format.is_none() && !is_temporary).then(|| disk.path.clone()));
             if is_cdrom {
                 continue;
             }
             let is_shared = device.iter().any(|(key, value)| key == "share-rw" && is_on(value));
-            if self.target.mode == PlanMode::StandIn && (is_directory || is_shared) {
+            if self.target.mode == PlanMode::StandIn && !is_temporary && (is_directory || is_shared) {
                 let what =
                     if is_directory { "a directory" } else { "an image that is shared with share-rw=on" };
                 return refuse(
@@ -106,7 +101,9 @@ impl Planner<'_> {
                     format!("heddle cannot copy the guest's writes to {what}; make the drive read-only"),
                 );
             }
-            plan.writable_images.push(WritableImage {
+            plan.live_disks.committable.extend(is_temporary.then_some(number));
+            let images = if is_temporary { &mut plan.snapshot_images } else { &mut plan.writable_images };
+            images.push(WritableImage {
                 disk: number,
                 path: disk.path.clone(),
                 format: disk.format.clone(),
@@ -123,27 +120,22 @@ impl Planner<'_> {
 }
 
 impl Plan {
-    /// Returns whether the recording QEMU is left to lock the image of the disk with the index `disk`.
-    pub fn uses_locks(&self, disk: usize) -> bool {
-        let overlay = find_drives(&self.arguments, disk).map(|(overlay, _)| overlay);
-        !self.live.iter().any(|live| {
-            matches!(live, HostArgument::Replace(at, drive) if Some(*at) == overlay && drive.ends_with(WITHOUT_LOCK))
-        })
-    }
-
     /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then carries
     /// out discards as the user asked, and leaves the images' locks to the caller.
     pub fn prepare_write_back(&mut self) {
         for image in &self.writable_images {
             let Some((overlay, layer)) = find_drives(&self.arguments, image.disk) else { continue };
-            if let Some(layer) = layer.filter(|_| image.has_discards) {
-                self.arguments[overlay].push_str(WITH_DISCARDS);
-                self.arguments[layer].push_str(WITH_DISCARDS);
+            match layer {
+                Some(layer) if image.has_discards => {
+                    self.arguments[overlay].push_str(WITH_DISCARDS);
+                    self.arguments[layer].push_str(WITH_DISCARDS);
+                }
+                Some(_) => {}
+                // A guest cannot flush a synchronous device, and cannot see its cache mode. Without a cache, its writes
+                // survive a crash.
+                None => _ = self.live_disks.uncached.insert(image.disk),
             }
-            // A guest cannot flush flash, and cannot see its cache mode. Without a cache, its writes survive a crash.
-            let cache = if layer.is_none() { ",cache.writeback=off" } else { "" };
-            let live = format!("{}{cache}{WITHOUT_LOCK}", self.arguments[overlay]);
-            self.live.push(HostArgument::Replace(overlay, live));
+            self.live_disks.unlocked.insert(image.disk);
         }
     }
 }
@@ -152,17 +144,19 @@ fn take_snapshot(properties: &mut Vec<(String, String)>) -> Option<bool> {
     take(properties, "snapshot").map(|value| is_on(&value))
 }
 
-/// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash has no such layer.
-fn find_drives(arguments: &[String], disk: usize) -> Option<(usize, Option<usize>)> {
+/// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash and the other
+/// synchronous devices have no such layer.
+pub(super) fn find_drives(arguments: &[String], disk: usize) -> Option<(usize, Option<usize>)> {
     let start = format!("file={{disk:{disk}}},");
     let overlay = arguments.iter().position(|argument| argument.starts_with(&start))?;
-    let has_layer = arguments[overlay].contains(",if=none,");
     // The layer is always the next option.
+    let has_layer = arguments.get(overlay + 1).is_some_and(|option| option == "-drive")
+        && arguments.get(overlay + 2).is_some_and(|drive| drive.starts_with("driver=blkreplay,"));
     Some((overlay, has_layer.then_some(overlay + 2)))
 }
 
 /// Returns the properties of the `-device` that uses the drive `layer`, or none if there is no such device.
-fn find_device(arguments: &[String], layer: &str) -> Vec<(String, String)> {
+pub(super) fn find_device(arguments: &[String], layer: &str) -> Vec<(String, String)> {
     let Some(id) = take(&mut pairs(layer), "id") else { return vec![] };
     let mut devices = arguments.windows(2).filter(|pair| pair[0] == "-device").map(|pair| pairs(&pair[1]));
     devices

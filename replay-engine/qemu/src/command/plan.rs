@@ -1,0 +1,89 @@
+//! The result of preparing a command line for recording.
+
+use super::{Channel, Lifecycle, LiveDisks, StdinUse, WritableImage};
+use std::path::PathBuf;
+
+/// A disk image named on the command line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Disk {
+    /// The path of the image file.
+    pub path: PathBuf,
+    /// The image format, or `None` to detect it from the file's first bytes.
+    pub format: Option<String>,
+}
+
+/// The source of the saved state from which a guest starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StateSource {
+    /// The name of an internal snapshot in the disk images (`-loadvm`).
+    Snapshot(String),
+    /// A file written by QEMU's `migrate` command (`-incoming file:`).
+    File(PathBuf),
+    /// A shell command that prints the state (`-incoming exec:`).
+    Command(String),
+}
+
+/// The user's QEMU command line, parsed and prepared for recording.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The arguments to store in the recording's manifest.
+    pub arguments: Vec<String>,
+    /// The read-only input files, in the order of their `{file:N}` placeholders.
+    pub files: Vec<PathBuf>,
+    /// The disk images, in the order of their `{disk:N}` placeholders.
+    pub disks: Vec<Disk>,
+    /// The images to which plain QEMU would send the guest's writes.
+    pub writable_images: Vec<WritableImage>,
+    /// The images under `-snapshot` or `snapshot=on`, which only the monitor command `commit` would change.
+    pub snapshot_images: Vec<WritableImage>,
+    /// The images that plain QEMU would open for writing without being told their format.
+    pub probed_images: Vec<PathBuf>,
+    /// The saved state to start from, or `None` to start at power-on.
+    pub start_state: Option<StateSource>,
+    /// The way in which the QEMU process starts and ends.
+    pub lifecycle: Lifecycle,
+    /// The options of `-icount`, without `rr`, `rrfile` and `rrsnapshot`.
+    pub icount: String,
+    /// The machine type as given, or an empty string for QEMU's default.
+    pub machine: String,
+    /// The size of guest RAM in bytes.
+    pub memory_bytes: u64,
+    /// Messages that tell the user which options were added or changed.
+    pub notes: Vec<String>,
+    /// Messages about devices that are known not to replay. Unlike notes, they are shown in every output format.
+    pub warnings: Vec<String>,
+    /// The host-only arguments, such as forwarded ports. They apply while recording, but not in a replay.
+    pub live: Vec<HostArgument>,
+    /// The host-only settings of the disks.
+    pub live_disks: LiveDisks,
+    /// The use that the user's command line makes of standard input.
+    pub stdin: StdinUse,
+    /// The character devices that the node opens in QEMU's place while recording.
+    pub channels: Vec<Channel>,
+}
+
+/// An argument that applies while recording but is not stored in the recording.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HostArgument {
+    /// A value that replaces the recorded argument at the given index.
+    Replace(usize, String),
+    /// An additional option and its value.
+    Append(String, String),
+}
+
+impl Plan {
+    /// Returns the arguments with which QEMU is started for recording, including the host-only arguments.
+    pub fn live_arguments(&self) -> Vec<String> {
+        let mut arguments = self.arguments.clone();
+        for live in &self.live {
+            match live {
+                HostArgument::Replace(at, value) => arguments[*at].clone_from(value),
+                HostArgument::Append(option, value) => {
+                    arguments.extend([format!("-{option}"), value.clone()])
+                }
+            }
+        }
+        self.use_live_disks(&mut arguments);
+        arguments
+    }
+}
