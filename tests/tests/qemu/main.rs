@@ -6,6 +6,7 @@ mod backends;
 mod chardevs;
 mod command_lines;
 mod devices;
+mod differential;
 mod disk_images;
 mod disks;
 mod everyday_options;
