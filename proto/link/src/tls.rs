@@ -44,8 +44,6 @@ pub const REVOKED: &str = "crl.pem";
 pub const TOKEN: &str = "token";
 /// How often the credentials files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// The shorter check interval that applies when a caller presents an unknown token.
-const UNKNOWN_TOKEN_RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The TLS credentials of a process.
 pub struct Credentials {
@@ -173,7 +171,11 @@ impl Credentials {
     fn identify_token(&self, token: &str) -> Result<Peer, String> {
         // Clone the token list, so that the lock is not held while a signature is verified.
         let tokens = |age| self.as_of(age).tokens.clone();
-        tokens(RELOAD_INTERVAL).peer(token).or_else(|_| tokens(UNKNOWN_TOKEN_RELOAD_INTERVAL).peer(token))
+        tokens(RELOAD_INTERVAL).peer(token).or_else(|_| {
+            let current = versions(&self.dir);
+            let has_changed = current != self.loaded.lock().versions;
+            tokens(if has_changed { Duration::ZERO } else { RELOAD_INTERVAL }).peer(token)
+        })
     }
 
     /// Returns the `Authorization` header for outgoing calls, if this process authenticates with a token.

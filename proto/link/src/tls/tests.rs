@@ -245,3 +245,12 @@ async fn an_invalid_file_does_not_block_reloading_the_others() {
         assert!(metrics.contains(&series), "{metrics}");
     }
 }
+
+#[test]
+fn a_new_token_works_directly_after_a_check_of_the_files() {
+    let dir = Authority::new("ca").issue(1, VALID);
+    let server = load(&dir);
+    assert!(server.identify_token("ann").is_err());
+    write(&dir, TOKENS, &tokens::line("ann", &[Role::Reader], "ann", &Default::default()));
+    assert!(server.identify_token("ann").is_ok());
+}
