@@ -106,6 +106,11 @@ pub unsafe extern "C" fn io_uring_submit_and_wait(ring: *mut c_int, count: c_uin
     }
 }
 
+/// Returns whether QEMU has queued events that the vCPU thread has not delivered yet.
+pub fn has_queued_events() -> bool {
+    qemu().is_some_and(|qemu| (qemu.has_events)())
+}
+
 extern "C" fn release(_: *mut c_void) {
     if let (Some(qemu), Some(has_unlogged_events)) = (qemu(), field(240)) {
         has_unlogged_events.store(1, Ordering::Release);

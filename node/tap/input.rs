@@ -9,7 +9,7 @@
 //!
 //! Input arrives on standard input, and on the node's pipes, which are named `portN.in`.
 
-use super::{budget, chardev, readlink, syscall};
+use super::{budget, chardev, deadlock, field, readlink, syscall};
 use core::ffi::{c_int, c_long, c_short};
 use core::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -57,7 +57,7 @@ pub fn polled(fds: &mut [PollFd]) {
             }
         }
         if state.load(Ordering::Relaxed) >= INPUT && polled.revents != 0 && has_unread(polled.fd) {
-            let was_hidden = state.load(Ordering::Relaxed) == HIDDEN;
+            let was_hidden = state.load(Ordering::Relaxed) == HIDDEN && !must_wait_for_delivery(polled.fd);
             state.store(if was_hidden { INPUT } else { HIDDEN }, Ordering::Relaxed);
             if !was_hidden {
                 polled.revents = 0;
@@ -72,6 +72,14 @@ pub fn polled(fds: &mut [PollFd]) {
         KICKS_LEFT.store(left, Ordering::Relaxed);
         budget::kick();
     }
+}
+
+/// Returns whether the UART's free space is out of date because an earlier byte is still queued. That happens only once
+/// a semihosting guest has read standard input, because the node then sends that input all at once.
+fn must_wait_for_delivery(fd: c_int) -> bool {
+    fd == STDIN
+        && field(232).is_some_and(|has_read| has_read.load(Ordering::Acquire) != 0)
+        && deadlock::has_queued_events()
 }
 
 fn has_unread(fd: c_int) -> bool {
