@@ -3,6 +3,7 @@
 use crate::console::Watermarks;
 use crate::delivery::live::LiveRecording;
 use crate::qemu::install::builds::dialect_for_version;
+use crate::qemu::process::option_value;
 use crate::qemu::record::{Planned, prepare};
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
@@ -138,8 +139,7 @@ pub fn replay_command_line(spec: &QemuSpec, log: &Path) -> Vec<String> {
         line.push(argument);
     }
     line.push("-icount".into());
-    let replay =
-        ["rr=replay".to_string(), format!("rrfile={}", log.display().to_string().replace(',', ",,"))];
+    let replay = ["rr=replay".to_string(), format!("rrfile={}", option_value(log))];
     let options = spec.icount.split(',').filter(|option| !option.is_empty() && *option != "sleep=on");
     line.push(options.map(String::from).chain(replay).collect::<Vec<_>>().join(","));
     line
