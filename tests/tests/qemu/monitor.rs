@@ -160,3 +160,13 @@ fn snapshot_from_before_a_resize_is_left_to_plain_qemu() {
     let summary = run(embedded.command().current_dir(&dir).args(line.split(' ')), b"quit\n").expect(0).err;
     assert!(summary.contains("d.qcow2 was resized after snapshot mine"), "{summary}");
 }
+
+#[test]
+fn snapshot_loads_with_a_directory_as_a_later_drive() {
+    let script = r#"mkdir dir
+        QEMU="$QEMU -icount shift=auto -drive file=d.qcow2,if=virtio -drive file=fat:dir,format=raw,if=virtio,readonly=on"
+        printf '%s\n' 'savevm mine' quit | PATH=${PATH#*:} $QEMU
+        echo quit | $QEMU -loadvm mine"#;
+    let summary = exec(&TempDir::new().unwrap(), script).err;
+    assert!(summary.contains("recorded 1 of 1 guest"), "{summary}");
+}

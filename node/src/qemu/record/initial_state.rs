@@ -2,7 +2,7 @@
 
 use crate::input_file;
 use crate::qemu::snapshot::qcow2::Qcow2;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::command::{Disk, Plan, PlanMode, Refusals, Refused, StateSource};
 use heddle_qemu::saved_state::reset_icount;
 use std::fs::File;
@@ -13,7 +13,11 @@ use std::process::{Command, Stdio};
 pub(crate) fn load(plan: &Plan, mode: PlanMode) -> Result<Option<Vec<u8>>, Refusals> {
     let Some(begin) = &plan.start_state else { return Ok(None) };
     let (what, state) = match begin {
-        StateSource::Snapshot(name) => (format!("-loadvm {name}"), read_from_disks(name, &plan.disks)),
+        StateSource::Snapshot(name) => {
+            let state =
+                ensure_not_resized(name, &plan.disks).and_then(|()| read_from_disks(name, &plan.disks));
+            (format!("-loadvm {name}"), state)
+        }
         StateSource::File(path) => {
             let state = input_file::read(path).map_err(Into::into);
             (format!("-incoming file:{}", path.display()), state)
@@ -50,30 +54,36 @@ pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 
+/// Fails if a disk was resized after snapshot `name`, because `qemu-img convert` would give the snapshot the new size.
+fn ensure_not_resized(name: &str, disks: &[Disk]) -> Result<()> {
+    for disk in disks.iter().filter(|disk| snapshot_id(&disk.path, name).is_some()) {
+        let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
+        let image = Qcow2::open(&file)?;
+        ensure!(
+            image.snapshot(name)?.guest_bytes == image.guest_bytes,
+            "{} was resized after snapshot {name}; revert it first with `qemu-img snapshot -a`",
+            disk.path.display()
+        );
+    }
+    Ok(())
+}
+
 /// Reads the VM state of snapshot `name`. `savevm` stores it in the first disk that supports snapshots.
 fn read_from_disks(name: &str, disks: &[Disk]) -> Result<Vec<u8>> {
-    let mut state = None;
     for disk in disks {
         let file = File::open(&disk.path).with_context(|| format!("cannot read {}", disk.path.display()))?;
         let Ok(image) = Qcow2::open(&file) else { continue };
-        let Ok(snapshot) = image.snapshot(name) else { continue };
-        let path = disk.path.display();
-        // `qemu-img convert` would give the snapshot the image's current size.
-        ensure!(
-            snapshot.guest_bytes == image.guest_bytes,
-            "{path} was resized after snapshot {name}; revert it first with `qemu-img snapshot -a`"
-        );
-        if state.is_none() && snapshot.vm_state_bytes > 0 {
-            state = Some(
-                image
-                    .vm_state(&snapshot)
-                    .with_context(|| format!("cannot read snapshot {name} in {path}"))?,
-            );
+        if let Ok(snapshot) = image.snapshot(name)
+            && snapshot.vm_state_bytes > 0
+        {
+            return image
+                .vm_state(&snapshot)
+                .with_context(|| format!("cannot read snapshot {name} in {}", disk.path.display()));
         }
     }
-    state.with_context(|| {
-        format!("no disk has a snapshot {name} with a VM state; list a disk's snapshots with `qemu-img snapshot -l FILE`")
-    })
+    bail!(
+        "no disk has a snapshot {name} with a VM state; list a disk's snapshots with `qemu-img snapshot -l FILE`"
+    )
 }
 
 /// Returns the ID of the snapshot called `name`, if `disk` is a qcow2 image that has one.
