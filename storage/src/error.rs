@@ -29,7 +29,7 @@ pub enum Error {
     },
     /// A file is corrupt: data that had been synced to disk no longer reads back as it was written.
     #[error(
-        "{path} is corrupt at byte {offset}: {what}. The other replicas continue without this one; to replace it, run `heddle replica remove`, then `heddle replica add` with an empty directory"
+        "{path} is corrupt at byte {offset}: {what}. The other replicas continue without this one; restart this replica with an empty directory and --replace"
     )]
     Corrupt {
         /// The corrupt file.
