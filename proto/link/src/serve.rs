@@ -162,7 +162,7 @@ async fn serve_as(
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(readiness))
         .route("/availablez", get(availability))
-        .route("/metrics", get(async || telemetry::text()))
+        .route("/metrics", get(metrics))
         .layer(from_fn(admit));
     let server = tonic::transport::Server::builder()
         // Probes, Prometheus and browsers use HTTP/1.
@@ -221,6 +221,20 @@ fn probe_response(state: Ready, success: &str) -> (StatusCode, String) {
 fn with_certificate(ready: Ready) -> Ready {
     Credentials::ours().map_or(Ok(()), Credentials::check_certificate)?;
     ready
+}
+
+/// Serves the metrics. A label-scoped caller does not get those that describe policies or all recordings.
+async fn metrics(request: Request) -> String {
+    const CLUSTER_WIDE: [&str; 6] = ["archive_", "audit_", "backup_", "policy_", "recordings_", "trash_"];
+    let text = telemetry::text();
+    if request.extensions().get::<Caller>().and_then(Caller::only).is_none() {
+        return text;
+    }
+    let is_cluster_wide = |line: &str| {
+        let name = line.split_once("heddle_").map_or("", |(_, rest)| rest);
+        CLUSTER_WIDE.iter().any(|prefix| name.starts_with(prefix))
+    };
+    text.split_inclusive('\n').filter(|line| !is_cluster_wide(line)).collect()
 }
 
 /// Authorizes a request by its path before any handler runs, links it to the caller's trace, and audits it.
