@@ -12,6 +12,7 @@
 pub mod assembler;
 pub mod boot_sector;
 pub mod child;
+pub mod clock;
 pub mod delay;
 pub mod device;
 pub mod formats;

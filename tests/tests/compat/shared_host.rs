@@ -3,6 +3,7 @@
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_store::StoreClient;
+use heddle_tests::clock::FakeClock;
 use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
     Child, Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
@@ -123,24 +124,12 @@ async fn replica_reports_and_survives_file_descriptor_exhaustion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_expire_when_the_clock_is_set_back() {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        return skip("libfaketime is not installed");
-    }
     let dir = tempfile::tempdir().unwrap();
-    let (clock, kernel) = (dir.path().join("clock"), dir.path().join("waits.elf"));
-    std::fs::write(&clock, "+0").unwrap();
+    let Some(clock) = FakeClock::new(dir.path()) else { return skip("libfaketime is not installed") };
+    let kernel = dir.path().join("waits.elf");
     std::fs::write(&kernel, waiting_guest()).unwrap();
     let mut config = LocalConfig { nodes: 1, lease_ms: 1500, ..three_replicas(dir.path()) };
-    let variables = [
-        ("LD_PRELOAD", library.as_str()),
-        ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
-        ("FAKETIME_NO_CACHE", "1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
-    config
-        .environment
-        .insert("coordinator".into(), variables.map(|(key, to)| (key.into(), to.into())).into());
+    config.environment.insert("coordinator".into(), clock.environment());
     let mut cluster = LocalCluster::start(config).await.unwrap();
     let heddle = |arguments: &[&str]| {
         let mut command = Command::new(program());
@@ -155,7 +144,7 @@ async fn leases_expire_when_the_clock_is_set_back() {
     until("the node and the recorder to be alive", async || (are_alive() == [true; 2]).then_some(())).await;
     recorder.kill();
     cluster.kill("node-1").await.unwrap();
-    std::fs::write(&clock, "-1h").unwrap();
+    clock.set("-1h");
     until("the leases of the node and the recorder to expire", async || {
         (are_alive() == [false; 2]).then_some(())
     })
