@@ -1,6 +1,6 @@
 //! Opens and checks archives, for the commands that work with an archive or a backup.
 
-pub mod holds;
+pub mod labels;
 pub mod progress;
 pub mod restore;
 

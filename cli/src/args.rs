@@ -40,10 +40,10 @@ pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use query::{ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
-pub use recordings::{Delete, Export, Import, Label};
+pub use recordings::{Delete, Export, Import, Label, Undelete};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
-pub use values::{MEMORY_RANGE_MAX, PositionArg, ValueError, nonzero_seconds, nonzero_size};
+pub use values::{MEMORY_RANGE_MAX, PositionArg, ValueError, grace_seconds, nonzero_seconds, nonzero_size};
 
 use clap::error::ErrorKind;
 use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -182,8 +182,13 @@ pub enum Command {
     Describe(Describe),
     /// Delete recordings or a policy.
     ///
-    /// A recording that has the label legal-hold cannot be deleted.
+    /// Recordings are deleted for good, and do not go to the trash. A recording that has the label legal-hold cannot be
+    /// deleted.
     Delete(Delete),
+    /// Restore recordings that a policy or `archive apply` has deleted.
+    ///
+    /// Such recordings stay in the trash for 14 days by default. List them with `heddle get recordings --deleted`.
+    Undelete(Undelete),
     /// Cancel a job or a batch of jobs.
     Cancel(Cancel),
     /// Wait for a batch of jobs and print its results.

@@ -14,6 +14,7 @@ pub mod commands;
 mod console;
 mod emulators;
 pub mod exit;
+mod exposure;
 mod findings;
 pub mod listing;
 pub mod local;
@@ -136,3 +137,4 @@ fn block_on(service: &'static str, command: impl Future<Output = anyhow::Result<
     heddle_node::disk_image::remove_copies();
     ExitCode::from(code)
 }
+mod trash;

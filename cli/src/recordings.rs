@@ -7,12 +7,11 @@ use crate::listing::{Query, add_replay_results, recording_view};
 use crate::output::{self, counted, plain, quoted};
 use crate::selection::{self, Purpose};
 use anyhow::Result;
-use heddle_archive::retention::is_misspelled_hold;
-use heddle_coordinator::policies::needs_verified_label;
 pub use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::policy::expiry::{is_misspelled_hold, needs_verified_label};
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{RecordingView, View};
@@ -30,7 +29,10 @@ pub async fn all(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Re
 
 /// Returns the newest recording with this name, or else the recording whose id starts with `name`.
 pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
-    find_in(Listing::fetch_named(store, name).await?, name)
+    match find_in(Listing::fetch_named(store, name).await?, name) {
+        Err(error) => Err(crate::trash::explain_missing(store, name).await.unwrap_or(error)),
+        found => found,
+    }
 }
 
 /// Like [`find`], but searches a listing that was already fetched.
@@ -69,7 +71,9 @@ pub(crate) async fn selected_for(
     }
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
         .await?;
-    let (mut views, now) = (views.iter(), unix_ms());
+    // A wrong clock on this machine must not make a term such as `age>1y` delete new recordings.
+    let now = if purpose == Purpose::Use { unix_ms() } else { cluster.store.unix_ms().await? };
+    let mut views = views.iter();
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {
         require_verified_label(selector, &mut list);
@@ -87,7 +91,7 @@ pub(crate) async fn selected_for(
 
 /// Removes the recordings that a term such as `verified=yes` selects by the built-in field instead of by a label.
 /// Release 0.5.0 had no such field, so a script that deletes by that label must not start to delete other recordings.
-fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
+pub(crate) fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
     let key = RecordingView::VERIFIED;
     if needs_verified_label(selector) {
         let matched = list.len();

@@ -20,7 +20,8 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{
-    ArchiveView, BatchView, JobView, NodeView, PolicyView, RecordingView, ReplicaView, ShardView, View,
+    ArchiveView, BatchView, JobView, NodeView, PolicyDetails, RecordingView, ReplicaView, ShardView,
+    TrashedView, View,
 };
 use heddle_proto::wire::{JobOutcome, RecordingState};
 
@@ -87,6 +88,22 @@ impl Selectable for RecordingView {
     }
 }
 
+impl Selectable for TrashedView {
+    const NOUN: &str = "recording in the trash";
+
+    fn label_keys(&self) -> impl Iterator<Item = &str> {
+        self.recording.label_keys()
+    }
+
+    fn is_optional_field(key: &str) -> bool {
+        RecordingView::is_optional_field(key)
+    }
+
+    fn field_values(key: &str) -> Vec<&'static str> {
+        RecordingView::field_values(key)
+    }
+}
+
 impl Selectable for JobView {
     const NOUN: &str = "job";
 }
@@ -107,7 +124,7 @@ impl Selectable for ShardView {
     const NOUN: &str = "shard";
 }
 
-impl Selectable for PolicyView {
+impl Selectable for PolicyDetails {
     const NOUN: &str = "policy";
 }
 

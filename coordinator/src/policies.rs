@@ -3,25 +3,22 @@
 //! A policy's [`Record`] is stored as the row `policy/NAME` after each change. A step can be repeated safely, and the
 //! id of its batch is derived from the run. A new leader therefore continues a run at its current step.
 
-mod retention;
+mod grace;
 
-pub use retention::Retention;
+pub use grace::GracePeriods;
 
 use heddle_archive::location;
+use heddle_proto::Hash;
 use heddle_proto::archive::Maintenance;
-use heddle_proto::policy::{DELETIONS_ALWAYS_ALLOWED, Policy, Run, RunResult, Step, StepReport};
-use heddle_proto::selector::Selector;
-use heddle_proto::view::{PolicyView, RecordingView};
+use heddle_proto::policy::expiry::Retention;
+use heddle_proto::policy::{Policy, PolicySpec, Run, RunResult, Step, StepReport};
+use heddle_proto::view::{PolicyDetails, PolicyView};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The key prefix of the rows that hold policies.
-pub const KEY: &str = "policy/";
 /// The maximum number of policies in a cluster.
 pub const POLICIES_MAX: usize = 200;
-/// The state of a policy whose row this release cannot parse.
-pub const UNREADABLE: &str = "unreadable";
 /// The reason why a step waits while the cluster has no node.
 pub const NO_NODE: &str = "no node is running";
 /// The time for which a step waits for a build that none of the running nodes offers.
@@ -38,6 +35,8 @@ const IDLE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
 pub struct Record {
     /// The settings.
     pub policy: Policy,
+    /// See [`PolicySpec::grace_seconds`].
+    pub grace_seconds: Option<u64>,
     /// The name of the file or tool that manages the policy.
     pub owner: Option<String>,
     /// The number of recordings that were due for the archive but not archived, as of the latest run.
@@ -50,11 +49,16 @@ pub struct Record {
     pub is_unreadable: bool,
     created_unix_ms: u64,
     is_paused: bool,
+    /// Whether the policy is paused only because it was restored from a backup or an archive.
+    #[serde(default)]
+    is_restored: bool,
     /// Whether the settings have changed since the last run started.
     has_new_settings: bool,
     last_success_unix_ms: BTreeMap<Step, u64>,
     /// The steps that must follow a change to the archive, and have not succeeded since.
     pending: Vec<Step>,
+    /// The argument of the last [`Record::request_sweep`].
+    outdated_entries: Option<Hash>,
     /// The confirmed deletions of the run that a user has requested while another was in progress.
     queued_run: Option<u64>,
     /// The idempotency keys of the latest requests for a run.
@@ -69,6 +73,25 @@ impl Record {
         Record { policy, created_unix_ms: now, ..Record::default() }
     }
 
+    /// Returns the record to store for this copy from a backup. It is paused, because its settings may be out of date.
+    pub fn into_restored(self, now: u64) -> Record {
+        Record {
+            grace_seconds: self.grace_seconds,
+            owner: self.owner,
+            is_deletion_stopped: self.is_deletion_stopped,
+            is_paused: true,
+            is_restored: self.is_restored || !self.is_paused,
+            ..Record::new(self.policy, now)
+        }
+    }
+
+    /// Resumes the policy if it is paused only because it was restored.
+    pub fn resume_if_restored(&mut self, now: u64) {
+        if self.is_restored {
+            self.set_paused(false, now);
+        }
+    }
+
     /// Creates the placeholder for a row that cannot be parsed. It has no settings and is never due.
     pub fn unreadable(name: &str, json: &[u8], now: u64) -> Record {
         let row: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
@@ -81,21 +104,24 @@ impl Record {
     }
 
     /// Replaces the settings, and returns whether they differ. If so, cancels the current run and makes the policy due.
-    pub fn set(&mut self, policy: Policy, now: u64) -> bool {
+    pub fn set(&mut self, settings: impl Into<PolicySpec>, now: u64) -> bool {
+        let PolicySpec { policy, grace_seconds, .. } = settings.into();
         if self.is_unreadable {
-            *self = Record { is_paused: self.is_paused, ..Record::new(policy, now) };
+            *self = Record { is_paused: self.is_paused, grace_seconds, ..Record::new(policy, now) };
             return true;
         }
-        if policy == self.policy {
+        if policy == self.policy && grace_seconds == self.grace_seconds {
             return false;
         }
         self.cancel_run(now);
         if policy.backup != self.policy.backup {
             self.last_success_unix_ms.retain(|step, _| !matches!(step, Step::Backup | Step::VerifyBackup));
         }
+        // Another grace period does not change which recordings have expired.
+        self.is_deletion_stopped &= policy == self.policy;
         self.last_success_unix_ms.retain(|step, _| policy.has_step(*step));
         (self.policy, self.has_new_settings, self.archive_backlog) = (policy, true, 0);
-        self.is_deletion_stopped = false;
+        self.grace_seconds = grace_seconds;
         true
     }
 
@@ -105,6 +131,15 @@ impl Record {
             self.cancel_run(now);
         }
         self.is_paused = is_paused;
+        self.is_restored = false;
+    }
+
+    /// Makes the sweep due, which updates the archive's outdated entries. `outdated` is a hash of those. If it is the
+    /// same as last time, the sweep is either still due or was unable to update them.
+    pub fn request_sweep(&mut self, outdated: Hash) {
+        if self.outdated_entries.replace(outdated) != Some(outdated) && !self.pending.contains(&Step::Sweep) {
+            self.pending.push(Step::Sweep);
+        }
     }
 
     /// Returns the run that is in progress.
@@ -231,10 +266,26 @@ impl Record {
         reports.filter(|report| !has_failed_replays(report)).filter_map(|report| report.batch).collect()
     }
 
+    /// Returns the policy's rule for deletion, if it has one.
+    pub fn retention(&self) -> Option<Retention> {
+        match self.is_unreadable {
+            true => Some(Retention::unreadable(&self.policy.name)),
+            false => Retention::of(
+                &PolicySpec::new(self.policy.clone(), self.grace_seconds),
+                self.is_deletion_stopped,
+            ),
+        }
+    }
+
+    /// Returns the view with all fields.
+    pub fn details(&self, now: u64) -> PolicyDetails {
+        PolicyDetails::new(self.view(now), self.grace_seconds, self.is_deletion_stopped)
+    }
+
     /// Returns the view that clients and metrics see.
     pub fn view(&self, now: u64) -> PolicyView {
         let state = match (&self.current_run, self.is_paused) {
-            _ if self.is_unreadable => UNREADABLE,
+            _ if self.is_unreadable => PolicyDetails::UNREADABLE,
             (Some(_), _) => "running",
             (None, true) => "paused",
             (None, false) => "waiting",
@@ -267,27 +318,6 @@ fn has_failed_replays(report: &StepReport) -> bool {
 fn needs_retry(run: &Run) -> bool {
     let is_check = |step| matches!(step, Step::Verify | Step::AuditArchive | Step::Audit);
     run.steps.iter().any(|report| report.result == RunResult::Failed && !is_check(report.step))
-}
-
-/// Returns the number of recordings that a run may delete without a confirmation. After a stop, the policy's share no
-/// longer applies, because new recordings would raise it until it covers the deletions that nobody has confirmed.
-pub fn unconfirmed_limit(policy: &Policy, selected: u64, is_stopped: bool) -> u64 {
-    if is_stopped { DELETIONS_ALWAYS_ALLOWED } else { policy.deletion_limit(selected) }
-}
-
-/// Returns the number of recordings that a run may delete if a user has confirmed `confirmed` deletions. It has a margin
-/// for those that have expired since the user counted, which is at most the policy's limit and at most `confirmed`.
-pub fn confirmed_limit(policy: &Policy, selected: u64, confirmed: u64) -> u64 {
-    confirmed.saturating_add(policy.deletion_limit(selected).min(confirmed))
-}
-
-/// Returns whether `selector` may delete only recordings that have the label `verified`. A term such as `verified=yes`
-/// also matches the built-in field of that name, which a user who deletes by their own label does not expect.
-pub fn needs_verified_label(selector: &Selector) -> bool {
-    let mut terms = selector.terms().iter();
-    terms.any(|term| {
-        term.key() == RecordingView::VERIFIED && !term.is_negative() && term.values() != ["unreplayable"]
-    })
 }
 
 /// Returns the id of a step's batch. It cannot collide with a client's id, because those cannot contain underscores.

@@ -199,6 +199,7 @@ impl Coordinator {
             coordinator.pause_policies().await.context("cannot pause the policies")?;
         }
         tokio::spawn(coordinator.clone().run_policies());
+        tokio::spawn(coordinator.clone().run_trash());
         tokio::spawn(coordinator.clone().expire_leases());
         tokio::spawn(coordinator.clone().truncate_abandoned_recordings(is_store_full));
         tokio::spawn(coordinator.clone().update_metrics());

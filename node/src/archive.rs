@@ -25,12 +25,15 @@ const BLOCKS_PER_REQUEST: usize = 1024;
 
 /// The prefix of the ids of the jobs that policies start.
 const POLICY_JOBS: &str = "policy_";
+/// The prefix of the ids of the jobs that copy a change of labels to the archive.
+pub const LABEL_JOBS: &str = "labels";
 
 /// Runs one archive step (push, pull or verify) of the job with the id `job`, for the recording `id`.
 #[boxed]
 pub async fn run(context: &TaskContext, job: &str, id: RecordingId, step: ArchiveStep) -> Result<Archived> {
     let store = &context.store;
-    let catalog = &Catalog { is_for_policy: job.starts_with(POLICY_JOBS), ..context.catalog() };
+    let is_for_policy = job.starts_with(POLICY_JOBS) || job.starts_with(LABEL_JOBS);
+    let catalog = &Catalog { is_for_policy, ..context.catalog() };
     let done = match step {
         ArchiveStep::Push { keeps_here } => {
             let archive = catalog.archive().await?;

@@ -92,7 +92,7 @@ pub async fn import(
         TransferSummary { events: summary.events, blocks: hashes.len() as u64, already_stored: false };
     match store.get(id).await {
         Ok(row) if row.state != RecordingState::Recording => {
-            let is_same = row.manifest == container.manifest;
+            let is_same = is_same_recording(&row.manifest, &container.manifest);
             // Equal event counts do not prove that the stored copy is complete. If an import was interrupted
             // after its last event, the copy is sealed as truncated and may lack snapshots.
             let is_complete = row.committed_events == summary.events
@@ -121,6 +121,18 @@ pub async fn import(
     }
     writer.seal(&summary.snapshots, summary.events, summary.is_cut).await?;
     Ok(moved)
+}
+
+/// Compares two manifests, except for the owner, which the store adds. The labels of a recording in the trash do not
+/// count, because its user regards it as deleted.
+fn is_same_recording(stored: &[u8], imported: &[u8]) -> bool {
+    let (Ok(mut stored), Ok(imported)) = (Manifest::decode(stored), Manifest::decode(imported)) else {
+        return stored == imported;
+    };
+    if heddle_proto::trash::is_in_trash(&stored.labels) {
+        stored.labels = imported.labels.clone();
+    }
+    stored == imported
 }
 
 /// Returns whether the stored recording is a prefix of `container`, as left by an interrupted import.

@@ -37,7 +37,8 @@ pub enum Maintenance {
     CheckLabels,
     /// Copies the cluster's results and accepted findings to the archive, and measures the archive's size.
     SaveResults,
-    /// Frees the archive's space that deleted recordings used.
+    /// Updates the entries of the recordings that have changed, and frees the archive's space that deleted recordings
+    /// used.
     Sweep,
     /// Compacts the archive.
     Compact,

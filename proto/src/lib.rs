@@ -21,6 +21,7 @@ pub mod run;
 pub mod selector;
 pub mod slabs;
 mod snapshot;
+pub mod trash;
 pub mod units;
 pub mod verdict;
 pub mod verification;

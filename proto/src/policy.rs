@@ -1,5 +1,6 @@
 //! Policies: maintenance that the cluster repeats on a schedule, such as archiving, deleting, auditing and backing up.
 
+pub mod expiry;
 mod run;
 mod sample;
 
@@ -10,6 +11,8 @@ use crate::selector::{BadSelector, Selector};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+/// The key prefix of the store's rows that hold policies, and of their copies in archives and backups.
+pub const KEY: &str = "policy/";
 /// The default of [`Policy::max_delete_percent`].
 pub const MAX_DELETE_PERCENT: u8 = 25;
 /// The number of recordings that one run may always delete, whatever their share is.
@@ -70,6 +73,46 @@ impl Default for Policy {
             verify_backup_every_seconds: None,
             priority: PRIORITY,
         }
+    }
+}
+
+/// A [`Policy`] with the settings that were added after that type was released.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct PolicySpec {
+    /// The other settings.
+    #[serde(flatten)]
+    pub policy: Policy,
+    /// The time for which deleted recordings stay in the [trash](crate::trash), or `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grace_seconds: Option<u64>,
+}
+
+impl PolicySpec {
+    /// Combines the settings.
+    pub fn new(policy: Policy, grace_seconds: Option<u64>) -> PolicySpec {
+        PolicySpec { policy, grace_seconds }
+    }
+
+    /// Parses and validates the settings, like [`Policy::from_json`].
+    pub fn from_json(json: &[u8]) -> Result<PolicySpec, InvalidPolicy> {
+        let mut given: Map<String, Value> = serde_json::from_slice(json)?;
+        let grace_seconds = serde_json::from_value(given.remove("grace_seconds").unwrap_or_default())?;
+        Ok(PolicySpec { policy: Policy::from_json(&serde_json::to_vec(&given)?)?, grace_seconds })
+    }
+}
+
+impl From<Policy> for PolicySpec {
+    fn from(policy: Policy) -> PolicySpec {
+        PolicySpec::new(policy, None)
+    }
+}
+
+impl std::ops::Deref for PolicySpec {
+    type Target = Policy;
+
+    fn deref(&self) -> &Policy {
+        &self.policy
     }
 }
 

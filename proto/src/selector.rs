@@ -204,6 +204,11 @@ impl Selector {
         &self.0
     }
 
+    /// Returns the selector without the terms whose keys `is_dropped` accepts.
+    pub(crate) fn without(&self, is_dropped: impl Fn(&str) -> bool) -> Selector {
+        Selector(self.0.iter().filter(|term| !is_dropped(&term.key)).cloned().collect())
+    }
+
     /// Returns a copy of the selector for a field whose value is `yes` if it is set. The term `KEY` becomes `KEY=yes`,
     /// and `!KEY` becomes `KEY!=yes`. The values `true` and `false` mean the same as these two terms.
     pub fn with_flag(&self, key: &str) -> Selector {

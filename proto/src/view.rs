@@ -10,6 +10,7 @@ mod node;
 mod policy;
 mod recording;
 mod replica;
+mod trash;
 
 pub use archive::{
     ArchiveView, BackupView, CompactionView, KeptView, RestoreView, RetentionPlanView, SweepView,
@@ -18,9 +19,10 @@ pub use archive::{
 pub use batch::BatchView;
 pub use job::{JobDetails, JobView};
 pub use node::NodeView;
-pub use policy::{PolicyOverlapView, PolicyPlanView, PolicyView};
+pub use policy::{PolicyDetails, PolicyOverlapView, PolicyPlanView, PolicyView};
 pub use recording::{ArchivedView, RecordingDetails, RecordingView, SnapshotView, Snapshots};
 pub use replica::{ReplicaView, ScrubView, ShardView};
+pub use trash::TrashedView;
 
 use crate::selector::Selector;
 use serde::Serialize;

@@ -10,6 +10,7 @@ use crate::output::{self, counted, plain};
 use crate::progress::Progress;
 use crate::recordings::Recording;
 use crate::selection::{self, Purpose};
+use crate::trash;
 use anyhow::{Context, Result};
 use heddle_archive::deletion_log::DeletionLog;
 use heddle_archive::format::{Entry, ManifestSummary, labels_of};
@@ -25,6 +26,7 @@ use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
 use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::selector::Selector;
+use heddle_proto::trash::is_in_trash;
 use heddle_proto::view::{RestoreView, View};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashMap;
@@ -32,9 +34,11 @@ use std::collections::HashMap;
 /// The outcome of restoring one recording.
 enum Outcome {
     Restored,
+    /// The recording was in the trash, and has been restored to the trash.
+    Trashed,
     /// The cluster already has the recording.
     Present,
-    /// The recording was skipped because a user deleted it.
+    /// The recording was skipped because a user or a rule deleted it.
     Deleted,
 }
 
@@ -42,6 +46,8 @@ enum Outcome {
 #[derive(Default)]
 struct Counts {
     restored: u64,
+    /// The number of restored recordings that are in the trash.
+    trashed: u64,
     present: u64,
     deleted: u64,
     failed: u64,
@@ -53,6 +59,7 @@ impl Counts {
     fn add(&mut self, name: &str, outcome: Result<Outcome>) {
         match outcome {
             Ok(Outcome::Restored) => self.restored += 1,
+            Ok(Outcome::Trashed) => (self.restored, self.trashed) = (self.restored + 1, self.trashed + 1),
             Ok(Outcome::Present) => self.present += 1,
             Ok(Outcome::Deleted) => self.deleted += 1,
             Err(error) => {
@@ -65,12 +72,16 @@ impl Counts {
     fn summary(&self, url: &str) -> String {
         let all = counted(self.restored + self.failed, "recording");
         let mut text = format!("restored {} of {all} from {url}", self.restored);
+        if self.trashed > 0 {
+            text +=
+                &format!(", {} of them to the trash (see `heddle get recordings --deleted`)", self.trashed);
+        }
         if self.present > 0 {
             text +=
                 &format!("; skipped {} that the cluster already has, without checking them", self.present);
         }
         if self.deleted > 0 {
-            text += &format!("; skipped {} that a user deleted", self.deleted);
+            text += &format!("; skipped {} that a user or a rule deleted", self.deleted);
         }
         text
     }
@@ -99,7 +110,7 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
     // archived.
     let mut known = HashMap::new();
-    for row in catalog.store.list().await? {
+    for row in catalog.store.list_with_trash().await? {
         known.insert(
             RecordingId::from_slice(&row.recording)?,
             row.archived.map(|archived| archived.generation),
@@ -118,7 +129,12 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
         {
             return Ok(Outcome::Deleted);
         }
-        adopt(catalog, &archive, &objects, history, entry).await.map(|()| Outcome::Restored)
+        adopt(catalog, &archive, &objects, history, entry).await?;
+        Ok(if trash::contains(&cluster.store, name.recording).await? {
+            Outcome::Trashed
+        } else {
+            Outcome::Restored
+        })
     })
     .await;
     counts.is_incomplete |= !has_notes;
@@ -180,7 +196,15 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
         if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
             return Ok(Outcome::Deleted);
         }
-        Ok(if copy(catalog, &objects, history, entry).await? { Outcome::Restored } else { Outcome::Present })
+        let is_new = copy(catalog, &objects, history, entry).await?;
+        if !trash::contains(&cluster.store, name.recording).await? {
+            return Ok(if is_new { Outcome::Restored } else { Outcome::Present });
+        }
+        // A copy from before the deletion brings the recording back, as it does after `heddle delete`.
+        if command.include_deleted || !is_in_trash(&labels_of(entry.manifest.as_bytes())) {
+            return trash::undelete(cluster, &[name.recording]).await.map(|()| Outcome::Restored);
+        }
+        Ok(if is_new { Outcome::Trashed } else { Outcome::Deleted })
     })
     .await;
     counts.is_incomplete |= !has_notes;
@@ -256,7 +280,7 @@ async fn restore_each(
             let (name, entry) = history.current().with_context(|| damage.to_string())?;
             description = format!("{} ({description})", plain(&ManifestSummary::from_manifest(entry.manifest.as_bytes()).name));
             let outcome = restore(&history, name, entry).await?;
-            if history.damage().is_some() && matches!(outcome, Outcome::Restored) {
+            if history.damage().is_some() && matches!(outcome, Outcome::Restored | Outcome::Trashed) {
                 is_incomplete = true;
                 output::eprint_line(format_args!("heddle: {description} was restored from an older entry (an earlier version of its metadata), so check its labels and legal hold: {damage}"));
             }

@@ -1,5 +1,6 @@
 //! The arguments of `archive`, `backup`, `restore` and `audit`.
 
+use super::policy::Percent;
 use super::{BatchSelection, Scheduling, values};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_proto::policy::Sample;
@@ -128,12 +129,20 @@ pub struct Apply {
     /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
     #[arg(id = "max_local_size", long = "max-local-size", alias = "room", value_name = "SIZE", value_parser = parse_size)]
     pub max_local_size: Option<u64>,
-    /// Delete recordings older than this from the cluster and the archive, such as 180d or 2y.
+    /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
-    /// Recordings under legal hold are kept. The unit m means minutes, not months.
+    /// Recordings under legal hold are kept, and so are those that a policy keeps for longer. The unit m means minutes,
+    /// not months.
     #[arg(long, value_name = "DURATION", value_parser = values::retention)]
     #[arg(required_unless_present_any = ["after", "max_local_size"])]
     pub keep: Option<Duration>,
+    /// Delete nothing if more than this share of the selected recordings has expired. The default is 25%. A run may
+    /// always delete 10 recordings.
+    #[arg(long, value_name = "N%", requires = "keep")]
+    pub max_delete: Option<Percent>,
+    /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
+    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "keep")]
+    pub grace: Option<u64>,
     /// Compact the archive after applying the policy, like `heddle archive compact`.
     #[arg(long)]
     pub compact: bool,
@@ -187,8 +196,8 @@ pub struct Restore {
     /// Restore only the recordings that match this selector, such as name=boot-7. Job results are then not restored.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
-    /// Also restore deleted recordings whose data is still in the backup or archive, for example because an
-    /// object lock prevented its removal.
+    /// Also undelete the recordings that were in the trash, and restore deleted recordings whose data is still in the
+    /// backup or archive, for example because an object lock prevented its removal.
     #[arg(long)]
     pub include_deleted: bool,
 }

@@ -7,7 +7,10 @@ pub const GLOBAL: &str = "Global options";
 
 /// The groups of `heddle --help`, each with its commands in display order.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Record", &["exec", "record", "shim", "rerun", "run", "import", "export", "label", "delete"]),
+    (
+        "Record",
+        &["exec", "record", "shim", "rerun", "run", "import", "export", "label", "delete", "undelete"],
+    ),
     ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
     (
         "Inspect",

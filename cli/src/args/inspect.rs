@@ -60,6 +60,9 @@ pub struct Get {
     /// Keep running, and print the list again whenever it changes.
     #[arg(long, short = 'w')]
     pub watch: bool,
+    /// List the recordings in the trash, which `heddle undelete` can restore.
+    #[arg(long)]
+    pub deleted: bool,
 }
 
 /// The arguments of `heddle describe`.

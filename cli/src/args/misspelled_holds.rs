@@ -1,8 +1,8 @@
 //! Warns about labels on a command line that were probably meant to be legal holds.
 
 use clap::ArgMatches;
-use heddle_archive::retention::is_misspelled_hold;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::policy::expiry::is_misspelled_hold;
 
 /// Returns a warning for each misspelled hold that `--label` or `heddle label` sets.
 pub(super) fn warnings(mut matches: &ArgMatches) -> Vec<String> {

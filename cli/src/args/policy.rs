@@ -77,6 +77,9 @@ pub enum PolicyCommand {
     Delete {
         /// Name of the policy.
         name: String,
+        /// Show which recordings other policies would then delete, without deleting the policy.
+        #[arg(long)]
+        dry_run: bool,
     },
 }
 
@@ -119,7 +122,7 @@ pub struct PolicySettings {
     /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
     #[arg(long, value_name = "SIZE", value_parser = values::nonzero_size)]
     pub max_local_size: Option<u64>,
-    /// Delete recordings older than this from the cluster and the archive, such as 180d or 2y.
+    /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
     /// Recordings under legal hold are kept. If several policies select a recording, the longest age applies. The unit m
     /// is refused: write 180d for six months, or 6min for six minutes.
@@ -129,6 +132,9 @@ pub struct PolicySettings {
     /// always delete 10 recordings.
     #[arg(long, value_name = "N%", requires = "delete_after")]
     pub max_delete: Option<Percent>,
+    /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
+    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "delete_after")]
+    pub grace: Option<u64>,
     /// Compact the archive.
     #[arg(long)]
     pub compact: bool,

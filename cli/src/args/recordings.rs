@@ -1,4 +1,4 @@
-//! The arguments of the commands that manage stored recordings: `label`, `delete`, `export` and `import`.
+//! The arguments of the commands that manage stored recordings: `label`, `delete`, `undelete`, `export` and `import`.
 
 use super::Kind;
 use clap::Args as ClapArgs;
@@ -33,6 +33,23 @@ pub struct Delete {
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
     /// List the selected recordings without deleting them.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Purge recordings from the trash, before their grace period has passed.
+    #[arg(long)]
+    pub deleted: bool,
+}
+
+/// The arguments of `heddle undelete`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Undelete {
+    /// Names or ids of the recordings. If several recordings in the trash have a name, the newest is restored.
+    #[arg(required_unless_present = "selector", value_name = "RECORDING")]
+    pub recordings: Vec<String>,
+    /// Restore all recordings in the trash that match this selector, such as deleted_by=nightly.
+    #[arg(short = 'l', long, value_name = "SELECTOR")]
+    pub selector: Option<Selector>,
+    /// List the selected recordings without restoring them.
     #[arg(long)]
     pub dry_run: bool,
 }

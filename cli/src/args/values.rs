@@ -91,6 +91,17 @@ pub fn retention(text: &str) -> Result<Duration, ValueError> {
     }
 }
 
+/// Parses the grace period of the trash. Refuses the two ways to write seconds or minutes while meaning days or months.
+pub fn grace_seconds(text: &str) -> Result<u64, ValueError> {
+    match (text.parse::<u64>(), units::parse_duration(text)?.as_secs()) {
+        (Ok(number @ 1..), _) => Err(ValueError::MissingUnit(number)),
+        (_, 1..) if text.ends_with('m') => {
+            Err(ValueError::Expected("another unit than m: write 30d for a month, or 1min for a minute"))
+        }
+        (_, seconds) => Ok(seconds),
+    }
+}
+
 /// Parses the value of `--keep-last`. The unit selects the quantity: `10m` is a duration, `10MB` is a size, and
 /// `10M` is a number of instructions.
 pub fn keep_last(text: &str) -> Result<KeepLength, ValueError> {

@@ -26,7 +26,7 @@ use clap::CommandFactory;
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
 use inspect::{debug, describe, diff, events, get, plot, state};
-use record::{builtin, delete, exec, label, qemu, rerun, run, shim, transfer};
+use record::{builtin, delete, exec, label, qemu, rerun, run, shim, transfer, undelete};
 use replay::{accept, cancel, hunt, index, retry, wait};
 use std::path::Path;
 use tracing::Instrument;
@@ -147,18 +147,26 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Get(command) => get::run(cluster, command, format).await,
         Command::Describe(command) => describe::run(cluster, command, format).await,
         Command::Policy(PolicyCommand::List { name }) => {
-            let command =
-                Get { kind: Kind::Policies, name, selector: None, limit: None, sort: None, watch: false };
+            let command = Get {
+                kind: Kind::Policies,
+                name,
+                selector: None,
+                limit: None,
+                sort: None,
+                watch: false,
+                deleted: false,
+            };
             get::run(cluster, command, format).await
         }
         Command::Policy(PolicyCommand::Describe { name }) => {
             describe::run(cluster, Describe { kind: Kind::Policies, name }, format).await
         }
         Command::Policy(command) => policy::run(cluster, command, format).await,
-        Command::Delete(command) if command.kind == Kind::Policies => {
+        Command::Delete(command) if command.kind == Kind::Policies && !command.deleted => {
             policy::delete(cluster, command, format).await
         }
         Command::Delete(command) => delete::run(cluster, command, format).await,
+        Command::Undelete(command) => undelete::run(cluster, command, format).await,
         Command::Cancel(command) => cancel::run(cluster, command, format).await,
         Command::Wait(command) => wait::run(cluster, command, format).await,
         Command::Retry(command) => retry::run(cluster, command, format).await,

@@ -8,10 +8,10 @@ mod set;
 use crate::args::{Delete, Format, PolicyCommand};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::output;
 use crate::output::policy::next_run;
+use crate::{exposure, output};
 use anyhow::Result;
-use heddle_proto::view::PolicyView;
+use heddle_proto::view::PolicyDetails;
 
 /// Runs a subcommand that changes or runs policies.
 pub async fn run(cluster: &Cluster, command: PolicyCommand, format: Format) -> Result<u8> {
@@ -24,14 +24,14 @@ pub async fn run(cluster: &Cluster, command: PolicyCommand, format: Format) -> R
         }
         PolicyCommand::Run(command) => run::run(cluster, command, format).await,
         PolicyCommand::Pause { name } => {
-            let view = cluster.policies()?.set_paused(&name, true).await?;
+            let view = set_paused(cluster, &name, true).await?;
             report(&view, format!("paused policy {name}; `heddle policy resume {name}` resumes it"), format)
         }
         PolicyCommand::Resume { name } => {
-            let view = cluster.policies()?.set_paused(&name, false).await?;
+            let view = set_paused(cluster, &name, false).await?;
             report(&view, format!("resumed policy {name}; next run: {}", next_run(&view)), format)
         }
-        PolicyCommand::Delete { name } => delete_named(cluster, &name, format).await,
+        PolicyCommand::Delete { name, dry_run } => delete_named(cluster, &name, dry_run, format).await,
         PolicyCommand::List { .. } | PolicyCommand::Describe { .. } => {
             unreachable!("`get` and `describe` handle these subcommands")
         }
@@ -46,19 +46,29 @@ pub async fn delete(cluster: &Cluster, command: Delete, format: Format) -> Resul
             "policies cannot be deleted by a selector; run `heddle policy delete NAME`",
         ));
     };
-    if command.dry_run {
-        let view = cluster.policies()?.find(&name).await?;
-        return report(&view, format!("policy {name} would be deleted"), format);
-    }
-    delete_named(cluster, &name, format).await
+    delete_named(cluster, &name, command.dry_run, format).await
 }
 
-async fn delete_named(cluster: &Cluster, name: &str, format: Format) -> Result<u8> {
-    report(&cluster.policies()?.delete(name).await?, format!("deleted policy {name}"), format)
+async fn delete_named(cluster: &Cluster, name: &str, is_dry_run: bool, format: Format) -> Result<u8> {
+    let policies = cluster.policies()?;
+    let view = policies.find_details(name).await?;
+    exposure::warn_about_policies(cluster, &policies.list_details().await?, &[], &[name], is_dry_run).await?;
+    if is_dry_run {
+        return report(&view, format!("policy {name} would be deleted"), format);
+    }
+    policies.delete(name).await?;
+    report(&view, format!("deleted policy {name}"), format)
+}
+
+async fn set_paused(cluster: &Cluster, name: &str, is_paused: bool) -> Result<PolicyDetails> {
+    let policies = cluster.policies()?;
+    let mut details = policies.find_details(name).await?;
+    details.view = policies.set_paused(name, is_paused).await?;
+    Ok(details)
 }
 
 /// Prints the policy for a program, or `text` for a person.
-fn report(view: &PolicyView, text: String, format: Format) -> Result<u8> {
+fn report(view: &PolicyDetails, text: String, format: Format) -> Result<u8> {
     match format {
         Format::Json | Format::Yaml => output::value(format, view),
         Format::Name => output::line(view.policy.name.clone()),

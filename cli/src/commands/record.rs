@@ -13,3 +13,4 @@ pub(super) mod run;
 mod session;
 pub(super) mod shim;
 pub(super) mod transfer;
+pub(super) mod undelete;

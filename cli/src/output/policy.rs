@@ -4,10 +4,10 @@ use super::table::{Column, Row, column, wide};
 use super::{counted, eprint_line, grouped, is_machine_readable, line, plain, quoted, value};
 use crate::args::Format;
 use anyhow::Result;
-use heddle_coordinator::policies::UNREADABLE;
 use heddle_link::clock::unix_ms;
-use heddle_proto::policy::{PRIORITY, Policy, Run, Step, StepReport};
-use heddle_proto::view::{PolicyOverlapView, PolicyPlanView, PolicyView};
+use heddle_proto::policy::{PRIORITY, Policy, PolicySpec, Run, Step, StepReport};
+use heddle_proto::trash::GRACE_SECONDS;
+use heddle_proto::view::{PolicyDetails, PolicyOverlapView, PolicyPlanView, PolicyView};
 use serde_json::Value;
 use time::OffsetDateTime;
 
@@ -18,7 +18,7 @@ const SIZE_UNITS: [(&str, u64); 5] =
 /// The text of a cell that has no value.
 const NONE: &str = "-";
 
-impl Row for PolicyView {
+impl Row for PolicyDetails {
     const COLUMNS: &[Column<Self>] = &[
         column("NAME", |view| plain(&view.policy.name)),
         column("ACTIONS", |view| actions(&view.policy)),
@@ -52,16 +52,16 @@ fn in_units(number: u64, units: &[(&str, u64)]) -> String {
 
 /// Formats a duration exactly, as the command line accepts it.
 pub fn duration(seconds: u64) -> String {
-    in_units(seconds, &TIME_UNITS)
+    if seconds == 0 { "0s".into() } else { in_units(seconds, &TIME_UNITS) }
 }
 
 /// Formats a duration in the largest unit of which it has at least two, rounded to the nearest.
-fn roughly(ms: u64) -> String {
+pub(super) fn roughly(ms: u64) -> String {
     let (unit, size) = TIME_UNITS.into_iter().find(|(_, size)| ms / 1000 >= 2 * size).unwrap_or(("s", 1));
     format!("{}{unit}", (ms / 500 + size) / (2 * size))
 }
 
-fn ago(at_unix_ms: u64) -> String {
+pub(super) fn ago(at_unix_ms: u64) -> String {
     format!("{} ago", roughly(unix_ms().saturating_sub(at_unix_ms)))
 }
 
@@ -78,7 +78,7 @@ fn timestamp(at_unix_ms: u64) -> String {
 }
 
 /// Returns the options of `heddle policy set` that produce this policy, each with its value.
-pub fn options(policy: &Policy) -> Vec<String> {
+pub fn options(policy: &PolicySpec) -> Vec<String> {
     let with = |flag: &str, value: Option<String>| value.map(|value| format!("{flag} {}", quoted(&value)));
     let max_delete = policy.delete_after_seconds.map(|_| format!("{}%", policy.max_delete_percent));
     let options = [
@@ -90,6 +90,7 @@ pub fn options(policy: &Policy) -> Vec<String> {
         with("--max-local-size", policy.max_local_bytes.map(|bytes| in_units(bytes, &SIZE_UNITS))),
         with("--delete-after", policy.delete_after_seconds.map(duration)),
         with("--max-delete", max_delete),
+        with("--grace", policy.grace_seconds.map(duration)),
         policy.compact.then(|| "--compact".into()),
         with("--backup", policy.backup.clone()),
         with("--verify-backup-every", policy.verify_backup_every_seconds.map(duration)),
@@ -99,7 +100,7 @@ pub fn options(policy: &Policy) -> Vec<String> {
 }
 
 /// Lists the options that only one of two policies has.
-pub fn differences(old: &Policy, new: &Policy) -> String {
+pub fn differences(old: &PolicySpec, new: &PolicySpec) -> String {
     let (old, new) = (options(old), options(new));
     let parts = [("removed", &old, &new), ("added", &new, &old)].map(|(verb, these, others)| {
         let only: Vec<&str> = these.iter().filter(|one| !others.contains(one)).map(String::as_str).collect();
@@ -118,11 +119,18 @@ pub fn next_run(view: &PolicyView) -> String {
 }
 
 /// Formats a policy's settings, schedule and runs, newest first.
-pub fn description(view: &PolicyView) -> String {
-    let policy = &view.policy;
+pub fn description(view: &PolicyDetails) -> String {
+    let policy = &view.spec();
     let mut fields = vec![
         ("Name", plain(&policy.name)),
-        ("Settings", if view.state == UNREADABLE { "unknown".into() } else { options(policy).join(" ") }),
+        (
+            "Settings",
+            if view.state == PolicyDetails::UNREADABLE {
+                "unknown".into()
+            } else {
+                options(policy).join(" ")
+            },
+        ),
         (
             "Set by",
             view.owner.as_ref().map_or("heddle policy set".into(), |owner| {
@@ -182,7 +190,7 @@ fn is_stopped(plan: &PolicyPlanView) -> bool {
 }
 
 /// Prints the plan of a dry run: a line for each affected recording, and then the totals.
-pub fn print_plan(policy: &Policy, plan: &PolicyPlanView, format: Format) -> Result<()> {
+pub fn print_plan(policy: &PolicySpec, plan: &PolicyPlanView, format: Format) -> Result<()> {
     if format == Format::Name {
         return line(policy.name.clone());
     }
@@ -204,7 +212,7 @@ pub fn print_plan(policy: &Policy, plan: &PolicyPlanView, format: Format) -> Res
 }
 
 /// Returns a sentence for each action of a policy, which says what a run would do.
-pub fn plan_summary(policy: &Policy, plan: &PolicyPlanView) -> Vec<String> {
+pub fn plan_summary(policy: &PolicySpec, plan: &PolicyPlanView) -> Vec<String> {
     let would_be = |names: &[String], verb| format!("{} would be {verb}", counted(names.len(), "recording"));
     let sentence = |step| match step {
         Step::Verify => Some(would_be(&plan.verify, "verified")),
@@ -239,7 +247,17 @@ pub fn plan_summary(policy: &Policy, plan: &PolicyPlanView) -> Vec<String> {
         _ => None,
     };
     let sentences = Step::ALL.into_iter().filter(|step| policy.has_step(*step)).filter_map(sentence);
-    sentences.chain(overlap_sentences(policy, plan)).collect()
+    let grace = (!plan.delete.is_empty()).then(|| grace_sentence(policy.grace_seconds));
+    sentences.chain(grace).chain(overlap_sentences(policy, plan)).collect()
+}
+
+/// Says whether the deletions of a rule with this grace period can be undone.
+pub fn grace_sentence(grace_seconds: Option<u64>) -> String {
+    match grace_seconds.unwrap_or(GRACE_SECONDS) {
+        0 => "the deletions could not be undone, unless another policy has a grace period for the recordings"
+            .into(),
+        seconds => format!("deleted recordings would stay in the trash for at least {}", duration(seconds)),
+    }
 }
 
 /// Returns a sentence for each other policy that would delete some of the same recordings at a different age.
@@ -272,8 +290,8 @@ mod tests {
 
     #[test]
     fn unreadable_policy_shows_no_settings() {
-        let view = heddle_coordinator::policies::Record::unreadable("p", b"{", 1).view(1);
-        assert_eq!((interval(&view.policy), options(&view.policy).len()), (None, 0));
+        let view = heddle_coordinator::policies::Record::unreadable("p", b"{", 1).details(1);
+        assert_eq!((interval(&view.policy), options(&view.spec()).len()), (None, 0));
         assert!(description(&view).contains("Settings:    unknown\n"));
     }
 

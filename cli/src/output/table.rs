@@ -2,12 +2,13 @@
 //!
 //! Scripts read the column headers, so they must not change.
 
+use super::policy::{ago, roughly};
 use super::{grouped, line, plain, value};
 use crate::args::Format;
 use anyhow::Result;
 use comfy_table::{Table, presets};
 use heddle_proto::view::{
-    ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ScrubView, ShardView,
+    ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ScrubView, ShardView, TrashedView,
 };
 use serde::Serialize;
 
@@ -62,6 +63,10 @@ fn join(cells: impl Iterator<Item = String>, separator: &str) -> String {
     cells.collect::<Vec<_>>().join(separator)
 }
 
+fn labels(view: &RecordingView) -> String {
+    join(view.labels.iter().map(|(key, value)| plain(&format!("{key}={value}"))), ",")
+}
+
 impl Row for RecordingView {
     const COLUMNS: &[Column<Self>] = &[
         column("NAME", |view| plain(&view.name)),
@@ -74,14 +79,26 @@ impl Row for RecordingView {
         wide("ID", |view| view.id.to_string()),
         wide("BUILD", |view| plain(&view.build)),
         wide("HARTS", |view| view.harts.map(|harts| harts.to_string()).unwrap_or_default()),
-        wide("LABELS", |view| {
-            join(view.labels.iter().map(|(key, value)| plain(&format!("{key}={value}"))), ",")
-        }),
+        wide("LABELS", labels),
         wide("RESULT", |view| view.result.map(String::from).unwrap_or_default()),
         wide("PROVED BY", |view| view.verified_by.as_deref().map(plain).unwrap_or_default()),
         wide("EPOCH", |view| grouped(view.epoch)),
         wide("DAMAGED", |view| if view.archive_damage.is_some() { "yes".into() } else { String::new() }),
         column("VERIFIED", |view| view.verified.map_or_else(|| "unknown".into(), |state| state.to_string())),
+    ];
+}
+
+impl Row for TrashedView {
+    const COLUMNS: &[Column<Self>] = &[
+        column("NAME", |view| plain(&view.recording.name)),
+        column("ID", |view| view.recording.id.short()),
+        column("CREATED", |view| ago(view.recording.created_unix_ms)),
+        column("DELETED", |view| ago(view.mark.deleted_unix_ms)),
+        column("DELETED BY", |view| plain(&view.mark.deleted_by)),
+        column("GRACE LEFT", |view| {
+            view.grace_left_seconds.map_or("unknown".into(), |seconds| roughly(seconds.saturating_mul(1000)))
+        }),
+        wide("LABELS", |view| labels(&view.recording)),
     ];
 }
 

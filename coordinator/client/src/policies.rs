@@ -4,10 +4,10 @@ use crate::findings::is_unknown_method;
 use crate::{Error, Result, backoff, may_be_failover, new_job_id, retry};
 use bytes::Bytes;
 use heddle_link::channel::Channel;
-use heddle_proto::policy::{Policy, Run};
+use heddle_proto::policy::{Policy, PolicySpec, Run};
 use heddle_proto::v1;
 use heddle_proto::v1::policies_client::PoliciesClient;
-use heddle_proto::view::{PolicyPlanView, PolicyView};
+use heddle_proto::view::{PolicyDetails, PolicyPlanView, PolicyView};
 use std::time::Duration;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
@@ -59,6 +59,11 @@ impl Policies {
 
     /// Returns all policies, ordered by name.
     pub async fn list(&self) -> Result<Vec<PolicyView>> {
+        Ok(self.list_details().await?.into_iter().map(|details| details.view).collect())
+    }
+
+    /// Like [`Policies::list`], with all fields.
+    pub async fn list_details(&self) -> Result<Vec<PolicyDetails>> {
         let reply = self
             .call(|mut client| async move { client.list_policies(v1::ListPoliciesRequest {}).await })
             .await?;
@@ -67,12 +72,22 @@ impl Policies {
 
     /// Returns the policy with this name.
     pub async fn find(&self, name: &str) -> Result<PolicyView> {
-        let found = self.list().await?.into_iter().find(|view| view.policy.name == name);
+        Ok(self.find_details(name).await?.view)
+    }
+
+    /// Like [`Policies::find`], with all fields.
+    pub async fn find_details(&self, name: &str) -> Result<PolicyDetails> {
+        let found = self.list_details().await?.into_iter().find(|view| view.policy.name == name);
         found.ok_or_else(|| Error::PolicyNotFound(name.into()))
     }
 
     /// Creates a policy, or replaces all settings of the policy with the same name.
     pub async fn set(&self, policy: &Policy, owner: Option<&str>) -> Result<PolicyView> {
+        Ok(self.set_spec(&policy.clone().into(), owner).await?.view)
+    }
+
+    /// Like [`Policies::set`], with all settings.
+    pub async fn set_spec(&self, policy: &PolicySpec, owner: Option<&str>) -> Result<PolicyDetails> {
         let request =
             &v1::SetPolicyRequest { policy: to_json(policy), owner: owner.unwrap_or_default().into() };
         parse_view(
@@ -174,10 +189,10 @@ fn runs(view: &PolicyView) -> impl Iterator<Item = &Run> {
     view.runs.iter().chain(&view.current_run)
 }
 
-fn to_json(policy: &Policy) -> Bytes {
+fn to_json(policy: &impl serde::Serialize) -> Bytes {
     serde_json::to_vec(policy).expect("cannot encode a policy as JSON").into()
 }
 
-fn parse_view(json: &[u8]) -> Result<PolicyView> {
+fn parse_view<V: serde::de::DeserializeOwned>(json: &[u8]) -> Result<V> {
     serde_json::from_slice(json).map_err(Error::InvalidPolicyReply)
 }

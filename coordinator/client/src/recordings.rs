@@ -1,8 +1,10 @@
 //! Lists recordings and finds them by name or id.
 
 use crate::{Error, Result};
+use heddle_proto::trash::is_in_trash;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
+use heddle_store::wire::TrashScope;
 use serde_json::Value;
 
 /// The minimum number of hex digits that select a recording by its id. Shorter text is only compared with names.
@@ -62,13 +64,26 @@ impl Listing {
     ///
     /// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
     pub async fn fetch(store: &StoreClient, request: v1::ListRequest) -> Result<Listing> {
+        Listing::fetch_in(store, request, TrashScope::Excluded).await
+    }
+
+    /// Like [`Listing::fetch`], but `scope` decides about the recordings in the trash.
+    pub async fn fetch_in(
+        store: &StoreClient,
+        request: v1::ListRequest,
+        scope: TrashScope,
+    ) -> Result<Listing> {
         let (mut recordings, mut unreadable) = (vec![], vec![]);
         let name = request.name.clone();
-        for row in store.find(request).await? {
+        for row in store.find_in(request, scope).await? {
             let id = RecordingId::from_slice(&row.recording)?;
             let manifest = row.manifest.clone();
             match Recording::from_row(row) {
-                Ok(recording) => recordings.push(recording),
+                Ok(recording) if scope.covers(is_in_trash(&recording.manifest.labels)) => {
+                    recordings.push(recording)
+                }
+                // A replica of release 0.6.0 ignores the scope.
+                Ok(_) => {}
                 Err(error) => {
                     // Read the name from the raw JSON, which works even for a manifest from a newer release.
                     let has_name =

@@ -135,31 +135,50 @@ fn step_waits_for_any_node_but_only_briefly_for_a_build() {
 }
 
 #[test]
-fn stopped_deletion_outlasts_growth_but_not_new_settings() {
+fn stopped_deletion_outlasts_runs_but_not_new_settings() {
     let mut record = Record { is_deletion_stopped: true, ..retention() };
-    let limit = |record: &Record| unconfirmed_limit(&record.policy, 4800, record.is_deletion_stopped);
     run(&mut record, 0, &[], &[]);
     record.set(record.policy.clone(), 1);
-    assert_eq!(limit(&record), 10);
+    record.set(PolicySpec::new(record.policy.clone(), Some(0)), 1);
+    assert!(record.is_deletion_stopped);
     record.set(Policy { delete_after_seconds: Some(30), ..record.policy.clone() }, 2);
-    assert_eq!(limit(&record), 1200);
+    assert!(!record.is_deletion_stopped);
+}
+
+#[test]
+fn sweep_is_not_repeated_for_the_same_outdated_entries() {
+    let mut record = retention();
+    run(&mut record, 0, &[], &[]);
+    let sweeps = [b"a", b"a", b"b"].map(|entries| {
+        record.request_sweep(Hash::of(entries));
+        run(&mut record, HOUR_MS, &[], &[]).contains("sweep")
+    });
+    assert_eq!(sweeps, [true, false, true]);
 }
 
 #[test]
 fn paused_and_unreadable_policies_keep_recordings() {
+    let seconds = |record: &Record| record.details(0).retention().map(|rule| rule.seconds());
     let mut paused = retention();
     paused.set_paused(true, 0);
-    let kept = Retention::of(&paused).unwrap();
-    assert_eq!([20_000, 20_001].map(|age_ms| kept.keeps(age_ms)), [true, false]);
-    let unknown = Retention::of(&Record::unreadable("p", b"{", 0)).unwrap();
-    assert!(unknown.keeps(u64::MAX) && unknown.selector.terms().is_empty());
-    assert_eq!(Retention::of(&Record::new(Policy { verify: true, ..Policy::default() }, 0)), None);
+    assert_eq!(seconds(&paused), Some(Some(20)));
+    assert_eq!(seconds(&Record::unreadable("p", b"{", 0)), Some(None));
+    assert_eq!(seconds(&Record::new(Policy { verify: true, ..Policy::default() }, 0)), None);
 }
 
 #[test]
-fn confirmation_has_a_bounded_margin() {
-    let limits = [0, 1, 1200, u64::MAX].map(|count| confirmed_limit(&Policy::default(), 4000, count));
-    assert_eq!(limits, [0, 2, 2200, u64::MAX]);
+fn restored_policy_resumes_unless_a_user_paused_it() {
+    for (was_paused, is_paused_later, expected) in
+        [(false, false, "waiting"), (true, false, "paused"), (false, true, "paused")]
+    {
+        let mut restored = Record { is_paused: was_paused, ..retention() }.into_restored(5);
+        assert_eq!(restored.next_run(5), None);
+        if is_paused_later {
+            restored.set_paused(true, 6);
+        }
+        restored.resume_if_restored(7);
+        assert_eq!(restored.view(7).state, expected);
+    }
 }
 
 #[test]
@@ -167,7 +186,7 @@ fn unreadable_policy_is_listed_but_runs_only_once_it_is_set() {
     for (json, next_run) in [("{", Some(2)), (r#"{"is_paused": true}"#, None)] {
         let mut record = Record::unreadable("p", json.as_bytes(), 1);
         let view = record.view(1);
-        assert_eq!((view.policy.name.as_str(), view.state.as_str()), ("p", UNREADABLE));
+        assert_eq!((view.policy.name.as_str(), view.state.as_str()), ("p", PolicyDetails::UNREADABLE));
         assert_eq!((view.result, view.next_run_unix_ms), (Some(RunResult::Failed), None));
         assert!(record.set(retention().policy, 2));
         assert_eq!((record.view(2).result, record.next_run(2)), (None, next_run));

@@ -13,6 +13,7 @@ use crate::schedule::Scheduler;
 use heddle_link::clock::unix_ms;
 use heddle_link::telemetry::meter;
 use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
+use heddle_proto::trash::is_in_trash;
 use notes::Problem;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;
@@ -35,6 +36,7 @@ enum Metric {
     LastAudit,
     Damaged,
     Unreplayable,
+    Trash,
     PolicyInterval,
     PolicyState,
     PolicyResult,
@@ -43,7 +45,7 @@ enum Metric {
 }
 
 /// The name, unit and description of each [`Metric`].
-const GAUGES: [(Metric, &str, &str, &str); 13] = [
+const GAUGES: [(Metric, &str, &str, &str); 14] = [
     (Metric::ArchiveState, "heddle.archive.state", "", "1 for the archive's current state"),
     (Metric::ArchiveSize, "heddle.archive.size", "By", "Size of the archive, as last measured"),
     (Metric::ArchiveQuota, "heddle.archive.quota", "By", "Maximum size of the archive"),
@@ -52,6 +54,7 @@ const GAUGES: [(Metric, &str, &str, &str); 13] = [
     (Metric::LastAudit, "heddle.audit.last.timestamp", "s", "Start of the last audit"),
     (Metric::Damaged, "heddle.recordings.damaged", "", "Recordings with unrepaired damage in the archive"),
     (Metric::Unreplayable, "heddle.recordings.unreplayable", "", "Recordings that are unreplayable"),
+    (Metric::Trash, "heddle.trash.recordings", "", "Recordings in the trash"),
     (Metric::PolicyInterval, "heddle.policy.interval", "s", "Time between the starts of a policy's runs"),
     (Metric::PolicyState, "heddle.policy.state", "", "1 for the policy's current state"),
     (Metric::PolicyResult, "heddle.policy.last_result", "", "1 for the result of the policy's last run"),
@@ -121,8 +124,10 @@ impl Coordinator {
         let from_memory = async {
             loop {
                 // The alert rules assume that a coordinator which exports its slots also exports its policies.
-                let policies = self.policy_views().iter().flat_map(policies::points).collect();
-                points.lock().policies = policies;
+                let views = self.policy_views();
+                let trash = self.trash_size().map(|count| Point::new(Metric::Trash, count));
+                points.lock().policies =
+                    views.iter().flat_map(|view| policies::points(view)).chain(trash).collect();
                 work.record(&self.scheduler(), self.now(), self.lease_ms);
                 tokio::time::sleep(INTERVAL).await;
             }
@@ -162,7 +167,7 @@ impl Coordinator {
         Ok(points)
     }
 
-    async fn read_number(&self, note: &str) -> Result<Option<u64>, Status> {
+    pub(super) async fn read_number(&self, note: &str) -> Result<Option<u64>, Status> {
         Ok(self.read_row(&row_key(note)).await?.and_then(|json| serde_json::from_slice(&json).ok()))
     }
 
@@ -176,7 +181,9 @@ impl Coordinator {
         }
         let checks = summary.lock().next_checks().into_iter().map(|case| (case, case.1)).collect();
         self.read_recordings(checks, |case, recording| {
-            summary.lock().set_exists(case, recording.is_some());
+            summary
+                .lock()
+                .set_exists(case, recording.is_some_and(|(_, manifest)| !is_in_trash(&manifest.labels)));
             Ok(())
         })
         .await?;

@@ -90,8 +90,12 @@ impl Coordinator {
         }
         let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| note.key.starts_with(prefix));
         let ended = note.key.strip_prefix(ENDED);
-        if (ended.is_some() || has_prefix(&OPERATOR_PREFIXES)) && !caller.has(Role::Operator) {
+        let is_policy = note.key.starts_with(heddle_proto::policy::KEY);
+        if (ended.is_some() || is_policy || has_prefix(&OPERATOR_PREFIXES)) && !caller.has(Role::Operator) {
             return Err(Status::permission_denied(format!("{} needs the role operator", note.key)));
+        }
+        if is_policy {
+            return self.restore_policy(&note.value).await;
         }
         let is_result = ended.is_some_and(|key| is_result(key, &note.value));
         if !(has_prefix(&USER_PREFIXES) || has_prefix(&OPERATOR_PREFIXES) || is_result)
@@ -190,7 +194,7 @@ impl Coordinator {
                 if !old.is_empty() && stored.is_none() {
                     stored = Some(
                         self.store
-                            .list()
+                            .list_with_trash()
                             .await
                             .map_err(store_unavailable)?
                             .iter()

@@ -5,14 +5,16 @@ mod deletion;
 mod rpc;
 mod selection;
 mod steps;
+mod trash;
 
 use super::Coordinator;
-use crate::policies::{KEY, NO_NODE, Record, Retention, batch_id};
+use crate::policies::{NO_NODE, Record, batch_id};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_link::clock::unix_ms;
-use heddle_proto::policy::{Policy, RunResult, Step, StepReport};
-use heddle_proto::view::PolicyView;
+use heddle_proto::policy::expiry::Retention;
+use heddle_proto::policy::{KEY, Policy, RunResult, Step, StepReport};
+use heddle_proto::view::PolicyDetails;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -33,6 +35,7 @@ pub(super) struct Policies {
     waiting: Mutex<BTreeMap<String, String>>,
     /// Held while a step checks for a conflicting batch and starts its own.
     starting: tokio::sync::Mutex<()>,
+    trash_size: Mutex<Option<u64>>,
 }
 
 /// The step that a run is at.
@@ -101,10 +104,10 @@ impl Coordinator {
     }
 
     /// Returns all policies, ordered by name.
-    pub(super) fn policy_views(&self) -> Vec<PolicyView> {
-        let mut views: Vec<PolicyView> =
-            self.policies.records.lock().values().map(|record| record.view(unix_ms())).collect();
-        for view in &mut views {
+    pub(super) fn policy_views(&self) -> Vec<PolicyDetails> {
+        let mut views: Vec<PolicyDetails> =
+            self.policies.records.lock().values().map(|record| record.details(unix_ms())).collect();
+        for PolicyDetails { view, .. } in &mut views {
             if let Some(run) = &mut view.current_run
                 && let Some(step) = run.current_step
             {
@@ -183,20 +186,13 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether the deletion limit has stopped a stored policy that has exactly these settings.
-    fn is_deletion_stopped(&self, policy: &Policy) -> bool {
-        let records = self.policies.records.lock();
-        records.get(&policy.name).is_some_and(|record| record.is_deletion_stopped && record.policy == *policy)
-    }
-
     fn stored_policies(&self) -> Vec<Record> {
         self.policies.records.lock().values().cloned().collect()
     }
 
-    /// Returns the retentions of all stored policies except the one with this name.
-    fn other_retentions(&self, name: &str) -> Vec<Retention> {
-        let records = self.policies.records.lock();
-        records.values().filter(|record| record.policy.name != name).filter_map(Retention::of).collect()
+    /// Returns the rules of all policies that delete.
+    fn retentions(&self) -> Vec<Retention> {
+        self.policies.records.lock().values().filter_map(Record::retention).collect()
     }
 
     fn active_step(&self, name: &str) -> Option<ActiveStep> {
@@ -205,7 +201,9 @@ impl Coordinator {
 
     /// Returns whether the step should continue: this coordinator still leads, and no user has ended the run.
     fn is_active(&self, active: &ActiveStep) -> bool {
-        self.stopping.borrow().is_none() && self.active_step(&active.policy.name).as_ref() == Some(active)
+        let name = &active.policy.name;
+        self.stopping.borrow().is_none()
+            && (name == trash::PURGE || self.active_step(name).as_ref() == Some(active))
     }
 
     /// Changes a policy, waits until the change is durable, and returns the policy's new view.
@@ -213,7 +211,7 @@ impl Coordinator {
         &self,
         name: &str,
         change: impl FnOnce(&mut Record, u64),
-    ) -> Result<PolicyView, Status> {
+    ) -> Result<PolicyDetails, Status> {
         self.commits.can_write()?;
         let (view, old_batches, group) = {
             let (mut records, now) = (self.policies.records.lock(), unix_ms());
@@ -223,7 +221,7 @@ impl Coordinator {
             }
             change(record, now);
             let old_batches = record.forget_old_runs();
-            (record.view(now), old_batches, self.store_policy(record))
+            (record.details(now), old_batches, self.store_policy(record))
         };
         self.commits.written(group).await?;
         for id in old_batches {

@@ -125,7 +125,7 @@ impl BackupRun<'_> {
     /// backup includes those binaries.
     async fn store_emulators(&self, find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>) -> Result<()> {
         let (store, mut known) = (&self.catalog.store, BTreeSet::new());
-        for row in store.list().await? {
+        for row in store.list_with_trash().await? {
             // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
             let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
             let is_emulator = manifest.labels.contains_key(EMULATOR);
@@ -146,7 +146,7 @@ impl BackupRun<'_> {
         mut progress: impl FnMut(BackupProgress),
     ) -> Result<Totals> {
         let (store, mut totals) = (&self.catalog.store, Totals::default());
-        let (mut rows, blocks) = (store.list().await?, BlockCache::new(store.clone()));
+        let (mut rows, blocks) = (store.list_with_trash().await?, BlockCache::new(store.clone()));
         rows.retain(|row| row.state != RecordingState::Recording);
         let size = |row: &v1::RecordingRow| row.bytes_stored.max(1);
         let mut done = BackupProgress { position: 0, total: rows.iter().map(size).sum(), bytes_written: 0 };

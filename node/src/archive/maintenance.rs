@@ -12,7 +12,7 @@ use heddle_archive::compact::{self, DEFAULT_LEVEL};
 use heddle_archive::holds::{self, LabelCheck};
 use heddle_archive::location::Location;
 use heddle_archive::sweep::{self, GRACE_PERIOD, Options, REPAIR_ADVICE};
-use heddle_archive::{Bucket, Catalog, quota, results};
+use heddle_archive::{Bucket, Catalog, push, quota, results};
 use heddle_proto::archive::{Archived, Maintenance};
 use heddle_proto::{RecordingId, v1};
 use tokio::runtime::Handle;
@@ -51,7 +51,11 @@ async fn perform(context: &TaskContext, id: RecordingId, task: &Maintenance) -> 
             results::update_archive(catalog, &archive, log_warning).await?;
             Ok(Archived { bytes: quota::measure(catalog, &archive).await?, ..Archived::default() })
         }
-        Maintenance::Sweep => sweep(catalog).await,
+        Maintenance::Sweep => {
+            let catalog = &Catalog { is_for_policy: true, ..catalog.clone() };
+            let updated = push::update_entries(catalog, &catalog.archive().await?).await;
+            sweep(catalog).await.and_then(|swept| updated.map(|()| swept))
+        }
         Maintenance::Compact => compact(catalog).await,
         Maintenance::Backup { url, verifies } => back_up(context, url, *verifies).await,
         _ => bail!("this node does not know the maintenance task {task:?}; upgrade the node"),

@@ -13,6 +13,7 @@ use heddle_archive::{Archive, Catalog, holds};
 use heddle_link::boxed;
 use heddle_proto::archive::{HoldRelease, RELEASED_NOTES};
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::{TrashMark, is_in_trash};
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::{StoreClient, StoreError};
@@ -199,7 +200,12 @@ async fn merge_labels(
     let base = base.or_else(|| is_current(row).then(|| ours.clone())).unwrap_or_default();
     let mut change = v1::LabelRequest { recording: row.recording.clone(), ..Default::default() };
     let mut conflicts = vec![];
-    for key in ours.keys().chain(theirs.keys()).filter(|key| *key != HOLD).collect::<BTreeSet<_>>() {
+    // A recording stays in the trash only if both sides have it there.
+    if is_in_trash(&ours) && !is_in_trash(&theirs) {
+        change.remove.push(TrashMark::LABEL.into());
+    }
+    let is_merged = |key: &&String| *key != HOLD && *key != TrashMark::LABEL;
+    for key in ours.keys().chain(theirs.keys()).filter(is_merged).collect::<BTreeSet<_>>() {
         let (our, their, old) = (ours.get(key), theirs.get(key), base.get(key));
         match their {
             _ if their == our || their == old => {}

@@ -198,7 +198,7 @@ impl LiveRecording {
         let token: [u8; 16] = rand::random();
         let id = manifest.id;
         let opened = store
-            .open(id, &token, &manifest.encode(), false)
+            .open_new(manifest, &token)
             .await
             .map_err(suggest_labels)
             .context("cannot open the recording")?;

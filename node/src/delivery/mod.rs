@@ -70,11 +70,8 @@ impl DiskWrites {
 /// Stores and seals a recording without events, such as a guest template or an uploaded emulator.
 pub(crate) async fn store_empty(store: &StoreClient, manifest: &Manifest) -> Result<()> {
     let token: [u8; 16] = rand::random();
-    let opened = store
-        .open(manifest.id, &token, &manifest.encode(), false)
-        .await
-        .map_err(suggest_labels)
-        .context("cannot store the guest")?;
+    let opened =
+        store.open_new(manifest, &token).await.map_err(suggest_labels).context("cannot store the guest")?;
     store.seal(manifest.id, opened.epoch, 0, Hash::ZERO, false).await.context("cannot store the guest")
 }
 

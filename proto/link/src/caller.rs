@@ -15,6 +15,7 @@ pub type LabelScope = BTreeMap<String, String>;
 /// The caller of one request. Clones share the details that are collected for the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
+    name: Option<Arc<str>>,
     /// The caller's roles, or `None` if the caller has every permission.
     roles: Option<Arc<BTreeSet<Role>>>,
     only: Arc<LabelScope>,
@@ -24,8 +25,9 @@ pub struct Caller {
 
 impl Caller {
     pub(crate) fn new(peer: &Peer) -> Caller {
-        let Peer::Known { roles, only, .. } = peer else { return Caller::default() };
+        let Peer::Known { name, roles, only } = peer else { return Caller::default() };
         Caller {
+            name: (!name.is_empty()).then(|| name.as_str().into()),
             roles: (!roles.is_empty()).then(|| Arc::new(roles.clone())),
             only: Arc::new(only.clone()),
             touched: Arc::default(),
@@ -36,6 +38,11 @@ impl Caller {
     /// Returns the caller of `request`.
     pub fn of<T>(request: &Request<T>) -> Caller {
         request.extensions().get::<Caller>().cloned().unwrap_or_default()
+    }
+
+    /// Returns the name in the caller's certificate or token.
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
     }
 
     /// Returns whether the caller has the permissions of `role`.

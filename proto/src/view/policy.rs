@@ -1,7 +1,8 @@
 //! The views of a policy and of its dry run.
 
 use super::View;
-use crate::policy::{Policy, Run, RunResult, Step};
+use crate::policy::expiry::Retention;
+use crate::policy::{Policy, PolicySpec, Run, RunResult, Step};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,6 +43,61 @@ impl View for PolicyView {
     }
 }
 
+/// A [`PolicyView`] with the fields that were added after that type was released.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PolicyDetails {
+    /// The other fields.
+    #[serde(flatten)]
+    pub view: PolicyView,
+    /// See [`PolicySpec::grace_seconds`].
+    pub grace_seconds: Option<u64>,
+    /// Whether the deletion limit has stopped a run, and nothing has resolved that since.
+    #[serde(default)]
+    pub is_deletion_stopped: bool,
+}
+
+impl PolicyDetails {
+    /// The state of a policy that the coordinator cannot parse.
+    pub const UNREADABLE: &str = "unreadable";
+
+    /// Combines the fields.
+    pub fn new(view: PolicyView, grace_seconds: Option<u64>, is_deletion_stopped: bool) -> PolicyDetails {
+        PolicyDetails { view, grace_seconds, is_deletion_stopped }
+    }
+
+    /// Returns all settings.
+    pub fn spec(&self) -> PolicySpec {
+        PolicySpec::new(self.policy.clone(), self.grace_seconds)
+    }
+
+    /// Returns the policy's rule for deletion, if it has one.
+    pub fn retention(&self) -> Option<Retention> {
+        match self.state == Self::UNREADABLE {
+            true => Some(Retention::unreadable(&self.policy.name)),
+            false => Retention::of(&self.spec(), self.is_deletion_stopped),
+        }
+    }
+}
+
+impl std::ops::Deref for PolicyDetails {
+    type Target = PolicyView;
+
+    fn deref(&self) -> &PolicyView {
+        &self.view
+    }
+}
+
+impl View for PolicyDetails {
+    fn is_named(&self, name: &str) -> bool {
+        self.view.is_named(name)
+    }
+
+    fn created_unix_ms(&self) -> Option<u64> {
+        Some(self.view.created_unix_ms)
+    }
+}
+
 /// The work that a run of a policy would do now. The lists contain the names of recordings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyPlanView {
@@ -55,7 +111,8 @@ pub struct PolicyPlanView {
     pub archive: Vec<String>,
     /// The maximum disk space that archiving would free on each replica.
     pub archive_bytes: u64,
-    /// The recordings that have expired. None is deleted if there are more than `deletion_limit`.
+    /// The recordings that would be deleted. If more than `deletion_limit` have expired, this lists those, and none
+    /// would be deleted.
     pub delete: Vec<String>,
     /// The maximum space that deleting would free.
     pub delete_bytes: u64,

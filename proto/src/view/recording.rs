@@ -2,9 +2,11 @@
 
 use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
+use crate::query::SymbolFile;
 use crate::report::LastReplay;
 use crate::run::RunOptions;
 use crate::selector::Selector;
+use crate::trash::TrashMark;
 use crate::verification::{VerificationNote, VerificationState};
 use crate::wire::JobOutcome;
 use crate::{EmulatorSpec, Manifest, RecordingId, v1};
@@ -138,14 +140,7 @@ impl RecordingView {
             epoch: row.epoch,
             build: manifest.build.clone(),
             harts: manifest.builtin().map(|(machine, _)| machine.harts),
-            labels: manifest
-                .labels
-                .iter()
-                .filter(|(key, _)| {
-                    ![RunOptions::LABEL, crate::query::SymbolFile::LABEL].contains(&key.as_str())
-                })
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect(),
+            labels: Self::visible_labels(&manifest.labels),
             created_unix_ms: manifest.created_unix_ms,
             archived: row.archived.as_ref().map(|archived| ArchivedView {
                 generation: archived.generation,
@@ -162,6 +157,21 @@ impl RecordingView {
             unreplayable_reason: None,
             archive_damage: None,
         }
+    }
+
+    /// Returns the labels that listings and selectors see, which excludes those that Heddle itself uses.
+    pub fn visible_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let hidden = [RunOptions::LABEL, SymbolFile::LABEL, TrashMark::LABEL];
+        let visible = labels.iter().filter(|(key, _)| !hidden.contains(&key.as_str()));
+        visible.map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
+    /// Like [`View::matches`], but takes the values of the selector's keys from `value`.
+    pub(super) fn matches_values(&self, selector: &Selector, value: impl Fn(&str) -> Option<String>) -> bool {
+        if selector.is_about(Self::VERIFIED) && !self.labels.contains_key(Self::VERIFIED) {
+            return selector.with_flag(Self::VERIFIED).selects(value);
+        }
+        selector.selects(value)
     }
 
     /// Adds the most recent replay, the most recent matching replay and the verification, which the coordinator stores
@@ -196,11 +206,7 @@ impl View for RecordingView {
     }
 
     fn matches(&self, selector: &Selector, now_unix_ms: u64) -> bool {
-        let value = |key: &str| self.value_of(key, now_unix_ms);
-        if selector.is_about(Self::VERIFIED) && !self.labels.contains_key(Self::VERIFIED) {
-            return selector.with_flag(Self::VERIFIED).selects(value);
-        }
-        selector.selects(value)
+        self.matches_values(selector, |key| self.value_of(key, now_unix_ms))
     }
 
     /// Returns the label `key` or, if there is no such label, the field `key`.

@@ -161,6 +161,7 @@ impl<'a> Backup<'a> {
             // would look like a loss.
             if *is_ours && !self.runs.knows(entry) {
                 is_current = false;
+                holds::undelete_if_lost(self.catalog, row, entry).await?;
                 if self.catalog.is_for_policy
                     && let Some(difference) = label_difference(entry, row)
                 {

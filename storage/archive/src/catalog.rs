@@ -24,8 +24,8 @@ pub struct Catalog {
     pub coordinator: CoordinatorClient<Channel>,
     /// How long a note's read or write is repeated while no coordinator answers. With zero, it is tried once.
     pub retry_timeout: Duration,
-    /// Whether the operation runs for a policy. It must then not supersede labels that the cluster has lost, because
-    /// only a user can decide which labels are right.
+    /// Whether the operation runs for a policy or as a side effect of a change of labels. It must then not supersede
+    /// labels that the cluster has lost, because only a user can decide which labels are right.
     pub is_for_policy: bool,
 }
 

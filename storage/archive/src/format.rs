@@ -217,6 +217,11 @@ pub fn is_current(row: &v1::RecordingRow) -> bool {
     row.archived.as_ref().is_some_and(|archived| archived.revision[..] == revision_of(row).0[..])
 }
 
+/// Returns whether a recording is archived and has changed since.
+pub fn is_outdated(row: &v1::RecordingRow) -> bool {
+    row.archived.is_some() && !is_current(row)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

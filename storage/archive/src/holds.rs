@@ -11,6 +11,7 @@ use crate::history::History;
 use crate::settings::Archive;
 use anyhow::{Result, bail};
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::{TrashMark, is_in_trash};
 use heddle_proto::{RecordingId, v1};
 
 /// The result of comparing a recording's labels in the cluster with those in the archive.
@@ -71,13 +72,43 @@ pub async fn check_backups(catalog: &Catalog, row: &v1::RecordingRow) -> Result<
         }
         if let Some((name, entry)) = history.current()
             && name.owner == backup.settings.owner
-            && let Some(difference) = label_difference(entry, row)
+            && labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest)
             && !Runs::read(catalog).await?.knows(entry)
         {
-            return Err(lost_labels(url, &difference));
+            if undelete_if_lost(catalog, row, entry).await? {
+                bail!(
+                    "the backup at {url} has it outside the trash and is newer than the cluster, so it is undeleted"
+                );
+            }
+            if let Some(difference) = label_difference(entry, row) {
+                return Err(lost_labels(url, &difference));
+            }
         }
     }
     Ok(())
+}
+
+/// Undeletes a recording that is in the trash in the store's `row`, but not in a backup's `entry` that is newer than
+/// the cluster's copy. Returns whether it did.
+pub(crate) async fn undelete_if_lost(
+    catalog: &Catalog,
+    row: &v1::RecordingRow,
+    entry: &Entry,
+) -> Result<bool> {
+    let is_lost =
+        is_in_trash(&labels_of(&row.manifest)) && !is_in_trash(&labels_of(entry.manifest.as_bytes()));
+    if is_lost {
+        let remove = vec![TrashMark::LABEL.into()];
+        catalog
+            .store
+            .label(v1::LabelRequest { recording: row.recording.clone(), remove, ..Default::default() })
+            .await?;
+        tracing::warn!(
+            "undeleted recording {}, because a newer backup has it outside the trash",
+            entry.recording.short()
+        );
+    }
+    Ok(is_lost)
 }
 
 /// Sets the recording's legal hold again if the archive `entry` has a hold that the store's `row` has lost.

@@ -8,7 +8,7 @@
 //! | [`results`], [`ended`], [`notes`] | saving the results of jobs |
 //! | [`quota`] | measuring and limiting the size of the archive |
 //! | [`objects`], [`entries`], [`history`], [`verify`], [`relocate`] | reading, checking and repairing |
-//! | [`retention`], [`cost`] | deciding which recordings to archive, delete or audit |
+//! | [`retention`], [`cost`] | deciding which recordings to archive or audit |
 //! | [`compact`], [`sweep`], [`deletion_log`] | deciding which objects are no longer needed |
 //! | `delete`, `fence` | deleting them; no other module can delete an object |
 #![forbid(unsafe_code)]

@@ -2,7 +2,7 @@
 
 use crate::catalog::Catalog;
 use crate::fence::wait_for_leases;
-use crate::format::{Entry, PackPart, is_current, labels_of};
+use crate::format::{Entry, PackPart, is_current, is_outdated, labels_of};
 use crate::history::History;
 use crate::names::Name;
 use crate::objects::Objects;
@@ -114,6 +114,25 @@ pub async fn push(
         store.shelve(id, false).await?;
     }
     Ok(Archived { mended: mended + done.mended, ..done })
+}
+
+/// Updates the entries of all archived recordings that have changed, including those in the trash. Evicts nothing.
+/// Returns the first error, after it has tried all recordings.
+pub async fn update_entries(catalog: &Catalog, archive: &Archive) -> Result<()> {
+    let mut result = Ok(());
+    for row in catalog.store.list_with_trash().await?.iter().filter(|row| is_outdated(row)) {
+        let id = RecordingId::from_slice(&row.recording)?;
+        let Err(error) = push(catalog, archive, id, true).await else { continue };
+        // The recording may have been deleted or pushed in the meantime. The quota refuses only new snapshots.
+        if catalog.store.get(id).await.is_ok_and(|row| is_outdated(&row))
+            && !error.is::<quota::QuotaExceeded>()
+        {
+            result = result.and(Err(
+                error.context(format!("cannot update the labels of {} in the archive", id.short()))
+            ));
+        }
+    }
+    result
 }
 
 /// Writes a recording's missing data and a new entry, and keeps the reservation of their space up to date.

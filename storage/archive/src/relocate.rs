@@ -23,7 +23,7 @@ pub struct Incomplete {
 /// Returns the recordings for which `copy` lacks the entry or an object, or has a truncated object. This does not read
 /// the data itself.
 pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<Vec<Incomplete>> {
-    let (objects, rows) = (Inventory::read(copy).await?, catalog.store.list().await?);
+    let (objects, rows) = (Inventory::read(copy).await?, catalog.store.list_with_trash().await?);
     let listed: HashSet<_> = entries::all(&copy.bucket).await?.into_iter().collect();
     let mut names = vec![];
     for row in &rows {

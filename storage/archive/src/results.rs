@@ -1,9 +1,11 @@
-//! Copies notes, the metadata entries that hold job results and accepted findings, between the cluster and an
-//! archive or a backup.
+//! Copies notes, the metadata entries that hold job results, accepted findings and policies, between the cluster
+//! and an archive or a backup.
 
 use crate::notes::{self, Note};
 use crate::{Archive, Bucket, Catalog, Warn};
 use anyhow::Result;
+use heddle_proto::finding::escape_controls;
+use heddle_proto::policy;
 use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
 use std::collections::HashSet;
 
@@ -13,24 +15,41 @@ fn last_written_key(archive: &Archive) -> String {
     format!("{ARCHIVE}notes/{}", archive.settings.owner)
 }
 
-/// Returns the cluster's results and accepted findings.
+/// Returns the cluster's results, accepted findings and policies.
 pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     let mut all = vec![];
     for prefix in BACKED_UP {
         all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
     }
+    let policies = catalog.store.meta_scan(policy::KEY).await?;
+    all.extend(policies.into_iter().map(|row| (row.key, row.value.to_vec())));
     Ok(all)
 }
 
 /// Imports the notes in `bucket` that the cluster does not have. If both have a note, the cluster keeps its
 /// own, which is newer. Warns and returns false if the bucket's newest notes are damaged.
+///
+/// The coordinator stores an imported policy as paused.
 pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
     let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
-    for (key, value) in notes {
-        if !known.contains(&key) && BACKED_UP.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
+    let mut policies = vec![];
+    for (key, value) in notes.into_iter().filter(|(key, _)| !known.contains(key)) {
+        if let Some(name) = key.strip_prefix(policy::KEY).map(escape_controls) {
+            match catalog.set_raw_note(key, value).await {
+                Ok(()) => policies.push(name),
+                Err(error) => warn(&format!("the policy {name} is not restored: {error:#}")),
+            }
+        } else if BACKED_UP.iter().chain([&ENDED]).any(|prefix| key.starts_with(prefix)) {
             catalog.set_raw_note(key, value).await?;
         }
+    }
+    if !policies.is_empty() {
+        warn(&format!(
+            "these policies are restored paused, so they make no backups and delete nothing: {}. Check them with \
+             `heddle get policies`, and resume them with `heddle policy apply -f FILE` or `heddle policy resume NAME`",
+            policies.join(", ")
+        ));
     }
     if let Some(damage) = &damage {
         warn(&format!("the latest results and accepted findings are not restored: {damage}"));

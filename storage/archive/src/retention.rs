@@ -1,31 +1,12 @@
-//! Decides which recordings a retention rule archives or deletes, and which recordings an audit checks.
+//! Decides which recordings a retention rule archives, and which recordings an audit checks.
 
 use crate::cost::{Cost, count_fitting};
 use crate::format::is_current;
 use anyhow::Result;
 use heddle_coordinator_client::Recording;
-use heddle_proto::manifest::{EMULATOR, HOLD};
 use heddle_proto::policy::Sample;
 use heddle_store::StoreClient;
 use std::time::Duration;
-
-/// Returns whether a recording is due for deletion. Nothing expires without `delete_after`.
-///
-/// Recordings under legal hold and stored emulators never expire. A stored emulator is older than the recordings that
-/// need it, so it would otherwise expire before they do. A recording with a [misspelled hold](is_misspelled_hold) does
-/// not expire either, because its owner may believe that it is protected.
-pub fn is_expired(recording: &Recording, delete_after: Option<Duration>, now_unix_ms: u64) -> bool {
-    let never_expires = |key: &String| key == HOLD || key == EMULATOR || is_misspelled_hold(key);
-    is_older(recording, delete_after, now_unix_ms) && !recording.manifest.labels.keys().any(never_expires)
-}
-
-/// Returns whether a label's key differs from [`HOLD`], but only in case, in punctuation and by at most one typo.
-pub fn is_misspelled_hold(key: &str) -> bool {
-    let letters = |text: &str| -> String {
-        text.chars().filter(|c| c.is_alphanumeric()).map(|c| c.to_ascii_lowercase()).collect()
-    };
-    key != HOLD && strsim::osa_distance(&letters(key), &letters(HOLD)) <= 1
-}
 
 fn is_older(recording: &Recording, age: Option<Duration>, now_unix_ms: u64) -> bool {
     let actual = Duration::from_millis(now_unix_ms.saturating_sub(recording.manifest.created_unix_ms));
@@ -82,17 +63,5 @@ mod tests {
         let candidates = vec![(5, "b"), (0, "never"), (9, "c"), (2, "a")];
         assert_eq!(audit_sample(candidates, Sample::Percent(50.0)), ["never", "a"]);
         assert_eq!(audit_sample::<&str>(vec![], Sample::Count(3)), [""; 0]);
-    }
-
-    #[test]
-    fn recognizes_misspelled_holds() {
-        let spellings = ["legal_hold", "Legal-Hold", "legal.hold", "legalhold", "LEGAL HOLD", "legal-hold-"];
-        let typos = ["legal-hodl", "legl-hold", "legall_hold", "legal-holds", "legal-held", "egal-hold"];
-        for key in spellings.into_iter().chain(typos) {
-            assert!(is_misspelled_hold(key), "{key}");
-        }
-        for key in [HOLD, "", "legal", "hold", "threshold", "local-hold", "legal-team", "legal-hole-s"] {
-            assert!(!is_misspelled_hold(key), "{key}");
-        }
     }
 }

@@ -8,9 +8,10 @@ pub mod claim;
 pub mod cluster;
 mod leaders;
 mod packs;
+mod trash;
 mod writes;
 
-use crate::wire::ARCHIVE_PREFIX;
+use crate::wire::{ARCHIVE_PREFIX, CLOCK_KEY, TrashScope, clock_of};
 use bytes::Bytes;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, is_transient};
 use heddle_link::tunnel::Tunnel;
@@ -247,6 +248,17 @@ impl StoreClient {
         Ok(shards.max(1))
     }
 
+    /// Returns the time by the store's clock, which dates recordings. For a store of release 0.6.0 or older, returns
+    /// this machine's time.
+    #[boxed]
+    pub async fn unix_ms(&self) -> Result<u64, StoreError> {
+        let ask = |mut client: Client| async move {
+            let reply = client.replicas(v1::ReplicasRequest {}).await?;
+            Ok(tonic::Response::new(clock_of(reply.metadata())))
+        };
+        Ok(self.call(Route::Shard(0), ask).await?.unwrap_or_else(heddle_link::clock::unix_ms))
+    }
+
     /// Opens a recording for writing. With `fence`, takes the recording over from its current writer.
     #[boxed]
     pub async fn open(
@@ -263,6 +275,26 @@ impl StoreClient {
             fence,
         };
         self.write(id, request, |mut client, request| async move { client.open(request).await }).await
+    }
+
+    /// Opens a recording that is being made now. If this machine's clock is wrong, the store corrects the date.
+    #[boxed]
+    pub async fn open_new(
+        &self,
+        manifest: &heddle_proto::Manifest,
+        token: &[u8],
+    ) -> Result<v1::OpenReply, StoreError> {
+        let request = v1::OpenRequest {
+            recording: manifest.id.to_vec().into(),
+            token: Bytes::copy_from_slice(token),
+            manifest: manifest.encode().into(),
+            fence: false,
+        };
+        self.write(manifest.id, request, |mut client, mut request| async move {
+            request.metadata_mut().insert(CLOCK_KEY, heddle_link::clock::unix_ms().into());
+            client.open(request).await
+        })
+        .await
     }
 
     /// Seals a recording, so that no more events can be appended. `cut` marks the recording as truncated.
@@ -352,7 +384,7 @@ impl StoreClient {
         }
     }
 
-    /// Returns all recordings.
+    /// Returns all recordings that are not in the trash.
     #[boxed]
     pub async fn list(&self) -> Result<Vec<v1::RecordingRow>, StoreError> {
         self.find(v1::ListRequest::default()).await
@@ -362,11 +394,23 @@ impl StoreClient {
     /// caller must also filter the result.
     #[boxed]
     pub async fn find(&self, filter: v1::ListRequest) -> Result<Vec<v1::RecordingRow>, StoreError> {
+        self.find_in(filter, TrashScope::Excluded).await
+    }
+
+    /// Like [`StoreClient::find`], but `scope` decides about the recordings in the trash.
+    #[boxed]
+    pub async fn find_in(
+        &self,
+        filter: v1::ListRequest,
+        scope: TrashScope,
+    ) -> Result<Vec<v1::RecordingRow>, StoreError> {
         paged(|last: Option<&v1::RecordingRow>| {
             let after = last.map(|row| row.recording.clone()).unwrap_or_default();
             let filter = filter.clone();
             let list = move |mut client: Client| {
-                let request = v1::ListRequest { after: after.clone(), ..filter.clone() };
+                let mut request =
+                    tonic::Request::new(v1::ListRequest { after: after.clone(), ..filter.clone() });
+                scope.attach(request.metadata_mut());
                 async move { client.list(request).await }
             };
             async move { self.call(Route::Shard(0), list).await.map(|reply| (reply.recordings, reply.more)) }

@@ -14,6 +14,11 @@ pub const LEADER_KEY: &str = "heddle-leader";
 pub const STAMP_KEY: &str = "heddle-stamp";
 /// The metadata key of an [`Attempt`].
 const ATTEMPT_KEY: &str = "heddle-attempt-bin";
+/// The metadata key of a [`TrashScope`].
+const TRASH_KEY: &str = "heddle-trash";
+/// The metadata key of the sender's clock, in milliseconds since 1970. It is in the `Open` request for a new
+/// recording, and in a `Replicas` reply.
+pub const CLOCK_KEY: &str = "heddle-clock";
 /// The prefix of a replica's error message if evicted data cannot be read from the archive.
 pub const ARCHIVE_PREFIX: &str = "ARCHIVE: ";
 /// The maximum uncompressed size of a block.
@@ -49,6 +54,48 @@ impl Attempt {
         let bytes = [self.client, self.generation, self.stamp].map(u64::to_le_bytes);
         metadata.insert_bin(ATTEMPT_KEY, MetadataValue::from_bytes(bytes.as_flattened()));
     }
+}
+
+/// Whether a `List` request covers the recordings in the trash. With `Only`, a `Delete` request refuses all others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrashScope {
+    /// Only recordings that are not in the trash. This is the default.
+    Excluded,
+    /// All recordings.
+    Included,
+    /// Only recordings in the trash.
+    Only,
+}
+
+impl TrashScope {
+    /// Reads the scope from a request's metadata.
+    pub fn of(metadata: &MetadataMap) -> TrashScope {
+        match metadata.get(TRASH_KEY).map(MetadataValue::as_bytes) {
+            Some(b"included") => TrashScope::Included,
+            Some(b"only") => TrashScope::Only,
+            _ => TrashScope::Excluded,
+        }
+    }
+
+    /// Adds the scope to a request's metadata.
+    pub fn attach(self, metadata: &mut MetadataMap) {
+        let word = match self {
+            TrashScope::Excluded => return,
+            TrashScope::Included => "included",
+            TrashScope::Only => "only",
+        };
+        metadata.insert(TRASH_KEY, MetadataValue::from_static(word));
+    }
+
+    /// Returns whether the scope covers a recording.
+    pub fn covers(self, is_in_trash: bool) -> bool {
+        self == TrashScope::Included || is_in_trash == (self == TrashScope::Only)
+    }
+}
+
+/// Reads the sender's clock from the metadata of a request or a reply.
+pub fn clock_of(metadata: &MetadataMap) -> Option<u64> {
+    metadata.get(CLOCK_KEY)?.to_str().ok()?.parse().ok()
 }
 
 /// Reads a replica's leadership stamp from the metadata of its answer.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::is_in_trash;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use tonic::{Code, Status};
@@ -14,6 +15,11 @@ use tonic::{Code, Status};
 struct Labelled {
     #[serde(default)]
     labels: BTreeMap<String, String>,
+}
+
+/// Returns the labels of a manifest, or none if it cannot be parsed.
+fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
+    serde_json::from_slice(manifest).map_or_else(|_| BTreeMap::new(), |manifest: Labelled| manifest.labels)
 }
 
 impl StoreService {
@@ -43,16 +49,22 @@ impl StoreService {
         }
     }
 
-    /// Fails if the recording has a legal hold. A recording with a corrupt manifest is treated as having
-    /// none.
-    pub(crate) async fn reject_legal_hold(&self, id: RecordingId) -> Result<(), Status> {
+    /// Fails if the recording has a legal hold, or if it is to be purged but is not in the trash. A recording with a
+    /// corrupt manifest is treated as having no labels.
+    pub(crate) async fn check_deletable(&self, id: RecordingId, is_purge: bool) -> Result<(), Status> {
         let manifest = match self.current_manifest(id).await {
-            Err(status) if status.code() == Code::DataLoss => None,
-            manifest => manifest?,
+            Ok(None) => return Ok(()),
+            Err(status) if status.code() == Code::DataLoss => Bytes::new(),
+            manifest => manifest?.unwrap_or_default(),
         };
-        let manifest = manifest.unwrap_or_default();
-        let is_held = serde_json::from_slice(&manifest).is_ok_and(|m: Labelled| m.labels.contains_key(HOLD));
-        if is_held {
+        let labels = labels_of(&manifest);
+        if is_purge && !is_in_trash(&labels) {
+            return Err(Status::already_exists(format!(
+                "recording {} is no longer in the trash",
+                id.short()
+            )));
+        }
+        if labels.contains_key(HOLD) {
             return Err(Status::permission_denied(format!(
                 "recording {} has the label {HOLD}: remove the label first with `heddle label {} {HOLD}-`",
                 id.short(),
@@ -67,10 +79,7 @@ impl StoreService {
         if caller.only().is_none() {
             return Ok(());
         }
-        // A manifest that cannot be parsed is treated as having no labels.
-        let labels =
-            serde_json::from_slice(manifest).map_or_else(|_| BTreeMap::new(), |m: Labelled| m.labels);
-        caller.may(&labels)
+        caller.may(&labels_of(manifest))
     }
 
     /// Fails unless `token` is the token of the recording's most recent writer.

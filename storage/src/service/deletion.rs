@@ -33,6 +33,7 @@ impl StoreService {
         &self,
         caller: &Caller,
         request: v1::DeleteRequest,
+        is_purge: bool,
     ) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
         self.authorize(caller, recording).await?;
@@ -42,7 +43,7 @@ impl StoreService {
         }
         {
             let _labels = self.labelling.read().await;
-            self.reject_legal_hold(recording).await?;
+            self.check_deletable(recording, is_purge).await?;
             self.record_deletion(shard, recording).await?;
             self.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
         }

@@ -1,16 +1,17 @@
 //! The entry point of each `LogStore` RPC. The longer handlers are in the neighbouring modules.
 
-use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, Outcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
 use crate::state::schema::{DesiredState, Key};
 use bytes::Bytes;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
+use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::BULK_BYTES_MAX;
+use heddle_store::wire::{BULK_BYTES_MAX, TrashScope, clock_of};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,11 +33,14 @@ impl LogStore for StoreService {
     async fn open(&self, request: Request<v1::OpenRequest>) -> Result<Response<v1::OpenReply>, Status> {
         let caller = Caller::of(&request);
         let service = self.for_attempt(&request);
-        let request = request.into_inner();
+        let clock = clock_of(request.metadata());
+        let mut request = request.into_inner();
         let (recording, is_new) = (recording_id(&request.recording)?, !request.fence);
         self.authorize(&caller, recording).await?;
         if is_new {
             self.authorize_manifest(&caller, &request.manifest)?;
+            let owner = caller.name().filter(|_| !caller.has(Role::Operator));
+            request.manifest = origin::stamped(request.manifest, owner, clock, unix_ms());
         } else if !caller.has(Role::Operator) {
             // A recorder may resume its own recording, but only an operator may take over another's.
             let shard = self.shard_of(recording, false).await?;
@@ -133,11 +137,13 @@ impl LogStore for StoreService {
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
         let (caller, service) = (Caller::of(&request), self.for_attempt(&request));
-        service.handle_delete(&caller, request.into_inner()).await.map(|()| Response::new(v1::DeleteReply {}))
+        let is_purge = TrashScope::of(request.metadata()) == TrashScope::Only;
+        service.handle_delete(&caller, request.into_inner(), is_purge).await?;
+        Ok(Response::new(v1::DeleteReply {}))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
-        let caller = Caller::of(&request);
+        let (caller, scope) = (Caller::of(&request), TrashScope::of(request.metadata()));
         let mut request = request.into_inner();
         for (key, value) in caller.only().into_iter().flatten() {
             let asked = request.labels.insert(key.clone(), value.clone());
@@ -147,7 +153,7 @@ impl LogStore for StoreService {
         }
         let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
         self.read_index_all().await?;
-        let found = self.name_index.find(&self.reader, request, after).await.map_err(internal)?;
+        let found = self.name_index.find(&self.reader, request, scope, after).await.map_err(internal)?;
         let (mut recordings, mut bytes) = (vec![], 0);
         for (id, shard) in found {
             if bytes > LISTED_BYTES {

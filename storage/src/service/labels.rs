@@ -8,6 +8,7 @@ use crate::state::schema::{Key, RecordingRow, RecordingState};
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::manifest::{HOLD, MANIFEST_BYTES_MAX};
+use heddle_proto::trash::TrashMark;
 use heddle_proto::{Manifest, v1};
 use serde_json::Value;
 use tonic::Status;
@@ -24,6 +25,8 @@ fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, St
     let labels = labels.or_insert_with(|| Value::Object(Default::default()));
     let labels =
         labels.as_object_mut().ok_or_else(|| invalid("the manifest's labels are not a JSON object"))?;
+    // Any change undeletes a recording in the trash, because the new labels may be meant to protect it.
+    labels.remove(TrashMark::LABEL);
     for key in &request.remove {
         labels.remove(key);
     }
@@ -33,9 +36,11 @@ fn relabelled(manifest: &[u8], request: &v1::LabelRequest) -> Result<Vec<u8>, St
         }
         labels.insert(key.clone(), value.clone().into());
     }
-    let manifest = serde_json::to_vec(&manifest).map_err(invalid)?;
-    // Check that readers will be able to decode the new manifest.
-    Manifest::decode(&manifest).map_err(invalid)?;
+    let sorted = serde_json::to_vec(&manifest).map_err(invalid)?;
+    // Check that readers can decode the new manifest. Prefer a recorder's order of the keys, so that undoing a change
+    // gives the original bytes and the same export.
+    let usual = Manifest::decode(&sorted).map_err(invalid)?.encode();
+    let manifest = if serde_json::from_slice(&usual).ok() == Some(manifest) { usual } else { sorted };
     match manifest.len() > MANIFEST_BYTES_MAX {
         true => Err(invalid("the labels are too long")),
         false => Ok(manifest),
@@ -72,6 +77,11 @@ impl StoreService {
                 recording.short()
             )));
         }
+        if !caller.has(Role::Operator) && request.set.contains_key(TrashMark::LABEL) {
+            return Err(Status::permission_denied("moving a recording to the trash needs the role operator"));
+        }
+        let before = v1::RecordingRow { manifest: old, ..self.describe(shard, recording, row)? };
+        self.authorize_exposure(caller, &before, &manifest).await?;
         // A label-scoped caller must still have access to the recording with its new labels.
         self.authorize_manifest(caller, &manifest)?;
         self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;

@@ -10,7 +10,9 @@ use crate::journal::{Location, Segments};
 use crate::repair::reader::Reader;
 use crate::state::catalog::Catalog;
 use crate::state::schema::{Key, RecordingRow, RecordingState, decode};
+use heddle_proto::trash::is_in_trash;
 use heddle_proto::{RecordingId, v1, wire};
+use heddle_store::wire::TrashScope;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +34,7 @@ struct Index {
     by_name: BTreeMap<String, BTreeSet<RecordingId>>,
     by_age: BTreeSet<(u64, RecordingId)>,
     open: BTreeSet<RecordingId>,
+    trash: BTreeSet<RecordingId>,
     /// The recordings whose manifests cannot be read. They match any name and any labels.
     unreadable: BTreeSet<RecordingId>,
     /// The id and shard of each deleted recording whose blocks have not all been released.
@@ -61,9 +64,10 @@ impl NameIndex {
         &self,
         reader: &Reader,
         request: v1::ListRequest,
+        scope: TrashScope,
         after: Option<RecordingId>,
     ) -> Result<Vec<(RecordingId, u32)>, Error> {
-        self.with(reader, move |index| index.find(&request, after)).await
+        self.with(reader, move |index| index.find(&request, scope, after)).await
     }
 
     /// Returns the id and shard of each recording whose deletion is unfinished.
@@ -112,7 +116,12 @@ impl Index {
         Ok(())
     }
 
-    fn find(&self, request: &v1::ListRequest, after: Option<RecordingId>) -> Vec<(RecordingId, u32)> {
+    fn find(
+        &self,
+        request: &v1::ListRequest,
+        scope: TrashScope,
+        after: Option<RecordingId>,
+    ) -> Vec<(RecordingId, u32)> {
         let is_wanted = |id: &RecordingId| {
             let entry = self.all.get(id)?;
             let labels = &entry.fields.labels;
@@ -120,7 +129,10 @@ impl Index {
             let has_labels = self.unreadable.contains(id)
                 || request.labels.iter().all(|(key, value)| labels.get(key) == Some(value));
             let is_in_state = request.state.is_empty() || request.state == state_name(entry.state);
-            (has_labels && is_in_state).then_some((*id, entry.shard))
+            // A restore opens a recording with its mark. The coordinator must see it, in case the restore is abandoned.
+            let is_in_scope =
+                scope.covers(self.trash.contains(id) && entry.state != RecordingState::Recording);
+            (has_labels && is_in_state && is_in_scope).then_some((*id, entry.shard))
         };
         let is_after = |id: &RecordingId| after.is_none_or(|after| *id > after);
         let mut found: Vec<(RecordingId, u32)> = if !request.name.is_empty() {
@@ -130,6 +142,9 @@ impl Index {
         } else if request.newest > 0 {
             let newest_first = self.by_age.iter().rev().map(|(_, id)| id);
             newest_first.filter_map(is_wanted).take(request.newest as usize).collect()
+        } else if scope == TrashScope::Only {
+            let remaining = self.trash.range(after.unwrap_or_default()..);
+            return remaining.filter(|id| is_after(id)).filter_map(is_wanted).take(LISTED_MAX).collect();
         } else {
             let remaining = self.all.range(after.unwrap_or_default()..).map(|(id, _)| id);
             return remaining.filter(|id| is_after(id)).filter_map(is_wanted).take(LISTED_MAX).collect();
@@ -181,6 +196,9 @@ impl Index {
         if row.state == RecordingState::Recording {
             self.open.insert(id);
         }
+        if is_in_trash(&fields.labels) {
+            self.trash.insert(id);
+        }
         self.all.insert(id, Entry { shard, state: row.state, manifest: row.manifest, fields });
     }
 
@@ -194,6 +212,7 @@ impl Index {
         }
         self.by_age.remove(&(fields.created_unix_ms, id));
         self.open.remove(&id);
+        self.trash.remove(&id);
         self.unreadable.remove(&id);
     }
 

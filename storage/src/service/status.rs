@@ -4,7 +4,7 @@ use crate::raft::RequestError;
 use crate::service::{StoreService, internal};
 use crate::state::schema::DesiredState;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::STAMP_KEY;
+use heddle_store::wire::{CLOCK_KEY, STAMP_KEY};
 use tonic::{Response, Status};
 
 impl StoreService {
@@ -56,6 +56,7 @@ impl StoreService {
         let (cluster, shards) = (self.cluster, self.shards);
         let mut reply = Response::new(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards });
         reply.metadata_mut().insert(STAMP_KEY, status.stamp.into());
+        reply.metadata_mut().insert(CLOCK_KEY, heddle_link::clock::unix_ms().into());
         Ok(reply)
     }
 }

@@ -50,10 +50,9 @@ async fn check_round_trip(objects: ObjectStore) {
     restore.args(["restore", &objects.url, "-o", "json"]).envs(objects.environment.iter().cloned());
     assert_eq!(tokio::task::block_in_place(|| run(&mut restore, b"")).expect(0).json()["recordings"], 1);
 
-    // Pushing after a label change only writes a new version of the recording's archive entry, and uploads no
-    // data.
+    // A label change writes a new version of the recording's archive entry, so the next push has nothing to do.
     p.heddle(&["label", "loom", "suite=nightly"]).await.expect(0);
-    assert_eq!(archive_status(&p, "loom").await["is_current"], false);
+    assert_eq!(archive_status(&p, "loom").await["is_current"], true);
     let again = archive(&p, &objects, &["push", "-l", "suite=nightly", "-o", "json"]).await.expect(0).out;
     let again: Value = serde_json::from_str(again.lines().next().unwrap()).unwrap();
     assert_eq!((&again["generation"], &again["moved_bytes"]), (&2.into(), &0.into()), "{again}");

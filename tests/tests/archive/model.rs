@@ -2,7 +2,8 @@
 //!
 //! It runs the real commands against a real cluster, in an order chosen from a seed, and mixes them with operator
 //! accidents. The object store is a mock, because the test must be able to crash the clients at any request. After
-//! every step, each recording that no one deleted must read back whole, and no foreign object may have changed.
+//! every step, each recording that no one deleted must read back whole, and no foreign object may have changed. That
+//! includes the recordings that a rule has moved to the trash.
 //!
 //! A failure prints the steps and the seed. `HEDDLE_SEED=N` repeats the same choices; object names are random, so an
 //! accident may then hit another object.
@@ -12,6 +13,7 @@ mod commands;
 mod expected;
 mod policies;
 pub mod recordings;
+mod retention;
 mod world;
 
 use expected::Model;
@@ -40,6 +42,18 @@ enum Step {
     PolicyPush,
     PolicyExpire,
     PolicyBackup,
+    /// Sets one of the standing policies, which overlap.
+    EditPolicy,
+    DeletePolicy,
+    /// Changes a label that the standing policies select by.
+    Regroup,
+    RunPolicies,
+    /// The deletion of one policy exposes a recording to another.
+    Expose,
+    JumpClock,
+    /// `heddle undelete`. The other steps called "undelete" bring back objects.
+    TakeOutOfTrash,
+    Purge,
     /// `heddle archive restore` on the cluster's own archive.
     Resync,
     /// `heddle restore` into a scratch cluster.
@@ -69,7 +83,7 @@ use Step::*;
 
 /// Fixed sequences of steps, called episodes. In each, an operator accident precedes the commands that it
 /// could break. Every run includes each episode once.
-const EPISODES: [&[Step]; 12] = [
+const EPISODES: [&[Step]; 15] = [
     &[AllowDeletes, RecordInTwoParts, Compact, UndeleteEachAndCompact, UndeleteAll, Compact],
     &[AllowDeletes, CopyCluster, Record, Push, Backup, RollBack, Sweep, Backup, Resync],
     &[Record, Push, Hold, TakeOver, Expire, Sweep],
@@ -82,11 +96,26 @@ const EPISODES: [&[Step]; 12] = [
     &[Record, Push, Compact, TakeOverAndBack, Sweep],
     &[Record, PolicyPush, CopyCluster, Hold, RollBack, PolicyExpire, Resync],
     &[AllowDeletes, Record, PolicyPush, PolicyBackup, PolicyExpire, Crash, PolicyBackup],
+    &[AllowDeletes, Resync, Expose, Backup, JumpClock, Sweep, PolicyBackup, RestoreBackup, TakeOutOfTrash],
+    &[AllowDeletes, Expose, Sweep, Compact, TakeOver, Sweep, Backup, TakeOutOfTrash, Regroup, RunPolicies],
+    &[
+        Record,
+        Regroup,
+        Push,
+        EditPolicy,
+        EditPolicy,
+        RunPolicies,
+        CopyCluster,
+        Regroup,
+        RollBack,
+        RunPolicies,
+        Purge,
+    ],
 ];
 
 /// The individual steps that are chosen at random between the fixed sequences in [`EPISODES`]. A step that is
 /// listed more than once is chosen more often.
-const SINGLE_STEPS: [Step; 30] = [
+const SINGLE_STEPS: [Step; 38] = [
     Record,
     Record,
     Push,
@@ -94,6 +123,14 @@ const SINGLE_STEPS: [Step; 30] = [
     PolicyPush,
     PolicyExpire,
     PolicyBackup,
+    EditPolicy,
+    EditPolicy,
+    DeletePolicy,
+    Regroup,
+    Regroup,
+    RunPolicies,
+    TakeOutOfTrash,
+    Purge,
     Pull,
     Label,
     Label,
@@ -172,6 +209,14 @@ impl Model {
             PolicyPush => self.push_by_policy().await,
             PolicyExpire => self.expire_by_policy().await,
             PolicyBackup => self.backup_by_policy().await,
+            EditPolicy => self.edit_policy().await,
+            DeletePolicy => self.delete_policy(),
+            Regroup => self.regroup().await,
+            RunPolicies => self.run_policies().await,
+            Expose => self.expose_recording().await,
+            JumpClock => self.jump_clock().await,
+            TakeOutOfTrash => self.undelete_recording(),
+            Purge => self.purge().await,
             Resync => self.restore_archive(&[]).await,
             RestoreBackup => self.restore_backup().await,
             TakeOver => self.take_over().await,

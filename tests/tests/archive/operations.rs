@@ -59,7 +59,9 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
 
     site.heddle("label warp suite=nightly").expect(0);
     site.heddle("archive push warp").expect(0);
-    site.heddle("label warp suite=release").expect(0);
+    fs::rename(site.path("archive"), site.path("unmounted")).unwrap();
+    assert_prints(site.heddle("label warp suite=release"), 0, "has not reached the archive");
+    fs::rename(site.path("unmounted"), site.path("archive")).unwrap();
 
     // `drill` is a second cluster that rehearses a restore. Deleting a recording from it must not delete that
     // recording from the archive.

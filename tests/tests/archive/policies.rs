@@ -1,6 +1,7 @@
 //! Tests the commands of policies against a real cluster, whose archive is a directory.
 
 mod rollback;
+mod trash;
 mod unattended;
 
 use crate::model::recordings::Recording;

@@ -29,6 +29,7 @@ const OPERATORS: &str = "operator admin";
 /// `{user}` is the user's name, `{passed}` a batch that matched, and `{diverged}` one that did not.
 const COMMANDS: &[(&str, &str, i32)] = &[
     ("get recordings -o wide", EVERYONE, 0),
+    ("get recordings --deleted", EVERYONE, 0),
     ("get jobs", EVERYONE, 0),
     ("get batches", EVERYONE, 0),
     ("get nodes", EVERYONE, 0),
@@ -70,6 +71,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("accept batch {diverged}", "replayer operator admin", 0),
     ("rerun guest --fail-on round --label rerun=yes", "recorder replayer operator admin scoped", 3),
     ("delete recording of-{user}", "operator admin scoped", 0),
+    ("undelete trashed-{user}", RECORDERS, 0),
+    ("delete recording purged-{user} --deleted", "operator admin scoped", 0),
     ("archive set file:{dir}/archive", OPERATORS, 0),
     ("archive push guest", OPERATORS, 0),
     ("label guest legal-hold=case", RECORDERS, 0),
@@ -166,6 +169,8 @@ async fn each_user_gets_the_documented_access() {
     scoped_user_queries_only_its_own_recordings(&users);
     replayer_cannot_set_reserved_labels(&users);
     every_command(&users);
+    recorder_exposes_only_its_own_recordings(&users);
+    scoped_user_gets_no_metrics_of_policies(&users).await;
     no_client_can_submit_maintenance(&users);
     only_operators_cancel_the_work_of_policies(&users);
     audit_log_names_users_and_label_changes(&users);
@@ -180,6 +185,44 @@ fn replayer_cannot_set_reserved_labels(users: &Users) {
         let expected = format!("the label {key} needs the role recorder");
         assert!(output.code != 0 && output.err.contains(&expected), "{}", output.err);
     }
+}
+
+fn recorder_exposes_only_its_own_recordings(users: &Users) {
+    users.run(TLS_DIR, "certificate --authority tls/authority --role recorder colleague").expect(0);
+    for user in ["recorder", "colleague"] {
+        users
+            .run(user, &format!("record builtin --until round --name by-{user} --label ci=1 --label keep=1"))
+            .expect(0);
+    }
+    users.run("admin", "policy set ci -l ci,!keep --delete-after 1y").expect(0);
+    for (line, is_allowed) in [
+        ("by-colleague keep-", false),
+        ("by-colleague heddle.trash=", false),
+        ("foreign ci=1", false),
+        ("by-colleague triaged=1", true),
+        ("foreign ci=1 keep=1", true),
+        ("by-recorder keep-", true),
+    ] {
+        let output = users.run("recorder", &format!("label {line}"));
+        assert_eq!(
+            (output.code == 0, output.err.contains("role operator")),
+            (is_allowed, !is_allowed),
+            "{line}"
+        );
+    }
+    // The store has added the owner to the manifest, which must not make the file a different recording.
+    assert!(users.run("recorder", "import recorder.heddle").expect(0).err.contains("already in the store"));
+    assert_eq!(users.run("admin", "get recordings -l ci,!keep -o name").expect(0).out, "by-recorder\n");
+}
+
+async fn scoped_user_gets_no_metrics_of_policies(users: &Users<'_>) {
+    let url = format!("{}/metrics", users.coordinator);
+    let metrics = async |user: &str| page(&url, Some(&users.dir.join(user))).await.1;
+    until("the metrics", async || metrics("reader").await.contains("heddle_policy_state{").then_some(()))
+        .await;
+    let text = metrics("scoped").await;
+    assert!(text.contains("heddle_coordinator_slots") && !text.contains("policy="), "{text}");
+    assert!(!text.contains("heddle_archive_"), "{text}");
 }
 
 fn scoped_user_sees_only_its_own_results(users: &Users) {
@@ -289,6 +332,10 @@ fn every_command(users: &Users) {
     }
     for user in ["reader", "recorder", "replayer"] {
         users.run("admin", &format!("policy set of-{user} -l team=a --delete-after 8y")).expect(0);
+    }
+    for name in EVERYONE.split(' ').flat_map(|user| [format!("trashed-{user}"), format!("purged-{user}")]) {
+        users.run("admin", &format!("record builtin --until round --name {name} --label team=a")).expect(0);
+        users.run("admin", &format!("label {name} heddle.trash=")).expect(0);
     }
     let policies = "policies: [{name: shared, selector: team=a, deleteAfter: 9y}]";
     std::fs::write(users.dir.join("policies.yaml"), policies).unwrap();

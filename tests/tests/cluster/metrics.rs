@@ -126,6 +126,7 @@ async fn maintenance_metrics_follow_changes_and_survive_a_failover() {
         (r#"heddle_archive_backlog{policy="move"}"#, Some(2)),
         ("heddle_backup_last_timestamp_seconds", Some(9)),
         ("heddle_audit_last_timestamp_seconds", Some(7)),
+        ("heddle_trash_recordings", Some(0)),
         ("heddle_recordings_damaged", Some(2)),
         ("heddle_recordings_unreplayable", Some(2)),
         (r#"heddle_policy_interval_seconds{policy="save"}"#, Some(7200)),

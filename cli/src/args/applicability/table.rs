@@ -45,9 +45,9 @@ pub(super) const TABLE: &[Entry] = &[
     },
     // --cluster and --tls
     Entry {
-        commands: "exec, shim, record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, \
-            cancel, accept, get, describe, debug, state, query, profile, symbols, events, diff, plot, archive, audit, \
-            backup, restore, replica, scrub, policy",
+        commands: "exec, shim, record, rerun, import, export, label, delete, undelete, replay, hunt, index, wait, \
+            retry, cancel, accept, get, describe, debug, state, query, profile, symbols, events, diff, plot, \
+            archive, audit, backup, restore, replica, scrub, policy",
         effective: "--cluster",
         rules: &[warn(
             "--tls",
@@ -126,10 +126,10 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[refuse("--interpret", ALWAYS, "each benchmark selects what it measures")],
     },
     Entry {
-        commands: "record qemu, exec, shim, import, export, label, delete, cancel, accept, get, describe, plot, symbols, \
-            archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
-            serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, \
-            policy resume, policy delete",
+        commands: "record qemu, exec, shim, import, export, label, delete, undelete, cancel, accept, get, describe, \
+            plot, symbols, archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
+            serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, policy resume, \
+            policy delete",
         effective: "",
         rules: &[refuse("--interpret", ALWAYS, "it does not run the built-in machine")],
     },
@@ -218,9 +218,9 @@ pub(super) const TABLE: &[Entry] = &[
         )],
     },
     Entry {
-        commands: "record, rerun, import, export, label, delete, replay, hunt, index, wait, retry, cancel, accept, \
-            describe, debug, state, profile, symbols, events, diff, archive, audit, backup, restore, up, scrub, \
-            demo, doctor, bench",
+        commands: "record, rerun, import, export, label, delete, undelete, replay, hunt, index, wait, retry, cancel, \
+            accept, describe, debug, state, profile, symbols, events, diff, archive, audit, backup, restore, up, \
+            scrub, demo, doctor, bench",
         effective: "",
         rules: &[warn("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
@@ -288,7 +288,8 @@ pub(super) const TABLE: &[Entry] = &[
         )],
     },
     Entry { commands: "export", effective: "--selector --to --dry-run --qemu-log", rules: &[] },
-    Entry { commands: "label, delete", effective: "--selector --dry-run", rules: &[] },
+    Entry { commands: "label, delete, undelete", effective: "--selector --dry-run", rules: &[] },
+    Entry { commands: "get, delete", effective: "--deleted", rules: &[] },
     // Replay
     Entry {
         commands: "replay",
@@ -385,7 +386,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry { commands: "archive verify", effective: "--slots", rules: &[] },
     Entry {
         commands: "archive apply",
-        effective: "--selector --after --max-local-size --keep --compact --every --dry-run",
+        effective: "--selector --after --max-local-size --keep --max-delete --grace --compact --every --dry-run",
         rules: &[warn(
             "--priority --slots",
             mode("without --after or --max-local-size", "!--after !--max-local-size"),
@@ -407,10 +408,11 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "policy set",
         effective: "--selector --every --verify --audit --archive-after --max-local-size --delete-after \
-            --max-delete --compact --backup --verify-backup-every --priority --dry-run",
+            --max-delete --grace --compact --backup --verify-backup-every --priority --dry-run",
         rules: &[],
     },
     Entry { commands: "policy apply", effective: "--file --owner --prune --dry-run", rules: &[] },
+    Entry { commands: "policy delete", effective: "--dry-run", rules: &[] },
     Entry { commands: "policy run", effective: "--dry-run --confirm-delete --wait", rules: &[] },
     Entry { commands: "backup", effective: "--verify --take-over --remove-unreferenced", rules: &[] },
     Entry { commands: "restore", effective: "--selector --include-deleted", rules: &[] },

@@ -3,23 +3,30 @@
 
 use super::sweep::sweep_and_report;
 use super::{compact, steps};
-use crate::archive::open_cluster;
+use crate::archive::{labels, open_cluster, readable_error, warn};
 use crate::args::{Apply, Format};
 use crate::cluster::Cluster;
-use crate::exit::{INTERRUPTED, OK};
+use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
+use crate::output::policy::{duration, grace_sentence};
 use crate::output::{self, counted, grouped, plain};
 use crate::periodic::run_periodically;
-use crate::recordings::{self, Recording};
+use crate::recordings::{self, Recording, name_and_id};
 use crate::selection::Purpose;
-use anyhow::Result;
+use crate::{exposure, trash};
+use anyhow::{Context, Result};
 use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::cost::Cost;
 use heddle_archive::holds::{LabelCheck, check_labels};
-use heddle_archive::retention::{ArchiveRule, is_expired};
+use heddle_archive::retention::ArchiveRule;
 use heddle_archive::sweep::{GRACE_PERIOD, Options};
-use heddle_link::clock::unix_ms;
 use heddle_proto::archive::ArchiveStep;
+use heddle_proto::policy::expiry::{Expiry, Retention};
+use heddle_proto::policy::{MAX_DELETE_PERCENT, Policy, PolicySpec};
+use heddle_proto::trash::TrashMark;
 use heddle_proto::view::RetentionPlanView;
+
+/// The name of this command's rule in the trash. No policy can have it, because of its space.
+const RULE: &str = "archive apply";
 
 /// Applies the policy once, or periodically until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
@@ -33,7 +40,13 @@ pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8
 }
 
 async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
-    let (to_archive, expired) = choose(cluster, command).await?;
+    let purpose = Purpose::Retention { deletes: command.keep.is_some() };
+    let selected = recordings::selected_for(cluster, &command.selector, purpose).await?;
+    let expiry = decide_expiry(cluster, command, &selected).await?;
+    let (expired, kept) =
+        selected.into_iter().partition(|recording| expiry.deleted.contains_key(&recording.id()));
+    let rule = ArchiveRule { after: command.after, max_local_bytes: command.max_local_size };
+    let to_archive = rule.choose(&cluster.store, kept, cluster.store.unix_ms().await?).await?;
     let to_delete = without_lost_labels(cluster, expired, command.dry_run).await?;
     if command.dry_run {
         let costs = Cost::measure_each(&cluster.store, to_archive.iter().chain(&to_delete).collect()).await?;
@@ -47,30 +60,30 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
             delete: names(to_delete),
             delete_bytes: delete_costs.iter().map(|cost| cost.local + cost.archive_only).sum(),
         };
+        if !plan.delete.is_empty() {
+            output::eprint_line(format_args!("heddle: {}", grace_sentence(command.grace)));
+        }
         return print_dry_run(&plan, format).map(|()| OK);
     }
-    for recording in &to_delete {
-        cluster.store.delete(recording.id()).await?;
-        output::eprint_line(format_args!(
-            "deleted {} ({})",
-            plain(&recording.manifest.name),
-            recording.id().short()
-        ));
-    }
-    let swept = match to_delete.is_empty() {
-        true => OK,
-        false => {
-            sweep_and_report(cluster, Options { grace_period: GRACE_PERIOD, ..Options::default() }).await?.1
+    let mut code = if expiry.deleted.len() < expiry.expired.len() { UNEXPECTED } else { OK };
+    if command.keep.is_some() {
+        move_to_trash(cluster, &to_delete, &expiry).await?;
+        // Sweep even if nothing was deleted now, because the cluster may have purged the trash since the last run.
+        let options = Options { grace_period: GRACE_PERIOD, ..Options::default() };
+        match sweep_and_report(cluster, options).await {
+            swept if !to_delete.is_empty() => code = code.max(swept?.1),
+            Err(error) => warn(&format!("warning: cannot sweep the archive: {:#}", readable_error(error))),
+            Ok(_) => {}
         }
-    };
+    }
     let step = (ArchiveStep::Push { keeps_here: false }, &command.scheduling);
     match steps::apply_step(cluster, to_archive, command.selector.to_string(), step, format).await? {
         // Compact even if the push failed because the archive's quota is used up, since compaction frees
         // space.
-        code if command.compact && code != INTERRUPTED => {
-            Ok(code.max(swept).max(compact(cluster, DEFAULT_LEVEL, None, format).await?))
+        pushed if command.compact && pushed != INTERRUPTED => {
+            Ok(pushed.max(code).max(compact(cluster, DEFAULT_LEVEL, None, format).await?))
         }
-        code => Ok(code.max(swept)),
+        pushed => Ok(pushed.max(code)),
     }
 }
 
@@ -98,21 +111,67 @@ async fn without_lost_labels(
     Ok(deletable)
 }
 
-/// Returns the recordings to archive and the recordings to delete.
-async fn choose(cluster: &Cluster, command: &Apply) -> Result<(Vec<Recording>, Vec<Recording>)> {
-    let purpose = Purpose::Retention { deletes: command.keep.is_some() };
-    let selected = recordings::selected_for(cluster, &command.selector, purpose).await?;
-    if command.keep.is_some() {
-        for recording in &selected {
-            recordings::report_misspelled_hold(recording);
-        }
+/// Decides which of the selected recordings `--keep` deletes, and explains why it keeps any that are older.
+async fn decide_expiry(cluster: &Cluster, command: &Apply, selected: &[Recording]) -> Result<Expiry> {
+    let policy = Policy {
+        name: RULE.into(),
+        selector: Some(command.selector.to_string()),
+        delete_after_seconds: command.keep.map(|keep| keep.as_secs()),
+        max_delete_percent: command.max_delete.map_or(MAX_DELETE_PERCENT, |percent| percent.0),
+        ..Policy::default()
+    };
+    let policy = PolicySpec::new(policy, command.grace);
+    let Some(rule) = Retention::of(&policy, false) else { return Ok(Expiry::default()) };
+    for recording in selected {
+        recordings::report_misspelled_hold(recording);
     }
-    let now = unix_ms();
-    let (to_delete, kept) =
-        selected.into_iter().partition(|recording| is_expired(recording, command.keep, now));
-    let rule = ArchiveRule { after: command.after, max_local_bytes: command.max_local_size };
-    let to_archive = rule.choose(&cluster.store, kept, now).await?;
-    Ok((to_archive, to_delete))
+    let policies = exposure::retentions(cluster).await.context("cannot read the policies")?;
+    let views =
+        exposure::all_views_for(cluster, &[&policies[..], std::slice::from_ref(&rule)].concat()).await?;
+    let now = cluster.store.unix_ms().await?;
+    let expiry = Expiry::decide(&rule, &policies, &views, 0, now);
+    let kept = Expiry::decide(&rule, &[], &views, 0, now).expired.len().saturating_sub(expiry.expired.len());
+    let longer =
+        (kept > 0).then(|| format!("policies with a longer age keep {}", counted(kept, "recording")));
+    let own_stop = expiry.exceeds_limit().then(|| {
+        format!(
+            "the deletion limit stops the deletion, because {} of the {} selected recordings have expired, which is \
+             more than {}%; if that is intended, pass --max-delete 100%",
+            expiry.expired.len(),
+            expiry.selected,
+            policy.max_delete_percent
+        )
+    });
+    for text in [longer, own_stop, expiry.explain_stopped_by()].into_iter().flatten() {
+        output::eprint_line(format_args!("heddle: {text}"));
+    }
+    Ok(expiry)
+}
+
+async fn move_to_trash(cluster: &Cluster, recordings: &[Recording], expiry: &Expiry) -> Result<()> {
+    let (mut kept, now) = (vec![], cluster.store.unix_ms().await?);
+    for recording in recordings {
+        let (id, grace_seconds) = (recording.id(), expiry.deleted[&recording.id()]);
+        cluster.store.move_to_trash(id, &TrashMark::new(RULE, now, grace_seconds)).await?;
+        let mut text = format!("deleted {}", name_and_id(recording));
+        if grace_seconds > 0 {
+            text += &format!("; `heddle undelete` can restore it for {}", duration(grace_seconds));
+            kept.push(id);
+        }
+        output::eprint_line(text);
+    }
+    labels::copy_to_archive(cluster, &kept).await;
+    let trashed = if cluster.is_embedded() { trash::all(&cluster.store).await? } else { vec![] };
+    if !trashed.is_empty() {
+        let costs = Cost::measure_each(&cluster.store, trashed.iter().collect()).await?;
+        output::eprint_line(format_args!(
+            "the trash holds {} with up to {} bytes. Its grace periods pass only while the embedded cluster runs; to \
+             purge it now, run `heddle delete recordings --deleted -l name`",
+            counted(trashed.len(), "recording"),
+            grouped(costs.iter().map(|cost| cost.local + cost.archive_only).sum())
+        ));
+    }
+    Ok(())
 }
 
 fn print_dry_run(plan: &RetentionPlanView, format: Format) -> Result<()> {

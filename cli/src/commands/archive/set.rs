@@ -8,6 +8,7 @@ use crate::exit::{OK, USAGE, coded};
 use crate::output::{self, counted, grouped, plain};
 use crate::recordings::Recording;
 use anyhow::Result;
+use heddle_archive::format::labels_of;
 use heddle_archive::names::{Name, new_owner};
 use heddle_archive::owner::{self, Ownership};
 use heddle_archive::relocate::{Incomplete, incomplete_recordings};
@@ -15,6 +16,7 @@ use heddle_archive::settings::NOTE;
 use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, location, probe, results};
 use heddle_proto::RecordingId;
 use heddle_proto::archive::ArchiveStep;
+use heddle_proto::trash::is_in_trash;
 use std::collections::HashSet;
 
 /// The maximum number of recordings that an error lists.
@@ -192,10 +194,10 @@ async fn check_complete(catalog: &Catalog, new: &Archive) -> Result<()> {
         // recording's row does not say that it is evicted. So try to complete the pull. If that succeeds, the
         // replicas have all of the recording's data.
         if is_evicted || catalog.store.shelve(id, true).await.is_err() {
-            lacking.push(
-                Recording::from_row(row)
-                    .map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name)),
-            );
+            let place = if is_in_trash(&labels_of(&row.manifest)) { " in the trash" } else { "" };
+            let name = Recording::from_row(row)
+                .map_or_else(|_| id.short(), |recording| plain(&recording.manifest.name));
+            lacking.push(format!("{name}{place}"));
         }
     }
     if lacking.is_empty() {

@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, user_work};
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, grouped};
 use crate::recordings::{self, Recording};
+use crate::trash;
 use anyhow::Result;
 use heddle_archive::cost::{Cost, count_fitting};
 use heddle_archive::{quota, results};
@@ -27,9 +28,14 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<u8> {
     open_cluster(cluster).await?;
-    let (mut selected, selected_by) = match &target.batch.selector {
-        Some(selector) => (recordings::selected(cluster, selector).await?, selector.to_string()),
-        None => (vec![recordings::find(&cluster.store, &target.recording).await?], target.recording.clone()),
+    let selector = target.batch.selector.as_ref();
+    let selected_by = selector.map_or_else(|| target.recording.clone(), ToString::to_string);
+    let mut selected = match step {
+        ArchiveStep::Push { .. } => {
+            recordings::selected_or_named(cluster, selector, &target.recording).await?
+        }
+        // The archive must stay intact and movable while some of its recordings are in the trash.
+        _ => trash::selected_or_named_anywhere(cluster, selector, &target.recording).await?,
     };
     if !matches!(step, ArchiveStep::Push { .. }) && target.batch.selector.is_some() {
         selected.retain(|recording| recording.row.archived.is_some());

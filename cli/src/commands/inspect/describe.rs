@@ -4,7 +4,7 @@ use crate::args::{Describe, Format, Kind};
 use crate::cluster::Cluster;
 use crate::exit::{OK, is_denied};
 use crate::listing::{self, Query};
-use crate::{output, recordings};
+use crate::{output, recordings, trash};
 use anyhow::Result;
 use heddle_archive::cost::Cost;
 use heddle_proto::view::{JobDetails, RecordingDetails, View};
@@ -32,7 +32,7 @@ pub async fn run(cluster: &Cluster, command: Describe, format: Format) -> Result
         Kind::Replicas => output::value(format, &find(listing::replicas(cluster).await?, name)?),
         Kind::Shards => output::value(format, &find(listing::shards(cluster).await?, name)?),
         Kind::Policies => {
-            let view = cluster.policies()?.find(name).await?;
+            let view = cluster.policies()?.find_details(name).await?;
             if is_for_people {
                 output::line(output::policy::description(&view))
             } else {
@@ -51,7 +51,10 @@ fn find<V: View>(views: Vec<V>, name: &str) -> Result<V> {
 
 async fn recording(cluster: &Cluster, name: &str) -> Result<RecordingDetails> {
     let query = Query { name: Some(name), ..Query::default() };
-    let summary = find(listing::recordings(cluster, &query, true).await?, name)?;
+    let summary = match find(listing::recordings(cluster, &query, true).await?, name) {
+        Ok(summary) => summary,
+        Err(error) => return Err(trash::explain_missing(&cluster.store, name).await.unwrap_or(error)),
+    };
     let recording = recordings::find(&cluster.store, name).await?;
     let mut details = RecordingDetails::new(summary, &recording.row, &recording.manifest);
     match Cost::measure(&cluster.store, &recording.row, |_| true).await {

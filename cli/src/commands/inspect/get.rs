@@ -2,11 +2,11 @@
 
 use crate::args::{Format, Get, Kind};
 use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::exit::{OK, USAGE, coded};
 use crate::listing::{self, Query};
-use crate::output;
 use crate::output::table::Row;
 use crate::selection::{self, Purpose, Selectable};
+use crate::{output, trash};
 use anyhow::Result;
 use std::time::Duration;
 
@@ -22,6 +22,10 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
     };
     let printer = Printer { cluster, format, watches: command.watch };
     match command.kind {
+        Kind::Recordings if command.deleted => {
+            printer.run(async || Ok((query, trash::listing(cluster, query.selector).await?))).await
+        }
+        _ if command.deleted => Err(coded(USAGE, trash::ONLY_RECORDINGS)),
         Kind::Recordings => {
             let wants_results = format != Format::Name;
             printer
@@ -47,7 +51,7 @@ pub async fn run(cluster: &Cluster, command: Get, format: Format) -> Result<u8> 
         Kind::Shards => printer.run(async || Ok((query, listing::shards(cluster).await?))).await,
         Kind::Policies => {
             let policies = cluster.policies()?;
-            printer.run(async || Ok((query, policies.list().await?))).await
+            printer.run(async || Ok((query, policies.list_details().await?))).await
         }
         Kind::Archives => printer.run(async || Ok((query, listing::archives(cluster).await?))).await,
     }

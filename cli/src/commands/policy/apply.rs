@@ -4,12 +4,12 @@ use super::set::{check, refuse_embedded};
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::output;
 use crate::output::policy::{differences, options, plan_summary, warn_about_overlaps};
+use crate::{exposure, output};
 use anyhow::{Context, Result};
-use heddle_coordinator::policies::{POLICIES_MAX, UNREADABLE};
-use heddle_proto::policy::Policy;
-use heddle_proto::view::PolicyPlanView;
+use heddle_coordinator::policies::POLICIES_MAX;
+use heddle_proto::policy::{Policy, PolicySpec};
+use heddle_proto::view::{PolicyDetails, PolicyPlanView};
 use serde::Serialize;
 use std::cmp::Reverse;
 
@@ -41,39 +41,42 @@ struct Change<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     plan: Option<PolicyPlanView>,
     #[serde(skip)]
-    policy: &'a Policy,
+    policy: &'a PolicySpec,
     #[serde(skip)]
-    old: Option<&'a Policy>,
+    old: Option<&'a PolicySpec>,
 }
 
 /// Checks all of `wanted` against the cluster, and only then stores the changes.
-pub async fn run(cluster: &Cluster, wanted: Vec<Policy>, options: Options, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, wanted: Vec<PolicySpec>, options: Options, format: Format) -> Result<u8> {
     if !options.dry_run {
         refuse_embedded(cluster)?;
     }
     let policies = cluster.policies()?;
-    let stored = policies.list().await?;
+    let stored = policies.list_details().await?;
+    let specs: Vec<PolicySpec> = stored.iter().map(PolicyDetails::spec).collect();
     let unlisted = stored.iter().filter(|view| wanted.iter().all(|policy| policy.name != view.policy.name));
     let (pruned, kept): (Vec<_>, Vec<_>) =
         unlisted.partition(|view| options.prune && view.owner.as_ref() == Some(&options.owner));
     if kept.len() + wanted.len() > POLICIES_MAX {
         return Err(coded(USAGE, format!("a cluster may have at most {POLICIES_MAX} policies")));
     }
-    let readable = kept.iter().filter(|view| view.state != UNREADABLE);
-    let afterwards: Vec<&Policy> = readable.map(|view| &view.policy).chain(&wanted).collect();
+    let readable = kept.iter().filter(|view| view.state != PolicyDetails::UNREADABLE);
+    let set: Vec<&Policy> = wanted.iter().map(|spec| &spec.policy).collect();
+    let afterwards: Vec<&Policy> = readable.map(|view| &view.policy).chain(set.clone()).collect();
     let needs_room = kept.len() + pruned.len() + wanted.len() > POLICIES_MAX;
-    let mut changes =
-        Vec::from_iter(pruned.iter().map(|view| Change::new(&view.policy, None, Action::Deleted)));
+    let pruned: Vec<&str> = pruned.iter().map(|view| view.policy.name.as_str()).collect();
+    let deleted = specs.iter().filter(|spec| pruned.contains(&spec.name.as_str()));
+    let mut changes = Vec::from_iter(deleted.map(|spec| Change::new(spec, None, Action::Deleted)));
     for policy in &wanted {
         let name = &policy.name;
-        if stored.iter().any(|view| view.policy.name == *name && view.state == UNREADABLE) {
+        if stored.iter().any(|view| view.policy.name == *name && view.state == PolicyDetails::UNREADABLE) {
             let text = format!(
                 "the coordinator cannot parse the stored policy {name}; upgrade the coordinator, or run \
                  `heddle policy delete {name}` and apply the file again"
             );
             return Err(coded(USAGE, text));
         }
-        let old = stored.iter().map(|view| &view.policy).find(|old| old.name == policy.name);
+        let old = specs.iter().find(|old| old.name == policy.name);
         let action = match old {
             None => Action::Created,
             Some(old) if old == policy => Action::Unchanged,
@@ -93,16 +96,24 @@ pub async fn run(cluster: &Cluster, wanted: Vec<Policy>, options: Options, forma
         }
         changes.push(change);
     }
+    exposure::warn_about_policies(cluster, &stored, &set, &pruned, options.dry_run).await?;
     let mut ordered = Vec::from_iter(&changes);
     ordered.sort_by_key(|change| change.rank(needs_room));
     for change in ordered {
-        let stored = match change.action {
-            _ if options.dry_run => Ok(()),
-            Action::Deleted => policies.delete(change.name).await.map(drop),
+        let state = match change.action {
+            _ if options.dry_run => Ok(None),
+            Action::Deleted => policies.delete(change.name).await.map(|_| None),
             // Setting an unchanged policy records its owner, and does not disturb its schedule.
-            _ => policies.set(change.policy, Some(&options.owner)).await.map(drop),
+            _ => policies
+                .set_spec(change.policy, Some(&options.owner))
+                .await
+                .map(|details| Some(details.view.state)),
         };
-        stored.with_context(|| format!("policy {}", change.name))?;
+        let state = state.with_context(|| format!("policy {}", change.name))?;
+        let was_paused = stored.iter().any(|view| view.policy.name == change.name && view.state == "paused");
+        if was_paused && state.is_some_and(|state| state != "paused") {
+            output::eprint_line(format_args!("resumed the restored policy {}", change.name));
+        }
         match format {
             Format::Json | Format::Yaml => {}
             Format::Name => output::line(change.name.into())?,
@@ -118,7 +129,7 @@ pub async fn run(cluster: &Cluster, wanted: Vec<Policy>, options: Options, forma
 }
 
 impl<'a> Change<'a> {
-    fn new(policy: &'a Policy, old: Option<&'a Policy>, action: Action) -> Change<'a> {
+    fn new(policy: &'a PolicySpec, old: Option<&'a PolicySpec>, action: Action) -> Change<'a> {
         Change { name: &policy.name, action, plan: None, policy, old }
     }
 
@@ -161,8 +172,9 @@ mod tests {
 
     #[test]
     fn longer_ages_are_set_first_and_pruned_last() {
-        let policy =
-            |name: &str, age| Policy { name: name.into(), delete_after_seconds: age, ..Policy::default() };
+        let policy = |name: &str, age| {
+            PolicySpec::from(Policy { name: name.into(), delete_after_seconds: age, ..Policy::default() })
+        };
         let items = [
             (policy("old", Some(9)), Action::Deleted),
             (policy("audit", None), Action::Deleted),

@@ -1,10 +1,10 @@
 //! Reads the YAML or JSON file of `heddle policy apply`.
 
 use super::set::to_policy;
-use crate::args::{PolicySettings, nonzero_seconds, nonzero_size};
+use crate::args::{PolicySettings, grace_seconds, nonzero_seconds, nonzero_size};
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, bail, ensure};
-use heddle_proto::policy::Policy;
+use heddle_proto::policy::PolicySpec;
 use serde_norway::Value;
 use std::io::Read;
 use std::path::Path;
@@ -12,11 +12,11 @@ use std::path::Path;
 /// The maximum size of a file.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The keys of a policy.
-const KEYS: &str = "name, selector, every, verify, audit, archiveAfter, maxLocalSize, deleteAfter, maxDelete, compact, \
-                    backup, verifyBackupEvery, priority";
+const KEYS: &str = "name, selector, every, verify, audit, archiveAfter, maxLocalSize, deleteAfter, maxDelete, grace, \
+                    compact, backup, verifyBackupEvery, priority";
 
 /// Reads and validates the policies in a file, or in standard input if the path is `-`.
-pub fn read(path: &Path) -> Result<Vec<Policy>> {
+pub fn read(path: &Path) -> Result<Vec<PolicySpec>> {
     let is_stdin = path == Path::new("-");
     let read = || {
         let source: Box<dyn Read> =
@@ -30,7 +30,7 @@ pub fn read(path: &Path) -> Result<Vec<Policy>> {
     read().map_err(|error| coded(USAGE, format!("{shown}: {error:#}")))
 }
 
-fn parse(bytes: &[u8]) -> Result<Vec<Policy>> {
+fn parse(bytes: &[u8]) -> Result<Vec<PolicySpec>> {
     let mut document: Value = serde_norway::from_str(&decode(bytes)?)?;
     document.apply_merge()?;
     // An empty file or a bare `policies:` is not an empty list, because `--prune` would then delete every policy after
@@ -41,7 +41,7 @@ fn parse(bytes: &[u8]) -> Result<Vec<Policy>> {
         bail!("unknown key {:?}; {expected}", scalar(key)?);
     }
     let Some(Value::Sequence(items)) = top.get("policies") else { bail!(expected) };
-    let mut policies: Vec<Policy> = vec![];
+    let mut policies: Vec<PolicySpec> = vec![];
     for (number, item) in (1..).zip(items) {
         let name = item.get("name").filter(|name| !name.is_null()).map(scalar).and_then(Result::ok);
         let name = name.with_context(|| format!("item {number} of `policies` has no name"))?;
@@ -90,6 +90,7 @@ fn set(settings: &mut PolicySettings, key: &str, text: &str) -> Result<()> {
         "maxLocalSize" => settings.max_local_size = Some(nonzero_size(text)?),
         "deleteAfter" => settings.delete_after = Some(text.parse()?),
         "maxDelete" => settings.max_delete = Some(text.parse()?),
+        "grace" => settings.grace = Some(grace_seconds(text)?),
         "compact" => settings.compact = flag(text)?,
         "backup" => settings.backup = Some(text.into()),
         "verifyBackupEvery" => settings.verify_backup_every = Some(nonzero_seconds(text)?),
@@ -123,6 +124,7 @@ fn flag(text: &str) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use heddle_proto::policy::Policy;
 
     #[test]
     fn reads_files_as_editors_and_tools_save_them() {
@@ -136,7 +138,8 @@ mod tests {
             audit: "20".parse().ok(),
             max_local_bytes: Some(1_000_000_000),
             ..Policy::default()
-        }];
+        }
+        .into()];
         for bytes in [yaml.as_bytes(), json.as_bytes(), &utf16] {
             assert_eq!(parse(bytes).unwrap(), expected);
         }
@@ -161,6 +164,8 @@ mod tests {
                 "policies: [{name: a, selector: b, deleteAfter: 6m}]",
                 "write 180d for months, or 6min for minutes",
             ),
+            ("policies: [{name: a, selector: b, deleteAfter: 1y, grace: 30}]", "write 30d for days"),
+            ("policies: [{name: a, verify: true, grace: 1d}]", "deletes nothing"),
             ("policies: [{name: a, archiveAfter: 0d}]", "greater than zero"),
             ("policies: [{name: a, selector: b, archiveAfter: 2y, deleteAfter: 7d}]", "before it archives"),
             ("policies: [{name: a, verify: true, maxDelete: 5%}]", "deletes nothing"),

@@ -4,23 +4,37 @@ use super::report;
 use crate::args::{Format, RunPolicy};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
-use crate::output;
 use crate::output::policy::{activity, print_plan, run_text};
 use crate::progress::Progress;
 use crate::serve::shutdown_signal;
+use crate::{exposure, output};
 use anyhow::Result;
-use heddle_coordinator::policies::confirmed_limit;
+use heddle_proto::policy::expiry::Expiry;
 use heddle_proto::policy::{Run, RunResult};
 
 /// Starts the run, or prints the plan of a dry run.
 pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Result<u8> {
     let (policies, name) = (cluster.policies()?, &command.name);
     let confirmed = command.confirm_delete.unwrap_or(0);
+    let mut details = policies.find_details(name).await?;
     if command.dry_run {
-        let policy = policies.find(name).await?.policy;
-        let mut plan = policies.plan(&policy).await?;
-        plan.deletion_limit = plan.deletion_limit.max(confirmed_limit(&policy, plan.selected, confirmed));
-        return print_plan(&policy, &plan, format).map(|()| OK);
+        let mut plan = policies.plan(&details.policy).await?;
+        // The coordinator's plan ignores --confirm-delete, and does not name another policy whose limit applies.
+        if let Some(rule) = details.retention() {
+            let rules = exposure::retentions(cluster).await?;
+            let views = exposure::all_views_for(cluster, &rules).await?;
+            let expiry = Expiry::decide(&rule, &rules, &views, confirmed, cluster.store.unix_ms().await?);
+            expiry.explain_stopped_by().inspect(|text| output::eprint_line(format_args!("heddle: {text}")));
+            if confirmed > 0 && !expiry.exceeds_limit() {
+                plan.delete = views
+                    .into_iter()
+                    .filter(|view| expiry.deleted.contains_key(&view.id))
+                    .map(|view| view.name)
+                    .collect();
+            }
+            plan.deletion_limit = plan.deletion_limit.max(expiry.limit);
+        }
+        return print_plan(&details.spec(), &plan, format).map(|()| OK);
     }
     let requested = policies.request_run(name, confirmed).await?;
     let text = match requested.is_queued() {
@@ -28,11 +42,8 @@ pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Resul
         false => format!("started a run of policy {name}"),
     };
     if !command.wait {
-        return report(
-            &requested.view,
-            format!("{text}; `heddle describe policy {name}` shows the result"),
-            format,
-        );
+        details.view = requested.view;
+        return report(&details, format!("{text}; `heddle describe policy {name}` shows the result"), format);
     }
     output::eprint_line(text);
     let mut progress = Progress::new(name, 0);

@@ -7,29 +7,31 @@ use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output::policy::{differences, options, print_plan, warn_about_overlaps};
 use crate::output::{self, plain};
-use crate::recordings;
 use crate::selection::Purpose;
+use crate::{exposure, recordings};
 use anyhow::Result;
-use heddle_proto::policy::{MAX_DELETE_PERCENT, PRIORITY, Policy};
+use heddle_proto::policy::{MAX_DELETE_PERCENT, PRIORITY, Policy, PolicySpec};
 
 const HOUR_SECONDS: u64 = 3600;
 
 /// Stores the policy and reports what has changed, or prints the plan of a dry run.
-pub async fn run(cluster: &Cluster, policy: Policy, is_dry_run: bool, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, policy: PolicySpec, is_dry_run: bool, format: Format) -> Result<u8> {
     if !is_dry_run {
         refuse_embedded(cluster)?;
     }
     let (policies, name) = (cluster.policies()?, &policy.name);
-    let old = policies.list().await?.into_iter().find(|view| view.policy.name == *name);
+    let stored = policies.list_details().await?;
+    let old = stored.iter().find(|view| view.policy.name == *name);
     check(cluster, &policy).await?;
+    exposure::warn_about_policies(cluster, &stored, &[&policy], &[], is_dry_run).await?;
     if is_dry_run {
         return print_plan(&policy, &policies.plan(&policy).await?, format).map(|()| OK);
     }
     if policy.delete_after_seconds.is_some() {
         warn_about_overlaps(&policy, &policies.plan(&policy).await?);
     }
-    let view = policies.set(&policy, None).await?;
-    if old.as_ref().is_some_and(|old| old.owner.is_some()) {
+    let view = policies.set_spec(&policy, None).await?;
+    if old.is_some_and(|old| old.owner.is_some()) {
         output::eprint_line(format_args!(
             "heddle: policy {name} was set from a file; applying that file again replaces these settings"
         ));
@@ -40,17 +42,20 @@ pub async fn run(cluster: &Cluster, policy: Policy, is_dry_run: bool, format: Fo
     };
     let text = match old {
         None => format!("created policy {name}: {}\n{next}", options(&policy).join(" ")),
-        Some(old) if old.policy == policy => format!("policy {name} is unchanged"),
-        Some(old) => format!("updated policy {name}: {}\n{next}", differences(&old.policy, &policy)),
+        Some(old) if old.spec() == policy => format!("policy {name} is unchanged"),
+        Some(old) => format!("updated policy {name}: {}\n{next}", differences(&old.spec(), &policy)),
     };
     report(&view, text, format)
 }
 
 /// Fills in the defaults and validates the result. Refuses a deletion age that may have been meant in months, because
 /// the policy would run before its user could react to a warning.
-pub fn to_policy(name: String, settings: PolicySettings) -> Result<Policy> {
+pub fn to_policy(name: String, settings: PolicySettings) -> Result<PolicySpec> {
     if settings.max_delete.is_some() && settings.delete_after.is_none() {
         return Err(coded(USAGE, "the policy has a limit on deletions, but deletes nothing"));
+    }
+    if settings.grace.is_some() && settings.delete_after.is_none() {
+        return Err(coded(USAGE, "the policy has a grace period, but deletes nothing"));
     }
     if let Some(age) = settings.delete_after.filter(|age| age.has_ambiguous_unit) {
         let number = age.seconds / 60;
@@ -81,7 +86,7 @@ pub fn to_policy(name: String, settings: PolicySettings) -> Result<Policy> {
     let default_interval = if is_hourly { HOUR_SECONDS } else { 24 * HOUR_SECONDS };
     policy.every_seconds = settings.every.map_or(default_interval, u64::from);
     policy.validate().map_err(|error| coded(USAGE, error.to_string()))?;
-    Ok(policy)
+    Ok(PolicySpec::new(policy, settings.grace))
 }
 
 /// Fails if the cluster is the embedded one.

@@ -7,6 +7,7 @@ use crate::recordings::{
     Recording, find_in, name_and_id, print_dry_run, print_for_programs, report_misspelled_hold, selected_for,
 };
 use crate::selection::Purpose;
+use crate::trash;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_proto::RecordingId;
@@ -15,15 +16,23 @@ use heddle_store::StoreClient;
 /// Deletes the recordings. Blocks that other recordings also use stay in the store.
 pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u8> {
     if command.kind != Kind::Recordings {
-        return Err(coded(USAGE, "only recordings and policies can be deleted"));
+        let text = if command.deleted {
+            trash::ONLY_RECORDINGS
+        } else {
+            "only recordings and policies can be deleted"
+        };
+        return Err(coded(USAGE, text));
     }
+    let name = command.name.as_deref().unwrap_or_default();
     let selected = match &command.selector {
+        Some(selector) if command.deleted => trash::selected(cluster, selector, Purpose::Delete).await?,
+        None if command.deleted => vec![trash::find(&cluster.store, name).await?],
         Some(selector) => {
             let mut selected = selected_for(cluster, selector, Purpose::Delete).await?;
             selected.retain(|recording| !report_misspelled_hold(recording));
             selected
         }
-        None => match find_target(&cluster.store, command.name.as_deref().unwrap_or_default()).await? {
+        None => match find_target(&cluster.store, name).await? {
             Target::Readable(recording) => vec![*recording],
             Target::Unreadable(id) if command.dry_run => {
                 eprintln!("the unreadable recording {} would be deleted", id.short());
@@ -40,7 +49,10 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
         return print_dry_run(&selected, "deleted", format);
     }
     for recording in &selected {
-        cluster.store.delete(recording.id()).await?;
+        match command.deleted {
+            true => cluster.store.purge(recording.id()).await?,
+            false => cluster.store.delete(recording.id()).await?,
+        }
         eprintln!("deleted {}", name_and_id(recording));
     }
     print_for_programs(&selected, format).map(|()| OK)
@@ -58,7 +70,10 @@ async fn find_target(store: &StoreClient, name: &str) -> Result<Target> {
     let recording = match find_in(listing, name) {
         Ok(recording) => recording,
         // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.
-        Err(error) => return unreadable_id.map(Target::Unreadable).ok_or(error),
+        Err(error) => {
+            let error = trash::explain_missing(store, name).await.unwrap_or(error);
+            return unreadable_id.map(Target::Unreadable).ok_or(error);
+        }
     };
     if recording.manifest.name == name && has_unreadable {
         let text = format!(

@@ -1,14 +1,14 @@
 //! `heddle label`: changes the labels of finished recordings.
 
-use crate::archive::{self, readable_error};
+use crate::archive::labels;
 use crate::args::{Format, Label};
 use crate::cluster::Cluster;
-use crate::exit::{OK, UNEXPECTED, USAGE, coded};
-use crate::output;
+use crate::exit::{OK, USAGE, coded};
 use crate::recordings::{self, Recording};
+use crate::{exposure, output};
 use anyhow::Result;
 use heddle_proto::manifest::HOLD;
-use heddle_proto::{RecordingId, v1};
+use heddle_proto::v1;
 
 /// Sets and removes labels on one recording or on all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
@@ -22,9 +22,11 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
     };
     let change = parse_changes(changes)?;
     if command.dry_run {
+        exposure::warn_about_labels(cluster, &selected, Some(&change), true).await;
         return recordings::print_dry_run(&selected, "labelled", format);
     }
-    apply(cluster, &selected.iter().map(Recording::id).collect::<Vec<_>>(), &change).await?;
+    labels::change(cluster, &selected.iter().map(Recording::id).collect::<Vec<_>>(), &change).await?;
+    exposure::warn_about_labels(cluster, &selected, Some(&change), false).await;
     if !output::is_machine_readable(format) {
         eprintln!("labelled {}", output::counted(selected.len(), "recording"));
         let held = selected.iter().filter(|recording| recording.manifest.labels.contains_key(HOLD)).count();
@@ -38,31 +40,6 @@ pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8
         }
     }
     recordings::print_for_programs(&selected, format).map(|()| OK)
-}
-
-/// Applies a change of labels to each recording, and a change of the legal hold to the archive too.
-pub(super) async fn apply(cluster: &Cluster, ids: &[RecordingId], change: &v1::LabelRequest) -> Result<()> {
-    let (mut labelled, mut result) = (vec![], Ok(()));
-    for id in ids {
-        let change = v1::LabelRequest { recording: id.to_vec().into(), ..change.clone() };
-        result = cluster.store.label(change).await;
-        if result.is_err() {
-            break;
-        }
-        labelled.push(*id);
-    }
-    // Update the archive entries even after an error, because some recordings may already have the new label.
-    if (change.set.contains_key(HOLD) || change.remove.iter().any(|key| key == HOLD))
-        && let Err(error) = archive::holds::update_entries(cluster, &labelled).await
-    {
-        let text = format!(
-            "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
-             is fixed, or have an operator run `heddle archive push` for these recordings",
-            readable_error(error)
-        );
-        return Err(coded(UNEXPECTED, text));
-    }
-    Ok(result?)
 }
 
 /// Describes what `change` did to the legal holds of `selected` recordings, of which `held` had one before.

@@ -1,6 +1,6 @@
 //! `heddle export` and `heddle import`: copy a recording to or from a single file.
 
-use super::label;
+use crate::archive::labels;
 use crate::args::{Export, Format, Import};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
@@ -8,6 +8,7 @@ use crate::output::{self, counted, grouped, plain, quoted};
 use crate::process::write_output_file;
 use crate::recordings::{self, Recording, parse_labels};
 use crate::replacement::{Replacement, remove_abandoned};
+use crate::{exposure, trash};
 use anyhow::Result;
 use heddle_node::container::Container;
 use heddle_node::input_file;
@@ -127,10 +128,9 @@ pub async fn import(cluster: &Cluster, command: Import, format: Format) -> Resul
         Some(file) => import_file(cluster, file, &command.labels).await?,
         None => import_log(cluster, command).await?,
     };
-    if output::is_machine_readable(format) {
-        recordings::print_for_programs(&[Recording::from_row(cluster.store.get(id).await?)?], format)?;
-    }
-    Ok(OK)
+    let imported = [Recording::from_row(cluster.store.get(id).await?)?];
+    exposure::warn_about_labels(cluster, &imported, None, false).await;
+    recordings::print_for_programs(&imported, format).map(|()| OK)
 }
 
 /// Imports a file that `heddle export` wrote, and adds `labels`. Verifies the whole file before it stores anything.
@@ -143,7 +143,11 @@ async fn import_file(cluster: &Cluster, from: &Path, labels: &[String]) -> Resul
         .map_err(|error| coded(CORRUPT, format!("{path}: {error:#}; nothing was imported")))?;
     let id = container.id;
     let transferred = transfer::import(&cluster.store, &cluster.coordinator, container).await?;
-    let status = if transferred.already_stored { "already in the store" } else { "imported" };
+    let is_trashed = trash::contains(&cluster.store, id).await?;
+    if is_trashed {
+        trash::undelete(cluster, &[id]).await?;
+    }
+    let status = if transferred.already_stored && !is_trashed { "already in the store" } else { "imported" };
     eprintln!(
         "{status}: {}, {}, {}",
         id.short(),
@@ -151,7 +155,7 @@ async fn import_file(cluster: &Cluster, from: &Path, labels: &[String]) -> Resul
         counted(transferred.blocks, "block")
     );
     if !change.set.is_empty() {
-        match label::apply(cluster, &[id], &change).await {
+        match labels::change(cluster, &[id], &change).await {
             Err(error) if is_denied(&error) => {
                 output::eprint_line(format_args!("heddle: warning: --label has no effect: {error:#}"));
             }

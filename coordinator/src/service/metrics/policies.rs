@@ -1,11 +1,10 @@
 //! Converts the view of a policy to the values of its metrics.
 
 use super::{Metric, Point};
-use crate::policies::UNREADABLE;
 use heddle_proto::policy::{Policy, Run, RunResult, Step};
-use heddle_proto::view::PolicyView;
+use heddle_proto::view::{PolicyDetails, PolicyView};
 
-const STATES: [&str; 4] = ["waiting", "running", "paused", UNREADABLE];
+const STATES: [&str; 4] = ["waiting", "running", "paused", PolicyDetails::UNREADABLE];
 const RESULTS: [RunResult; 4] = [RunResult::Ok, RunResult::Cancelled, RunResult::Failed, RunResult::Stopped];
 
 /// Returns the values of all metrics of one policy.

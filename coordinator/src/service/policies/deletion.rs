@@ -1,19 +1,22 @@
-//! Deletes the recordings that have expired under a policy.
+//! Moves the recordings that have expired under a policy to the trash.
 //!
 //! If the cluster has an archive or a backup, nodes first check them for legal holds and labels that it has lost.
 //! That batch may wait for a long time. The coordinator therefore selects the recordings again afterwards, and deletes
 //! only those that passed the check and are still expired.
 
 use super::ActiveStep;
+use super::selection::Decision;
 use super::steps::StepBatch;
-use crate::policies::{Record, Retention, confirmed_limit, unconfirmed_limit};
+use crate::policies::Record;
 use crate::service::notes::row_key;
 use crate::service::{Coordinator, store_unavailable};
 use heddle_archive::settings::BACKUP_NOTES;
 use heddle_coordinator_client::Recording;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::Maintenance;
+use heddle_proto::policy::expiry::{Expiry, Retention};
 use heddle_proto::policy::{RunResult, Step, StepReport};
+use heddle_proto::trash::TrashMark;
 use heddle_store::StoreError;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,29 +27,27 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Coordinator {
     pub(super) async fn delete_expired(&self, active: &ActiveStep) -> Result<StepReport, Status> {
-        let others = self.other_retentions(&active.policy.name);
-        let mut expired = match self.find_expired(active, &others).await? {
-            Ok(expired) => expired,
-            Err(stopped) => return Ok(stopped),
+        let Some(mut decision) = self.find_expired(active).await? else {
+            return Ok(StepReport::new(Step::Delete));
         };
         let mut report = StepReport::new(Step::Delete);
-        let backups = self.store.meta_scan(&row_key(BACKUP_NOTES)).await.map_err(store_unavailable)?;
-        if !backups.is_empty() || self.archive_settings().await?.is_some() {
-            let checks = StepBatch::maintenance(Maintenance::CheckLabels, expired.iter().map(Recording::id));
+        if !decision.expiry.exceeds_limit() && self.has_copies().await? {
+            let checks =
+                StepBatch::maintenance(Maintenance::CheckLabels, decision.expiry.deleted.keys().copied());
             if !self.has_batch(active).await? && !self.start_step_batch(active, checks).await? {
-                return Ok(report);
+                return Ok(with_stop(report, active, &decision.expiry));
             }
             let (checked, passed) = self.wait_for_step_batch(active).await?;
             report = StepReport { succeeded: 0, ..checked };
             if report.result == RunResult::Cancelled {
                 return Ok(report);
             }
-            expired = match self.find_expired(active, &others).await? {
-                Ok(expired) => expired,
-                Err(stopped) => return Ok(StepReport { batch: report.batch, ..stopped }),
-            };
-            expired.retain(|recording| passed.contains(&recording.id()));
+            let Some(current) = self.find_expired(active).await? else { return Ok(report) };
+            decision = current;
+            decision.recordings.retain(|recording| passed.contains(&recording.id()));
         }
+        let Decision { expiry, recordings, policies, .. } = decision;
+        let expired = if expiry.exceeds_limit() { vec![] } else { recordings };
         let mut confirmed: Option<Instant> = None;
         for recording in expired {
             // The store accepts a deletion from a replaced leader, which does not know that a user has since paused the
@@ -58,16 +59,17 @@ impl Coordinator {
             if !self.is_active(active) {
                 break;
             }
-            if self.other_retentions(&active.policy.name) != others {
+            if !is_same(&self.retentions(), &policies) {
                 return Err(Status::unavailable(
                     "another policy that deletes has changed during the deletion",
                 ));
             }
-            match self.delete_unless_relabelled(&recording).await {
+            let mark = TrashMark::new(&active.policy.name, unix_ms(), expiry.deleted[&recording.id()]);
+            match self.delete_unless_relabelled(&recording, &mark).await {
                 Ok(false) | Err(StoreError::NotFound(_)) => {}
                 Ok(true) => {
                     let (policy, name) = (&active.policy.name, &recording.manifest.name);
-                    // This is the only record of the recording's name, so it must appear at the default log level.
+                    // After the purge, only the log has the recording's name, so this must appear at the default level.
                     tracing::warn!(policy, recording = %recording.id(), name, "deleted an expired recording");
                     report.succeeded += 1;
                 }
@@ -81,52 +83,71 @@ impl Coordinator {
                 }
             }
         }
-        Ok(report)
+        Ok(with_stop(report, active, &expiry))
     }
 
-    /// Returns the expired recordings, or the step's report if there are more than the run may delete. Stores
-    /// which of the two it was, for later runs.
-    async fn find_expired(
-        &self,
-        active: &ActiveStep,
-        others: &[Retention],
-    ) -> Result<Result<Vec<Recording>, StepReport>, Status> {
-        let (policy, mut expired) = (&active.policy, self.select_among(&active.policy, others).await?);
-        let (selected, now) = (expired.len() as u64, unix_ms());
-        expired.retain(|selected| selected.is_expired(policy, now));
-        let (count, was_stopped) = (expired.len() as u64, self.is_deletion_stopped(policy));
-        let confirmed = confirmed_limit(policy, selected, active.confirmed_deletions);
-        let is_stopped = count > unconfirmed_limit(policy, selected, was_stopped).max(confirmed);
-        if is_stopped != was_stopped {
+    /// Returns whether the cluster has an archive or a backup.
+    pub(super) async fn has_copies(&self) -> Result<bool, Status> {
+        let backups = self.store.meta_scan(&row_key(BACKUP_NOTES)).await.map_err(store_unavailable)?;
+        Ok(!backups.is_empty() || self.archive_settings().await?.is_some())
+    }
+
+    /// Decides what the run deletes, and stores for later runs whether its limit stops it. Returns `None` if the policy
+    /// no longer deletes.
+    async fn find_expired(&self, active: &ActiveStep) -> Result<Option<Decision>, Status> {
+        let (name, policies) = (&active.policy.name, self.retentions());
+        let Some(rule) = policies.iter().find(|rule| rule.name() == name) else { return Ok(None) };
+        let decision = self.decide_expiry(rule, &policies, active.confirmed_deletions).await?;
+        let is_stopped = decision.expiry.exceeds_limit();
+        if is_stopped != rule.was_stopped() {
             let remember = |record: &mut Record, _now: u64| {
                 if ActiveStep::of(record).as_ref() == Some(active) {
                     record.is_deletion_stopped = is_stopped;
                 }
             };
-            self.update_policy(&policy.name, remember).await?;
+            self.update_policy(name, remember).await?;
         }
-        if !is_stopped {
-            return Ok(Ok(expired.into_iter().map(|selected| selected.recording).collect()));
+        Ok(Some(decision))
+    }
+
+    /// Deletes a recording unless its labels have changed since it was selected. Returns whether it was deleted.
+    async fn delete_unless_relabelled(
+        &self,
+        recording: &Recording,
+        mark: &TrashMark,
+    ) -> Result<bool, StoreError> {
+        if self.store.get(recording.id()).await?.manifest != recording.row.manifest {
+            return Ok(false);
         }
+        self.store.move_to_trash(recording.id(), mark).await.map(|()| true)
+    }
+}
+
+/// Returns whether two lists of rules have the same settings.
+fn is_same(these: &[Retention], those: &[Retention]) -> bool {
+    these.iter().map(Retention::policy).eq(those.iter().map(Retention::policy))
+}
+
+/// Adds to a step's report that a deletion limit has kept expired recordings, if one has.
+fn with_stop(report: StepReport, active: &ActiveStep, expiry: &Expiry) -> StepReport {
+    let (policy, count, selected) = (&active.policy, expiry.expired.len() as u64, expiry.selected);
+    let own_stop = expiry.exceeds_limit().then(|| {
         let reason = match count > policy.deletion_limit(selected) {
             true => format!("which is more than {}%", policy.max_delete_percent),
             false => "and the deletion limit stopped an earlier run".to_string(),
         };
-        let error = format!(
+        format!(
             "deleted nothing, because {count} of the {selected} selected recordings have expired, {reason}; list them \
              with `heddle policy run {name} --dry-run`, and if that is intended, run \
              `heddle policy run {name} --confirm-delete {count}`",
             name = policy.name,
-        );
-        let report = StepReport::new(Step::Delete);
-        Ok(Err(StepReport { result: RunResult::Stopped, failed: count, error: Some(error), ..report }))
-    }
-
-    /// Deletes a recording unless its labels have changed since it was selected. Returns whether it was deleted.
-    async fn delete_unless_relabelled(&self, recording: &Recording) -> Result<bool, StoreError> {
-        if self.store.get(recording.id()).await?.manifest != recording.row.manifest {
-            return Ok(false);
-        }
-        self.store.delete(recording.id()).await.map(|()| true)
+        )
+    });
+    let Some(error) = own_stop.or_else(|| expiry.explain_stopped_by()) else { return report };
+    StepReport {
+        result: RunResult::Stopped,
+        failed: count.saturating_sub(report.succeeded),
+        error: Some(error),
+        ..report
     }
 }

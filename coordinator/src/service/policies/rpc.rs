@@ -1,12 +1,12 @@
 //! The handlers of the gRPC service `Policies`.
 
-use super::{not_found, unreadable};
-use crate::policies::{KEY, POLICIES_MAX, Record, Retention};
+use super::{not_found, parse_record, unreadable};
+use crate::policies::{POLICIES_MAX, Record};
 use crate::service::Coordinator;
 use heddle_coordinator_client::policies::{ASSUMED_POLICIES_KEY, IDEMPOTENCY_KEY};
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
-use heddle_proto::policy::Policy;
+use heddle_proto::policy::{KEY, Policy, PolicySpec};
 use heddle_proto::v1::policies_server::Policies;
 use heddle_proto::{Hash, v1};
 use prost::bytes::Bytes;
@@ -20,8 +20,12 @@ fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("cannot encode a policy as JSON").into()
 }
 
-fn parse_policy(json: &[u8]) -> Result<Policy, Status> {
-    Policy::from_json(json).map_err(|error| Status::invalid_argument(error.to_string()))
+fn too_many() -> String {
+    format!("a cluster may have at most {POLICIES_MAX} policies")
+}
+
+fn parse_policy(json: &[u8]) -> Result<PolicySpec, Status> {
+    PolicySpec::from_json(json).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 /// Parses the JSON of a `PlanPolicyRequest` into the policy, and the policies to assume in place of the stored ones.
@@ -32,9 +36,9 @@ fn parse_plan_request(json: &[u8]) -> Result<(Policy, Option<Vec<Policy>>), Stat
     let assumed = settings.remove(ASSUMED_POLICIES_KEY).unwrap_or_default();
     let assumed: Option<Vec<Policy>> = serde_json::from_value(assumed).map_err(invalid)?;
     if assumed.as_ref().is_some_and(|all| all.len() > POLICIES_MAX) {
-        return Err(Status::invalid_argument(format!("a cluster may have at most {POLICIES_MAX} policies")));
+        return Err(Status::invalid_argument(too_many()));
     }
-    Ok((parse_policy(&to_json(&settings))?, assumed))
+    Ok((parse_policy(&to_json(&settings))?.policy, assumed))
 }
 
 impl Coordinator {
@@ -47,6 +51,23 @@ impl Coordinator {
             ));
         }
         self.check_backup_location(policy, others).await
+    }
+
+    /// Stores the row of a policy from a backup or an archive, unless the cluster has a policy with that name.
+    pub(in crate::service) async fn restore_policy(&self, json: &[u8]) -> Result<(), Status> {
+        let record = parse_record(json).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
+        self.commits.can_write()?;
+        let group = {
+            let (mut records, name) = (self.policies.records.lock(), record.policy.name.clone());
+            if records.contains_key(&name) {
+                return Ok(());
+            }
+            if records.len() >= POLICIES_MAX {
+                return Err(Status::failed_precondition(too_many()));
+            }
+            self.store_policy(records.entry(name).or_insert(record.into_restored(unix_ms())))
+        };
+        self.commits.written(group).await
     }
 
     async fn delete_policy(&self, name: &str) -> Result<(), Status> {
@@ -79,18 +100,22 @@ impl Policies for Coordinator {
             let (mut records, now) = (self.policies.records.lock(), unix_ms());
             let is_new = !records.contains_key(&policy.name);
             if is_new && records.len() >= POLICIES_MAX {
-                return Err(Status::failed_precondition(format!(
-                    "a cluster may have at most {POLICIES_MAX} policies"
-                )));
+                return Err(Status::failed_precondition(too_many()));
             }
             let record =
-                records.entry(policy.name.clone()).or_insert_with(|| Record::new(policy.clone(), now));
+                records.entry(policy.name.clone()).or_insert_with(|| Record::new(policy.policy.clone(), now));
             if record.is_unreadable && !request.get_ref().owner.is_empty() {
                 return Err(unreadable(&policy.name));
             }
             let is_changed = record.set(policy, now) || is_new;
             record.owner = Some(request.get_ref().owner.clone()).filter(|owner| !owner.is_empty());
-            (v1::SetPolicyReply { view: to_json(&record.view(now)), is_changed }, self.store_policy(record))
+            if record.owner.is_some() {
+                record.resume_if_restored(now);
+            }
+            (
+                v1::SetPolicyReply { view: to_json(&record.details(now)), is_changed },
+                self.store_policy(record),
+            )
         };
         self.commits.written(group).await.map(|()| Response::new(reply))
     }
@@ -100,14 +125,21 @@ impl Policies for Coordinator {
         request: Request<v1::PlanPolicyRequest>,
     ) -> Result<Response<v1::PlanPolicyReply>, Status> {
         let (policy, assumed) = parse_plan_request(&request.get_ref().policy)?;
-        let mut others = self.stored_policies();
+        let stored = self.stored_policies();
+        // A policy stays stopped only while its settings stay the same.
+        let assume = |policy: Policy| {
+            let same = stored.iter().find(|record| record.policy == policy);
+            same.cloned().unwrap_or_else(|| Record::new(policy, 0))
+        };
+        let mut all = stored.clone();
         if let Some(assumed) = assumed {
-            others.retain(|record| record.is_unreadable);
-            others.extend(assumed.into_iter().map(|other| Record::new(other, 0)));
+            all.retain(|record| record.is_unreadable);
+            all.extend(assumed.into_iter().map(assume));
         }
-        others.retain(|record| record.policy.name != policy.name);
-        self.check_policy(&policy, &others).await?;
-        let retentions: Vec<Retention> = others.iter().filter_map(Retention::of).collect();
+        all.retain(|record| record.policy.name != policy.name);
+        self.check_policy(&policy, &all).await?;
+        all.push(assume(policy.clone()));
+        let retentions = Vec::from_iter(all.iter().filter_map(Record::retention));
         Ok(Response::new(v1::PlanPolicyReply { plan: to_json(&self.dry_run(&policy, &retentions).await?) }))
     }
 

@@ -1,17 +1,17 @@
 //! Finds the recordings that the steps of a policy apply to.
 
-use crate::policies::{Retention, needs_verified_label, unconfirmed_limit};
 use crate::service::notes::row_key;
 use crate::service::{Coordinator, store_unavailable};
 use heddle_archive::cost::Cost;
 use heddle_archive::format::is_current;
-use heddle_archive::retention::{ArchiveRule, audit_sample, is_expired};
+use heddle_archive::retention::{ArchiveRule, audit_sample};
 use heddle_archive::settings::{self, Settings};
 use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, AuditAttempt, DAMAGED_NOTES, Damaged};
 use heddle_proto::policy::Policy;
+use heddle_proto::policy::expiry::{Expiry, Retention, needs_replay_results};
 use heddle_proto::report::LastReplay;
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::selector::Selector;
@@ -20,7 +20,7 @@ use heddle_proto::view::{PolicyOverlapView, PolicyPlanView, RecordingView, View}
 use heddle_proto::wire::{JobKind, RecordingState, notes};
 use heddle_proto::{RecordingId, v1};
 use serde::de::DeserializeOwned;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tonic::Status;
 
@@ -29,16 +29,19 @@ pub(super) struct Selected {
     pub(super) recording: Recording,
     /// The recording's view, with its replay results.
     view: RecordingView,
-    /// Whether the policy must keep the recording, even if it is older than the policy's age for deletion.
-    is_exempt: bool,
+}
+
+/// The result of [`Coordinator::decide_expiry`].
+pub(super) struct Decision {
+    pub(super) expiry: Expiry,
+    /// The recordings to delete or, if the policy's own limit stops the run, all that have expired.
+    pub(super) recordings: Vec<Recording>,
+    /// The rules on which the decision is based.
+    pub(super) policies: Vec<Retention>,
+    overlaps: Vec<PolicyOverlapView>,
 }
 
 impl Selected {
-    pub(super) fn is_expired(&self, policy: &Policy, now_unix_ms: u64) -> bool {
-        !self.is_exempt
-            && is_expired(&self.recording, policy.delete_after_seconds.map(Duration::from_secs), now_unix_ms)
-    }
-
     pub(super) fn is_unverified(&self) -> bool {
         self.recording.row.committed_events > 0 && self.view.verified == Some(VerificationState::No)
     }
@@ -70,48 +73,67 @@ impl Coordinator {
 
     /// Returns the finished recordings that the policy's selector matches, oldest first.
     pub(super) async fn select(&self, policy: &Policy) -> Result<Vec<Selected>, Status> {
-        self.select_among(policy, &[]).await
-    }
-
-    /// Like [`Self::select`], but a recording does not count as expired while one of `others` keeps it.
-    pub(super) async fn select_among(
-        &self,
-        policy: &Policy,
-        others: &[Retention],
-    ) -> Result<Vec<Selected>, Status> {
         let (selector, Listing { mut recordings, .. }) = self.list_candidates(policy).await?;
         recordings.retain(|recording| recording.row.state != RecordingState::Recording);
-        let needs_label = needs_verified_label(&selector);
-        let view = |recording: Recording| {
-            let view = RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row));
-            let has_label = |key| recording.manifest.labels.contains_key(key);
-            // A running batch of `record --on-cluster` reads its guest from a template.
-            let is_exempt = (needs_label && !has_label(RecordingView::VERIFIED))
-                || (has_label(TEMPLATE) && self.is_in_recording_batch(recording.id()));
-            Selected { recording, view, is_exempt }
-        };
-        let mut selected: Vec<Selected> = recordings.into_iter().map(view).collect();
-        let needs_results = RecordingView::needs_replay_results(&selector)
-            || others.iter().any(|other| RecordingView::needs_replay_results(&other.selector));
-        if policy.verify || policy.audit.is_some() || needs_results {
+        let needs_results =
+            policy.verify || policy.audit.is_some() || RecordingView::needs_replay_results(&selector);
+        let (views, now) = (self.views_of(&recordings, needs_results).await?, unix_ms());
+        let all = recordings.into_iter().zip(views).map(|(recording, view)| Selected { recording, view });
+        Ok(all.filter(|selected| selected.view.matches(&selector, now)).collect())
+    }
+
+    async fn views_of(
+        &self,
+        recordings: &[Recording],
+        with_results: bool,
+    ) -> Result<Vec<RecordingView>, Status> {
+        let view =
+            |Recording { row, manifest }: &Recording| RecordingView::new(row, manifest, is_current(row));
+        let mut views: Vec<RecordingView> = recordings.iter().map(view).collect();
+        if with_results {
             let replays = self.recording_notes::<LastReplay>(notes::LAST_REPLAY).await?;
             let matches = self.recording_notes::<LastReplay>(notes::LAST_MATCH).await?;
             let verifications = self.recording_notes::<VerificationNote>(notes::VERIFIED).await?;
             let damage = self.recording_notes::<Damaged>(DAMAGED_NOTES).await?;
-            for Selected { view, .. } in &mut selected {
+            for view in &mut views {
                 let id = &view.id.clone();
                 view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
                 view.archive_damage = damage.get(id).map(|note| note.reason.clone());
             }
         }
-        let now = unix_ms();
-        selected.retain(|selected| selected.view.matches(&selector, now));
-        for Selected { recording, view, is_exempt } in &mut selected {
-            let age_ms = now.saturating_sub(recording.manifest.created_unix_ms);
-            *is_exempt |=
-                others.iter().any(|other| other.keeps(age_ms) && view.matches(&other.selector, now));
+        Ok(views)
+    }
+
+    /// Decides what a run of `rule`, which is one of `policies`, deletes.
+    pub(super) async fn decide_expiry(
+        &self,
+        rule: &Retention,
+        policies: &[Retention],
+        confirmed: u64,
+    ) -> Result<Decision, Status> {
+        let mut request = v1::ListRequest::default();
+        if policies.len() == 1 {
+            request.labels = rule.selector().labels(&RecordingView::FIELDS);
         }
-        Ok(selected)
+        let mut recordings =
+            Listing::fetch(&self.store, request).await.map_err(store_unavailable)?.recordings;
+        // A running batch of `record --on-cluster` reads its guest from a template.
+        recordings.retain(|recording| {
+            !(recording.manifest.labels.contains_key(TEMPLATE) && self.is_in_recording_batch(recording.id()))
+        });
+        let (views, now) = (self.views_of(&recordings, needs_replay_results(policies)).await?, unix_ms());
+        let expiry = Expiry::decide(rule, policies, &views, confirmed, now);
+        let due: HashSet<&RecordingId> = match expiry.exceeds_limit() {
+            true => expiry.expired.iter().collect(),
+            false => expiry.deleted.keys().collect(),
+        };
+        recordings.retain(|recording| due.contains(&recording.id()));
+        Ok(Decision {
+            overlaps: find_overlaps(rule, &views, policies, now),
+            expiry,
+            recordings,
+            policies: policies.into(),
+        })
     }
 
     fn is_in_recording_batch(&self, id: RecordingId) -> bool {
@@ -168,32 +190,30 @@ impl Coordinator {
         Ok(chosen.into_iter().map(|selected| selected.recording.clone()).collect())
     }
 
-    /// Returns the work that a run of the policy would do now, if the other policies had the retentions `others`.
+    /// Returns the work that a run of the policy would do now, if all policies had the rules `policies`.
     pub(super) async fn dry_run(
         &self,
         policy: &Policy,
-        others: &[Retention],
+        policies: &[Retention],
     ) -> Result<PolicyPlanView, Status> {
-        let (selected, now) = (self.select_among(policy, others).await?, unix_ms());
+        let (selected, now) = (self.select(policy).await?, unix_ms());
         let name = |recording: &Recording| recording.manifest.name.clone();
         let unverified = selected.iter().filter(|selected| policy.verify && selected.is_unverified());
         let mut plan = PolicyPlanView {
             selected: selected.len() as u64,
             verify: unverified.map(|selected| name(&selected.recording)).collect(),
             audit: self.choose_for_audit(policy, &selected, now).await?.iter().map(name).collect(),
-            deletion_limit: unconfirmed_limit(
-                policy,
-                selected.len() as u64,
-                self.is_deletion_stopped(policy),
-            ),
-            overlaps: find_overlaps(policy, &selected, others, now),
+            deletion_limit: policy.deletion_limit(selected.len() as u64),
             ..PolicyPlanView::default()
         };
-        let expired = selected.iter().filter(|selected| selected.is_expired(policy, now));
-        let expired: Vec<Recording> = expired.map(|selected| selected.recording.clone()).collect();
-        let is_stopped = expired.len() as u64 > plan.deletion_limit;
-        let kept = selected.into_iter().filter(|selected| is_stopped || !selected.is_expired(policy, now));
-        let kept = kept.map(|selected| selected.recording).collect();
+        let (mut expired, mut deleted) = (vec![], HashSet::new());
+        if let Some(rule) = policies.iter().find(|rule| rule.name() == policy.name) {
+            let Decision { expiry, recordings, overlaps, .. } = self.decide_expiry(rule, policies, 0).await?;
+            (plan.deletion_limit, plan.overlaps) = (expiry.limit, overlaps);
+            (expired, deleted) = (recordings, expiry.deleted.into_keys().collect());
+        }
+        let kept = selected.into_iter().map(|selected| selected.recording);
+        let kept = kept.filter(|recording| !deleted.contains(&recording.id())).collect();
         let archived = self.choose_for_archive(policy, kept).await?;
         let costs =
             Cost::measure_each(&self.store, archived.iter().collect()).await.map_err(store_unavailable)?;
@@ -209,20 +229,19 @@ impl Coordinator {
     }
 }
 
-/// Returns those of `others` that would delete some of `selected` at another age than `policy` does.
+/// Returns those of `policies` that would delete some of the same recordings as `rule`, at another age.
 fn find_overlaps(
-    policy: &Policy,
-    selected: &[Selected],
-    others: &[Retention],
+    rule: &Retention,
+    recordings: &[RecordingView],
+    policies: &[Retention],
     now: u64,
 ) -> Vec<PolicyOverlapView> {
-    let Some(seconds) = policy.delete_after_seconds else { return vec![] };
-    let overlaps =
-        others.iter().filter(|other| other.seconds != Some(seconds)).map(|other| PolicyOverlapView {
-            policy: other.policy.clone(),
-            delete_after_seconds: other.seconds,
-            recordings: selected.iter().filter(|selected| selected.view.matches(&other.selector, now)).count()
-                as u64,
-        });
+    let selected = Vec::from_iter(recordings.iter().filter(|view| rule.selects(view, now)));
+    let others = policies.iter().filter(|other| other.seconds() != rule.seconds());
+    let overlaps = others.map(|other| PolicyOverlapView {
+        policy: other.name().into(),
+        delete_after_seconds: other.seconds(),
+        recordings: selected.iter().filter(|view| other.selects(view, now)).count() as u64,
+    });
     overlaps.filter(|overlap| overlap.recordings > 0).collect()
 }

@@ -7,13 +7,15 @@ use crate::service::build_finder::waiting_builds;
 use crate::service::notes::row_key;
 use crate::work::batch::{Batch, JOBS_MAX};
 use crate::work::job::Job;
+use heddle_archive::format::is_outdated;
 use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_coordinator_client::{Entry, JobSpec, Recording, Work, batch_messages};
-use heddle_proto::RecordingId;
 use heddle_proto::archive::{AUDITED_NOTES, ArchiveStep, AuditAttempt, Maintenance};
 use heddle_proto::policy::{RunResult, Step, StepReport};
 use heddle_proto::report::JobResult;
 use heddle_proto::wire::{BatchState, JobOutcome};
+use heddle_proto::{Hash, RecordingId};
+use prost::Message as _;
 use std::collections::{BTreeSet, HashSet};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -65,7 +67,22 @@ impl Coordinator {
                 report.add_failure(error.chars().take(ERROR_CHARS_MAX).collect());
             }
         }
+        let precedes_sweep =
+            active.step == if active.policy.archives() { Step::Archive } else { Step::Delete };
+        if precedes_sweep && let Some(outdated) = self.outdated_entries().await {
+            self.update_policy(&active.policy.name, |record, _| record.request_sweep(outdated)).await?;
+        }
         Ok(report)
+    }
+
+    /// Returns a hash of the archived recordings that have changed since they were pushed, whichever policy selects
+    /// them. Returns `None` if there are none, and after an error, because the next run checks again.
+    async fn outdated_entries(&self) -> Option<Hash> {
+        self.archive_settings().await.ok()??;
+        let rows = self.store.list_with_trash().await.ok()?;
+        let outdated = rows.iter().filter(|row| is_outdated(row));
+        let encoded: Vec<u8> = outdated.flat_map(|row| Hash::of(&row.encode_to_vec()).0).collect();
+        (!encoded.is_empty()).then(|| Hash::of(&encoded))
     }
 
     async fn perform_on_readable(&self, active: &ActiveStep) -> Result<StepReport, Status> {

@@ -87,7 +87,7 @@ impl Coordinator {
         if markers.is_empty() {
             return Ok(());
         }
-        let rows = self.store.list().await.map_err(store_unavailable)?;
+        let rows = self.store.list_with_trash().await.map_err(store_unavailable)?;
         let ids = rows.iter().filter_map(|row| RecordingId::from_slice(&row.recording).ok());
         let stored: HashSet<String> = ids.map(|id| id.to_string()).collect();
         for marker in

@@ -10,6 +10,7 @@ use crate::format::{Entry, labels_of};
 use anyhow::Result;
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::TrashMark;
 use heddle_proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -103,12 +104,14 @@ fn merge_closest(periods: &mut Vec<Period>, limit: usize) -> Option<(Period, Per
     Some((*merged, absorbed))
 }
 
-/// Describes how a backup's entry and the store's row differ in their labels, if they do. The legal hold is ignored,
-/// because [`crate::holds`] handles it.
+/// Describes how a backup's entry and the store's row differ in their labels, if they do. The legal hold and the trash
+/// are ignored, because [`crate::holds`] handles them.
 pub(crate) fn label_difference(entry: &Entry, row: &v1::RecordingRow) -> Option<String> {
     let (theirs, ours) = (labels_of(entry.manifest.as_bytes()), labels_of(&row.manifest));
-    let key =
-        theirs.keys().chain(ours.keys()).find(|key| *key != HOLD && theirs.get(*key) != ours.get(*key))?;
+    let key = theirs
+        .keys()
+        .chain(ours.keys())
+        .find(|key| *key != HOLD && *key != TrashMark::LABEL && theirs.get(*key) != ours.get(*key))?;
     let show = |value: Option<&String>| value.map_or("not set".to_string(), |value| format!("{value:?}"));
     Some(format!(
         "{key:?} is {} in the backup and {} in the cluster",

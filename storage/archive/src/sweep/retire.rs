@@ -121,7 +121,7 @@ impl Sweep<'_> {
         })
         .await?;
         let mut rows = HashMap::new();
-        for row in self.catalog.store.list().await? {
+        for row in self.catalog.store.list_with_trash().await? {
             rows.insert(RecordingId::from_slice(&row.recording)?, row);
         }
 

@@ -2,7 +2,9 @@
 
 use super::expected::{Model, Set};
 use super::recordings::Recording;
-use super::world::{ARCHIVE_URL, BACKUP_URL};
+use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP_URL};
+use heddle_archive::format::labels_of;
+use heddle_archive::objects::Objects;
 use heddle_tests::Embedded;
 use rand::Rng;
 use rand::seq::IteratorRandom;
@@ -13,7 +15,7 @@ impl Model {
         self.record_guest(guest).await;
     }
 
-    async fn record_guest(&mut self, guest: u64) -> usize {
+    pub async fn record_guest(&mut self, guest: u64) -> usize {
         let index = self.recordings.len();
         self.recordings.push(Recording::record(&self.world.client.store, index as u8 + 1, guest).await);
         self.in_cluster.insert(index);
@@ -56,9 +58,22 @@ impl Model {
     }
 
     pub async fn label(&mut self) {
-        let Some((index, name)) = self.choose() else { return };
         let label = format!("note={}", self.random.r#gen::<u16>());
-        self.succeeds(index, &["label", &name, &label]).await;
+        self.set_label(&label).await;
+    }
+
+    /// Changes a label. Unless the command warns, the archive must then have the same labels as the cluster.
+    pub async fn set_label(&mut self, label: &str) {
+        let Some((index, name)) = self.choose() else { return };
+        let Some(output) = self.world.heddle(&["label", &name, label]).await else { return };
+        let recording = &self.recordings[index];
+        let row = self.world.client.store.get(recording.id).await.unwrap();
+        let has_warned = output.expect(0).err.contains("has not reached the archive");
+        if row.archived.is_some() && self.is_healthy(index) && !has_warned {
+            let (archive, _dir) = self.world.download(ARCHIVE);
+            let entry = recording.read_from_bucket(&archive, &Objects::new(archive.clone())).await.unwrap();
+            assert_eq!(labels_of(entry.manifest.as_bytes()), labels_of(&row.manifest), "{name}");
+        }
     }
 
     pub async fn hold(&mut self) {
@@ -82,10 +97,14 @@ impl Model {
     pub async fn delete(&mut self, by_rule: bool) {
         let Some((index, name)) = self.choose() else { return };
         let selector = format!("name={name}");
-        let rule = ["archive", "apply", "-l", &selector, "--keep", "1d", "--after", "1000y"];
+        let grace = self.choose_grace();
+        let rule =
+            ["archive", "apply", "-l", &selector, "--keep", "1d", "--after", "1000y", "--grace", grace];
         let by_hand = ["delete", "recording", &name];
         self.world.heddle(if by_rule { &rule } else { &by_hand }).await;
-        self.check_deletion(index, by_rule).await;
+        if !by_rule || grace == "0s" {
+            self.check_deletion(index, by_rule).await;
+        }
     }
 
     /// If a recording is gone from the cluster, checks that it was allowed to go, and updates the model.
@@ -140,6 +159,7 @@ impl Model {
     pub async fn restore_backup(&mut self) {
         let scratch = Embedded::default();
         self.world.heddle_in(&scratch, &["restore", BACKUP_URL]);
+        self.world.heddle_in(&scratch, &["undelete", "-l", "name"]);
         let restored = self.world.heddle_in(&scratch, &["get", "recordings", "-o", "name"]).expect(0).out;
         for name in self.in_backup.iter().map(|index| &self.recordings[*index].name) {
             assert!(restored.lines().any(|line| line == name), "{name} was not restored from the backup");

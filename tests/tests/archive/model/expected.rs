@@ -6,6 +6,7 @@ use super::world::{ARCHIVE, ARCHIVE_URL, BACKUP, World};
 use heddle_archive::format::labels_of;
 use heddle_archive::objects::Objects;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::is_in_trash;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -22,6 +23,10 @@ pub struct Model {
     pub in_cluster: Set,
     pub in_archive: Set,
     pub in_backup: Set,
+    /// Those of `in_cluster` that were in the trash at the last check.
+    pub in_trash: Set,
+    /// The number of recordings that a policy has deleted because another policy was deleted.
+    pub exposed: usize,
     /// The recordings that must have a legal hold in the cluster, and in the archive.
     pub held_in_cluster: Set,
     pub held_in_archive: Set,
@@ -52,6 +57,8 @@ impl Model {
             in_cluster: Set::new(),
             in_archive: Set::new(),
             in_backup: Set::new(),
+            in_trash: Set::new(),
+            exposed: 0,
             held_in_cluster: Set::new(),
             held_in_archive: Set::new(),
             deleted: Set::new(),
@@ -66,13 +73,19 @@ impl Model {
 
     pub async fn finish(mut self) {
         assert!(self.copies_read > 200, "the checks read only {} copies", self.copies_read);
+        assert!(self.exposed > 0, "no policy has deleted a recording by mistake");
+        for index in self.in_trash.clone() {
+            self.take_out_of_trash(index);
+        }
+        self.check().await;
         self.world.stop().await;
     }
 
     /// Chooses a recording of the cluster, most often the newest. Returns its index and name.
     pub fn choose(&mut self) -> Option<(usize, String)> {
-        let newest = self.in_cluster.last().filter(|_| self.random.gen_bool(0.7));
-        let index = *newest.or_else(|| self.in_cluster.iter().choose(&mut self.random))?;
+        let listed = &self.in_cluster - &self.in_trash;
+        let newest = listed.last().filter(|_| self.random.gen_bool(0.7));
+        let index = *newest.or_else(|| listed.iter().choose(&mut self.random))?;
         Some((index, self.recordings[index].name.clone()))
     }
 
@@ -90,6 +103,7 @@ impl Model {
                 "the foreign object {key} changed"
             );
         }
+        self.in_trash.clear();
         let store = &self.world.client.store;
         let ((archive, _first), (backup, _second)) =
             (self.world.download(ARCHIVE), self.world.download(BACKUP));
@@ -115,6 +129,7 @@ impl Model {
                     .get(recording.id)
                     .await
                     .unwrap_or_else(|error| panic!("{name} in the cluster: {error}"));
+                self.in_trash.extend(is_in_trash(&labels_of(&row.manifest)).then_some(index));
                 let is_held = labels_of(&row.manifest).contains_key(HOLD);
                 assert!(is_held || !self.held_in_cluster.contains(&index), "{name} lost its hold");
                 if self.is_healthy(index) {

@@ -26,7 +26,9 @@ impl Model {
 
     pub async fn expire_by_policy(&mut self) {
         let Some((index, name)) = self.choose() else { return };
-        let (run, has_crashed) = self.world.run_policy(&format!("-l name={name} --delete-after 1d")).await;
+        let grace = self.choose_grace();
+        let (run, has_crashed) =
+            self.world.run_policy(&format!("-l name={name} --delete-after 1d --grace {grace}")).await;
         let StepReport { result, error, .. } = report(&run, Step::Delete);
         // `archive restore` does not bring back a hold that only the backup has.
         let is_held =
@@ -35,7 +37,9 @@ impl Model {
             *result == RunResult::Ok || is_held || has_crashed || !self.is_healthy(index),
             "{name} did not expire"
         );
-        self.check_deletion(index, true).await;
+        if grace == "0s" {
+            self.check_deletion(index, true).await;
+        }
     }
 
     pub async fn backup_by_policy(&mut self) {

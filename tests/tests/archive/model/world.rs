@@ -5,11 +5,13 @@ use heddle_cli::cluster::Cluster;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::policy::Run;
 use heddle_proto::v1;
+use heddle_tests::clock::FakeClock;
 use heddle_tests::google::{Crash, Google, State};
 use heddle_tests::objects::ObjectStore;
 use heddle_tests::stores::Stores;
 use heddle_tests::{Child, CommandOutput, Embedded, program, run, three_replicas, until};
 use rustix::process::Pid;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
@@ -27,6 +29,8 @@ pub struct World {
     pub crash_after: Option<u32>,
     /// The steps so far and their output, printed if the test fails.
     pub log: Vec<String>,
+    /// The coordinator's clock, or `None` if libfaketime is not installed.
+    pub clock: Option<FakeClock>,
     cluster: Option<LocalCluster>,
     objects: ObjectStore,
     dir: TempDir,
@@ -45,8 +49,9 @@ impl World {
         let ((objects, google), dir) = (ObjectStore::google(), TempDir::new().unwrap());
         // Make every object look older than the grace period.
         google.state().modified = "2020-01-01T00:00:00Z".into();
-        let (cluster, client) = start_cluster(dir.path().join("cluster"), &objects).await;
-        World { google, client, crash_after: None, log: vec![], cluster: Some(cluster), objects, dir }
+        let clock = FakeClock::new(dir.path());
+        let (cluster, client) = start_cluster(dir.path().join("cluster"), &objects, clock.as_ref()).await;
+        World { google, client, crash_after: None, log: vec![], clock, cluster: Some(cluster), objects, dir }
     }
 
     pub async fn stop(&mut self) {
@@ -54,8 +59,14 @@ impl World {
     }
 
     async fn restart(&mut self) {
-        let (cluster, client) = start_cluster(self.path("cluster"), &self.objects).await;
+        let (cluster, client) = start_cluster(self.path("cluster"), &self.objects, self.clock.as_ref()).await;
         (self.cluster, self.client) = (Some(cluster), client);
+    }
+
+    pub fn set_clock(&self, offset: &str) {
+        if let Some(clock) = &self.clock {
+            clock.set(offset);
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -116,11 +127,13 @@ impl World {
     /// Sets a policy, waits for its first run, and deletes it. Returns the run, and whether the node lost its access to
     /// the object store meanwhile.
     pub async fn run_policy(&mut self, options: &str) -> (Run, bool) {
+        // A restore may have brought back an earlier policy of this name, which is then paused.
+        let policies = self.client.policies().unwrap();
+        let _absent = policies.delete("model").await;
         self.google.state().crash =
             self.crash_after.take().map(|requests_left| Crash { requests_left, process: None });
         let arguments = Vec::from_iter(["policy", "set", "model"].into_iter().chain(options.split(' ')));
         self.heddle_without_crash(&arguments).expect(0);
-        let policies = self.client.policies().unwrap();
         let run =
             until("the policy's run to end", async || policies.find("model").await.unwrap().runs.pop()).await;
         policies.delete("model").await.unwrap();
@@ -183,9 +196,14 @@ fn remove_deletion_leases(state: &mut State) {
     state.objects.retain(|key, bytes| !key.contains("/rounds/") || bytes.starts_with(b"foreign"));
 }
 
-async fn start_cluster(dir: PathBuf, objects: &ObjectStore) -> (LocalCluster, Cluster) {
-    let environment =
+async fn start_cluster(
+    dir: PathBuf,
+    objects: &ObjectStore,
+    clock: Option<&FakeClock>,
+) -> (LocalCluster, Cluster) {
+    let mut environment: BTreeMap<_, _> =
         ["replica-1", "node-1"].map(|name| (name.to_string(), objects.environment.clone())).into();
+    environment.extend(clock.map(|clock| ("coordinator".into(), clock.environment())));
     // Name a dummy program as the node's QEMU, so that the node spends no time probing the installed QEMUs.
     let qemu = vec!["/bin/false".into()];
     let config = LocalConfig { replicas: 1, nodes: 1, shards: 1, environment, qemu, ..three_replicas(&dir) };

@@ -4,7 +4,7 @@ use super::{Site, step};
 use heddle_tests::stores::Stores;
 
 /// Stops the cluster, copies a directory of the site, and starts the cluster again.
-async fn restart_with_copy(site: Site, from: &str, to: &str, pauses_policies: bool) -> Site {
+pub(super) async fn restart_with_copy(site: Site, from: &str, to: &str, pauses_policies: bool) -> Site {
     let Site { cluster, dir, .. } = site;
     cluster.stop().await;
     Stores::copy(&dir.path().join(from), &dir.path().join(to));

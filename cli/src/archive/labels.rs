@@ -1,14 +1,17 @@
-//! Updates the archive after a legal hold was set or removed, so that the change survives the loss of the cluster.
+//! Changes labels in the cluster and in the archive, so that a change survives the loss of the cluster.
 
-use super::probe;
+use super::{probe, readable_error, warn};
 use crate::args::Scheduling;
 use crate::cluster::{Cluster, user_work};
+use crate::exit::{UNEXPECTED, coded};
 use crate::recordings::Recording;
 use crate::{batch, listing};
 use anyhow::{Context, Result, ensure};
-use heddle_archive::format::is_current;
+use heddle_archive::Catalog;
+use heddle_archive::format::is_outdated;
 use heddle_archive::push::push;
-use heddle_coordinator_client::{Entry, JobSpec, Request, submit};
+use heddle_coordinator_client::{Entry, JobSpec, Request, new_job_id, submit};
+use heddle_node::archive::LABEL_JOBS;
 use heddle_proto::archive::{ARCHIVER, ArchiveStep};
 use heddle_proto::manifest::HOLD;
 use heddle_proto::{RecordingId, v1};
@@ -18,10 +21,46 @@ use std::time::Duration;
 /// whenever they finish an entry.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Rewrites the archive entry (the stored labels and metadata) of each archived recording in `ids` whose
-/// entry is out of date. No recording data is moved or evicted.
-pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()> {
-    let outdated = outdated(cluster, ids).await?;
+/// Applies a change of labels to each recording, and to its copy in the archive.
+pub async fn change(cluster: &Cluster, ids: &[RecordingId], change: &v1::LabelRequest) -> Result<()> {
+    let (mut labelled, mut result) = (vec![], Ok(()));
+    for id in ids {
+        let change = v1::LabelRequest { recording: id.to_vec().into(), ..change.clone() };
+        result = cluster.store.label(change).await;
+        if result.is_err() {
+            break;
+        }
+        labelled.push(*id);
+    }
+    // Update the archive entries even after an error, because some recordings may already have the new label.
+    if !change.set.contains_key(HOLD) && change.remove.iter().all(|key| key != HOLD) {
+        copy_to_archive(cluster, &labelled).await;
+    } else if let Err(error) = update_entries(cluster, &labelled, true).await {
+        let text = format!(
+            "the legal hold was changed in the cluster, but not in the archive: {:#}. Run this command again when that \
+             is fixed, or have an operator run `heddle archive push` for these recordings",
+            readable_error(error)
+        );
+        return Err(coded(UNEXPECTED, text));
+    }
+    Ok(result?)
+}
+
+/// Copies the current labels of the archived recordings among `ids` to the archive, or warns that it cannot.
+pub async fn copy_to_archive(cluster: &Cluster, ids: &[RecordingId]) {
+    if let Err(error) = update_entries(cluster, ids, false).await {
+        warn(&format!(
+            "warning: the change has not reached the archive: {:#}. A policy that archives or deletes tries again in \
+             its next run",
+            readable_error(error)
+        ));
+    }
+}
+
+/// Rewrites the archive entry (the stored labels and metadata) of each archived recording in `ids` whose entry is out
+/// of date. Nothing is evicted. Only a change of a legal hold may replace labels that the cluster has lost.
+async fn update_entries(cluster: &Cluster, ids: &[RecordingId], is_hold: bool) -> Result<()> {
+    let outdated = outdated(cluster, ids, is_hold).await?;
     if outdated.is_empty() {
         return Ok(());
     }
@@ -29,15 +68,15 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
     // this machine may not.
     let nodes = listing::nodes(cluster).await?;
     if nodes.iter().any(|node| node.state == "ready" && node.builds.iter().any(|build| build == ARCHIVER)) {
-        let error = push_on_nodes(cluster, &outdated).await?;
-        let left = self::outdated(cluster, ids).await?;
+        let error = push_on_nodes(cluster, &outdated, is_hold).await?;
+        let left = self::outdated(cluster, ids, is_hold).await?;
         ensure!(
             left.is_empty(),
             error.unwrap_or_else(|| "the labels changed again while the archive was being updated".into())
         );
         return Ok(());
     }
-    let catalog = cluster.catalog();
+    let catalog = Catalog { is_for_policy: !is_hold, ..cluster.catalog() };
     let archive = catalog.archive().await?;
     for recording in &outdated {
         push(&catalog, &archive, recording.id(), true).await?;
@@ -46,12 +85,12 @@ pub async fn update_entries(cluster: &Cluster, ids: &[RecordingId]) -> Result<()
 }
 
 /// Returns the recordings whose archive entries are out of date.
-async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recording>> {
-    let (mut outdated, mut can_probe) = (vec![], true);
+async fn outdated(cluster: &Cluster, ids: &[RecordingId], is_hold: bool) -> Result<Vec<Recording>> {
+    let (mut outdated, mut can_probe) = (vec![], is_hold);
     for id in ids {
         let recording = Recording::from_row(cluster.store.get(*id).await?)?;
         let row = &recording.row;
-        let mut is_outdated = row.archived.is_some() && !is_current(row);
+        let mut is_outdated = is_outdated(row);
         // If the cluster was rolled back or restored from a backup, the recording's row in the catalog may
         // not match the recording's entries in the archive. So ask a replica to read the entries from the
         // archive.
@@ -74,9 +113,13 @@ async fn outdated(cluster: &Cluster, ids: &[RecordingId]) -> Result<Vec<Recordin
 
 /// Pushes the recordings in a batch, without printing the results. Returns the error of the first job that
 /// failed.
-async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording]) -> Result<Option<String>> {
+async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording], is_hold: bool) -> Result<Option<String>> {
     let spec = JobSpec::Archive(ArchiveStep::Push { keeps_here: true });
-    let plan = user_work(spec, &Scheduling { priority: i32::MAX, slots: 0 }).batch_plan("legal hold".into());
+    let mut plan =
+        user_work(spec, &Scheduling { priority: i32::MAX, slots: 0 }).batch_plan("legal hold".into());
+    if !is_hold {
+        (plan.id, plan.selected_by) = (new_job_id(LABEL_JOBS), "changed labels".into());
+    }
     let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());
     let entries = recordings.iter().map(Entry::for_archive).collect();
     let mut results = submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;

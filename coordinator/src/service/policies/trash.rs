@@ -1,0 +1,153 @@
+//! Keeps the trash's clock, and purges the recordings whose grace periods have passed.
+
+use super::ActiveStep;
+use super::steps::StepBatch;
+use crate::policies::GracePeriods;
+use crate::service::notes::row_key;
+use crate::service::{Coordinator, store_unavailable};
+use heddle_coordinator_client::recordings::Listing;
+use heddle_link::clock::unix_ms;
+use heddle_proto::RecordingId;
+use heddle_proto::archive::Maintenance;
+use heddle_proto::policy::{Policy, Step};
+use heddle_proto::trash::{CLOCK_NOTE, DEADLINE_NOTES, Deadline, TrashMark};
+use heddle_store::StoreError;
+use heddle_store::wire::TrashScope;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// The name that stands for a policy in the batches of a purge. No policy can have it, because of its capital letter.
+pub(super) const PURGE: &str = "Trash";
+/// The pause between two listings of the trash: a minimum, and a part that bounds the cost of a large trash.
+const PAUSE: Duration = Duration::from_secs(2);
+const PAUSE_PER_RECORDING: Duration = Duration::from_millis(10);
+/// The interval at which the clock is stored while the trash is not empty. A restart loses up to this much time.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after a purge that could not delete all recordings.
+const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+
+/// The leader's state of the trash.
+struct Trash {
+    periods: GracePeriods,
+    /// The stored reading of the clock, and the moment at which this leader continued from it.
+    first_reading_ms: u64,
+    loaded: Instant,
+    clock_stored: Instant,
+    next_purge: Instant,
+}
+
+fn note(key: &str, value: &impl Serialize) -> (String, Vec<u8>) {
+    (row_key(key), serde_json::to_vec(value).expect("cannot encode a note as JSON"))
+}
+
+fn deadline_key(id: RecordingId) -> String {
+    format!("{DEADLINE_NOTES}{id}")
+}
+
+impl Coordinator {
+    /// Tends the trash until this coordinator stops.
+    pub(in crate::service) async fn run_trash(self) {
+        let mut state = None;
+        while self.stopping.borrow().is_none() {
+            let size = self.trash_size().unwrap_or(0);
+            tokio::time::sleep(PAUSE + PAUSE_PER_RECORDING * u32::try_from(size).unwrap_or(u32::MAX)).await;
+            if let Err(status) = self.tend_trash(&mut state).await {
+                tracing::debug!(error = status.message(), "cannot check the trash");
+            }
+        }
+    }
+
+    /// Returns the number of recordings in the trash when it was last listed.
+    pub(in crate::service) fn trash_size(&self) -> Option<u64> {
+        *self.policies.trash_size.lock()
+    }
+
+    async fn load_trash(&self) -> Result<Trash, Status> {
+        let periods =
+            GracePeriods::new(self.recording_notes::<Deadline>(DEADLINE_NOTES).await?.into_values());
+        let (first_reading_ms, now) = (self.read_number(CLOCK_NOTE).await?.unwrap_or(0), Instant::now());
+        Ok(Trash { periods, first_reading_ms, loaded: now, clock_stored: now, next_purge: now })
+    }
+
+    async fn tend_trash(&self, state: &mut Option<Trash>) -> Result<(), Status> {
+        let trash = match state {
+            Some(trash) => trash,
+            None => state.insert(self.load_trash().await?),
+        };
+        let listing = Listing::fetch_in(&self.store, Default::default(), TrashScope::Only).await;
+        let recordings = listing.map_err(store_unavailable)?.recordings;
+        *self.policies.trash_size.lock() = Some(recordings.len() as u64);
+        let marks =
+            recordings.iter().filter_map(|one| Some((one.id(), TrashMark::of(&one.manifest.labels)?)));
+        let marks: BTreeMap<RecordingId, TrashMark> = marks.collect();
+
+        self.commits.can_write()?;
+        let clock_ms = trash.first_reading_ms + trash.loaded.elapsed().as_millis() as u64;
+        let update = trash.periods.update(&marks, clock_ms);
+        let purges = !update.due.is_empty() && Instant::now() >= trash.next_purge;
+        let is_clock_old = !marks.is_empty() && trash.clock_stored.elapsed() >= CLOCK_INTERVAL;
+        self.commits.delete(update.left.iter().map(|id| row_key(&deadline_key(*id))));
+        if purges || is_clock_old || !update.started.is_empty() {
+            let deadlines =
+                update.started.iter().map(|deadline| note(&deadline_key(deadline.recording), deadline));
+            // The write fails if another coordinator has taken over, whose clock may be behind this one.
+            self.commits
+                .written(self.commits.add_encoded(deadlines.chain([note(CLOCK_NOTE, &clock_ms)])))
+                .await?;
+            trash.clock_stored = Instant::now();
+        }
+        if purges {
+            let due = update.due.iter().map(|id| (*id, marks[id].clone())).collect();
+            if let Err(status) = self.purge(due).await {
+                tracing::warn!(
+                    error = status.message(),
+                    "cannot purge all recordings whose grace period has passed"
+                );
+                trash.next_purge = Instant::now() + RETRY_DELAY;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes recordings for good, unless they have left the trash since they had these marks.
+    async fn purge(&self, mut due: BTreeMap<RecordingId, TrashMark>) -> Result<(), Status> {
+        let mut error = None;
+        // A cluster that was restored from an older copy may have forgotten that a user undeleted a recording.
+        if self.has_copies().await? {
+            let policy = Policy { name: PURGE.into(), ..Policy::default() };
+            let active = ActiveStep {
+                policy,
+                run_started_unix_ms: unix_ms(),
+                confirmed_deletions: 0,
+                step: Step::Delete,
+            };
+            let checks = StepBatch::maintenance(Maintenance::CheckLabels, due.keys().copied());
+            if !self.start_step_batch(&active, checks).await? {
+                return Ok(());
+            }
+            let (report, passed) = self.wait_for_step_batch(&active).await?;
+            self.delete_batch(&active.batch_id()).await?;
+            due.retain(|id, _| passed.contains(id));
+            error = report
+                .error
+                .or((report.failed > 0).then(|| "a user cancelled the check of the labels".into()));
+        }
+        for (id, mark) in due {
+            let manifest = match self.recording_row(id).await {
+                Ok((_, manifest)) if TrashMark::of(&manifest.labels).as_ref() == Some(&mark) => manifest,
+                _ => continue,
+            };
+            match self.store.purge(id).await {
+                Ok(()) => {
+                    tracing::warn!(recording = %id, name = manifest.name, "purged a recording from the trash")
+                }
+                Err(StoreError::Conflict(_)) => {}
+                Err(failure) => return Err(store_unavailable(failure)),
+            }
+        }
+        error.map_or(Ok(()), |error| Err(Status::failed_precondition(error)))
+    }
+}
