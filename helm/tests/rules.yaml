@@ -228,6 +228,24 @@ tests:
       - {eval_time: 31m, alertname: HeddlePolicyStopped, exp_alerts: *PolicyStopped}
       - {eval_time: 34m, alertname: HeddlePolicyStopped, exp_alerts: *PolicyStopped}
       - {eval_time: 40m, alertname: HeddlePolicyStopped, exp_alerts: []}
+  - name: a trash that jumps, through a failover; the trash of the job k is large but steady
+    interval: 10m
+    input_series:
+      - {series: 'heddle_trash_recordings{namespace="n",job="j",pod="a"}', values: "0x5 5x5 8x5 stale"}
+      - {series: 'heddle_trash_recordings{namespace="n",job="j",pod="b"}', values: "_x18 8x200"}
+      - {series: 'heddle_trash_recordings{namespace="n",job="k",pod="c"}', values: "1400+1x218"}
+    alert_rule_test:
+      - {eval_time: 100m, alertname: HeddleTrashGrowing, exp_alerts: []}
+      - eval_time: 130m
+        alertname: HeddleTrashGrowing
+        exp_alerts: &TrashGrowing
+          - exp_labels: {severity: warning, namespace: n, job: j}
+            exp_annotations:
+              summary: The trash has grown unusually fast, to 8 recordings
+              description: Run `heddle get recordings --deleted`, and undelete the recordings that should not have been deleted.
+              runbook_url: docs/runbook.md#heddletrashgrowing
+      - {eval_time: 12h, alertname: HeddleTrashGrowing, exp_alerts: *TrashGrowing}
+      - {eval_time: 28h, alertname: HeddleTrashGrowing, exp_alerts: []}
   - name: overdue steps, through a failover and until they succeed; the policy slow has a longer interval
     interval: 1m
     input_series:

@@ -190,6 +190,15 @@ groups:
           summary: The policy {{ $labels.policy }} stopped at its deletion limit
           description: The policy deletes nothing until you confirm the deletion or correct the policy.
           runbook_url: docs/runbook.md#heddlepolicystopped
+      - alert: HeddleTrashGrowing
+        expr: |-
+          max by (namespace, job) (last_over_time(heddle_trash_recordings[15m]))
+          > 1.5 * min by (namespace, job) (min_over_time(heddle_trash_recordings[1d])) + 5
+        labels: {severity: warning}
+        annotations:
+          summary: The trash has grown unusually fast, to {{ $value }} recordings
+          description: Run `heddle get recordings --deleted`, and undelete the recordings that should not have been deleted.
+          runbook_url: docs/runbook.md#heddletrashgrowing
       - alert: HeddleRecordingsDamaged
         expr: |-
           max by (namespace, job) (

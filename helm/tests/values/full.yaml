@@ -18,7 +18,7 @@ audit: true
 archive: {url: "s3://recordings/a", quota: 2T}
 backup: {url: "s3://backups/a"}
 policies:
-  - {name: nightly, selector: suite=nightly, every: 1h, archiveAfter: 7d, deleteAfter: 2y, maxDelete: 10%, compact: true}
+  - {name: nightly, selector: suite=nightly, every: 1h, archiveAfter: 7d, deleteAfter: 2y, maxDelete: 10%, grace: 30d, compact: true}
   - {name: audit, every: 1d, verify: true, audit: 1%, priority: -20}
 objectStore:
   existingSecret: bucket-keys
