@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
-use crate::listing::{add_replay_results, recording_view};
+use crate::listing::recording_views;
 use crate::output::policy::duration;
 use crate::output::{self, counted, plain};
 use crate::recordings::Recording;
@@ -29,26 +29,13 @@ pub async fn retentions(cluster: &Cluster) -> Result<Vec<Retention>> {
     }
 }
 
-/// Returns the views of recordings, with the fields that `rules` need.
-pub async fn views_for(
-    cluster: &Cluster,
-    recordings: &[Recording],
-    rules: &[Retention],
-) -> Result<Vec<RecordingView>> {
-    let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
-    if needs_replay_results(rules) {
-        add_replay_results(cluster, &mut views).await?;
-    }
-    Ok(views)
-}
-
 /// Returns the views of all recordings, or none if there are no rules.
 pub async fn all_views_for(cluster: &Cluster, rules: &[Retention]) -> Result<Vec<RecordingView>> {
     if rules.is_empty() {
         return Ok(vec![]);
     }
-    views_for(cluster, &Listing::fetch(&cluster.store, v1::ListRequest::default()).await?.recordings, rules)
-        .await
+    let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
+    recording_views(cluster, &all.recordings, needs_replay_results(rules)).await
 }
 
 /// Warns about the effect of deleting the policies called `deleted` and setting the policies `set`.
@@ -100,7 +87,8 @@ pub async fn warn_about_labels(
     let check = async {
         let policies = tokio::time::timeout(TIMEOUT, retentions(cluster)).await;
         let policies = policies.context("the coordinator does not answer")??;
-        let (views, now) = (views_for(cluster, recordings, &policies).await?, cluster.store.unix_ms().await?);
+        let views = recording_views(cluster, recordings, needs_replay_results(&policies)).await?;
+        let now = cluster.store.unix_ms().await?;
         let mut exposed = Exposed::default();
         for view in &views {
             let mut after = view.clone();

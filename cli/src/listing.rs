@@ -109,6 +109,19 @@ pub fn recording_view(recording: &Recording) -> RecordingView {
     RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row))
 }
 
+/// Returns the views of `recordings`, and fetches their replay results if `with_results` is true.
+pub async fn recording_views(
+    cluster: &Cluster,
+    recordings: &[Recording],
+    with_results: bool,
+) -> Result<Vec<RecordingView>> {
+    let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
+    if with_results {
+        add_replay_results(cluster, &mut views).await?;
+    }
+    Ok(views)
+}
+
 /// Returns the recordings that may match `query`, oldest first. The caller must still call [`Query::apply`].
 ///
 /// Replay results are included if the query needs them, or if `wants_results` is true and the coordinator provides them.
@@ -147,7 +160,7 @@ pub async fn recordings(
 }
 
 /// Adds each recording's most recent replay, most recent matching replay, verification and damage to its view.
-pub async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
+async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> Result<()> {
     let (replays, matches, verifications, damage) = tokio::join!(
         recording_notes::<LastReplay>(cluster, notes::LAST_REPLAY, views),
         recording_notes::<LastReplay>(cluster, notes::LAST_MATCH, views),

@@ -3,7 +3,7 @@
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
-use crate::listing::{Query, add_replay_results, recording_view};
+use crate::listing::{Query, recording_view, recording_views};
 use crate::output::{self, counted, plain, quoted};
 use crate::selection::{self, Purpose};
 use anyhow::Result;
@@ -65,10 +65,7 @@ pub(crate) async fn selected_for(
 ) -> Result<Vec<Recording>> {
     let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
     let mut list = all(&cluster.store, request).await?;
-    let mut views: Vec<_> = list.iter().map(recording_view).collect();
-    if RecordingView::needs_replay_results(selector) {
-        add_replay_results(cluster, &mut views).await?;
-    }
+    let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
         .await?;
     // A wrong clock on this machine must not make a term such as `age>1y` delete new recordings.

@@ -80,11 +80,8 @@ impl Selectable for RecordingView {
             return Ok(None);
         }
         let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
-        let mut views: Vec<_> = all.recordings.iter().map(listing::recording_view).collect();
-        if query.selector.is_some_and(RecordingView::needs_replay_results) {
-            listing::add_replay_results(cluster, &mut views).await?;
-        }
-        Ok(Some(views))
+        let with_results = query.selector.is_some_and(RecordingView::needs_replay_results);
+        Ok(Some(listing::recording_views(cluster, &all.recordings, with_results).await?))
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::archive::labels;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, coded, exit_code};
-use crate::listing::{add_replay_results, recording_view};
+use crate::listing::recording_views;
 use crate::output::quoted;
 use crate::recordings::{self, Recording, require_verified_label};
 use crate::selection::{self, Purpose, Selectable};
@@ -103,10 +103,9 @@ async fn views_of(
     recordings: &[Recording],
     selector: Option<&Selector>,
 ) -> Result<Vec<TrashedView>> {
-    let mut views: Vec<RecordingView> = recordings.iter().map(recording_view).collect();
-    if selector.is_some_and(RecordingView::needs_replay_results) {
-        add_replay_results(cluster, &mut views).await?;
-    }
+    let views =
+        recording_views(cluster, recordings, selector.is_some_and(RecordingView::needs_replay_results))
+            .await?;
     let marks = recordings.iter().filter_map(|recording| TrashMark::of(&recording.manifest.labels));
     Ok(views.into_iter().zip(marks).map(|(view, mark)| TrashedView::new(view, mark)).collect())
 }

@@ -251,7 +251,7 @@ pub fn plan_summary(policy: &PolicySpec, plan: &PolicyPlanView) -> Vec<String> {
     sentences.chain(grace).chain(overlap_sentences(policy, plan)).collect()
 }
 
-/// Says whether the deletions of a rule with this grace period can be undone.
+/// Returns the text that tells the user whether deletions with this grace period can be undone.
 pub fn grace_sentence(grace_seconds: Option<u64>) -> String {
     match grace_seconds.unwrap_or(GRACE_SECONDS) {
         0 => "the deletions could not be undone, unless another policy has a grace period for the recordings"

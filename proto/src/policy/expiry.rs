@@ -154,7 +154,7 @@ impl Lifetime<'_> {
 }
 
 impl Expiry {
-    /// Decides what a run of `rule` deletes, after a user has confirmed `confirmed` deletions.
+    /// Determines the recordings that a run of `rule` deletes, after a user has confirmed `confirmed` deletions.
     ///
     /// `policies` are the rules of all policies, and include `rule` if it is a policy. `recordings` must include those
     /// that any of the rules selects, and must have their replay results if [`needs_replay_results`] says so.

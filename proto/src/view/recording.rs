@@ -160,7 +160,7 @@ impl RecordingView {
     }
 
     /// Returns the labels that listings and selectors see, which excludes those that Heddle itself uses.
-    pub fn visible_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    fn visible_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let hidden = [RunOptions::LABEL, SymbolFile::LABEL, TrashMark::LABEL];
         let visible = labels.iter().filter(|(key, _)| !hidden.contains(&key.as_str()));
         visible.map(|(key, value)| (key.clone(), value.clone())).collect()

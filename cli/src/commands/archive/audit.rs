@@ -6,7 +6,7 @@ use crate::args::{Audit, Format};
 use crate::batch::{self, WaitOptions, with_events};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{INTERRUPTED, OK};
-use crate::listing::{add_replay_results, recording_view};
+use crate::listing::recording_views;
 use crate::output;
 use crate::periodic::run_periodically;
 use crate::recordings::{self, Recording};
@@ -26,8 +26,7 @@ pub async fn run(cluster: &Cluster, command: Audit, format: Format) -> Result<u8
 
 async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Result<u8> {
     let selected = with_events(recordings::selected(cluster, &command.selector).await?, &command.selector)?;
-    let mut views: Vec<RecordingView> = selected.iter().map(recording_view).collect();
-    add_replay_results(cluster, &mut views).await?;
+    let views = recording_views(cluster, &selected, true).await?;
     let attempts = last_attempts(cluster).await?;
     let last_checked = |(view, recording): (&RecordingView, Recording)| {
         let verified = view.verified_unix_ms.unwrap_or(0);

@@ -104,7 +104,7 @@ impl Coordinator {
         Ok(views)
     }
 
-    /// Decides what a run of `rule`, which is one of `policies`, deletes.
+    /// Determines the recordings that a run of `rule` deletes. `policies` must include `rule`.
     pub(super) async fn decide_expiry(
         &self,
         rule: &Retention,
