@@ -9,7 +9,6 @@ use crate::selection::{self, Purpose};
 use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
-use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::policy::expiry::{is_misspelled_hold, needs_verified_label};
 use heddle_proto::selector::Selector;
@@ -68,8 +67,7 @@ pub(crate) async fn selected_for(
     let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
         .await?;
-    // A wrong clock on this machine must not make a term such as `age>1y` delete new recordings.
-    let now = if purpose == Purpose::Use { unix_ms() } else { cluster.store.unix_ms().await? };
+    let now = purpose.unix_ms(cluster).await?;
     let mut views = views.iter();
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {

@@ -143,6 +143,14 @@ pub enum Purpose {
     },
 }
 
+impl Purpose {
+    /// Returns the time at which to evaluate a selector. It is the store's if the command may delete recordings, so that
+    /// a wrong clock on this machine cannot make a term such as `age>1y` match new ones.
+    pub async fn unix_ms(self, cluster: &Cluster) -> Result<u64> {
+        Ok(if self == Purpose::Use { unix_ms() } else { cluster.store.unix_ms().await? })
+    }
+}
+
 /// Checks the selector of `query`, if it has one. `listed` is what the cluster returned for the query.
 ///
 /// Prints a warning for each doubtful term. Fails if the selector is malformed or matches nothing.

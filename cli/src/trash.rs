@@ -65,7 +65,11 @@ pub async fn selected(cluster: &Cluster, selector: &Selector, purpose: Purpose) 
     let recordings = all(&cluster.store).await?;
     let views = views_of(cluster, &recordings, Some(selector)).await?;
     selection::check_against(selector, &views, TrashedView::NOUN, purpose)?;
-    let mut recordings = matching(&views, recordings, selector);
+    let mut recordings = matching(&views, recordings, selector, purpose.unix_ms(cluster).await?);
+    if recordings.is_empty() {
+        let selector = quoted(&selector.to_string());
+        return Err(coded(NOTHING, format!("no recording in the trash matches the selector {selector}")));
+    }
     if purpose == Purpose::Delete {
         require_verified_label(selector, &mut recordings);
     }
@@ -82,7 +86,7 @@ pub async fn selected_or_named_anywhere(
     let trashed = match selector {
         Some(selector) => {
             let recordings = all(&cluster.store).await?;
-            matching(&views_of(cluster, &recordings, Some(selector)).await?, recordings, selector)
+            matching(&views_of(cluster, &recordings, Some(selector)).await?, recordings, selector, unix_ms())
         }
         None if listed.is_err() => Vec::from_iter(find(&cluster.store, name).await),
         None => vec![],
@@ -93,8 +97,13 @@ pub async fn selected_or_named_anywhere(
     }
 }
 
-fn matching(views: &[TrashedView], recordings: Vec<Recording>, selector: &Selector) -> Vec<Recording> {
-    let (pairs, now) = (recordings.into_iter().zip(views), unix_ms());
+fn matching(
+    views: &[TrashedView],
+    recordings: Vec<Recording>,
+    selector: &Selector,
+    now: u64,
+) -> Vec<Recording> {
+    let pairs = recordings.into_iter().zip(views);
     pairs.filter(|(_, view)| view.matches(selector, now)).map(|(recording, _)| recording).collect()
 }
 

@@ -205,16 +205,25 @@ async fn wrong_clock_of_a_client_does_not_age_a_recording() {
         clock.set(offset);
         let mut command = Command::new(program());
         command.current_dir(&site.dir).envs(clock.environment()).args(["--cluster", "cluster"]);
-        run(command.args(line.split(' ')), b"").expect(0);
+        run(command.args(line.split(' ')), b"")
     };
     for (offset, name) in [("-40d", "slow"), ("+40d", "fast")] {
         let before = heddle_link::clock::unix_ms();
-        with_clock(offset, &format!("record builtin --until round --name {name}"));
+        with_clock(offset, &format!("record builtin --until round --name {name}")).expect(0);
         let view = site.heddle(&format!("get recording {name} -o json")).expect(0).json();
         let created = view["created_unix_ms"].as_u64().unwrap();
         assert!((before..=heddle_link::clock::unix_ms()).contains(&created), "{offset}: {created}");
     }
     site.each(&["archive set file:DIR/archive"]);
-    with_clock("+40d", "archive apply -l name --keep 30d --grace 0s");
+    with_clock("+40d", "archive apply -l name --keep 30d --grace 0s").expect(0);
     assert_eq!(site.names("recordings"), "slow fast");
+
+    site.each(&["policy set all -l name --delete-after 1s"]);
+    let run_policy = async || {
+        site.each(&["policy run all --wait"]);
+        (site.names(TRASH) == "slow fast").then_some(())
+    };
+    until("both recordings to expire", run_policy).await;
+    with_clock("+40d", "delete recordings --deleted -l age>30d").expect(4);
+    assert_eq!(site.names(TRASH), "slow fast");
 }
