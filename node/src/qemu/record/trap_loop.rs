@@ -5,8 +5,8 @@ use heddle_proto::{Body, Event, QemuEvent};
 /// The number of consecutive exceptions that count as a trap loop.
 const EXCEPTIONS_MIN: u32 = 100_000;
 
-/// Finds long runs of exceptions with at most one instruction, and no interrupt, between each two. That one
-/// instruction is the first of the trap handler, so the handler never gets to run.
+/// Finds long runs of exceptions with at most two instructions, and no interrupt, between each two. That is enough to
+/// jump to a handler and to adjust the stack pointer, but not to return into a loop that can end.
 #[derive(Clone, Debug, Default)]
 pub struct TrapLoopDetector {
     exceptions: u32,
@@ -19,7 +19,7 @@ impl TrapLoopDetector {
         match event.body {
             _ if self.has_found_loop() => {}
             Body::Qemu(QemuEvent::Exception) => {
-                let is_consecutive = event.icount <= self.last_icount + 1;
+                let is_consecutive = event.icount <= self.last_icount + 2;
                 self.exceptions = if is_consecutive { self.exceptions + 1 } else { 0 };
                 self.last_icount = event.icount;
             }
@@ -48,6 +48,6 @@ mod tests {
                 |n| Event { icount: n * gap, role: Role::Vcpu, body: Body::Qemu(QemuEvent::Exception) };
             (0..2 * u64::from(EXCEPTIONS_MIN)).any(|n| detector.push(&exception(n)))
         };
-        assert_eq!([0, 1, 2].map(is_loop), [true, true, false]);
+        assert_eq!([0, 2, 3].map(is_loop), [true, true, false]);
     }
 }

@@ -137,7 +137,10 @@ impl Machine {
 
     /// Returns the first trap of the latest chain of traps on the hart with the given number.
     pub(in crate::machine) fn first_trap_of(&self, number: usize) -> Option<FirstTrap> {
-        self.scheduler.parked.get(number)?.as_ref().map_or(self.first_trap, |parked| parked.first_trap)
+        match self.scheduler.parked.get(number)? {
+            Some(parked) => parked.first_trap.map(|trap| trap.resumed(self.icount)),
+            None => self.first_trap,
+        }
     }
 
     /// Returns the hart with the given number for modification, for example to restore its state.
