@@ -75,28 +75,47 @@ pub fn conclude(job: &mut Job, judgement: Judgement) {
 pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<Judgement> {
     let task = &job.tasks[index];
     let Some(verdict) = task.verdict() else {
+        if task.is_replaced() && task.error.is_empty() {
+            // Another task replays the whole recording, and has the judgement.
+            return Some(Conclusion::Match.into());
+        }
         let stated = Judgement::from_error(&task.error, false).and_then(|judgement| judgement.reason);
         let reason = format!("a span has no verdict: {}", stated.as_ref().unwrap_or(&task.error));
         return Some(Judgement::new(Conclusion::Inconclusive, reason));
     };
-    let Some(divergence) = verdict.divergence() else {
+    let Some(divergence) = verdict.divergence().cloned() else {
+        // The first span loaded no snapshot, so only a comparison of the final state can outweigh its divergence.
+        if let Some(fault) =
+            task.snapshot_fault().filter(|_| index == 0 && task.is_replaced() && verdict.digest.is_none())
+        {
+            let reason = format!(
+                "the first span diverged ({fault}); the whole recording matched, but has no final state to compare"
+            );
+            return Some(Judgement::new(Conclusion::Inconclusive, reason));
+        }
         let reason = match task.snapshot_fault() {
             Some(_) if task.has_broken_snapshot => {
                 Some("QEMU exited during a replay from a snapshot, but the span matched from power-on")
             }
-            Some(_) => Some("a span diverged when it started from its snapshot, but matched from power-on"),
+            Some(_) => Some("a span diverged because of a snapshot, but matched from power-on"),
             None => task.is_disputed.then_some("a second node reported a different result for a span"),
         };
         return Some(Judgement { conclusion: Conclusion::Match, reason: reason.map(String::from) });
     };
     let step = match confirmation(job, index, skips_baseline).next_step() {
-        Step::Conclude(judgement) => return Some(judgement),
+        Step::Conclude(judgement) => {
+            if judgement.conclusion == Conclusion::Unreplayable && job.retry_as_whole(index) {
+                return job.tasks[index].has_ended().then(|| Conclusion::Match.into());
+            }
+            return Some(judgement);
+        }
         step => step,
     };
+    let task = &job.tasks[index];
     if let Some(last) = job.confirming(index).last().filter(|last| last.verdict().is_none()) {
         let is_running = !last.has_ended() && !last.has_failed();
         return (!is_running)
-            .then(|| confirm::unconfirmed(divergence, &step, &last.error, last.is_incompatible));
+            .then(|| confirm::unconfirmed(&divergence, &step, &last.error, last.is_incompatible));
     }
     let is_baseline = step == Step::Baseline;
     let previous = job.confirming(index).filter(|task| task.is_baseline == is_baseline).last();

@@ -3,15 +3,20 @@
 //! Some of QEMU's devices do not save all of their state, so a replay from a snapshot can stall although the
 //! recording is fine. A span that diverges after a snapshot is therefore replayed from power-on before the
 //! divergence is reported. If QEMU cannot even load the snapshot, the node replays from power-on by itself.
+//!
+//! Saving a snapshot can also change a device, so that no replay reaches the state of the next snapshot. A divergence
+//! at the snapshot that ends a span therefore never makes a recording unreplayable. A replay of the whole recording,
+//! which uses no snapshot but the final one, takes the place of that span.
 
 use crate::work::confirm;
 use crate::work::job::{Job, JobKind, Span, Task, TaskState};
+use heddle_proto::Divergence;
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::verdict::{TaskResult, Verdict};
 use heddle_proto::wire::Phase;
 use serde::{Deserialize, Serialize};
 
-/// A replay that started from a snapshot and diverged.
+/// A replay that diverged, and that started or ended at a snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SnapshotAttempt {
     span: Span,
@@ -20,6 +25,9 @@ pub struct SnapshotAttempt {
     /// The number of the last attempt that started from the snapshot. Later attempts start at power-on.
     pub attempt: u32,
     elapsed_us: u64,
+    /// Whether a replay of the whole recording has taken the place of the span.
+    #[serde(default)]
+    is_replaced: bool,
 }
 
 impl Job {
@@ -28,6 +36,36 @@ impl Job {
     /// snapshot affects both alike.
     pub fn needs_snapshot_check(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
+    }
+
+    /// Requeues the span at `index` as a replay of the whole recording, if the recording's own emulator diverged only at
+    /// the snapshot that ends the span. Otherwise returns false and changes nothing. If another span has already become such
+    /// a replay, drops this one instead.
+    pub fn retry_as_whole(&mut self, index: usize) -> bool {
+        let task = &self.tasks[index];
+        let own = self.confirming(index).filter(|task| task.is_baseline).last().unwrap_or(task);
+        let is_at_end = |found: &Divergence| (1..=found.position.event).contains(&task.span.to_event);
+        let diverged_at_end = own.verdict().and_then(Verdict::divergence).is_some_and(is_at_end);
+        let Some(verdict) = task.verdict().filter(|_| self.is_qemu() && diverged_at_end).cloned() else {
+            return false;
+        };
+        let last = &self.tasks[self.span_count() - 1].span;
+        let whole = Span { instructions: last.extended_to_power_on().instructions, ..Span::default() };
+        for other in self.tasks.iter_mut().filter(|other| other.confirms == Some(index)) {
+            other.confirms = None;
+        }
+        // The judgement on the first span is stricter, so that span always gets its own replay.
+        let is_shared = index > 0 && self.kind == JobKind::Replay && self.tasks.iter().any(Task::is_replaced);
+        let task = &mut self.tasks[index];
+        let (node, elapsed_us) = (task.node.clone(), task.elapsed_us);
+        task.requeue(whole, verdict, &node, elapsed_us);
+        task.snapshot_attempt.iter_mut().for_each(|attempt| attempt.is_replaced = true);
+        if is_shared {
+            task.state = TaskState::Dropped;
+            task.error.clear();
+        }
+        self.phase = Phase::Spans;
+        true
     }
 }
 
@@ -40,17 +78,30 @@ impl Task {
         if verdict.is_match() || !starts_at_snapshot || self.snapshot_attempt.is_some() {
             return false;
         }
-        let whole = self.span.extended_to_power_on();
+        self.requeue(self.span.extended_to_power_on(), verdict.clone(), node, elapsed_us);
+        true
+    }
+
+    /// Remembers the replay that gave `verdict`, and requeues the task with another span.
+    fn requeue(&mut self, span: Span, verdict: Verdict, node: &str, elapsed_us: u64) {
+        // A backup lease has the next number, and may still report on the old span.
+        self.attempt += 1;
         self.snapshot_attempt = Some(Box::new(SnapshotAttempt {
-            span: std::mem::replace(&mut self.span, whole),
-            verdict: verdict.clone(),
+            span: std::mem::replace(&mut self.span, span),
+            verdict,
             node: node.into(),
             attempt: self.attempt,
             elapsed_us,
+            is_replaced: false,
         }));
         (self.state, self.is_slow, self.backup) = (TaskState::Waiting, false, None);
+        self.result = None;
         self.node.clear();
-        true
+    }
+
+    /// Returns whether a replay of the whole recording has taken the place of this task's span.
+    pub fn is_replaced(&self) -> bool {
+        self.snapshot_attempt.as_ref().is_some_and(|attempt| attempt.is_replaced)
     }
 
     /// Extends the span to power-on if `verdict` shows that the node had to start there, because QEMU crashed when it
@@ -85,6 +136,7 @@ impl Task {
     /// shorter span locates the divergence more precisely.
     pub fn confirm_divergence(&mut self) {
         if self.is_confirmed_from_power_on()
+            && !self.is_replaced()
             && let Some(first) = &self.snapshot_attempt
         {
             self.span = first.span.clone();

@@ -104,6 +104,53 @@ fn replays_decide_the_verdict_with_and_without_failovers() {
 }
 
 #[test]
+fn only_a_whole_replay_can_blame_the_recording_for_a_snapshot() {
+    use Conclusion::*;
+    // The first span ends at event 5. The last span matches, and the replays after it decide the verdict.
+    for (kind, against, results, conclusion) in [
+        (JobKind::Replay, QEMU, "4m4", Unreplayable),
+        (JobKind::Replay, QEMU, "5m5m", Match),
+        (JobKind::Replay, QEMU, "5m577", Unreplayable),
+        (JobKind::Replay, QEMU, "5m55", Unreplayable),
+        (JobKind::Replay, CANDIDATE, "5m555m", Match),
+        (JobKind::Replay, CANDIDATE, "5m55577m", Diverged),
+        (JobKind::Replay, CANDIDATE, "5m5557777", Unreplayable),
+        (JobKind::Hunt, QEMU, "55m", Match),
+    ] {
+        let mut job = start(kind, QEMU, against, 2).jobs["j"].clone();
+        job.tasks[0].span.to_event = 5;
+        let mut last = None;
+        for result in results.chars() {
+            assert_eq!(job.state, JobState::Running, "{results}");
+            let mut s = take_over(&job);
+            last = run_next(&mut s, result).0.span;
+            job = s.jobs["j"].clone();
+        }
+        assert_ne!(job.state, JobState::Running, "{results}");
+        assert_eq!(job.judgement.map_or(Match, |judgement| judgement.conclusion), conclusion, "{results}");
+        assert_eq!(last.unwrap().to_event == 0, results.starts_with('5'), "{results}");
+    }
+}
+
+#[test]
+fn spans_share_one_whole_replay() {
+    let mut job = start(JobKind::Replay, QEMU, QEMU, 4).jobs["j"].clone();
+    job.tasks.iter_mut().take(3).for_each(|task| task.span.to_event = 5);
+    let mut s = take_over(&job);
+    // The second and third span diverge from their snapshots and from power-on.
+    let mut wholes = 0;
+    while s.jobs["j"].state == JobState::Running {
+        let task = lease(&mut s, "one", &offered(), 0, 2).expect("the job has stalled");
+        let span = task.span.clone().unwrap();
+        wholes += usize::from(span.from_icount == 0 && span.to_event == 0);
+        let verdict = if task.index > 0 && span.to_event == 5 { diverged_at(5) } else { verdict(1) };
+        let verdict = serde_json::to_vec(&TaskResult::Replay(verdict)).unwrap().into();
+        assert!(s.handle_report(&v1::ReportRequest { verdict, ..report(&task, "one", 1) }));
+    }
+    assert_eq!((wholes, &*s.jobs["j"].outcome), (1, "match"));
+}
+
+#[test]
 fn retries_and_repeats_run_on_another_node() {
     for first in ['?', '1'] {
         let mut s = start(JobKind::Replay, QEMU, QEMU, 1);
