@@ -81,6 +81,9 @@ pub(crate) async fn selected_for(
             format!("no finished recording matches the selector {selector}; skipped {running} in progress");
         return Err(coded(NOTHING, text));
     }
+    if list.len() < matched && matches!(purpose, Purpose::Use) {
+        eprintln!("heddle: skipping {} in progress", counted(matched - list.len(), "matching recording"));
+    }
     Ok(list)
 }
 
@@ -137,6 +140,14 @@ pub fn parse_labels(arguments: &[String]) -> Result<BTreeMap<String, String>> {
         pair.ok_or_else(|| coded(USAGE, format!("--label {label}: expected KEY=VALUE")))
     });
     labels.collect()
+}
+
+/// Fails if a recording has no events, because any comparison with it would succeed.
+pub fn ensure_events(recording: &Recording) -> Result<()> {
+    match recording.row.committed_events {
+        0 => Err(coded(NOTHING, format!("{} has no events", output::plain(&recording.manifest.name)))),
+        _ => Ok(()),
+    }
 }
 
 /// Fails if `--qemu` was given. Call this for a recording of the built-in machine, which QEMU cannot replay.

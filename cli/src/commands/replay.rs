@@ -25,7 +25,7 @@ use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
 use heddle_proto::verdict::on_hart;
-use heddle_proto::wire::JobOutcome;
+use heddle_proto::wire::{JobOutcome, RecordingState};
 use std::time::Instant;
 
 /// The result of a replay that matched or diverged.
@@ -54,6 +54,15 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     }
     if let Some(argument) = &command.plugin {
         return plugin::run(cluster, &recording, &command, argument).await;
+    }
+    match recording.row.state.parse() {
+        Ok(RecordingState::Cut) if recording.row.committed_events > 0 => {
+            eprintln!("heddle: the recording is truncated, so a match says nothing about the end of its run");
+        }
+        Ok(RecordingState::Recording) if command.is_local() => {
+            eprintln!("heddle: the recording is in progress, so only its committed part is replayed");
+        }
+        _ => {}
     }
     let started = Instant::now();
     let result = match command.is_local() {

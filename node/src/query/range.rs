@@ -49,6 +49,19 @@ impl<'a> Range<'a> {
         Ok(Range { recording, from, to })
     }
 
+    /// Describes the end of the range if no digest covers it. A difference there need not have reached any event.
+    pub fn unchecked_part(&self) -> Option<String> {
+        let Recording { row, manifest, .. } = self.recording;
+        let checked = match manifest.builtin() {
+            Some((_, positions)) => self.to - self.to.checked_rem(positions.check_every).unwrap_or(self.to),
+            None => usable_snapshots(row).find(|at| at.icount == self.to).map_or(0, |at| at.icount),
+        };
+        (self.to != u64::MAX && checked < self.to).then(|| match checked > self.from {
+            true => format!("the state was last compared at icount {checked}, and only events after that"),
+            false => "only events were compared, because the range has no digest of the state".into(),
+        })
+    }
+
     /// Replays from the last snapshot before the range, and returns the verdict for the range.
     ///
     /// `build` defaults to the recorded build.
@@ -62,8 +75,9 @@ impl<'a> Range<'a> {
         let span =
             Span::fetch(&context.store, &context.blocks, manifest.id, bounds_before(row, self.from)).await?;
         let verdict = replay_range(span, build, self.from, self.to, control).await?;
-        // A divergence is detected only at an event, so a match without events proves nothing.
-        if verdict.is_match() && verdict.events == 0 {
+        // A divergence is detected only at an event, so a match without events proves nothing. The first event
+        // precedes every instruction.
+        if verdict.is_match() && (verdict.events == 0 || verdict.to.event <= 1) {
             bail!(QueryError::NotFound(format!(
                 "nothing was compared, because the range contains no event; the recording has a check event every {} \
                  instructions",
@@ -84,7 +98,7 @@ impl<'a> Range<'a> {
             bounds.to_icount = self.to;
             bounds.to_event =
                 events_until(LogReader::open(&context.store, manifest.id).await?, self.to).await?;
-            if bounds.to_event <= bounds.from_event {
+            if bounds.to_event <= bounds.from_event || self.to == 0 {
                 bail!(QueryError::NotFound(
                     "nothing was compared, because the range contains no event".into()
                 ));

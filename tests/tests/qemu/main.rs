@@ -11,6 +11,7 @@ mod disk_images;
 mod disks;
 mod everyday_options;
 mod exec;
+mod faulty_snapshots;
 mod follow;
 mod heap;
 mod hunt;

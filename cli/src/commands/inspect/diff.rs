@@ -43,6 +43,7 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
     }
     let a = recordings::find(&cluster.store, &command.a).await?;
     let b = recordings::find(&cluster.store, &command.b).await?;
+    recordings::ensure_events(&a).or_else(|_| recordings::ensure_events(&b))?;
     if !log_diff::has_comparable_digests(&a.manifest, &b.manifest) {
         eprintln!(
             "ignoring digest events (hashes of the machine state), because the two recordings have them at different instruction counts"

@@ -3,7 +3,7 @@
 
 use super::Judged;
 use crate::args::{Format, Replay};
-use crate::batch::judgement::error_code;
+use crate::batch::judgement::{self, error_code};
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, TIMEOUT, coded, exit_code};
 use crate::local_replay;
@@ -18,7 +18,7 @@ use heddle_node::error::Inconclusive;
 use heddle_node::query::location::Location;
 use heddle_node::query::range::Range;
 use heddle_proto::Verdict;
-use heddle_proto::report::{Conclusion, ReplayReport};
+use heddle_proto::report::{Conclusion, Judgement, ReplayReport};
 use heddle_proto::verdict::TaskResult;
 use std::io::Write;
 use std::sync::Arc;
@@ -40,6 +40,7 @@ pub(super) async fn run(
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
+    recordings::ensure_events(recording)?;
     let candidate = recording.resolve_build(command.against.as_deref());
     if command.console && candidate.as_deref().is_some_and(is_faulty_qemu) {
         return Err(coded(INCOMPATIBLE, FAULT_NEEDS_BUILTIN));
@@ -72,18 +73,38 @@ struct Replayer<'a> {
 }
 
 impl Replayer<'_> {
-    /// Replays until there is a judgement. With `--console`, prints the console of the first replay.
+    /// Replays until there is a judgement.
     async fn judge(&self, format: Format) -> Result<Judged> {
+        if self.command.console {
+            return self.judge_range(None, format).await;
+        }
         let [from, to] =
             [&self.command.from, &self.command.to].map(|place| place.as_ref().map(Location::from));
-        let range = match self.command.console {
-            true => None,
-            false => Some(Range::resolve(&self.recording, from, to).await?),
-        };
+        let range = Range::resolve(&self.recording, from, to).await?;
+        let judged = self.judge_range(Some(range), format).await;
+        let judgement =
+            judged.as_ref().map_or_else(judgement::from_error, |judged| Some(judged.judgement.clone()));
+        if judgement.is_none_or(|judgement| judgement.conclusion != Conclusion::Unreplayable) {
+            return judged;
+        }
+        // The snapshot at either end of the range may be at fault.
+        let mut judged = self.judge_range(None, format).await?;
+        if judged.judgement == Conclusion::Match.into() {
+            let reason =
+                "the range diverged because of a snapshot, but the whole recording matched from power-on";
+            judged.judgement = Judgement::new(Conclusion::Match, reason);
+        }
+        Ok(judged)
+    }
+
+    /// Judges `range`, or else the whole recording. With `--console`, prints the console of the first replay.
+    async fn judge_range(&self, range: Option<Range<'_>>, format: Format) -> Result<Judged> {
         let started = Instant::now();
         let (first, replayed) = self.replay(range.as_ref(), self.candidate.clone()).await?;
         // A short replay can end before it notices that it has timed out.
-        if let Some(replayed) = replayed.filter(|_| !self.cancel.load(Ordering::Relaxed)) {
+        if let Some(replayed) =
+            replayed.filter(|_| self.command.console && !self.cancel.load(Ordering::Relaxed))
+        {
             self.print_console(replayed, format).await?;
         }
         let (mut replays, mut baselines) = (vec![first], Vec::new());
@@ -103,6 +124,8 @@ impl Replayer<'_> {
                     return Err(coded(error_code(&judgement), judgement.to_string()));
                 }
                 let verdict = &replays[confirmation.representative(judgement.conclusion)];
+                let remark = range.as_ref().filter(|_| verdict.is_match()).and_then(Range::unchecked_part);
+                let judgement = Judgement { reason: judgement.reason.or(remark), ..judgement };
                 let report = ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64());
                 return Ok(Judged { report, judgement });
             }
