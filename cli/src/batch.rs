@@ -43,7 +43,7 @@ struct Summary<'a> {
     failed: usize,
     /// The number of unreplayable recordings. They also count as `failed`, or as `diverged` on their own emulator.
     unreplayable: usize,
-    /// The number of replays and hunts without a verdict: those that count as `failed`, and those that timed out.
+    /// The number of replays, hunts and reruns without a verdict: those that count as `failed`, and those that timed out.
     inconclusive: usize,
     findings: Vec<FindingView<'a>>,
     seconds: f64,
@@ -252,12 +252,12 @@ async fn report_results(
     };
     let sources = Source::of_findings(cluster, &findings, deadline).await;
     results.iter_mut().for_each(|job| job.apply_findings(&findings, &sources));
-    // A cancelled batch stays in the state `running` until the coordinator has stored its findings. This
-    // command may have stopped waiting before then, so a running batch with a cancelled job also counts as
-    // cancelled.
-    let is_cancelled = (batch.state == BatchState::Cancelled
-        || (batch.state == BatchState::Running && has_cancelled_job))
-        && batch.plan.as_ref().is_some_and(|plan| plan.failures == 0);
+    // Jobs without a result do not matter if `--fail-fast` or `--until-fail` has stopped the batch at a failure.
+    let has_stopped_at_failure =
+        batch.plan.as_ref().is_some_and(|plan| plan.failures > 0) && combined_exit_code(&results) != OK;
+    let lacks_results =
+        has_cancelled_job || (batch.state == BatchState::Cancelled && results.len() < batch.jobs as usize);
+    let is_cancelled = lacks_results && !has_stopped_at_failure;
     if let Some(path) = &options.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
         let mut test_cases = test_cases(&order, &recordings, &results);
@@ -280,8 +280,12 @@ async fn report_results(
         (code, _) => code,
     };
     if is_cancelled {
+        let is_accepted = |job: &FinishedJob| job.exemption == Some(Exemption::Accepted);
+        let has_stopped =
+            batch.plan.as_ref().is_some_and(|plan| plan.failures > 0) && results.iter().any(is_accepted);
+        let cause = if has_stopped { ", because --fail-fast also stops at an accepted finding" } else { "" };
         output::eprint_line(format_args!(
-            "heddle: {id} was cancelled after {} of {}",
+            "heddle: {id} was cancelled after {} of {}{cause}",
             results.len(),
             counted(batch.jobs, "job")
         ));
@@ -455,8 +459,11 @@ fn print_summary(
                 .collect();
             if let Some(runs) = runs {
                 let rate = bad as f64 / results.len().max(1) as f64 * 100.0;
+                let not_run = failed - inconclusive;
+                let inconclusive =
+                    if inconclusive > 0 { format!("{inconclusive} inconclusive, ") } else { String::new() };
                 return output::line(format!(
-                    "{id}: {bad} of {} failed ({rate:.2} %), {failed} could not be run, {seconds:.1} s{}",
+                    "{id}: {bad} of {} failed ({rate:.2} %), {inconclusive}{not_run} could not be run, {seconds:.1} s{}",
                     counted(results.len(), "run"),
                     runs.text()
                 ));

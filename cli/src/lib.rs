@@ -24,10 +24,10 @@ mod periodic;
 mod picture;
 mod process;
 pub mod progress;
-mod qemu_ending;
 mod queries;
 pub mod recordings;
 mod replacement;
+mod qemu_ending;
 mod selection;
 mod series;
 pub mod serve;
@@ -76,8 +76,14 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     prints_warnings: impl FnOnce(&args::Command) -> bool,
 ) -> ExitCode {
     heddle_node::user_settings::apply_own();
-    let (args, warnings) =
-        args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let (args, warnings) = args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| {
+        if error.use_stderr() {
+            batch::junit::invalidate(&Vec::from_iter(
+                std::env::args_os().map(|word| word.to_string_lossy().into()),
+            ));
+        }
+        error.exit()
+    });
     if prints_warnings(&args.command) {
         warnings.iter().for_each(|warning| output::eprint_line(format_args!("heddle: warning: {warning}")));
     }

@@ -5,6 +5,9 @@ use anyhow::Result;
 use std::fmt::Write;
 use std::path::Path;
 
+/// The text with which every report starts.
+const START: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites name=\"heddle\"";
+
 /// A test case.
 pub struct Case {
     /// The class name, by which CI systems group test cases.
@@ -57,6 +60,18 @@ pub fn write_unfinished(path: &Path) -> Result<()> {
     write_output_file(path, report("unfinished", 0.0, &[case]))
 }
 
+/// Replaces the report of an earlier run that `--junit` names in `arguments`, which are not a valid command line.
+pub fn invalidate(arguments: &[String]) {
+    let separate = arguments.windows(2).filter(|pair| pair[0] == "--junit").map(|pair| pair[1].as_str());
+    let paths = separate.chain(arguments.iter().filter_map(|argument| argument.strip_prefix("--junit=")));
+    for path in paths.map(Path::new).filter(|path| path.is_file()) {
+        if std::fs::read_to_string(path).is_ok_and(|text| text.starts_with(START)) {
+            // The usage error matters more.
+            let _ = write_unfinished(path);
+        }
+    }
+}
+
 /// Returns the XML report of one test suite.
 pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
     let count =
@@ -70,7 +85,7 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
     let skipped = count(|outcome| matches!(outcome, Outcome::Skipped(_)));
     let suite = escape(suite);
     let mut text = format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites name=\"heddle\" {totals} time=\"{seconds:.3}\">\n\
+        "{START} {totals} time=\"{seconds:.3}\">\n\
          <testsuite name=\"{suite}\" {totals} skipped=\"{skipped}\" time=\"{seconds:.3}\">\n"
     );
     for case in cases {
@@ -109,6 +124,7 @@ fn escape(text: &str) -> String {
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
             '\n' => out.push_str("&#10;"),
+            '\r' => {}
             c if c.is_control() && c != '\t' || matches!(c, '\u{fffe}' | '\u{ffff}') => out.push('\u{fffd}'),
             c => out.push(c),
         }

@@ -36,7 +36,7 @@ enum State {
     Missing,
 }
 
-/// Tests every QEMU build. Exits with code 6 if any check fails.
+/// Tests every QEMU build. Exits with code 6 if any check fails, or if a named program cannot be used.
 pub async fn run(command: Doctor, format: Format) -> Result<u8> {
     let jit = command.qemu.is_empty().then(check_jit);
     if let Some(jit) = &jit
@@ -54,6 +54,7 @@ pub async fn run(command: Doctor, format: Format) -> Result<u8> {
         }
         return Err(coded(NOTHING, "no QEMU was found; on Debian: apt install qemu-system"));
     }
+    let has_unusable_program = builds.len() < command.qemu.len();
     let sandbox_gaps = sandbox::missing_features().join("; ");
     let mut all = vec![];
     for build in builds {
@@ -67,7 +68,11 @@ pub async fn run(command: Doctor, format: Format) -> Result<u8> {
     if output::is_machine_readable(format) {
         output::value(format, &all)?;
     }
-    Ok(if all.iter().any(|check| check.state == State::Off) { INCOMPATIBLE } else { OK })
+    Ok(if has_unusable_program || all.iter().any(|check| check.state == State::Off) {
+        INCOMPATIBLE
+    } else {
+        OK
+    })
 }
 
 /// Checks whether the built-in machine uses its JIT on this host.

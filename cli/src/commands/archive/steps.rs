@@ -6,7 +6,7 @@ use crate::archive::{open_cluster, warn};
 use crate::args::{ArchiveTargets, Format, Scheduling};
 use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{OK, UNEXPECTED};
+use crate::exit::{NOTHING, OK, UNEXPECTED, coded};
 use crate::output::{self, grouped};
 use crate::recordings::{self, Recording};
 use crate::trash;
@@ -38,11 +38,23 @@ pub(super) async fn run(
         _ => trash::selected_or_named_anywhere(cluster, selector, &target.recording).await?,
     };
     if !matches!(step, ArchiveStep::Push { .. }) && target.batch.selector.is_some() {
+        let matched = selected.len();
         selected.retain(|recording| recording.row.archived.is_some());
-        if selected.is_empty() {
-            output::eprint_line(format_args!(
-                "heddle: none of the selected recordings is archived, so there is nothing to do"
-            ));
+        match (selected.len(), step) {
+            (0, ArchiveStep::Verify) if !target.batch.dry_run => {
+                return Err(coded(
+                    NOTHING,
+                    "none of the selected recordings is archived, so nothing was verified",
+                ));
+            }
+            (0, _) => output::eprint_line(
+                "heddle: none of the selected recordings is archived, so there is nothing to do",
+            ),
+            (archived, _) if archived < matched => output::eprint_line(format_args!(
+                "heddle: skipping {} not in the archive",
+                output::counted(matched - archived, "selected recording")
+            )),
+            _ => {}
         }
     }
     if !target.batch.dry_run {

@@ -3,12 +3,12 @@
 use super::comparison::Comparison;
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, NOTHING, OK, USAGE, coded};
+use crate::exit::{DIVERGED, NOTHING, OK, TIMEOUT, UNEXPECTED, USAGE, coded};
 use crate::{findings, output};
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Error, batches};
 use heddle_proto::finding::Finding;
-use heddle_proto::wire::JobKind;
+use heddle_proto::wire::{BatchState, JobKind};
 
 impl Comparison<Finding> {
     fn new(before: &[Finding], after: &[Finding]) -> Self {
@@ -23,7 +23,8 @@ impl Comparison<Finding> {
 
 /// Compares the findings of two batches. Exits with code 3 if the second batch has new findings.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
-    match [kind(cluster, a).await?, kind(cluster, b).await?] {
+    let ((first_kind, _), (second_kind, code)) = (inspect(cluster, a).await?, inspect(cluster, b).await?);
+    match [first_kind, second_kind] {
         [JobKind::Replay, JobKind::Replay] => {}
         [JobKind::Record, JobKind::Record] => return super::reruns::run(cluster, a, b, format).await,
         _ => {
@@ -34,17 +35,18 @@ pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<
     }
     let comparison = Comparison::new(&final_findings(cluster, a).await?, &final_findings(cluster, b).await?);
     comparison.print(format, findings::text)?;
-    Ok(if comparison.new.is_empty() { OK } else { DIVERGED })
+    Ok(if comparison.new.is_empty() { code } else { DIVERGED })
 }
 
-/// Returns the kind of a batch's jobs, and warns if the batch lacks results. Fails if it is still running.
-async fn kind(cluster: &Cluster, batch: &str) -> Result<JobKind> {
+/// Returns the kind of a batch's jobs, and the exit code if this batch has no new findings. Warns if the batch lacks
+/// results, and fails if it is still running.
+async fn inspect(cluster: &Cluster, batch: &str) -> Result<(JobKind, u8)> {
     let row = match cluster.batch(batch).await {
         // The findings of a replay outlive their batch.
         Err(Error::BatchNotFound(_))
             if findings::stored(cluster, batch).await.is_ok_and(|stored| stored.is_some()) =>
         {
-            return Ok(JobKind::Replay);
+            return Ok((JobKind::Replay, OK));
         }
         row => row?,
     };
@@ -59,7 +61,12 @@ async fn kind(cluster: &Cluster, batch: &str) -> Result<JobKind> {
             output::counted(row.jobs, "job")
         ));
     }
-    Ok(kind)
+    let code = match missing {
+        _ if missing > row.failed || (missing > 0 && row.state == BatchState::Cancelled) => UNEXPECTED,
+        1.. if missing == row.jobs => TIMEOUT,
+        _ => OK,
+    };
+    Ok((kind, code))
 }
 
 fn still_running(batch: &str) -> anyhow::Error {
