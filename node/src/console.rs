@@ -45,6 +45,45 @@ pub enum Cutoff {
     Deadlock,
 }
 
+/// The way in which a guest ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum GuestEnd {
+    /// The guest powered off, or reported an exit code.
+    #[default]
+    Exit,
+    /// The guest reset a machine that does not reboot. Some guests always end this way, but so does a crash.
+    Reset,
+    /// The guest reported a panic to QEMU.
+    Panic,
+    /// A watchdog stopped the machine.
+    Watchdog,
+    /// A signal that did not come from the recorder ended QEMU.
+    Signal,
+    /// The recorder or a monitor command stopped the guest.
+    Stopped,
+}
+
+impl GuestEnd {
+    /// Returns the end of a guest of the built-in machine.
+    pub(crate) fn of_builtin(has_reset: bool, was_stopped: bool) -> GuestEnd {
+        match (has_reset, was_stopped) {
+            (true, _) => GuestEnd::Reset,
+            (false, true) => GuestEnd::Stopped,
+            (false, false) => GuestEnd::Exit,
+        }
+    }
+
+    /// Describes an end that is a failure whatever the exit code is.
+    pub fn failure(self) -> Option<&'static str> {
+        match self {
+            GuestEnd::Panic => Some("the guest reported a panic"),
+            GuestEnd::Watchdog => Some("the guest's watchdog expired"),
+            GuestEnd::Signal => Some("a signal ended QEMU before the guest had ended"),
+            GuestEnd::Exit | GuestEnd::Reset | GuestEnd::Stopped => None,
+        }
+    }
+}
+
 /// Aborts a Tokio task when dropped, so that the task does not outlive its recording.
 pub(crate) struct AbortOnDrop(pub(crate) tokio::task::AbortHandle);
 

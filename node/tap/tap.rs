@@ -17,6 +17,7 @@
 //!     64  log offset that QEMU has written or read up to            tap
 //!     72  number of marks written                                   tap
 //!     80  non-zero if devices with `chardev=` are registered        tap
+//!     88  16 bytes about monitor commands (see `monitor.rs`)        both
 //!    128  log offset that the node has consumed up to               node
 //!    136  number of marks consumed                                  node
 //!    144  32 bytes that only the node uses, for crash recovery      node
@@ -231,6 +232,7 @@ mod directory;
 mod exported;
 mod heap;
 mod input;
+mod monitor;
 mod overlays;
 mod paused;
 mod runtime;
@@ -412,6 +414,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     }
     if is_recording() {
         budget::watch_shift();
+        monitor::intercept();
     }
     LOG.store(stream, Ordering::Release);
     // QEMU's child processes must not load the tap.

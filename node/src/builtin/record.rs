@@ -3,7 +3,7 @@
 use crate::blocks::{IMAGE_BYTES_MAX, put_image};
 use crate::builtin::execution;
 use crate::builtin::network::{Netdev, Network};
-use crate::console::{AbortOnDrop, Console, Cutoff, Watermarks};
+use crate::console::{AbortOnDrop, Console, Cutoff, GuestEnd, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
 use crate::delivery::{Recorded, store_empty};
@@ -262,6 +262,8 @@ pub async fn record(
         io::Cutoff::TrapLoop(trap_loop) => Cutoff::TrapLoop(trap_loop.to_string()),
         io::Cutoff::Deadlock => Cutoff::Deadlock,
     });
+    let was_stopped = cutoff.is_some() || queue.shutdown_requested().is_some();
+    let guest_end = GuestEnd::of_builtin(recording.has_reset, was_stopped);
     // Dropping the sink releases its handle to the snapshot queue.
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
@@ -277,6 +279,7 @@ pub async fn record(
         end,
         digest: Some(digest),
         exit_code,
+        guest_end,
         cutoff,
         is_truncated: false,
         snapshots: 0,

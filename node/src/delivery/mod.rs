@@ -13,7 +13,7 @@ pub mod series;
 pub mod upload;
 pub mod writer;
 
-use crate::console::Cutoff;
+use crate::console::{Cutoff, GuestEnd};
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::{StoreClient, StoreError};
@@ -35,6 +35,8 @@ pub struct Recorded {
     pub digest: Option<Hash>,
     /// The exit code of the built-in machine's guest, or of QEMU (128 plus the signal number if a signal ended it).
     pub exit_code: u16,
+    /// The way in which the guest ended.
+    pub guest_end: GuestEnd,
     /// The reason why the recorder ended the guest, if it did. The exit code is then 1.
     pub cutoff: Option<Cutoff>,
     /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.

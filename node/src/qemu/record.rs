@@ -3,6 +3,7 @@
 mod caller;
 mod chardev;
 mod driver;
+mod ending;
 mod flatten;
 mod image_format;
 mod initial_state;
@@ -125,6 +126,7 @@ pub async fn record(
         roles: request.planned.build.roles(),
         input_progress: InputProgress::default(),
         trap_loop: Mutex::default(),
+        end_watch: Mutex::default(),
         signal: request.caller.signal.clone(),
         exit_rules: ExitRules::new(&request.planned.plan),
     };
@@ -174,6 +176,7 @@ pub async fn record(
         digest: done.digest,
         exit_code: done.exit_code,
         is_truncated: done.is_truncated,
+        guest_end: done.guest_end,
         cutoff: done.cutoff,
         snapshots: done.snapshots,
         qemu_cpu_seconds: done.cpu_seconds,

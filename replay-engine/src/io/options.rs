@@ -43,6 +43,8 @@ pub struct Replay {
     /// For each console byte, the icount just after the instruction that printed it. Empty unless the options
     /// requested it.
     pub console_icounts: Vec<u64>,
+    /// Whether the guest ended by requesting a reset.
+    pub has_reset: bool,
     /// The snapshots that the caller requested.
     pub snapshots: Vec<Snapshot>,
     /// The number of instructions that ran as native code, or `None` if the replay is stuck inside a step.

@@ -234,6 +234,8 @@ pub struct Recording {
     pub digest: Hash,
     /// The guest's exit code.
     pub exit_code: u16,
+    /// Whether the guest ended by requesting a reset.
+    pub has_reset: bool,
     /// The reason why the recorder ended the guest, if it did.
     pub cutoff: Option<Cutoff>,
     /// The number of instructions that ran as native code.
@@ -272,9 +274,10 @@ pub fn record(
     let cutoff = state.emulator.cutoff();
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
     let native_instructions = state.emulator.machine().native_instructions();
+    let has_reset = state.emulator.machine().wants_reset();
     drop(state);
     let machine = StoppedMachine { _machine: shared };
-    Ok(Recording { position, digest, exit_code, cutoff, native_instructions, sink, machine })
+    Ok(Recording { position, digest, exit_code, has_reset, cutoff, native_instructions, sink, machine })
 }
 
 /// Joins both threads, even if the first one panicked.
@@ -453,6 +456,7 @@ fn replay_to(
             verdict,
             console: vec![],
             console_icounts: vec![],
+            has_reset: false,
             snapshots: vec![],
             native_instructions: None,
         });
@@ -470,7 +474,8 @@ fn replay_to(
         state.emulator.machine_mut().detach().unwrap_or_default();
     let native_instructions = Some(state.emulator.machine().native_instructions());
     let console = std::mem::take(&mut state.console);
-    Ok(Replay { verdict, console, console_icounts, snapshots, native_instructions })
+    let has_reset = state.emulator.machine().wants_reset();
+    Ok(Replay { verdict, console, console_icounts, has_reset, snapshots, native_instructions })
 }
 
 /// Monitors a replay that started at `from` until both threads have exited. Returns a stall verdict if a thread

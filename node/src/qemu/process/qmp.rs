@@ -189,6 +189,11 @@ impl Qmp {
         }
     }
 
+    /// Receives the events that QEMU sent before it exited.
+    pub fn read_last_events(&mut self) {
+        while let Ok(Some(_)) = self.try_line() {}
+    }
+
     /// Returns the number of instructions executed so far.
     pub fn icount(&mut self) -> Result<u64> {
         let response = self.command("query-replay", json!({}))?;

@@ -60,6 +60,10 @@ const FED: u64 = 216;
 const HOLDS_LISTED: u64 = 224;
 /// The header offset of a flag that is non-zero if the tap registers the devices with `chardev=`.
 const REGISTERS_CHARDEVS: u64 = 80;
+/// The header offset of the [`MonitorCommands`].
+const MONITOR_COMMANDS: u64 = 88;
+/// The header offset of a flag for [`Ring::allow_quit`].
+const ALLOWS_QUIT: u64 = 96;
 /// The header offset of a flag for [`Ring::watch_stdin_reads`].
 const HAS_READ_STDIN: u64 = 232;
 /// The header offset of a flag for [`Ring::has_unlogged_events`].
@@ -86,6 +90,24 @@ pub enum Semihosting {
     Confined = 1,
     /// Requests work as in plain QEMU.
     WithHostAccess = 2,
+}
+
+/// The monitor commands that were used while recording. `tap/monitor.rs` assigns the bits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MonitorCommands(u64);
+
+impl MonitorCommands {
+    /// Returns whether the user has sent `quit`, which the node must carry out.
+    pub(crate) fn wants_quit(self) -> bool {
+        self.0 & 1 != 0
+    }
+
+    /// Returns the commands that have changed the guest in a way that a replay does not repeat.
+    pub(crate) fn unreplayable(self) -> impl Iterator<Item = &'static str> {
+        let names =
+            ["system_reset", "system_powerdown", "nmi", "device_add", "device_del", "set_link", "loadvm"];
+        (1..).zip(names).filter(move |(bit, _)| self.0 >> bit & 1 != 0).map(|(_, name)| name)
+    }
 }
 
 /// The tap's progress through its life cycle.
@@ -311,6 +333,16 @@ impl Ring {
     /// Returns whether QEMU has stopped logging disk requests and input, because a monitor command had deadlocked.
     pub(crate) fn has_unlogged_events(&self) -> Result<bool> {
         Ok(self.read_u64(HAS_UNLOGGED_EVENTS)? != 0)
+    }
+
+    /// Returns the monitor commands that the tap has intercepted.
+    pub(crate) fn monitor_commands(&self) -> Result<MonitorCommands> {
+        self.read_u64(MONITOR_COMMANDS).map(MonitorCommands)
+    }
+
+    /// Tells the tap to let the monitor command `quit` end QEMU from now on.
+    pub(crate) fn allow_quit(&self) -> Result<()> {
+        self.set(ALLOWS_QUIT, 1)
     }
 
     /// Tells the tap to let QEMU's main loop run for as long as the replay stays at log offset `offset`.

@@ -4,7 +4,7 @@
 //! sends them to the outbox. Ring space is released only after the events are in the outbox's file, so that a
 //! crash cannot lose them.
 
-use crate::console::{Cutoff, Watermarks};
+use crate::console::{Cutoff, GuestEnd, Watermarks};
 use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
 use crate::qemu::process::Process;
@@ -13,6 +13,7 @@ use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::caller::QemuExit;
+use crate::qemu::record::ending::EndWatch;
 use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::run_state::{ExitRules, Progress};
 use crate::qemu::record::trap_loop::TrapLoopDetector;
@@ -50,6 +51,7 @@ pub(super) struct Finished {
     pub(super) digest: Option<Hash>,
     pub(super) exit_code: u16,
     pub(super) is_truncated: bool,
+    pub(super) guest_end: GuestEnd,
     pub(super) cutoff: Option<Cutoff>,
     pub(super) snapshots: u64,
     pub(super) cpu_seconds: f64,
@@ -68,6 +70,7 @@ pub(super) struct Driver {
     pub(super) roles: RoleSource,
     pub(super) input_progress: InputProgress,
     pub(super) trap_loop: Mutex<TrapLoopDetector>,
+    pub(super) end_watch: Mutex<EndWatch>,
     /// The signal with which to end QEMU, if the request to stop came from one.
     pub(super) signal: Arc<OnceLock<Signal>>,
     pub(super) exit_rules: ExitRules,
@@ -153,7 +156,10 @@ impl Driver {
         let status = match self.connect(&mut session, process)? {
             Ok(mut qmp) => {
                 on_ready();
-                self.follow(&mut session, &mut qmp, process, scratch)?
+                let status = self.follow(&mut session, &mut qmp, process, scratch)?;
+                qmp.read_last_events();
+                self.take_qmp_events(&mut qmp);
+                status
             }
             Err(ended) => {
                 self.drain(&mut session, process)?;
@@ -165,7 +171,9 @@ impl Driver {
                 ended
             }
         };
-        let has_failed = matches!(session.progress, Progress::Failed | Progress::HostError);
+        let has_failed = session.progress == Progress::HostError
+            || (self.exit_rules.fails_on_panic()
+                && self.end_watch.lock().finish(status, false) == GuestEnd::Panic);
         let status = if has_failed { ExitStatus::from_raw(1 << 8) } else { status };
         Ok((session, status))
     }
@@ -192,13 +200,20 @@ impl Driver {
         }
     }
 
+    fn take_qmp_events(&self, qmp: &mut Qmp) {
+        let mut end_watch = self.end_watch.lock();
+        qmp.events.drain(..).for_each(|(name, data)| end_watch.push_qmp(&name, &data));
+    }
+
     /// Makes QEMU exit.
-    fn quit(&self, qmp: &mut Qmp, process: &mut Process) {
+    fn quit(&self, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
+        process.ring.allow_quit()?;
         match self.signal.get() {
             Some(signal) => process.signal(*signal),
             // QEMU may exit before it answers.
             None => drop(qmp.command("quit", serde_json::json!({}))),
         }
+        Ok(())
     }
 
     /// Checks whether snapshots are possible. `reasons` lists why QEMU cannot save the machine's state. If
@@ -259,9 +274,10 @@ impl Driver {
         }
     }
 
-    /// Kills an unresponsive QEMU. The events that it has logged remain in the ring.
+    /// Kills an unresponsive QEMU, unless it is already exiting because of a signal. The events that it has logged remain
+    /// in the ring.
     fn kill(&self, session: &mut Session, process: &mut Process) -> Result<ExitStatus> {
-        process.kill();
+        process.wait_after_monitor_failure()?;
         let requested_code = self.stop.load(Ordering::Relaxed);
         session.stop_code = (requested_code != NO_STOP).then_some(requested_code);
         process.try_wait()?.context("QEMU is still running after it was killed")
@@ -345,11 +361,13 @@ impl Driver {
             // responding.
             let status = qmp.poll_status()?;
             session.status_checked_at = Instant::now();
-            qmp.events.clear();
+            self.take_qmp_events(qmp);
+            status.iter().for_each(|status| self.end_watch.lock().push_state(status));
             session.progress = status.map_or(session.progress, |status| self.exit_rules.progress(&status));
             session.progress != Progress::Continues
         };
-        let wants_final = has_stopped || requested_code != NO_STOP;
+        let wants_final =
+            has_stopped || requested_code != NO_STOP || process.ring.monitor_commands()?.wants_quit();
         let wants_periodic = session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
         // Do not stop the guest for a periodic snapshot that `save` would skip.
         let is_skipped =
@@ -385,7 +403,7 @@ impl Driver {
         let is_skipped = process.ring.has_unlogged_events()? || session.has_committed_writes;
         if is_skipped && !is_final {
             // QEMU refuses `cont` if the guest has powered off meanwhile.
-            if !is_guest_off(qmp)? {
+            if !is_guest_off(&qmp.status()?) {
                 qmp.command("cont", serde_json::json!({}))?;
             }
             return Ok(());
@@ -402,14 +420,15 @@ impl Driver {
             saved => saved.context("cannot save the guest's state")?.unwrap_or(false),
         };
         self.read_events(&mut session.reader, process, true)?;
-        let is_off = is_guest_off(qmp)?;
+        let state = qmp.status()?;
+        self.end_watch.lock().push_state(&state);
+        let is_off = is_guest_off(&state);
         if !is_wanted || (!is_saved && is_off) {
             // End without a final snapshot. Either none is wanted, or the guest powered off with async events
             // queued that will never be processed.
             session.is_ending = true;
             session.digest = None;
-            self.quit(qmp, process);
-            return Ok(());
+            return self.quit(qmp, process);
         }
         if !is_off && (!is_final || !is_saved) {
             qmp.command("cont", serde_json::json!({}))?;
@@ -439,7 +458,7 @@ impl Driver {
         session.capturing = Some(Capturing { thread });
         if is_final {
             // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.
-            self.quit(qmp, process);
+            self.quit(qmp, process)?;
         }
         Ok(())
     }
@@ -478,6 +497,7 @@ impl Driver {
             digest: session.digest.filter(|_| session.is_ending),
             exit_code: session.stop_code.unwrap_or(exit_code),
             is_truncated: process.ring.stage()? != Stage::Closed,
+            guest_end: self.end_watch.lock().finish(status, session.stop_code.is_some()),
             cutoff: self.trap_loop.lock().has_found_loop().then(|| Cutoff::TrapLoop(TRAP_LOOP.into())),
             snapshots: session.snapshots,
             cpu_seconds: session.cpu_seconds,
@@ -516,6 +536,8 @@ impl Driver {
                 self.watermarks.is_busy.store(!has_gone_idle, Ordering::Relaxed);
             }
             self.input_progress.bytes.store(reader.char_bytes, Ordering::Relaxed);
+            let mut end_watch = self.end_watch.lock();
+            events.iter().for_each(|event| end_watch.push(event));
             let mut trap_loop = self.trap_loop.lock();
             if events.iter().any(|event| trap_loop.push(event)) {
                 let _ = self.stop.compare_exchange(NO_STOP, 1, Ordering::Relaxed, Ordering::Relaxed);
@@ -559,6 +581,6 @@ impl Driver {
 }
 
 /// Returns whether the guest is in a state from which `cont` cannot resume it.
-fn is_guest_off(qmp: &mut Qmp) -> Result<bool> {
-    Ok(!matches!(qmp.status()?.as_str(), "running" | "paused"))
+fn is_guest_off(state: &str) -> bool {
+    !matches!(state, "running" | "paused")
 }

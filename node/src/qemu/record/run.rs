@@ -1,6 +1,7 @@
 //! Runs the QEMU process of a recording from its start to its exit, on a blocking thread.
 
 use crate::delivery::DiskWrites;
+use crate::qemu::process::ring::MonitorCommands;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{ExitedEarly, Launch, Process};
@@ -132,6 +133,11 @@ impl Run {
         // A harness may write to a backing file as soon as it learns of the exit.
         drop(locks);
         disk_writes.warnings.extend(replay_warnings);
+        for command in process.ring.monitor_commands().into_iter().flat_map(MonitorCommands::unreplayable) {
+            disk_writes.warnings.push(format!(
+                "QEMU does not log the monitor command {command}, so the recording may not replay past it"
+            ));
+        }
         if process.ring.has_unlogged_events().unwrap_or(false) {
             let is_written = writes_back && disk_writes.failures.is_empty();
             let advice = if is_written { REBASE_NEW_IMAGES } else { NEW_IMAGES_UNUSABLE };

@@ -12,8 +12,6 @@ pub(super) enum Progress {
     Continues,
     /// The guest has ended.
     Ended,
-    /// The guest has ended, and QEMU would exit with 1.
-    Failed,
     /// QEMU has stopped the guest because of an error on the host.
     HostError,
 }
@@ -40,13 +38,17 @@ impl ExitRules {
         }
     }
 
+    /// Returns whether QEMU would exit with 1 after a panic.
+    pub(super) fn fails_on_panic(&self) -> bool {
+        self.fails_on_panic && !self.outlives_guest
+    }
+
     /// Interprets a result of `query-status`.
     pub(super) fn progress(&self, state: &str) -> Progress {
         match state {
             "prelaunch" | "running" | "paused" | "suspended" => Progress::Continues,
             "io-error" | "internal-error" => Progress::HostError,
             _ if self.outlives_guest => Progress::Continues,
-            "guest-panicked" if self.fails_on_panic => Progress::Failed,
             "guest-panicked" if !self.pauses_on_panic => Progress::Ended,
             "shutdown" => Progress::Ended,
             _ if self.is_stand_in => Progress::Continues,
@@ -69,7 +71,6 @@ mod tests {
             (plain, "io-error", Progress::HostError),
             (ExitRules { outlives_guest: true, ..plain }, "shutdown", Progress::Continues),
             (ExitRules { pauses_on_panic: true, ..plain }, "guest-panicked", Progress::Continues),
-            (ExitRules { fails_on_panic: true, ..plain }, "guest-panicked", Progress::Failed),
             (ExitRules::default(), "watchdog", Progress::Ended),
         ] {
             assert_eq!(rules.progress(state), progress, "{state} with {rules:?}");

@@ -1,0 +1,65 @@
+//! Works out how a QEMU guest ended. QEMU's exit code does not show that, because it is 0 after a panic, a reset or a signal
+//! too.
+
+use crate::console::GuestEnd;
+use heddle_proto::qemu::SHUTDOWN_CAUSES;
+use heddle_proto::{Body, Event, QemuEvent};
+use serde_json::Value;
+use std::process::ExitStatus;
+
+/// Collects the signs of a guest's end from QEMU's log, its run state and its QMP events. The first sign counts. A guest
+/// can end before Heddle has connected to the monitor, so QMP events alone would not do.
+#[derive(Debug, Default)]
+pub(super) struct EndWatch {
+    logged: Option<GuestEnd>,
+    reported: Option<GuestEnd>,
+    /// Whether QEMU has shut the machine down. A reset under `-no-reboot` does that without logging a cause.
+    is_shut_down: bool,
+    has_quit: bool,
+}
+
+impl EndWatch {
+    /// Processes an event of the log.
+    pub(super) fn push(&mut self, event: &Event) {
+        let Body::Qemu(QemuEvent::Shutdown { cause }) = event.body else { return };
+        match SHUTDOWN_CAUSES.get(usize::from(cause)).copied() {
+            Some("guest-panic") => self.logged = self.logged.or(Some(GuestEnd::Panic)),
+            Some("guest-shutdown") => self.logged = self.logged.or(Some(GuestEnd::Exit)),
+            Some("host-qmp-quit") => self.has_quit = true,
+            _ => {}
+        }
+    }
+
+    /// Processes a result of `query-status`.
+    pub(super) fn push_state(&mut self, state: &str) {
+        match state {
+            "guest-panicked" => self.reported = self.reported.or(Some(GuestEnd::Panic)),
+            "watchdog" => self.reported = self.reported.or(Some(GuestEnd::Watchdog)),
+            "shutdown" => self.is_shut_down = true,
+            _ => {}
+        }
+    }
+
+    /// Processes a QMP event.
+    pub(super) fn push_qmp(&mut self, name: &str, data: &Value) {
+        let end = match name {
+            "WATCHDOG" if data["action"] == "poweroff" => GuestEnd::Watchdog,
+            "SHUTDOWN" if data["reason"] == "host-signal" && !self.is_shut_down => GuestEnd::Signal,
+            _ => return,
+        };
+        self.reported = self.reported.or(Some(end));
+    }
+
+    /// Returns the guest's end, after QEMU has exited. `was_stopped` is true if the recorder was asked to stop the guest.
+    pub(super) fn finish(&self, status: ExitStatus, was_stopped: bool) -> GuestEnd {
+        match self.reported.filter(|end| !(was_stopped && *end == GuestEnd::Signal)).or(self.logged) {
+            // RISC-V's test device reports every exit code but 0 as a panic.
+            Some(GuestEnd::Panic) if status.code().is_some_and(|code| code != 0) => GuestEnd::Exit,
+            Some(end) => end,
+            None if self.is_shut_down => GuestEnd::Reset,
+            None if was_stopped || self.has_quit => GuestEnd::Stopped,
+            // An exit device or a semihosting request ends QEMU without any sign.
+            None => GuestEnd::Exit,
+        }
+    }
+}
