@@ -5,10 +5,12 @@ mod input;
 use crate::args::{Format, RecordCommon};
 use crate::console::input::{KEY_HELP, Keys, Lines};
 use crate::output;
+use crate::signals::unless_ignored;
 use anyhow::{Context, Result};
 use heddle_node::console::Console;
 use heddle_node::input_script::TextCounter;
 use heddle_node::qemu::record::PendingWriteBack;
+use rustix::process::Signal;
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ const INTERRUPTED: u16 = 130;
 pub struct Terminal {
     raw: Arc<Option<RawTerminal>>,
     interrupt: tokio::task::JoinHandle<()>,
+    was_terminated: Arc<AtomicBool>,
     /// Whether the guest's output so far ends in the middle of a line.
     is_mid_line: Arc<AtomicBool>,
 }
@@ -53,11 +56,17 @@ impl Terminal {
                 read_console(&input_sender, &interrupt_sender, waits_for_prompt.then_some(prompts))
             })
             .context("cannot start the console thread")?;
+        let (outbox, was_terminated) = (outbox_dir.display().to_string(), Arc::<AtomicBool>::default());
         let stopping =
-            stop_on_interrupt(interrupted, stop_sender, outbox_dir.display().to_string(), raw.clone());
+            stop_on_interrupt(interrupted, stop_sender, outbox, raw.clone(), was_terminated.clone());
         let interrupt = tokio::spawn(stopping);
         let console = Console { input, output: Box::new(move |bytes| watcher.print(bytes)), stop };
-        Ok((Terminal { raw, interrupt, is_mid_line }, console))
+        Ok((Terminal { raw, interrupt, was_terminated, is_mid_line }, console))
+    }
+
+    /// Returns whether SIGTERM or SIGHUP has stopped the guest. Unlike Ctrl-C, they usually come from a timeout.
+    pub fn was_terminated(&self) -> bool {
+        self.was_terminated.load(Ordering::Relaxed)
     }
 
     /// Restores the terminal's settings.
@@ -102,15 +111,19 @@ async fn stop_on_interrupt(
     stop: mpsc::UnboundedSender<u16>,
     outbox: String,
     raw: Arc<Option<RawTerminal>>,
+    was_terminated: Arc<AtomicBool>,
 ) {
-    let mut hangup = std::pin::pin!(crate::signals::unless_ignored(rustix::process::Signal::HUP));
+    let mut hangup = std::pin::pin!(unless_ignored(Signal::HUP));
     for is_second in [false, true] {
-        tokio::select! {
+        let is_terminated = tokio::select! {
+            biased;
             // A closed terminal may send SIGHUP several times.
-            () = &mut hangup, if !is_second => {}
-            () = crate::serve::shutdown_signal() => {}
-            Some(()) = keys.recv() => {}
-        }
+            () = &mut hangup, if !is_second => true,
+            () = unless_ignored(Signal::TERM) => true,
+            () = crate::serve::shutdown_signal() => false,
+            Some(()) = keys.recv() => false,
+        };
+        was_terminated.fetch_or(is_terminated, Ordering::Relaxed);
         if !is_second {
             let _ = stop.send(INTERRUPTED);
             // The `timeout` program signals its child and then the child's process group, so the signal

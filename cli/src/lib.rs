@@ -27,7 +27,7 @@ pub mod progress;
 mod queries;
 pub mod recordings;
 mod replacement;
-mod qemu_ending;
+mod run_ending;
 mod selection;
 mod series;
 pub mod serve;

@@ -2,7 +2,7 @@
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::exit::{OK, TIMEOUT};
 use crate::output::{self, counted, plain};
 use crate::serve::shutdown_signal;
 use crate::verification::{self, Verified};
@@ -84,6 +84,23 @@ pub fn variety(runs: usize, distinct: usize, first_seed: Option<u64>) -> String 
         text += "; nothing varied, so the repeats tested no more than one run does";
     }
     text
+}
+
+/// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.
+/// Some guests always end with a reset. If other runs of the same guest have an exit code, though, a reset is suspect.
+pub fn check_endings(passed: usize, without_code: usize) -> u8 {
+    if without_code == 0 {
+        return OK;
+    }
+    let is_mixed = without_code < passed;
+    let verdict =
+        if is_mixed { "the others had one, so the series is inconclusive" } else { "they count as passed" };
+    eprintln!(
+        "heddle: {} ended without an exit code, as a guest does that crashes into a reset; {verdict}; use --until to \
+         name the text that means success",
+        counted(without_code, "run")
+    );
+    if is_mixed { TIMEOUT } else { OK }
 }
 
 /// Returns the option that repeats a run's schedule, to append to a line about the run.

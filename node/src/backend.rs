@@ -10,7 +10,7 @@ mod rerun;
 
 pub use context::{Emulators, TaskContext};
 pub(crate) use qemu::{run_user_plugin, with_paused_qemu};
-pub use rerun::{CHANGED_FROM, JOB, Rerun};
+pub use rerun::{CHANGED_FROM, JOB, Rerun, shows_serial_file};
 
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};

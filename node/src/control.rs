@@ -75,6 +75,8 @@ pub struct Replayed {
     pub console: Vec<u8>,
     /// The icount at which each byte of `console` was printed. The list is shorter if some icounts are unknown.
     pub console_icounts: Vec<u64>,
+    /// Whether a guest of the built-in machine ended by requesting a reset, which its log does not show.
+    pub has_reset: bool,
     /// The snapshot to resume from, if the replay stopped early to be handed off to another node.
     pub handoff_snapshot: Option<Snapshot>,
 }

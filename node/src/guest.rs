@@ -2,10 +2,13 @@
 //! it.
 
 mod compare;
+mod conclusion;
 mod console_diff;
+mod evidence;
 mod fingerprint;
 mod growth;
 mod judge;
+mod last_line;
 mod masks;
 mod original;
 mod run;
@@ -13,6 +16,7 @@ mod screen;
 mod supervisor;
 mod transcript;
 
+pub use conclusion::NO_EXIT_CODE;
 pub use fingerprint::fingerprint;
 pub use judge::{Conditions, Failure};
 pub use masks::{InvalidPattern, Masks};
@@ -23,12 +27,13 @@ use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
 use crate::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
+use conclusion::{conclude, failure_label};
 use heddle_link::boxed;
-use heddle_proto::run::{ConsoleComparison, FailureKind, Recorded, RunDetails, RunOptions, RunPlan, Typed};
+use heddle_proto::run::{ConsoleComparison, Recorded, RunOptions, RunPlan, Typed};
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
 use original::Original;
-use run::{Run, Runner};
+use run::Runner;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -83,9 +88,9 @@ pub async fn run(
         control: &control,
     };
     let started = Instant::now();
-    let run = runner.run().await?;
+    let mut run = runner.run().await?;
     let seconds = started.elapsed().as_secs_f64();
-    let (failure, mut details) = conclude(&runner, &masks, &run).await;
+    let (failure, mut details) = conclude(&runner, &masks, &mut run).await;
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {
         runner.delete(&run).await?;
@@ -98,11 +103,12 @@ pub async fn run(
     {
         details.notes.push(format!("the symbol files were not attached: {error:#}"));
     }
-    if is_kept && details.failure_kind == Some(FailureKind::ConsoleChanged) {
-        let set = [(CHANGED_FROM.into(), source.manifest.id.short())].into();
-        let request =
-            v1::LabelRequest { recording: run.recorded.id.to_vec().into(), set, ..Default::default() };
-        store.label(request).await.context("cannot label the rerun whose console has changed")?;
+    if let Some(label) =
+        failure.as_ref().filter(|_| is_kept).and_then(|failure| failure_label(&runner, failure))
+    {
+        let recording = run.recorded.id.to_vec().into();
+        let request = v1::LabelRequest { recording, set: [label].into(), ..Default::default() };
+        store.label(request).await.context("cannot label the run that has failed")?;
     }
     if plan.fail_on_diff
         && failure.is_none()
@@ -128,7 +134,7 @@ pub async fn run(
     Ok(recorded)
 }
 
-/// Fails unless the console output of `source` is available, and is known to be good.
+/// Fails if the console output of `source` is not available, or has failed this check before.
 fn ensure_comparable(source: &Recording, original: Option<&Original>) -> Result<()> {
     let id = source.manifest.id.short();
     let Some(original) = original else {
@@ -146,45 +152,6 @@ fn ensure_comparable(source: &Recording, original: Option<&Original>) -> Result<
         );
     }
     Ok(())
-}
-
-/// Returns the reason why a run failed, if it did, and the details of its result. An error only leaves out details,
-/// because a failed run may be impossible to record again.
-async fn conclude(runner: &Runner<'_>, masks: &Masks, run: &Run) -> (Option<Failure>, RunDetails) {
-    let mut details = RunDetails { chaos_seed: runner.options.chaos_seed, ..RunDetails::default() };
-    let mut failure = run.supervised.failure.clone();
-    if runner.is_cancelled() || runner.plan.options.is_none() {
-        return (failure, details);
-    }
-    if runner.plan.guest.is_repeated {
-        details.execution =
-            fingerprint(&runner.source.context.store, &run.recorded, &run.supervised).await.ok();
-    }
-    if let Some(original) = runner.original {
-        if let Err(error) = compare::compare(runner, original, masks, run, &mut details).await {
-            details.console_comparison =
-                Some(ConsoleComparison::NotCompared { reason: format!("of an error: {error:#}") });
-        }
-        let options = &runner.options;
-        if failure.is_none() && options.stop_at.is_some() && options.until.is_none() {
-            details.notes.push(
-                "a user stopped the original run, so the rerun passes once it reaches the same point".into(),
-            );
-        }
-        if failure.is_none() && options.success_codes.is_empty() && options.original_code.is_some() {
-            details.notes.push(format!(
-                "exit code {} counts as success, because the original run ended with it and isa-debug-exit cannot \
-                 report 0; use --success-code to name the right code",
-                run.recorded.exit_code
-            ));
-        }
-    }
-    if runner.plan.fail_on_diff && matches!(details.console_comparison, Some(ConsoleComparison::Changed(_))) {
-        let reason = "the console output has changed".into();
-        failure.get_or_insert(Failure { kind: FailureKind::ConsoleChanged, reason });
-    }
-    details.failure_kind = failure.as_ref().map(|failure| failure.kind);
-    (failure, details)
 }
 
 /// Deletes the recordings that earlier, interrupted attempts at this job left in the store.

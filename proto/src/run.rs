@@ -1,9 +1,11 @@
 //! Describes a guest that the cluster's nodes run and record, and the result of such a run.
 
 mod details;
+mod failure;
 mod options;
 
 pub use details::{ChangedLines, ConsoleComparison, FailureKind, RunDetails};
+pub use failure::RunFailure;
 pub use options::{Cue, RunOptions, RunPlan};
 
 use crate::manifest::Image;
@@ -29,6 +31,9 @@ pub const TEMPLATE: &str = "template";
 
 /// The key of the label that all recordings of one local `--repeat` command share.
 pub const SERIES: &str = "series";
+
+/// The key of the label that all recordings of one `heddle exec` share.
+pub const EXEC: &str = "exec";
 
 /// The policy that decides which recordings of a repeated guest are kept. Failed runs are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

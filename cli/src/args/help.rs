@@ -33,7 +33,7 @@ const EXIT_CODES: &str = "  \
   5    Stored data is corrupt
   6    A different emulator or Heddle version is required
   7    The coordinator or a majority of the storage replicas is unreachable
-  8    Timed out
+  8    Timed out, or inconclusive
   130  Interrupted by Ctrl-C
   Otherwise, `record` and `run` exit with the guest's exit code, and `exec` with its command's.";
 

@@ -4,7 +4,7 @@ use super::judgement::{self, ErrorView};
 use super::junit::{Case, Outcome};
 use super::runs::RunResult;
 use crate::args::Format;
-use crate::exit::{DIVERGED, INCOMPATIBLE, OK, UNEXPECTED, coded, exit_code};
+use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code};
 use crate::listing::WHOLE_CLUSTER;
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, plain};
@@ -63,7 +63,7 @@ pub struct FinishedJob {
     pub seconds: f64,
     /// The job's output, or the error that ended the job.
     pub output: Result<JobOutput>,
-    /// The verdict, if the job is a replay or hunt that has one.
+    /// The verdict, if the job is a replay or hunt that has one, or an inconclusive rerun.
     pub judgement: Option<Judgement>,
     /// The reason why the divergence, if any, does not count as a new defect.
     pub exemption: Option<Exemption>,
@@ -155,6 +155,10 @@ impl FinishedJob {
             _ if id == RecordingId::default() && recording.is_none() => WHOLE_CLUSTER.into(),
             _ => recording.map_or_else(|| id.short(), |recording| recording.manifest.name.clone()),
         };
+        let judgement = match &output {
+            Ok(JobOutput::Ran(run)) => run.inconclusive(),
+            _ => Judgement::from_job(job),
+        };
         FinishedJob {
             id,
             name,
@@ -164,7 +168,7 @@ impl FinishedJob {
             against: job.against.clone(),
             seconds,
             output,
-            judgement: Judgement::from_job(job),
+            judgement,
             exemption: None,
             source_text: String::new(),
         }
@@ -198,7 +202,7 @@ impl FinishedJob {
         matches!(&self.output, Ok(JobOutput::Replayed(report)) if report.divergence.is_some())
     }
 
-    /// Returns whether the job is a replay or hunt with this verdict.
+    /// Returns whether the job has this verdict.
     pub fn has_conclusion(&self, conclusion: Conclusion) -> bool {
         self.judgement.as_ref().is_some_and(|judgement| judgement.conclusion == conclusion)
     }
@@ -220,6 +224,7 @@ impl FinishedJob {
             Ok(JobOutput::Replayed(report)) => report.verdict == JobOutcome::Match,
             Ok(JobOutput::HuntResult(card)) => card.outcome == JobOutcome::Match,
             Ok(JobOutput::Indexed(_) | JobOutput::Archived(_)) => true,
+            Ok(JobOutput::Ran(_)) if self.judgement.is_some() => return TIMEOUT,
             Ok(JobOutput::Ran(run)) => run.recorded.failure.is_none(),
             Err(error) => return exit_code(error),
         };
@@ -245,6 +250,7 @@ impl FinishedJob {
         let name = plain(&self.name);
         let next = self.next_step().map_or_else(String::new, |next| format!("; next: {next}"));
         let remark = match &self.judgement {
+            _ if matches!(self.output, Ok(JobOutput::Ran(_))) => String::new(),
             Some(Judgement { conclusion: Conclusion::Diverged, reason: Some(reason) }) => {
                 format!("; {}", plain(reason))
             }
@@ -334,10 +340,15 @@ impl FinishedJob {
             _ => None,
         };
         let outcome = match (&self.output, divergence) {
-            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => Outcome::Passed,
+            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => {
+                Outcome::PassedWithRemark("the replay diverged, but its findings have been accepted".into())
+            }
             (Ok(_), _) if self.exemption.is_some() => Outcome::Error(self.line().unwrap_or_default()),
             (Ok(JobOutput::Replayed(_)), divergence) => {
                 judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)
+            }
+            (Ok(JobOutput::Ran(run)), _) if self.judgement.is_some() => {
+                Outcome::Error(run.recorded.failure.clone().unwrap_or_default())
             }
             (Ok(JobOutput::Ran(run)), _) if run.recorded.failure.is_some() => {
                 let details =

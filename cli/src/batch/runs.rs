@@ -3,9 +3,11 @@
 use super::result::{FinishedJob, JobOutput};
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::exit::{INCOMPATIBLE, OK};
 use crate::output::{counted, plain};
 use crate::series::{self, RunVerification};
+use heddle_node::guest::NO_EXIT_CODE;
+use heddle_proto::report::Judgement;
 use heddle_proto::run::{ChangedLines, ConsoleComparison, FailureKind, Recorded, RunDetails, RunPlan};
 use heddle_proto::v1;
 use heddle_proto::wire::JobKind;
@@ -33,6 +35,11 @@ impl RunResult {
     /// Decodes the result of a task.
     pub fn new(mut recorded: Recorded) -> RunResult {
         RunResult { details: RunDetails::take_from(&mut recorded), recorded }
+    }
+
+    /// Returns the judgement on a rerun that has neither failed nor shown that it passed.
+    pub fn inconclusive(&self) -> Option<Judgement> {
+        Judgement::from_error(self.recorded.failure.as_ref()?, false)
     }
 
     /// Returns everything that is worth reporting about the run, or `None` if it passed without remarks. `next` is
@@ -65,7 +72,7 @@ impl RunResult {
         lines.extend(
             details.slowdown.map(|ratio| format!("executed {ratio:.2} times as many instructions as before")),
         );
-        lines.extend(details.notes.iter().map(|note| plain(note)));
+        lines.extend(details.notes.iter().filter(|note| *note != NO_EXIT_CODE).map(|note| plain(note)));
         let lines: Vec<String> = lines.iter().map(|line| format!("{name}: {line}")).collect();
         (!lines.is_empty()).then(|| lines.join("\n"))
     }
@@ -77,6 +84,9 @@ impl RunResult {
             // These reasons contain instruction counts and addresses, which change with every build.
             (Some(reason), _) if matches!(kind, Some(FailureKind::Limit | FailureKind::Stuck)) => {
                 Some((reason.clone(), "hang".into()))
+            }
+            (Some(reason), _) if self.inconclusive().is_some() => {
+                Some((reason.clone(), "inconclusive".into()))
             }
             (Some(reason), _) if kind != Some(FailureKind::ConsoleChanged) => {
                 Some((reason.clone(), reason.clone()))
@@ -117,9 +127,9 @@ pub struct RunTotals {
     verifications: Vec<RunVerification>,
     #[serde(skip)]
     text: String,
-    /// Whether `--fail-on-diff` was given, but a node that cannot compare consoles ran a guest.
+    /// The exit code if no run and no verification has failed.
     #[serde(skip)]
-    is_unchecked: bool,
+    code: u8,
 }
 
 impl RunTotals {
@@ -140,8 +150,9 @@ impl RunTotals {
         if has_old_node {
             eprintln!("heddle: {OLD_NODE}");
         }
-        let mut totals =
-            RunTotals { is_unchecked: has_old_node && plan.fail_on_diff, ..RunTotals::default() };
+        // An old node cannot compare consoles.
+        let code = if has_old_node && plan.fail_on_diff { INCOMPATIBLE } else { OK };
+        let mut totals = RunTotals { code, ..RunTotals::default() };
         if plan.guest.is_repeated {
             let executions: HashSet<&String> =
                 details.iter().filter_map(|run| run.execution.as_ref()).collect();
@@ -151,6 +162,9 @@ impl RunTotals {
                 totals.text =
                     format!("\n{}", series::variety(details.len(), executions.len(), totals.chaos_seed));
             }
+            let passed = runs.iter().filter(|run| run.recorded.failure.is_none()).count();
+            let without_code = details.iter().filter(|run| run.notes.iter().any(|note| note == NO_EXIT_CODE));
+            totals.code = series::check_endings(passed, without_code.count());
             let kept = runs.iter().map(|run| &run.recorded).filter(|run| run.is_kept);
             let unverified = kept.filter(|run| verifies_all || run.failure.is_some());
             let unverified = unverified.map(|run| (run.name.clone(), run.recording)).collect();
@@ -180,7 +194,7 @@ impl RunTotals {
     /// Returns the exit code for a batch in which no run failed.
     pub fn exit_code(&self) -> u8 {
         let unverified = self.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
-        unverified.unwrap_or(if self.is_unchecked { crate::exit::INCOMPATIBLE } else { OK })
+        unverified.unwrap_or(self.code)
     }
 }
 

@@ -7,21 +7,21 @@ use super::link::Link;
 use super::naming;
 use super::pending_writes;
 use super::pid_file::PidFile;
-use super::report::{Reporter, State};
+use super::report::{End, Reporter, State};
 use super::script::Script;
 use crate::cluster::Cluster;
 use crate::exit::OK;
-use crate::qemu_ending::{self, Ending};
+use crate::run_ending;
 use crate::signals::Signals;
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
-use heddle_node::console::{Console, Watermarks};
+use heddle_node::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
 use heddle_node::user_settings::close_inherited_files;
-use heddle_proto::run::RunOptions;
+use heddle_proto::run::{RunFailure, RunOptions};
 use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
@@ -347,15 +347,32 @@ impl Recorder {
     }
 
     async fn conclude(&self, cluster: &Cluster, recorded: &Recorded, arguments: &[String]) {
+        let was_interrupted = self.signal.get().is_some();
+        let has_exited = !was_interrupted && recorded.cutoff.is_none();
+        let original_code = run_ending::debug_exit_code(arguments, recorded.exit_code).filter(|_| has_exited);
+        let failure = match recorded.guest_end.failure() {
+            Some(reason) => Some(reason.into()),
+            None if was_interrupted || recorded.exit_code == 0 || original_code.is_some() => None,
+            None => Some(format!("the guest's exit code is {}", recorded.exit_code)),
+        };
         if !recorded.is_truncated {
-            let has_exited = self.signal.get().is_none() && recorded.cutoff.is_none();
-            let ending = Ending {
-                failure_code: has_exited.then_some(recorded.exit_code),
-                was_interrupted: self.signal.get().is_some(),
-            };
-            qemu_ending::store(cluster, arguments, recorded.id, &RunOptions::default(), ending).await;
+            let options = RunOptions { original_code, was_interrupted, ..RunOptions::default() };
+            run_ending::store_options(&cluster.store, recorded.id, &options).await;
+        }
+        // Only `heddle exec` learns whether a signal came from a harness that was satisfied, or from a timeout.
+        let is_terminated = self.signal.get().is_some_and(|signal| *signal != Signal::INT);
+        let reason =
+            failure.as_deref().or(is_terminated.then_some("a signal ended it outside `heddle exec`"));
+        if let Some(reason) = reason.filter(|_| self.script.run_dir.is_none()) {
+            run_ending::store_failure(&cluster.store, recorded.id, Some(&RunFailure::new(reason))).await;
         }
         self.reporter.update(|report| {
+            report.end = match recorded.guest_end {
+                _ if failure.is_some() => End::Failed,
+                _ if original_code.is_some() => End::DebugExit,
+                GuestEnd::Exit if has_exited => End::Exited,
+                _ => End::WithoutCode,
+            };
             let guest = &mut report.guest;
             (guest.state, guest.id, report.token) = (State::Recorded, Some(recorded.id), recorded.token);
             (guest.exit_code, guest.instructions) = (Some(recorded.exit_code), recorded.end.icount);

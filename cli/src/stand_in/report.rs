@@ -56,10 +56,25 @@ pub struct Guest {
     pub problems: Vec<String>,
 }
 
+/// The end of a recorded guest, as far as it shows whether the guest passed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum End {
+    /// The guest was stopped or reset the machine, or has not ended yet.
+    #[default]
+    WithoutCode,
+    /// The guest powered off or exited with 0.
+    Exited,
+    /// The guest gave `isa-debug-exit` a code, whose meaning only the harness knows.
+    DebugExit,
+    /// The guest exited with another code, or crashed.
+    Failed,
+}
+
 /// A line of a report.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Report {
     pub guest: Guest,
+    pub end: End,
     /// The token that authorizes deleting the recording.
     pub token: [u8; 16],
 }

@@ -13,9 +13,9 @@ use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::query::SymbolFile;
-use heddle_proto::run::{GuestPlan, RunOptions, TEMPLATE, slot_of};
-use heddle_qemu::allowlist;
-use heddle_qemu::command::{Disk, HostArgument, Plan, StateSource};
+use heddle_proto::run::{GuestPlan, RunFailure, RunOptions, TEMPLATE, slot_of};
+use heddle_qemu::command::{CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, is_console_on_stdio};
+use heddle_qemu::{allowlist, semihosting};
 use heddle_replay_engine::Build;
 use heddle_replay_engine::io::RecordControls;
 use std::collections::BTreeMap;
@@ -72,6 +72,7 @@ impl Rerun<'_> {
         labels.remove(SymbolFile::LABEL);
         labels.remove(TEMPLATE);
         labels.remove(CHANGED_FROM);
+        labels.remove(RunFailure::LABEL);
         labels
     }
 
@@ -97,6 +98,12 @@ fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
         labels.remove(HOLD);
     }
     labels
+}
+
+/// Returns whether a rerun connects the guest's first serial port to its console, although the user had connected that
+/// port to a file or a socket. The end conditions then see the same output as a replay does.
+pub fn shows_serial_file(spec: &QemuSpec) -> bool {
+    !is_console_on_stdio(&spec.arguments) && !semihosting::is_enabled(&spec.arguments)
 }
 
 /// Builds the request to record a guest on the built-in machine.
@@ -221,6 +228,10 @@ pub(super) async fn qemu(
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     plan.live.push(HostArgument::Append("L".into(), firmware_dir.display().to_string()));
+    let serial_file = spec.arguments.iter().position(|argument| argument == "file:{scratch}/serial0");
+    if let Some(at) = serial_file.filter(|_| shows_serial_file(spec) && !rerun.plan.is_template) {
+        plan.live.push(HostArgument::Replace(at, format!("file:{{scratch}}/{CONSOLE_FILE}")));
+    }
     if let Some(seed) = rerun.speed_seed() {
         chaos::vary_qemu_speed(&mut plan, seed);
     }

@@ -200,6 +200,7 @@ impl PreparedReplay {
             result: TaskResult::Replay(replay.verdict),
             console: replay.console,
             console_icounts: replay.console_icounts,
+            has_reset: replay.has_reset,
             handoff_snapshot,
         })
     }

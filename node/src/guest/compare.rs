@@ -62,8 +62,10 @@ pub async fn compare(
     };
     let mut slowest_good = original.transcript.busy_instructions();
     let mut changed = reference.compare(&lines);
+    // The original files would only run into the same hang again.
+    let can_control = has_passed && (!original.expectation.is_unfinished || runner.options.until.is_some());
     for _ in 0..CONTROL_RUNS_MAX {
-        if !has_passed || (changed.is_none() && slowdown(slowest_good).is_none()) {
+        if !can_control || (changed.is_none() && slowdown(slowest_good).is_none()) {
             break;
         }
         let good = match control_transcript(runner, original).await {
@@ -113,9 +115,13 @@ async fn read_transcript(runner: &Runner<'_>, original: &Original, run: &Run) ->
     let is_elsewhere = runner.source.manifest.qemu().is_some()
         && run.supervised.console.is_empty()
         && !original.transcript.console.is_empty();
-    // The output of a serial port that is connected to a file or a socket is available only from a replay.
+    // If a guest has several outputs, that of its first serial port may be available only from a replay.
     let (console, icounts) = match is_elsewhere {
-        true => replay_console(&Recording::open(context, run.recorded.id).await?, runner.control).await?,
+        true => {
+            let replayed =
+                replay_console(&Recording::open(context, run.recorded.id).await?, runner.control).await?;
+            (replayed.console, replayed.console_icounts)
+        }
         false => (run.supervised.console.clone(), run.supervised.output_icounts.clone()),
     };
     transcript.set_console(console, icounts);

@@ -1,7 +1,8 @@
 //! Decides when a run must end and whether it passed. This module does no I/O, and reads no clock.
 
-use crate::console::Cutoff;
+use crate::console::{Cutoff, GuestEnd};
 use crate::input_script::TextCounter;
+use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::run::{Cue, FAILURES, FailureKind, RunOptions};
 use std::time::Duration;
 
@@ -26,6 +27,21 @@ pub struct Failure {
     pub reason: String,
 }
 
+impl Failure {
+    /// Describes a run that has neither failed nor shown that it passed. Older clients treat it as a failed run.
+    pub fn inconclusive(reason: String) -> Failure {
+        Failure {
+            kind: FailureKind::Other,
+            reason: Judgement::new(Conclusion::Inconclusive, reason).to_string(),
+        }
+    }
+
+    /// Returns whether this is the result of [`Failure::inconclusive`].
+    pub fn is_inconclusive(&self) -> bool {
+        Judgement::from_error(&self.reason, false).is_some()
+    }
+}
+
 /// The end conditions of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
@@ -37,6 +53,9 @@ pub struct Conditions {
     /// The number of lines that the original run printed. A rerun that prints more has passed the stop cue, even if the
     /// text of that cue differs from run to run.
     pub original_lines: usize,
+    /// The least time for which a rerun continues after its stop cue, so that it cannot fail unseen where the original
+    /// run was still being watched.
+    pub watch_after_cue: Duration,
 }
 
 impl Conditions {
@@ -57,6 +76,8 @@ pub struct Ending {
     pub exit_code: u16,
     /// The final icount.
     pub icount: u64,
+    /// The way in which the guest ended.
+    pub guest_end: GuestEnd,
     /// The reason why the emulator itself ended the guest, if it did.
     pub cutoff: Option<Cutoff>,
 }
@@ -78,8 +99,8 @@ pub struct Judge {
     interrupt_code: Option<u16>,
     has_printed_until: bool,
     printed_lines: usize,
-    /// The icount at which the text of the stop cue was complete.
-    stop_cue_icount: Option<u64>,
+    /// The time and icount at which the text of the stop cue was complete.
+    stop_cue_at: Option<(Duration, u64)>,
     /// The first failure and its time.
     failure: Option<(Failure, Duration)>,
 }
@@ -99,7 +120,7 @@ impl Judge {
             interrupt_code: None,
             has_printed_until: false,
             printed_lines: 0,
-            stop_cue_icount: stop_at.as_ref().is_some_and(|cue| cue.count == 0).then_some(0),
+            stop_cue_at: stop_at.as_ref().is_some_and(|cue| cue.count == 0).then_some((Duration::ZERO, 0)),
             failure: None,
             conditions,
         }
@@ -123,7 +144,7 @@ impl Judge {
             self.has_printed_until = self.until.push(*byte) > 0;
             let count = self.stop_cue.push(*byte);
             if self.conditions.options.stop_at.as_ref().is_some_and(|cue| count >= cue.count) {
-                self.stop_cue_icount.get_or_insert(icount);
+                self.stop_cue_at.get_or_insert((self.now, icount));
             }
         }
     }
@@ -186,8 +207,11 @@ impl Judge {
                 reason: "the run was interrupted".into(),
             });
         }
+        if let Some(reason) = ending.guest_end.failure() {
+            return Some(Failure { kind: FailureKind::Other, reason: reason.into() });
+        }
         let options = &self.conditions.options;
-        let has_arrived = self.stop_cue_icount.is_some();
+        let has_arrived = self.stop_cue_at.is_some();
         let has_printed_more = self.printed_lines > self.conditions.original_lines;
         let is_over_limit = options.max_instructions.is_some_and(|limit| ending.icount > limit);
         let (kind, reason) = match &ending.cutoff {
@@ -199,6 +223,9 @@ impl Judge {
             }
             Some(Cutoff::InstructionLimit) => (FailureKind::Limit, self.instruction_limit_reason()),
             None if has_arrived && ending.exit_code == 0 => return None,
+            None if !options.is_success(ending.exit_code) && ending.guest_end == GuestEnd::Reset => {
+                (FailureKind::ExitCode, "the guest reset the machine".into())
+            }
             None if !options.is_success(ending.exit_code) => {
                 (FailureKind::ExitCode, format!("the guest's exit code is {}", ending.exit_code))
             }
@@ -228,7 +255,7 @@ impl Judge {
                 reason
             }
             (Some(text), _) => format!("{reason}, and did not print {text:?}"),
-            (None, Some(Cue { text, .. })) if self.stop_cue_icount.is_none() => format!(
+            (None, Some(Cue { text, .. })) if self.stop_cue_at.is_none() => format!(
                 "{reason}, and did not print the line at which the original run was stopped (like {:?}); \
                  use --until to choose another end",
                 text.trim()
@@ -242,10 +269,11 @@ impl Judge {
     }
 
     fn has_reached_stop_cue(&self) -> bool {
-        let (Some(cue), Some(start)) = (&self.conditions.options.stop_at, self.stop_cue_icount) else {
+        let (Some(cue), Some((time, start))) = (&self.conditions.options.stop_at, self.stop_cue_at) else {
             return false;
         };
-        self.icount >= start.saturating_add(cue.offset) || self.idle_time() >= IDLE_AFTER_CUE
+        self.now >= time + self.conditions.watch_after_cue
+            && (self.icount >= start.saturating_add(cue.offset) || self.idle_time() >= IDLE_AFTER_CUE)
     }
 
     fn exceeded_limit(&self) -> Option<String> {
@@ -279,7 +307,12 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn judge(options: RunOptions) -> Judge {
-        Judge::new(Conditions { options, idle_timeout: Some(30 * SECOND), original_lines: 2 })
+        Judge::new(Conditions {
+            options,
+            idle_timeout: Some(30 * SECOND),
+            original_lines: 2,
+            ..Conditions::default()
+        })
     }
 
     fn until(text: &str) -> RunOptions {
@@ -287,7 +320,9 @@ mod tests {
     }
 
     fn kind(judge: &Judge, exit_code: u16, cutoff: Option<Cutoff>) -> Option<FailureKind> {
-        judge.conclude(&Ending { exit_code, icount: 100, cutoff }).map(|failure| failure.kind)
+        judge
+            .conclude(&Ending { exit_code, icount: 100, cutoff, ..Ending::default() })
+            .map(|failure| failure.kind)
     }
 
     #[test]

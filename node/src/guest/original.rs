@@ -1,12 +1,14 @@
 //! Derives a rerun's input and end conditions from the original recording.
 
+use super::evidence::Expectation;
 use super::judge::Conditions;
+use super::last_line::{last_line, split_at_cue};
 use super::transcript::{End, Transcript};
-use crate::backend::{JOB, Recording};
-use crate::control::Control;
-use crate::input_script::Script;
+use crate::backend::{JOB, Recording, shows_serial_file};
+use crate::control::{Control, Replayed};
+use crate::input_script::{COMPARED_BYTES_MAX, Script};
 use anyhow::{Result, bail};
-use heddle_proto::run::{Cue, FAILURES, RunOptions, SERIES};
+use heddle_proto::run::{Cue, EXEC, FAILURES, RunFailure, RunOptions, SERIES};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::RecordingState;
 use heddle_qemu::command::is_console_on_stdio;
@@ -14,6 +16,8 @@ use std::time::Duration;
 
 /// By default, a rerun may execute this many times as many instructions as the original run.
 const BUDGET_FACTOR: u64 = 10;
+/// That factor if the original run was ended by a timeout, and may have spent most of its instructions in a hang.
+const UNFINISHED_BUDGET_FACTOR: u64 = 2;
 /// The lower bound of that budget.
 const BUDGET_MIN: u64 = 1_000_000_000;
 /// An idle rerun gets input without its cue after this time plus the duration of the whole original run.
@@ -21,12 +25,17 @@ const CUE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// By default, an idle rerun fails after this time plus twice the duration of the whole original run.
 const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
+/// The longest time for which a rerun is watched after its last line.
+const WATCH_MAX: Duration = Duration::from_secs(30);
+
 /// The run that a rerun repeats.
 pub struct Original {
     /// The input, output and end of the run.
     pub transcript: Transcript,
     /// The reason why the transcript lacks the console output, if it does.
     pub missing_console: Option<String>,
+    /// The facts with which to judge the end of a rerun.
+    pub expectation: Expectation,
     is_qemu: bool,
 }
 
@@ -52,26 +61,51 @@ impl Original {
                 .map_err(|error| format!("the original recording cannot be replayed: {error:#}")),
         };
         let missing_console = console.as_ref().err().cloned();
-        let (console, icounts) = console.unwrap_or_default();
-        transcript.set_console(console, icounts);
-        let is_qemu = manifest.qemu().is_some();
-        let is_on_stdio = manifest.qemu().is_none_or(|spec| is_console_on_stdio(&spec.arguments));
-        let was_stopped_by_user =
+        if let Ok(replayed) = console {
+            transcript.set_console(replayed.console, replayed.console_icounts);
+            if replayed.has_reset {
+                transcript.end = End::Reset;
+            }
+        }
+        let failure =
+            RunFailure::from_labels(&manifest.labels).or_else(|| logged_failure(stored, &transcript));
+        let is_visible = manifest.qemu().is_none_or(|spec| {
+            is_console_on_stdio(&spec.arguments) || shows_serial_file(spec) || transcript.has_printed_to_host
+        });
+        let was_stopped_from_outside =
             transcript.end == End::Stopped && !may_have_failed(recording, stored, &transcript);
         match &options.until {
             Some(text) => transcript.end_at(text),
-            None if was_stopped_by_user => {
+            None if was_stopped_from_outside && failure.is_none() => {
                 let icount_only = Cue { offset: transcript.instructions, ..Cue::default() };
-                options.stop_at.get_or_insert(if is_on_stdio { transcript.end_cue() } else { icount_only });
+                options.stop_at.get_or_insert(if is_visible { transcript.end_cue() } else { icount_only });
             }
             None => {}
         }
-        Ok(Original { transcript, missing_console, is_qemu })
+        let is_whole =
+            recording.row.state != RecordingState::Cut && transcript.console.len() < COMPARED_BYTES_MAX;
+        let expectation = Expectation {
+            last_line: match &failure {
+                Some(failure) => failure.expected_line.clone(),
+                None => good_last_line(stored, &transcript).filter(|_| is_whole && is_visible),
+            },
+            final_silence: match &failure {
+                Some(failure) => Duration::from_millis(failure.expected_silence_ms),
+                None => transcript.final_silence(),
+            },
+            has_exited: transcript.end == End::ByGuest,
+            is_unfinished: was_stopped_from_outside && failure.is_some(),
+            is_from_harness: manifest.labels.contains_key(EXEC),
+            has_used_host: transcript.has_used_host,
+            failure,
+        };
+        Ok(Original { transcript, missing_console, expectation, is_qemu: manifest.qemu().is_some() })
     }
 
     /// Returns the end conditions of the rerun, with defaults for the limits that `options` does not set.
     pub fn conditions(&self, mut options: RunOptions) -> Conditions {
-        let budget = self.transcript.instructions.saturating_mul(BUDGET_FACTOR).max(BUDGET_MIN);
+        let factor = if self.expectation.is_unfinished { UNFINISHED_BUDGET_FACTOR } else { BUDGET_FACTOR };
+        let budget = self.transcript.instructions.saturating_mul(factor).max(BUDGET_MIN);
         options.max_instructions.get_or_insert(budget);
         if options.fail_on.is_empty() {
             // A run that was meant to end at a panic, as a kernel without a root file system does, has not failed.
@@ -89,7 +123,9 @@ impl Original {
         let has_time_limit = options.stall_seconds.or(options.timeout_seconds).is_some();
         let idle_timeout = (!has_time_limit).then(|| IDLE_TIMEOUT_MIN + 2 * self.transcript.duration);
         let original_lines = self.transcript.console.iter().filter(|byte| **byte == b'\n').count();
-        Conditions { options, idle_timeout, original_lines }
+        // The margin keeps a guest that prints at long intervals from reaching its next line.
+        let watch_after_cue = self.expectation.final_silence.mul_f64(0.9).min(WATCH_MAX);
+        Conditions { options, idle_timeout, original_lines, watch_after_cue }
     }
 
     /// Returns the script that repeats the original input.
@@ -104,6 +140,31 @@ impl Original {
     /// Returns how long an idle rerun waits for the cue of its next input.
     pub fn cue_timeout(&self) -> Duration {
         CUE_TIMEOUT_MIN + self.transcript.duration
+    }
+}
+
+/// Returns the failure that the log itself shows. Recordings of release 0.6.0 and older have no label for it.
+fn logged_failure(options: &RunOptions, transcript: &Transcript) -> Option<RunFailure> {
+    match (transcript.end, transcript.exit_code) {
+        // Whatever a guest does after that text is of no consequence.
+        _ if options.until.is_some() || options.stop_at.is_some() && transcript.exit_code.is_none() => None,
+        (End::Failed, _) => Some(RunFailure::new("the guest was stopped because it had failed")),
+        (_, Some(code)) if !options.is_success(code) => {
+            Some(RunFailure::new(format!("the guest's exit code is {code}")))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the line at which a run without a known failure ended, unless it has an exit code. `options` are its own.
+fn good_last_line(options: &RunOptions, transcript: &Transcript) -> Option<String> {
+    let console = &transcript.console;
+    match (&options.stop_at, transcript.end) {
+        (_, End::Failed) => None,
+        // A rerun prints on for a moment after the line that it had to repeat.
+        (Some(cue), _) => last_line(split_at_cue(console, cue, cue.text.ends_with('\n'))?.0),
+        (None, End::ByGuest) => None,
+        (None, End::Stopped | End::Reset) => last_line(console),
     }
 }
 
@@ -125,8 +186,8 @@ fn may_have_failed(recording: &Recording, options: &RunOptions, transcript: &Tra
     !options.was_interrupted && (has_conditions || has_label(JOB) || has_label(SERIES))
 }
 
-/// Replays a recording, and returns its console output. For the built-in machine, also returns the icount of each byte.
-pub async fn replay_console(recording: &Recording, control: &Control) -> Result<(Vec<u8>, Vec<u64>)> {
+/// Replays a recording for its console output. The built-in machine also returns the icount of each byte.
+pub async fn replay_console(recording: &Recording, control: &Control) -> Result<Replayed> {
     let control =
         Control { cancel: control.cancel.clone(), collect_console_icounts: true, ..Control::default() };
     let replayed = recording.replay(None, control).await?;
@@ -135,5 +196,5 @@ pub async fn replay_console(recording: &Recording, control: &Control) -> Result<
     {
         bail!("the replay diverged at instruction {}", divergence.position.icount);
     }
-    Ok((replayed.console, replayed.console_icounts))
+    Ok(replayed)
 }

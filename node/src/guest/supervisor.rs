@@ -2,7 +2,7 @@
 //! on a worker node both use it, so they end and fail in the same way.
 
 use super::judge::{Conditions, Ending, Failure, Judge};
-use crate::console::{AbortOnDrop, Console, Watermarks};
+use crate::console::{AbortOnDrop, Console, GuestEnd, Watermarks};
 use crate::delivery::Recorded;
 use crate::input_script::{COMPARED_BYTES_MAX, Script, SharedScript};
 use heddle_replay_engine::io::InputScript;
@@ -46,6 +46,9 @@ impl Typing {
 pub struct Supervised {
     /// The reason why the run failed, or `None` if it passed.
     pub failure: Option<Failure>,
+    /// Whether the run has passed although the guest neither printed the text of `--until` nor gave an exit code. A guest
+    /// that crashes into a reset ends that way too.
+    pub lacks_exit_code: bool,
     /// The start of the console output.
     pub console: Vec<u8>,
     /// The icount of each byte of `console`, if the emulator ran a script. Otherwise the list is empty.
@@ -114,15 +117,19 @@ impl Supervisor {
         let ending = Ending {
             exit_code: recorded.exit_code,
             icount: recorded.end.icount,
+            guest_end: recorded.guest_end,
             cutoff: recorded.cutoff.clone(),
         };
         let tail = &state.tail[state.tail.len().saturating_sub(TAIL_BYTES)..];
         let exact = state.typing.as_ref().filter(|typing| typing.is_exact);
+        let failure = state.judge.conclude(&ending);
+        let has_result = failure.is_some() || state.judge.stop_for_text().is_some();
         Supervised {
             output_icounts: exact
                 .map(|typing| typing.script.lock().take_output_icounts())
                 .unwrap_or_default(),
-            failure: state.judge.conclude(&ending),
+            failure,
+            lacks_exit_code: !has_result && recorded.guest_end != GuestEnd::Exit,
             console_tail: String::from_utf8_lossy(tail).into_owned(),
             console: std::mem::take(&mut state.head),
         }

@@ -15,12 +15,17 @@ use std::time::Duration;
 /// Inputs to QEMU that are fewer instructions apart than this belong to the same line.
 const SAME_LINE_INSTRUCTIONS: u64 = 10_000_000;
 
+/// The resolution with which a transcript relates icounts to real time.
+const TIME_STEP: Duration = Duration::from_millis(50);
+
 /// The way in which a run ended, according to its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum End {
-    /// The guest powered off, reset or exited.
+    /// The guest powered off or exited.
     ByGuest,
-    /// The guest was stopped from outside, or the log is truncated.
+    /// The guest reset the built-in machine. Only a replay shows that.
+    Reset,
+    /// The guest was stopped from outside or reset its QEMU, or the log is truncated.
     #[default]
     Stopped,
     /// Heddle stopped the guest because it had failed.
@@ -46,6 +51,16 @@ pub struct Transcript {
     pub end: End,
     /// The code with which the built-in machine was stopped from outside.
     pub stop_code: Option<u16>,
+    /// The exit code of a guest of the built-in machine.
+    pub exit_code: Option<u16>,
+    /// Whether the guest printed by semihosting.
+    pub has_printed_to_host: bool,
+    /// Whether the guest got a host file or ran a command by semihosting.
+    pub has_used_host: bool,
+    /// Whether such a request failed.
+    pub was_refused: bool,
+    /// Points in real time, each with the last icount at which the clock was read before the next point.
+    times: Vec<(Duration, u64)>,
     has_quit: bool,
     trap_loop: TrapLoopDetector,
 }
@@ -66,8 +81,14 @@ impl Transcript {
         if self.trap_loop.push(&event) {
             self.end = End::Failed;
         }
-        if let Some(HostCall::Print(bytes)) = HostCall::from_event(&event.body) {
-            self.add_output(event.icount, bytes as usize);
+        match HostCall::from_event(&event.body) {
+            Some(HostCall::Print(bytes)) => {
+                self.has_printed_to_host = true;
+                self.add_output(event.icount, bytes as usize);
+            }
+            Some(HostCall::HostAccess { is_granted: true }) => self.has_used_host = true,
+            Some(HostCall::HostAccess { is_granted: false }) => self.was_refused = true,
+            _ => {}
         }
         if let Some(data) = input_bytes(&event.body).filter(|data| !data.is_empty()) {
             self.inputs.push((event.icount, data.to_vec()));
@@ -83,8 +104,14 @@ impl Transcript {
             }
             Body::Clock { clock: ClockKind::VirtualRt, value } => {
                 self.duration = self.duration.max(Duration::from_nanos(value.max(0) as u64));
+                match self.times.last_mut() {
+                    Some((time, icount)) if self.duration < *time + TIME_STEP => *icount = event.icount,
+                    _ => self.times.push((self.duration, event.icount)),
+                }
             }
-            Body::Shutdown { .. } if event.role == Role::Vcpu => self.end = End::ByGuest,
+            Body::Shutdown { code } if event.role == Role::Vcpu => {
+                (self.end, self.exit_code) = (End::ByGuest, Some(code))
+            }
             Body::Shutdown { code: 1 } => self.end = End::Failed,
             Body::Shutdown { code } => self.stop_code = Some(code),
             Body::Qemu(QemuEvent::Shutdown { cause }) => {
@@ -156,6 +183,13 @@ impl Transcript {
         }
         let (cue, last) = cue_at_end_of(&self.console);
         Cue { offset: self.instructions.saturating_sub(last.map_or(0, |last| self.icounts[last])), ..cue }
+    }
+
+    /// Returns the approximate real time for which the run continued after its last output.
+    pub fn final_silence(&self) -> Duration {
+        let last_output = self.icounts.last().copied().unwrap_or(0);
+        let after = self.times.iter().find(|(_, icount)| *icount >= last_output);
+        after.map_or(Duration::ZERO, |(time, _)| self.duration - *time)
     }
 
     /// Returns the number of instructions, without those that the guest executed while it waited for input.

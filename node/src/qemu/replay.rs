@@ -149,7 +149,13 @@ pub(crate) fn conclude(
         coverage,
         proof: if span.from == Position::default() && span.is_last { Proof::Whole } else { Proof::Spans },
     };
-    Ok(Replayed { result: TaskResult::Replay(verdict), console, console_icounts, handoff_snapshot: None })
+    Ok(Replayed {
+        result: TaskResult::Replay(verdict),
+        console,
+        console_icounts,
+        has_reset: false,
+        handoff_snapshot: None,
+    })
 }
 
 /// Returns the error to report after a monitor command has failed with `error`. The command may have failed only

@@ -75,6 +75,7 @@ async fn follow_once(
             result: TaskResult::Replay(verdict),
             console,
             console_icounts: emulator.machine_mut().detach::<ConsoleIcounts>().unwrap_or_default().icounts,
+            has_reset: emulator.machine().wants_reset(),
             handoff_snapshot: None,
         };
         Ok(Attempt { result, is_match, native_instructions: Some(emulator.machine().native_instructions()) })

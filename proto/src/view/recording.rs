@@ -4,7 +4,7 @@ use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
 use crate::query::SymbolFile;
 use crate::report::LastReplay;
-use crate::run::RunOptions;
+use crate::run::{RunFailure, RunOptions};
 use crate::selector::Selector;
 use crate::trash::TrashMark;
 use crate::verification::{VerificationNote, VerificationState};
@@ -161,7 +161,7 @@ impl RecordingView {
 
     /// Returns the labels that listings and selectors see, which excludes those that Heddle itself uses.
     fn visible_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-        let hidden = [RunOptions::LABEL, SymbolFile::LABEL, TrashMark::LABEL];
+        let hidden = [RunOptions::LABEL, RunFailure::LABEL, SymbolFile::LABEL, TrashMark::LABEL];
         let visible = labels.iter().filter(|(key, _)| !hidden.contains(&key.as_str()));
         visible.map(|(key, value)| (key.clone(), value.clone())).collect()
     }

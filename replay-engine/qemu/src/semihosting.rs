@@ -11,6 +11,8 @@ const MAGIC: u32 = u32::from_be_bytes(*b"HDLS");
 const PRINT: u8 = 2;
 /// The tap's number for a read from standard input.
 const INPUT: u8 = 3;
+/// The tap's numbers for opening, removing and renaming a file, and for running a command.
+const HOST_ACCESSES: [u8; 4] = [4, 11, 12, 13];
 
 /// Returns whether a recorded command line enables semihosting.
 pub fn is_enabled(recorded: &[String]) -> bool {
@@ -30,6 +32,11 @@ pub enum HostCall {
     Print(u64),
     /// The guest read this number of bytes from standard input.
     Input(u64),
+    /// The guest asked for a file or a command of the host.
+    HostAccess {
+        /// Whether the call succeeded.
+        is_granted: bool,
+    },
     /// Any other call.
     Other,
 }
@@ -41,10 +48,12 @@ impl HostCall {
         let Some([call, _error, result @ ..]) = data.first_chunk::<10>() else {
             return Some(HostCall::Other);
         };
-        let bytes = u64::try_from(i64::from_be_bytes(*result)).unwrap_or(0);
+        let result = i64::from_be_bytes(*result);
+        let bytes = u64::try_from(result).unwrap_or(0);
         Some(match *call {
             PRINT => HostCall::Print(bytes),
             INPUT => HostCall::Input(bytes),
+            call if HOST_ACCESSES.contains(&call) => HostCall::HostAccess { is_granted: result >= 0 },
             _ => HostCall::Other,
         })
     }

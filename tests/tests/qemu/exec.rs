@@ -257,5 +257,5 @@ fn rerun_ends_as_the_recorded_guest_did() {
     suite.exec("", script).expect(0);
     let rerun = |name: &str| run(&mut suite.heddle(&format!("rerun {name}")), b"").expect(0).out;
     assert!(rerun("exits").contains("exit code 33 counts as success"));
-    assert!(rerun("halts").contains("a user stopped the original run"));
+    assert!(rerun("halts").contains("repeated the last line"));
 }

@@ -1,10 +1,12 @@
 //! `heddle exec`: runs a command with stand-ins for QEMU on its `PATH`, and so records every guest that it starts.
 
 mod summary;
+mod verdict;
 
 use crate::args::{Exec, Format, KeepRecordings};
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, OK, coded};
+use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
+use crate::run_ending;
 use crate::series::{self, RunVerification};
 use crate::serve::shutdown_signal;
 use crate::signals::unless_ignored;
@@ -17,17 +19,18 @@ use heddle_link::temporary::Temporary;
 use heddle_node::qemu::install::discovery::{installed_qemus, is_qemu};
 use heddle_node::xdg::{BaseDir, heddle_dir};
 use heddle_node::{recovery, user_settings};
+use heddle_proto::run::EXEC;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use summary::Summary;
+use verdict::Verdict;
 
-/// The label whose value identifies the run.
-const RUN_LABEL: &str = "exec";
 /// The time after the command's end for which a running guest is expected to end too. The command may have signalled it
 /// without waiting.
 const END_GRACE: Duration = Duration::from_secs(1);
@@ -35,11 +38,10 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// Runs `heddle exec`, and exits as the command did.
 pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Result<u8> {
-    let run = settings
-        .labels
-        .entry(RUN_LABEL.into())
-        .or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
-    let selector = format!("{RUN_LABEL}={run}");
+    let run =
+        settings.labels.entry(EXEC.into()).or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
+    let selector = format!("{EXEC}={run}");
+    settings.labels.extend([verdict::pending().to_label()]);
     settings.environment = recorder_environment();
     let dir = Temporary::new("heddle-exec-").context("cannot create a directory for the stand-ins")?;
     ensure!(
@@ -66,19 +68,27 @@ async fn run_and_report(
     format: Format,
 ) -> Result<(ExitStatus, u8)> {
     private_dir(&cluster.outbox_dir, true)?;
-    let status = run_to_end(child).await?;
+    let (status, signal) = run_to_end(child).await?;
+    let program = Path::new(&command.command[0]).file_name().unwrap_or_default();
+    let verdict =
+        Verdict { status, signal, is_qemu: program.as_encoded_bytes().starts_with(b"qemu-system-") };
     let reports = collect_reports(dir).await;
     for message in recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await {
         eprintln!("heddle: {message}");
     }
     let recorded = reports.iter().filter(|report| report.guest.state == State::Recorded);
     let recorded: Vec<_> = recorded.filter_map(|report| Some((report.guest.id?, report))).collect();
-    let is_kept = command.keep == KeepRecordings::All || !status.success();
-    if !is_kept {
-        for (id, report) in &recorded {
-            if let Err(error) = cluster.store.delete_as(*id, &report.token).await {
-                eprintln!("heddle: cannot delete the recording {}: {error}", id.short());
-            }
+    let lacks_recording =
+        reports.iter().any(|report| matches!(report.guest.state, State::Refused | State::Failed));
+    let strict_code = (command.stand_ins.strict && lacks_recording).then_some(INCOMPATIBLE);
+    let is_kept = command.keep == KeepRecordings::All || !verdict.has_passed() || strict_code.is_some();
+    for (report, failure) in reports.iter().zip(verdict.failures(&reports)) {
+        // The command cannot have judged a guest that has outlived it.
+        let Some(id) = report.guest.id.filter(|_| report.guest.state == State::Recorded) else { continue };
+        if is_kept {
+            run_ending::store_failure(&cluster.store, id, failure.as_ref()).await;
+        } else if let Err(error) = cluster.store.delete_as(id, &report.token).await {
+            eprintln!("heddle: cannot delete the recording {}: {error}", id.short());
         }
     }
     let mut summary = Summary {
@@ -94,11 +104,14 @@ async fn run_and_report(
         summary.verifications = series::verify(cluster, runs.collect(), format).await;
     }
     summary.print_result(format)?;
-    let lacks_recording =
-        summary.guests.iter().any(|guest| matches!(guest.state, State::Refused | State::Failed));
     let unverified = summary.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
-    let strict_code = (command.stand_ins.strict && lacks_recording).then_some(INCOMPATIBLE);
-    Ok((status, unverified.or(strict_code).unwrap_or(OK)))
+    let needs_guest = command.verify || command.stand_ins.strict;
+    let empty_code = (needs_guest && reports.is_empty() && verdict.has_passed()).then(|| {
+        eprintln!("heddle: the command passed, but --verify and --strict need a guest to check");
+        NOTHING
+    });
+    let signal_code = verdict.signal.map(|signal| 128 + signal.as_raw() as u8);
+    Ok((status, signal_code.or(unverified).or(strict_code).or(empty_code).unwrap_or(OK)))
 }
 
 /// Returns the variables with which a recorder finds the same files and credentials as this process.
@@ -137,8 +150,8 @@ fn with_stand_ins(command: &Exec, run_dir: &Path) -> Result<Command> {
     Ok(child)
 }
 
-/// Runs the command, and passes on the signals that this process receives.
-async fn run_to_end(mut command: Command) -> Result<ExitStatus> {
+/// Runs the command, and passes on the signals that this process receives. Also returns the first of those.
+async fn run_to_end(mut command: Command) -> Result<(ExitStatus, Option<Signal>)> {
     let signals = [Signal::TERM, Signal::HUP, Signal::INT, Signal::QUIT];
     // Install the handlers first, so that no signal leaves the command running alone.
     let handlers = signals.map(unless_ignored);
@@ -148,9 +161,12 @@ async fn run_to_end(mut command: Command) -> Result<ExitStatus> {
         coded(code, format!("cannot run {}: {error}", command.get_program().display()))
     })?;
     let (pid, mut forwarding) = (Pid::from_child(&child), tokio::task::JoinSet::new());
+    let received = Arc::new(OnceLock::new());
     for (signal, first) in signals.into_iter().zip(handlers) {
+        let received = received.clone();
         forwarding.spawn(async move {
             first.await;
+            received.get_or_init(|| signal);
             loop {
                 // The terminal sends the signals of Ctrl-C and Ctrl-\ to the command itself.
                 if !(matches!(signal, Signal::INT | Signal::QUIT) && is_in_foreground()) {
@@ -160,7 +176,9 @@ async fn run_to_end(mut command: Command) -> Result<ExitStatus> {
             }
         });
     }
-    tokio::task::spawn_blocking(move || child.wait()).await?.context("cannot wait for the command")
+    let status =
+        tokio::task::spawn_blocking(move || child.wait()).await?.context("cannot wait for the command")?;
+    Ok((status, received.get().copied()))
 }
 
 fn is_in_foreground() -> bool {

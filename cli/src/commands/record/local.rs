@@ -11,7 +11,7 @@ use crate::recordings::parse_labels;
 use crate::verification;
 use anyhow::Result;
 use heddle_node::chaos;
-use heddle_node::console::{Console, Watermarks};
+use heddle_node::console::{Console, GuestEnd, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
 use heddle_node::symbol_files::{self, LocalSymbolFile};
@@ -214,16 +214,18 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     let follows = common.verify && common.keep_last.is_none();
     let (recorded, verification) =
         session::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
+    let was_terminated = terminal.was_terminated();
     terminal.close();
-    let (recorded, Supervised { failure, .. }) = recorded?;
+    let (recorded, Supervised { failure, lacks_exit_code, .. }) = recorded?;
     qemu::report_disk_writes(&recorded.disk_writes, !common.quiet && !output::is_machine_readable(format));
     let failure = failure.map(|failure| (failure.kind, failure.reason));
-    let outcome = Outcome { guest_code: recorded.exit_code, failure };
+    let outcome = Outcome { guest_code: recorded.exit_code, failure, was_terminated };
 
     let qemu = if let Guest::Qemu(command) = &run.guest { Some(command) } else { None };
     let is_kept = qemu.is_none_or(|command| command.keep_if == "always")
         || outcome.failure.is_some()
-        || recorded.is_truncated;
+        || recorded.is_truncated
+        || lacks_exit_code;
     let extra = LocalKeys {
         begins_at: recorded.from.icount,
         qemu: qemu.map(|_| QemuKeys {
@@ -242,8 +244,8 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
             verification::Verification::cancel(verification).await;
         }
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
-    } else if let Some(command) = qemu.filter(|_| !recorded.is_truncated) {
-        qemu::keep_ending(cluster, command, recorded.id, &run.options, &outcome).await;
+    } else if !recorded.is_truncated {
+        outcome.store(&cluster.store, &run.guest, recorded.id, &run.options).await;
     }
     let mut line = format!(
         "recorded {}: {}, {}, ",
@@ -259,6 +261,9 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         line += "; deleted, because the guest passed (--keep-if fail)";
     } else if recorded.is_truncated {
         line += "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)";
+    } else if lacks_exit_code {
+        let end = if recorded.guest_end == GuestEnd::Reset { "reset the machine" } else { "was stopped" };
+        line += &format!("; the guest {end}, and gave no exit code");
     }
     let code = summary
         .finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format)

@@ -1,7 +1,6 @@
 //! `heddle record --on-cluster`: records a guest on one of the cluster's nodes, or repeatedly on many nodes.
 
 use super::local::Guest;
-use super::qemu;
 use super::session::{self, Outcome, Summary};
 use crate::args::{Format, Scheduling};
 use crate::batch::{self, WaitOptions};
@@ -96,6 +95,7 @@ async fn run_interactive(
         session::verify_during(cluster, finishing, common.verify.then(|| opened(cluster, job))).await;
     // The guest's last output may still be in flight.
     let _drained = tokio::time::timeout(Duration::from_secs(5), forwarding).await;
+    let was_terminated = terminal.was_terminated();
     terminal.close();
     let run = job?.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
     let Some(TaskResult::Recorded(mut run)) = run else {
@@ -106,10 +106,9 @@ async fn run_interactive(
         eprintln!("heddle: {}", batch::runs::OLD_NODE);
     }
     let kind = details.and_then(|details| details.failure_kind).unwrap_or(FailureKind::ExitCode);
-    let outcome = Outcome { guest_code: run.exit_code, failure: run.failure.map(|reason| (kind, reason)) };
-    if let Guest::Qemu(command) = guest {
-        qemu::keep_ending(cluster, command, run.recording, options, &outcome).await;
-    }
+    let failure = run.failure.map(|reason| (kind, reason));
+    let outcome = Outcome { guest_code: run.exit_code, failure, was_terminated };
+    outcome.store(&cluster.store, guest, run.recording, options).await;
     let seconds = started.elapsed().as_secs_f64();
     let line = format!(
         "recorded {}: {} instructions, {}, {seconds:.1} s",

@@ -2,11 +2,10 @@
 
 use super::local::Guest;
 use super::on_cluster;
-use super::session::{self, Outcome};
+use super::session;
 use crate::args::{Format, RecordQemu};
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, UNEXPECTED, USAGE, coded, qemu_plan_error};
-use crate::qemu_ending::{self, Ending};
 use crate::recordings::parse_labels;
 use crate::{output, stand_in};
 use anyhow::Result;
@@ -14,8 +13,6 @@ use heddle_node::delivery::DiskWrites;
 use heddle_node::qemu::install::builds;
 use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
 use heddle_node::user_settings;
-use heddle_proto::RecordingId;
-use heddle_proto::run::{FailureKind, RunOptions};
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
 use heddle_qemu::query::is_query;
 use heddle_qemu::semihosting;
@@ -109,24 +106,6 @@ pub(super) fn report_disk_writes(writes: &DiskWrites, prints_notes: bool) {
     }
     writes.warnings.iter().for_each(|warning| eprintln!("heddle: warning: {warning}"));
     writes.failures.iter().for_each(|failure| eprintln!("heddle: {failure}"));
-}
-
-/// Stores how a run ended, for a rerun.
-pub(super) async fn keep_ending(
-    cluster: &Cluster,
-    command: &RecordQemu,
-    recording: RecordingId,
-    options: &RunOptions,
-    outcome: &Outcome,
-) {
-    let kind = outcome.failure.as_ref().map(|(kind, _)| *kind);
-    // Without options, a user is the only possible reason for a stop.
-    let is_ambiguous = command.common.on_cluster || *options != RunOptions::default();
-    let ending = Ending {
-        failure_code: (kind == Some(FailureKind::ExitCode)).then_some(outcome.guest_code),
-        was_interrupted: is_ambiguous && kind == Some(FailureKind::Interrupted),
-    };
-    qemu_ending::store(cluster, &command.command, recording, options, ending).await;
 }
 
 /// Handles a command line that runs no guest, and returns the exit code. A query replaces this process with the real

@@ -10,6 +10,7 @@ use crate::console::{exit_on_second_interrupt, read_piped_input};
 use crate::exit::{DIVERGED, INTERRUPTED, OK, UNEXPECTED, coded};
 use crate::output::{self, counted, plain};
 use crate::progress::Progress;
+use crate::run_ending;
 use crate::series::{self, RunVerification};
 use crate::serve::shutdown_signal;
 use anyhow::{Context, Result};
@@ -18,7 +19,7 @@ use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, fingerprint};
 use heddle_proto::RecordingId;
-use heddle_proto::run::{FailureKind, Keep, SERIES};
+use heddle_proto::run::{FailureKind, Keep, RunFailure, SERIES};
 use serde::Serialize;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -68,6 +69,8 @@ struct Series {
     keep: Keep,
     summary: Summary,
     passing_kept: u32,
+    /// The number of passing runs that ended without an exit code.
+    without_code: u32,
     fingerprints: HashSet<String>,
     to_verify: Vec<(String, RecordingId)>,
 }
@@ -82,6 +85,7 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
         summary: Summary { chaos_seed: first.options.chaos_seed, ..Summary::default() },
         first,
         passing_kept: 0,
+        without_code: 0,
         fingerprints: HashSet::new(),
         to_verify: vec![],
     };
@@ -119,12 +123,13 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
     if let Some(error) = error {
         return Err(error);
     }
-    let Series { mut summary, fingerprints, to_verify, .. } = series;
+    let Series { mut summary, fingerprints, to_verify, without_code, .. } = series;
     (summary.seconds, summary.distinct_executions) = (started.elapsed().as_secs_f64(), fingerprints.len());
     if !is_interrupted {
         summary.verifications = series::verify(cluster, to_verify, format).await;
     }
     print(&summary, format)?;
+    let endings_code = series::check_endings((summary.runs - summary.failed) as usize, without_code as usize);
     Ok(match summary.failed {
         1.. => DIVERGED,
         0 if is_interrupted => INTERRUPTED,
@@ -133,7 +138,7 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
             .iter()
             .map(RunVerification::exit_code)
             .find(|code| *code != OK)
-            .unwrap_or(OK),
+            .unwrap_or(endings_code),
     })
 }
 
@@ -185,6 +190,14 @@ impl Series {
             Ok(Finished { recorded, supervised, fingerprint }) => {
                 let context = || format!("cannot delete the unneeded run {name}");
                 let delete = async || run.store.delete(recorded.id).await.with_context(context);
+                if let Some(failure) = &supervised.failure {
+                    run_ending::store_failure(
+                        &run.store,
+                        recorded.id,
+                        Some(&RunFailure::new(&failure.reason)),
+                    )
+                    .await;
+                }
                 let failure = match supervised.failure {
                     Some(failure) if is_interrupted && failure.kind == FailureKind::Interrupted => {
                         // The user may have stopped the series because this run hangs.
@@ -202,7 +215,10 @@ impl Series {
                 self.fingerprints.extend(fingerprint);
                 let Some(failure) = failure else {
                     self.summary.runs += 1;
-                    if !self.keep.keeps_passing_run(self.summary.failed, self.passing_kept) {
+                    self.without_code += u32::from(supervised.lacks_exit_code);
+                    let is_suspect = supervised.lacks_exit_code
+                        && self.without_code < self.summary.runs - self.summary.failed;
+                    if !is_suspect && !self.keep.keeps_passing_run(self.summary.failed, self.passing_kept) {
                         return delete().await;
                     }
                     run.attach_symbols(recorded.id).await;

@@ -7,6 +7,7 @@ use crate::args::{Format, RecordCommon};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, TIMEOUT, UNEXPECTED, from_guest_code};
 use crate::output::{self, plain};
+use crate::run_ending;
 use crate::serve::shutdown_signal;
 use crate::verification::{self, Verification, Verified};
 use anyhow::{Context, Result};
@@ -14,8 +15,9 @@ use heddle_link::private::private_dir;
 use heddle_node::console::Watermarks;
 use heddle_node::delivery::Recorded;
 use heddle_proto::report::Conclusion;
-use heddle_proto::run::{FailureKind, RunOptions};
+use heddle_proto::run::{FailureKind, RunFailure, RunOptions};
 use heddle_proto::{Hash, Position, RecordingId};
+use heddle_store::StoreClient;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -85,9 +87,43 @@ pub struct Outcome {
     pub guest_code: u16,
     /// The kind of failure and its explanation, or `None` if the run passed.
     pub failure: Option<(FailureKind, String)>,
+    /// Whether SIGTERM or SIGHUP stopped the run, as a timeout does.
+    pub was_terminated: bool,
 }
 
 impl Outcome {
+    /// Stores how the run ended, for a rerun.
+    pub async fn store(
+        &self,
+        store: &StoreClient,
+        guest: &Guest,
+        recording: RecordingId,
+        options: &RunOptions,
+    ) {
+        let kind = self.failure.as_ref().map(|(kind, _)| *kind);
+        let mut original_code = None;
+        if let Guest::Qemu(command) = guest {
+            original_code = run_ending::debug_exit_code(&command.command, self.guest_code)
+                .filter(|_| kind == Some(FailureKind::ExitCode) && options.success_codes.is_empty());
+            // Without options, a user is the only possible reason for a stop.
+            let is_ambiguous = command.common.on_cluster || *options != RunOptions::default();
+            let was_interrupted = is_ambiguous && kind == Some(FailureKind::Interrupted);
+            let options = RunOptions { original_code, was_interrupted, ..options.clone() };
+            run_ending::store_options(store, recording, &options).await;
+        }
+        let failure = match &self.failure {
+            Some((FailureKind::Interrupted, _)) => {
+                self.was_terminated.then_some("a signal ended `heddle record`")
+            }
+            Some((_, reason)) if original_code.is_none() => Some(reason.as_str()),
+            _ => None,
+        };
+        // A node takes every code of `isa-debug-exit` for a failure.
+        if failure.is_some() || (original_code.is_some() && guest.common().on_cluster) {
+            run_ending::store_failure(store, recording, failure.map(RunFailure::new).as_ref()).await;
+        }
+    }
+
     fn exit_code(&self) -> u8 {
         match self.failure {
             None => OK,

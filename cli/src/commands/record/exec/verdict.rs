@@ -1,0 +1,59 @@
+//! Derives the result of each guest of `heddle exec` from the end of its command. This module does no I/O.
+
+use crate::stand_in::report::{End, Report};
+use heddle_proto::run::RunFailure;
+use rustix::process::Signal;
+use std::process::ExitStatus;
+
+/// The exit code of `timeout`.
+const TIMED_OUT: i32 = 124;
+
+/// The end of the command.
+pub struct Verdict {
+    pub status: ExitStatus,
+    /// The first signal that `heddle exec` itself received. QEMU exits with 0 on a signal, so the status may hide it.
+    pub signal: Option<Signal>,
+    /// Whether the command is QEMU itself, so that no harness has judged the guest.
+    pub is_qemu: bool,
+}
+
+/// Returns the mark that a recording has until its command ends. It remains if `heddle exec` is killed.
+pub fn pending() -> RunFailure {
+    RunFailure {
+        has_unreliable_exit_code: true,
+        ..RunFailure::new("`heddle exec` was killed, or ended before the guest")
+    }
+}
+
+impl Verdict {
+    /// Returns whether the command ran to its end and passed.
+    pub fn has_passed(&self) -> bool {
+        self.status.success() && self.signal.is_none()
+    }
+
+    /// Returns for each guest why its run is not known to be good. A harness does not say which of its guests failed.
+    pub fn failures(&self, reports: &[Report]) -> Vec<Option<RunFailure>> {
+        // If the harness failed for no visible reason, a guest's exit code 0 may not mean success.
+        let is_explained = self.signal.is_some()
+            || self.status.code() == Some(TIMED_OUT)
+            || reports.iter().any(|report| report.end == End::Failed);
+        let reason = match (self.signal, self.status.code()) {
+            (None, Some(code)) => format!("its harness exited with {code}"),
+            _ => "its harness was interrupted".to_string(),
+        };
+        let failure = |report: &Report| {
+            let has_unreliable_exit_code = match report.end {
+                End::Failed if self.has_passed() => {
+                    return Some(RunFailure::new("the guest crashed, or its exit code was not 0"));
+                }
+                _ if self.has_passed() => return None,
+                End::DebugExit if self.is_qemu => return None,
+                End::DebugExit => true,
+                End::Exited => !is_explained,
+                End::WithoutCode | End::Failed => false,
+            };
+            Some(RunFailure { has_unreliable_exit_code, ..RunFailure::new(&reason) })
+        };
+        reports.iter().map(failure).collect()
+    }
+}

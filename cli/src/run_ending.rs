@@ -1,0 +1,38 @@
+//! Stores the facts about the end of a run that a rerun needs, and that its log lacks.
+
+use heddle_proto::RecordingId;
+use heddle_proto::run::{RunFailure, RunOptions};
+use heddle_proto::v1::LabelRequest;
+use heddle_store::StoreClient;
+use std::collections::BTreeMap;
+
+/// Returns `code` if a guest with these QEMU arguments gave it to `isa-debug-exit`. That device reports only odd codes, so
+/// such a code need not mean a failure.
+pub fn debug_exit_code(arguments: &[String], code: u16) -> Option<u16> {
+    let has_device = arguments.iter().any(|argument| argument.contains("isa-debug-exit"));
+    // QEMU also exits with 1 after an error of its own.
+    Some(code).filter(|code| has_device && code % 2 == 1 && *code != 1)
+}
+
+/// Stores the options of a QEMU run if they have gained a fact about its end.
+pub async fn store_options(store: &StoreClient, recording: RecordingId, options: &RunOptions) {
+    if options.original_code.is_some() || options.was_interrupted {
+        let mut labels = BTreeMap::new();
+        options.write_to(&mut labels);
+        let (recording, set) = (recording.to_vec().into(), labels.into_iter().collect());
+        label(store, LabelRequest { recording, set, ..Default::default() }).await;
+    }
+}
+
+/// Marks a recording as that of a run that did not pass, or removes the mark if `failure` is `None`.
+pub async fn store_failure(store: &StoreClient, recording: RecordingId, failure: Option<&RunFailure>) {
+    label(store, RunFailure::request(recording, failure)).await;
+}
+
+async fn label(store: &StoreClient, request: LabelRequest) {
+    if let Err(error) = store.label(request).await {
+        eprintln!(
+            "heddle: cannot store how the run ended, so a rerun may need --success-code or --until: {error}"
+        );
+    }
+}
