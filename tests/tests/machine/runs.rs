@@ -1,6 +1,7 @@
 //! Tests how `record`, `record --repeat` and `rerun` end and judge a run, with small C guests on both emulators.
 
 mod endings;
+mod passes;
 mod repeats;
 mod reruns;
 
