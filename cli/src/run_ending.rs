@@ -26,7 +26,12 @@ pub async fn store_options(store: &StoreClient, recording: RecordingId, options:
 
 /// Marks a recording as that of a run that did not pass, or removes the mark if `failure` is `None`.
 pub async fn store_failure(store: &StoreClient, recording: RecordingId, failure: Option<&RunFailure>) {
-    label(store, RunFailure::request(recording, failure)).await;
+    let mut request = LabelRequest { recording: recording.to_vec().into(), ..Default::default() };
+    match failure {
+        Some(failure) => request.set.extend([failure.to_label()]),
+        None => request.remove.push(RunFailure::LABEL.into()),
+    }
+    label(store, request).await;
 }
 
 async fn label(store: &StoreClient, request: LabelRequest) {

@@ -1,6 +1,5 @@
-//! Marks a recording whose run is not known to be good, so that a rerun does not take it for its model.
+//! Marks a recording whose run is not known to be good, so that a rerun does not compare itself with it.
 
-use crate::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -39,14 +38,5 @@ impl RunFailure {
     /// Returns the key and the value of the label.
     pub fn to_label(&self) -> (String, String) {
         (Self::LABEL.into(), serde_json::to_string(self).expect("the failure has string keys"))
-    }
-
-    /// Returns the request that marks a recording with `failure`, or else removes its mark.
-    pub fn request(recording: RecordingId, failure: Option<&RunFailure>) -> v1::LabelRequest {
-        v1::LabelRequest {
-            recording: recording.to_vec().into(),
-            set: failure.iter().map(|failure| failure.to_label()).collect(),
-            remove: Vec::from_iter(failure.is_none().then(|| Self::LABEL.into())),
-        }
     }
 }
