@@ -1,4 +1,4 @@
-//! Concludes a finished run on a node: whether it passed, and what to report and remember about it.
+//! Decides whether a run on a node has passed, and builds the details of its result and its failure label.
 
 use super::evidence::{Evidence, NO_HOST_ACCESS, RerunEnd};
 use super::original::Original;

@@ -84,15 +84,18 @@ impl Original {
         }
         let is_whole =
             recording.row.state != RecordingState::Cut && transcript.console.len() < COMPARED_BYTES_MAX;
+        let (last_line, final_silence) = match &failure {
+            Some(failure) => {
+                (failure.expected_line.clone(), Duration::from_millis(failure.expected_silence_ms))
+            }
+            None => (
+                good_last_line(stored, &transcript).filter(|_| is_whole && is_visible),
+                transcript.final_silence(),
+            ),
+        };
         let expectation = Expectation {
-            last_line: match &failure {
-                Some(failure) => failure.expected_line.clone(),
-                None => good_last_line(stored, &transcript).filter(|_| is_whole && is_visible),
-            },
-            final_silence: match &failure {
-                Some(failure) => Duration::from_millis(failure.expected_silence_ms),
-                None => transcript.final_silence(),
-            },
+            last_line,
+            final_silence,
             has_exited: transcript.end == End::ByGuest,
             is_unfinished: was_stopped_from_outside && failure.is_some(),
             is_from_harness: manifest.labels.contains_key(EXEC),
@@ -146,7 +149,7 @@ impl Original {
 /// Returns the failure that the log itself shows. Recordings of release 0.6.0 and older have no label for it.
 fn logged_failure(options: &RunOptions, transcript: &Transcript) -> Option<RunFailure> {
     match (transcript.end, transcript.exit_code) {
-        // Whatever a guest does after that text is of no consequence.
+        // The log does not show whether the guest had reached its goal before it ended in this way.
         _ if options.until.is_some() || options.stop_at.is_some() && transcript.exit_code.is_none() => None,
         (End::Failed, _) => Some(RunFailure::new("the guest was stopped because it had failed")),
         (_, Some(code)) if !options.is_success(code) => {

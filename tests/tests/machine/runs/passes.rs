@@ -1,4 +1,4 @@
-//! Asks every command that can pass what it does if nothing was recorded, checked or visible, or if the guest ended in
+//! Tests the exit code of every command that can pass, if nothing was recorded, checked or visible, or if the guest ended in
 //! an unexpected way.
 
 use super::Bench;
@@ -72,7 +72,7 @@ const CASES: &[Case] = &[
     ("", "heddle run bad-stack", 1, "traps for ever"),
     ("", "builtin many-stack-faults", 0, ""),
     ("", "builtin probes-memory", 0, ""),
-    // The recording says what a replay can show.
+    // Monitor commands or SIGKILL limit what a replay can check.
     ("", "harness 'monitor \"$(qmp system_reset quit)\" -qmp five'", 0, "does not log the monitor command system_reset"),
     ("", "harness 'monitor \"$(printf \"nmi\\nquit\")\" -monitor five'", 0, "does not log the monitor command nmi"),
     ("harness 'monitor \"$(qmp quit)\" -qmp five'", "heddle replay g -o json | grep '\"digest\": *\"'", 0, "digest"),
