@@ -2,7 +2,8 @@
 
 use anyhow::{Context, Result, anyhow};
 use heddle_link::temporary::Temporary;
-use std::sync::mpsc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -27,8 +28,6 @@ pub struct GdbTarget {
     pub instruction: String,
     /// The reason why the replay ended before the requested icount, if it did.
     pub early_end: Option<String>,
-    /// The output of QEMU's monitor when it started the server. Empty for the built-in machine.
-    pub monitor_output: String,
     /// The path of the Unix socket, or the TCP address.
     pub address: String,
     /// The gdb program that supports the guest's architecture.
@@ -45,8 +44,8 @@ pub struct GdbServer {
     pub target: GdbTarget,
     thread: JoinHandle<Result<()>>,
     /// Asks the thread to end. `None` if the thread cannot be interrupted and ends with the process.
-    pub(crate) stop: Option<mpsc::Sender<()>>,
-    /// The directory of the socket, if the thread does not own it.
+    pub(crate) stop: Option<Arc<AtomicBool>>,
+    /// The directory of the socket.
     pub(crate) _socket_dir: Option<Temporary>,
 }
 
@@ -70,10 +69,15 @@ impl GdbServer {
             () = shutdown => {}
             result = join(&mut self.thread) => return result,
         }
-        let Some(stop) = self.stop else { return Ok(()) };
-        // Sending fails only if the thread has already ended.
-        let _ = stop.send(());
-        join(self.thread).await
+        let Some(stop) = &self.stop else { return Ok(()) };
+        stop.store(true, Ordering::Relaxed);
+        join(&mut self.thread).await
+    }
+}
+
+impl Drop for GdbServer {
+    fn drop(&mut self) {
+        self.stop.iter().for_each(|stop| stop.store(true, Ordering::Relaxed));
     }
 }
 

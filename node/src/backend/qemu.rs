@@ -120,9 +120,8 @@ impl Backend for QemuBackend {
         if options.listen.is_some() {
             bail!(QueryError::Invalid("--listen works only with recordings of the built-in machine".into()));
         }
-        let context = &recording.context;
-        let build = context.qemu_build(&recording.manifest.build).await?;
-        debug::serve(&context.store, &context.blocks, &recording.row, build, icount, options).await
+        let build = recording.context.qemu_build(&recording.manifest.build).await?;
+        debug::serve(recording, build, icount, options).await
     }
 
     async fn observe(

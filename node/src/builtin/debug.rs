@@ -94,7 +94,6 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
             hart: session.machine().hart_for_report(),
             instruction: session.machine().instruction_at(pc),
             early_end: session.ending().filter(|_| session.icount() < icount),
-            monitor_output: String::new(),
             program: "gdb-multiarch",
             commands: vec![format!("target remote {address}")],
             address,

@@ -1,144 +1,210 @@
-//! Pauses a QEMU replay at an icount and starts QEMU's own gdb server there.
+//! Pauses a QEMU replay at an icount and serves gdb there.
 
-use crate::blocks::BlockCache;
-use crate::bounds::bounds_from;
+mod session;
+
+use crate::backend::Recording;
+use crate::bounds::{bounds_before, bounds_from};
 use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
+use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::{Reached, Stepper, parse_pc};
 use crate::qemu::stop;
-use anyhow::{Result, bail, ensure};
-use heddle_proto::{RecordingId, v1};
-use heddle_store::StoreClient;
+use anyhow::{Context, Result, bail, ensure};
+use heddle_link::temporary::Temporary;
+use heddle_proto::v1;
+use session::{Farewell, Session};
+use std::io::ErrorKind;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// The polling interval of the gdb server's thread. On each poll, the thread empties the ring buffer that it
-/// shares with QEMU, and checks whether QEMU has exited.
+/// The interval at which an idle session checks whether QEMU has exited or the user has ended the session.
 const POLL: Duration = Duration::from_millis(50);
 /// The targets that are big-endian by default.
-const BIG_ENDIAN: [&str; 11] =
+pub(super) const BIG_ENDIAN: [&str; 11] =
     ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
 /// The bit of a PowerPC's MSR that makes it little-endian.
 const LITTLE_ENDIAN: u64 = 1;
 /// The bits of QEMU's MIPS `hflags` that indicate a pending branch.
 const BRANCH: u64 = 0x80_3800;
 
-/// Replays the recording in `row` up to `icount` and starts a gdb server there.
+/// The source of a session's replays.
+struct Replays {
+    recording: Recording,
+    build: QemuBuild,
+    first_icount: u64,
+    runtime: Handle,
+    options: DebugOptions,
+    /// Set when the user ends the session.
+    stop: Arc<AtomicBool>,
+}
+
+/// A paused QEMU that can move between two icounts.
+struct Replay {
+    stepper: Stepper,
+    start: u64,
+    end: u64,
+    /// The icount of the snapshot that QEMU has saved because a debugger connected, if that is after `start`.
+    saved_at: Option<u64>,
+    /// Whether gdb has interrupted a backward search.
+    is_searching: bool,
+    /// The reason why the replay has not reached the requested icount.
+    early_end: Option<String>,
+}
+
+/// Replays a recording up to `icount` and starts a gdb server there.
 pub(crate) async fn serve(
-    store: &StoreClient,
-    blocks: &BlockCache,
-    row: &v1::RecordingRow,
+    recording: &Recording,
     build: QemuBuild,
     icount: u64,
     options: DebugOptions,
 ) -> Result<GdbServer> {
-    let id = RecordingId::from_slice(&row.recording)?;
-    // The snapshot must be strictly earlier than `icount`, or gdb could not step backwards.
-    let earlier = row.snapshots.iter().filter(|snapshot| snapshot.icount < icount);
-    let nearest = earlier.max_by_key(|snapshot| snapshot.icount).cloned();
-    let (store, blocks, runtime) = (store.clone(), blocks.clone(), Handle::current());
-    let (stop, stop_requested) = mpsc::channel();
+    let socket_dir = Temporary::new("heddle-gdb-").context("cannot create a directory for the gdb socket")?;
+    let socket = socket_dir.path().join("gdb");
+    let listener =
+        UnixListener::bind(&socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
+    listener.set_nonblocking(true)?;
+    let stop = Arc::new(AtomicBool::new(false));
+    let replays = Replays {
+        first_icount: recording.first_icount(),
+        recording: recording.clone(),
+        build,
+        runtime: Handle::current(),
+        options,
+        stop: stop.clone(),
+    };
     let mut server = GdbServer::spawn(move |ready| {
-        let replay_from = |snapshot: Option<&v1::SnapshotRow>| {
-            let span = runtime.block_on(QemuSpan::fetch(&store, &blocks, id, bounds_from(snapshot)))?;
-            // If a replay from a snapshot stops early, the retry below decides whether the recording does.
-            let may_stop_early = snapshot.is_none();
-            let (replay, early_end) = replay_to(&span, &build, icount, may_stop_early, &options.notify)?;
-            anyhow::Ok((replay, early_end, span.spec()?.machine_type.clone()))
-        };
-        let (mut replay, early_end, board) = match replay_from(nearest.as_ref()) {
-            // The snapshot may be the cause, because QEMU's snapshots omit the state of some devices. Retry
-            // from the start of the recording.
-            Err(error) if nearest.is_some() => {
-                (options.notify)(&format!(
-                    "cannot replay from the nearest snapshot: {error:#}; replaying from the beginning"
-                ));
-                replay_from(None)?
-            }
-            result => result?,
-        };
-        let _ = ready.send(GdbTarget { early_end, ..start_gdb_server(&mut replay, &build.arch, &board)? });
-        wait_for_exit(replay, &stop_requested)
+        // The snapshot must be strictly earlier than `icount`, or gdb's first backward step would need another QEMU.
+        let mut replay = replays.start(icount, icount, true)?;
+        let _ = ready.send(replays.describe(&mut replay, &socket)?);
+        let served = replays.serve(&listener, replay);
+        if replays.stop.load(Ordering::Relaxed) { Ok(()) } else { served }
     })
     .await?;
     server.stop = Some(stop);
+    server._socket_dir = Some(socket_dir);
     Ok(server)
 }
 
-/// Replays a span up to `icount`, or up to the last earlier icount at which gdb can attach.
-///
-/// With `may_stop_early`, a replay that cannot reach `icount` pauses as late as it can, and the reason is
-/// returned too.
-fn replay_to(
-    span: &QemuSpan,
-    build: &QemuBuild,
-    icount: u64,
-    may_stop_early: bool,
-    notify: &dyn Fn(&str),
-) -> Result<(Stepper, Option<String>)> {
-    let mut replay = Stepper::start(span, build, false)?;
-    replay.ensure_savable()?;
-    // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
-    let error = replay.hmp("savevm heddle-begin")?;
-    ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
-    let stopped = match replay.advance(icount)? {
-        Reached::Target => None,
-        Reached::Stuck(at) => Some((Some(at), format!("the replay is stuck at icount {at}"))),
-        Reached::Exited(output) => Some((None, format!("QEMU ended before icount {icount}: {output}"))),
-    };
-    if let Some((at, reason)) = stopped {
-        if !may_stop_early {
-            bail!(reason);
+impl Replays {
+    /// Serves one gdb after another, until one kills the guest.
+    fn serve(&self, listener: &UnixListener, mut replay: Replay) -> Result<()> {
+        loop {
+            replay.stepper.ensure_running()?;
+            match listener.accept() {
+                Ok((stream, _)) => {
+                    if Session::new(self, &mut replay, GdbLink::new(stream)).serve()? == Farewell::Killed {
+                        return Ok(());
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(POLL),
+                Err(error) => return Err(error).context("cannot accept gdb's connection"),
+            }
         }
-        drop(replay);
-        let last = match at {
-            Some(at) => at,
-            None => stop::last_icount_before_exit(span, build, icount, &|| false)?.0,
+    }
+
+    /// Replays up to `icount` from the last snapshot before icount `limit`, for a session that is going backwards.
+    fn start_before(&self, limit: u64, icount: u64) -> Result<Replay> {
+        let replay = self.start(limit, icount, false)?;
+        replay.early_end.clone().map_or(Ok(replay), |reason| bail!(reason))
+    }
+
+    fn start(&self, limit: u64, icount: u64, is_first: bool) -> Result<Replay> {
+        let Recording { context, row, manifest } = &self.recording;
+        let replay_from = |bounds: v1::SpanBounds| {
+            // If a replay from a snapshot stops early, the retry below decides whether the recording does.
+            let may_stop_early = bounds.snapshot_root.is_empty();
+            let span = self.runtime.block_on(QemuSpan::fetch(
+                &context.store,
+                &context.blocks,
+                manifest.id,
+                bounds,
+            ))?;
+            // A replay ends before the instruction that made QEMU exit.
+            self.replay_to(&span, icount.min(span.to.icount), may_stop_early, is_first)
         };
-        return Ok((replay_to(span, build, last, false, notify)?.0, Some(reason)));
-    }
-    if icount > span.from.icount && is_in_delay_slot(&build.arch, &replay.registers()?) {
-        notify(&format!(
-            "icount {icount} is in a delay slot; stopping at its branch, one instruction earlier"
-        ));
-        drop(replay);
-        return replay_to(span, build, icount - 1, false, notify);
-    }
-    Ok((replay, None))
-}
-
-fn start_gdb_server(replay: &mut Stepper, arch: &str, board: &str) -> Result<GdbTarget> {
-    let socket = replay.started().scratch.path().join("gdb");
-    let monitor_output = replay.hmp(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
-    let registers = replay.registers()?;
-    Ok(GdbTarget {
-        icount: replay.icount,
-        pc: parse_pc(&registers),
-        hart: None,
-        instruction: replay.instruction(&registers),
-        early_end: None,
-        monitor_output,
-        address: socket.display().to_string(),
-        program: if arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" },
-        commands: commands(arch, board, &registers, &socket),
-        features: "reverse-stepi and reverse-continue",
-    })
-}
-
-/// Keeps QEMU running until it exits, a stop is requested, or the [`GdbServer`] is dropped.
-fn wait_for_exit(mut replay: Stepper, stop_requested: &mpsc::Receiver<()>) -> Result<()> {
-    while stop_requested.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
-        replay.discard_marks()?;
-        let process = &mut replay.started().process;
-        if let Some(status) = process.try_wait()? {
-            ensure!(status.success(), "QEMU ended ({status}): {}", process.read_stderr());
-            break;
+        let nearest = bounds_before(row, limit.saturating_sub(1));
+        match replay_from(nearest.clone()) {
+            // The snapshot may be the cause, because QEMU's snapshots omit the state of some devices.
+            Err(error) if !nearest.snapshot_root.is_empty() && !self.stop.load(Ordering::Relaxed) => {
+                (self.options.notify)(&format!(
+                    "cannot replay from the nearest snapshot: {error:#}; replaying from the beginning"
+                ));
+                replay_from(bounds_from(None))
+            }
+            result => result,
         }
     }
-    Ok(())
+
+    /// Replays a span up to `icount`, or up to the last earlier icount at which gdb can attach. With `may_stop_early`, a
+    /// replay that cannot reach `icount` pauses as late as it can.
+    fn replay_to(
+        &self,
+        span: &QemuSpan,
+        icount: u64,
+        may_stop_early: bool,
+        is_first: bool,
+    ) -> Result<Replay> {
+        let mut stepper = Stepper::start(span, &self.build, false)?;
+        stepper.started().process.set_cancel_flag(self.stop.clone());
+        stepper.ensure_savable()?;
+        // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
+        let error = stepper.hmp("savevm heddle-begin")?;
+        ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
+        // A QEMU that has started at power-on saves a snapshot when a debugger connects. That speeds up backward steps
+        // after the session's first position, but would only be in the way of a search.
+        if !is_first {
+            stepper.connect_gdb_server()?;
+        }
+        let stopped = match stepper.advance(icount)? {
+            Reached::Target => None,
+            Reached::Stuck(at) => Some((Some(at), format!("the replay is stuck at icount {at}"))),
+            Reached::Exited(output) => Some((None, format!("QEMU ended before icount {icount}: {output}"))),
+        };
+        if let Some((at, reason)) = stopped {
+            if !may_stop_early {
+                bail!(reason);
+            }
+            drop(stepper);
+            let last = match at {
+                Some(at) => at,
+                None => stop::last_icount_before_exit(span, &self.build, icount, &|| false)?.0,
+            };
+            return Ok(Replay { early_end: Some(reason), ..self.replay_to(span, last, false, is_first)? });
+        }
+        let start = span.from.icount;
+        if is_first && icount > start && is_in_delay_slot(&self.build.arch, &stepper.registers()?) {
+            (self.options.notify)(&format!(
+                "icount {icount} is in a delay slot; stopping at its branch, one instruction earlier"
+            ));
+            drop(stepper);
+            return self.replay_to(span, icount - 1, false, is_first);
+        }
+        stepper.connect_gdb_server()?;
+        let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
+        Ok(Replay { stepper, start, end: span.to.icount, saved_at, is_searching: false, early_end: None })
+    }
+
+    fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {
+        let arch = self.build.arch.as_str();
+        let board = self.recording.manifest.qemu().map_or("", |spec| &spec.machine_type);
+        let registers = replay.stepper.registers()?;
+        Ok(GdbTarget {
+            icount: replay.stepper.icount,
+            pc: parse_pc(&registers),
+            hart: None,
+            instruction: replay.stepper.instruction(&registers),
+            early_end: replay.early_end.clone(),
+            address: socket.display().to_string(),
+            program: if arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" },
+            commands: commands(arch, board, &registers, socket),
+            features: "reverse-stepi and reverse-continue",
+        })
+    }
 }
 
 /// Returns the commands that connect gdb to a guest, given QEMU's dump of its registers.

@@ -7,6 +7,7 @@ pub mod compare;
 pub mod debug;
 mod disassembly;
 pub mod doctor;
+mod gdb_link;
 pub mod index;
 pub mod install;
 pub mod log_file;

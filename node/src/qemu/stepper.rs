@@ -1,6 +1,7 @@
 //! Runs a replay in steps, pausing at chosen icounts for indexing, hunting and debugging.
 
 use crate::qemu::disassembly;
+use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::replay::{console, explain};
@@ -8,11 +9,14 @@ use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, 
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The time to wait for a `STOP` event before checking the icount.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// The time to wait for QEMU's gdb server before checking on QEMU and the user.
+const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The replay counts as stuck if its icount does not change for this long, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,6 +35,8 @@ pub enum Reached {
 pub struct Stepper {
     started: RunningReplay,
     qmp: Qmp,
+    /// The connection to QEMU's gdb server, once one is needed.
+    gdb: Option<GdbLink>,
     /// The number of instructions executed so far.
     pub icount: u64,
     /// Whether the replay has got stuck although the guest has not powered off.
@@ -44,12 +50,17 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
-        Ok(Stepper { started, qmp, icount: span.from.icount, has_stalled: false, saved: 0 })
+        Ok(Stepper { started, qmp, gdb: None, icount: span.from.icount, has_stalled: false, saved: 0 })
     }
 
     /// Runs the replay to `icount` and pauses it there.
     pub fn advance(&mut self, icount: u64) -> Result<Reached> {
-        if icount <= self.icount {
+        self.seek(icount.max(self.icount))
+    }
+
+    /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount.
+    pub(crate) fn seek(&mut self, icount: u64) -> Result<Reached> {
+        if icount == self.icount {
             return Ok(Reached::Target);
         }
         self.try_advance(icount).or_else(|error| {
@@ -65,8 +76,12 @@ impl Stepper {
 
     fn try_advance(&mut self, icount: u64) -> Result<Reached> {
         self.qmp.events.clear();
-        self.qmp.command("replay-break", json!({ "icount": icount }))?;
-        self.qmp.command("cont", json!({}))?;
+        if icount < self.icount {
+            self.qmp.command("replay-seek", json!({ "icount": icount }))?;
+        } else {
+            self.qmp.command("replay-break", json!({ "icount": icount }))?;
+            self.qmp.command("cont", json!({}))?;
+        }
         let (mut last, mut last_progress) = (self.icount, self.started.process.stopwatch());
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
@@ -91,6 +106,74 @@ impl Stepper {
                 let _ = self.qmp.command("stop", json!({}));
                 return Ok(Reached::Stuck(at));
             }
+        }
+    }
+
+    /// Asks QEMU for the icount, after something other than this type may have moved the guest.
+    pub(crate) fn refresh(&mut self) -> Result<u64> {
+        self.icount = self.qmp.icount()?;
+        self.qmp.events.clear();
+        Ok(self.icount)
+    }
+
+    /// Starts QEMU's gdb server and connects to it, unless that has been done.
+    pub(crate) fn connect_gdb_server(&mut self) -> Result<()> {
+        if self.gdb.is_none() {
+            let socket = self.started.scratch.path().join("gdb");
+            let output = self.hmp(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
+            let stream = UnixStream::connect(socket);
+            self.gdb =
+                Some(GdbLink::new(stream.with_context(|| format!("QEMU has no gdb server: {output}"))?));
+            self.ask_gdb_server(b"qC")?;
+        }
+        Ok(())
+    }
+
+    /// Sends QEMU's gdb server a packet that does not resume the guest, and returns the reply.
+    pub(crate) fn ask_gdb_server(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
+        let gdb = self.gdb.as_mut().context("QEMU's gdb server has not been started")?;
+        // QEMU 7.2 also reports the stops that the monitor has caused. The reply to `qC` marks the end of those.
+        gdb.send(b"qC")?;
+        while !self.gdb_reply(&mut || Ok(false))?.starts_with(b"QC") {}
+        self.gdb.iter_mut().try_for_each(|gdb| gdb.send(packet))?;
+        self.gdb_reply(&mut || Ok(false))
+    }
+
+    /// Sends QEMU's gdb server a packet that resumes the guest, and returns the reply once the guest has stopped.
+    pub(crate) fn resume(
+        &mut self,
+        packet: &[u8],
+        interrupts: &mut dyn FnMut() -> Result<bool>,
+    ) -> Result<Vec<u8>> {
+        self.ask_gdb_server(b"qC")?;
+        self.gdb.iter_mut().try_for_each(|gdb| gdb.send(packet))?;
+        let reply = self.gdb_reply(interrupts)?;
+        self.refresh()?;
+        Ok(reply)
+    }
+
+    /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
+    pub(crate) fn gdb_reply(&mut self, interrupts: &mut dyn FnMut() -> Result<bool>) -> Result<Vec<u8>> {
+        loop {
+            let gdb = self.gdb.as_mut().context("QEMU's gdb server has not been started")?;
+            match gdb.receive(GDB_POLL_INTERVAL)? {
+                Some(Message::Packet(reply)) => return Ok(reply),
+                Some(Message::Closed) => bail!("QEMU has ended: {}", self.started.process.read_stderr()),
+                _ if interrupts()? => gdb.interrupt()?,
+                _ => {}
+            }
+            self.ensure_running()?;
+        }
+    }
+
+    /// Fails if QEMU has exited or the task is cancelled. Call this regularly while waiting for something else.
+    pub(crate) fn ensure_running(&mut self) -> Result<()> {
+        self.discard_marks()?;
+        let process = &mut self.started.process;
+        process.stopwatch().elapsed()?;
+        match process.try_wait()? {
+            Some(status) => bail!("QEMU ended ({status}): {}", process.read_stderr()),
+            None => Ok(()),
         }
     }
 

@@ -81,7 +81,7 @@ fn print(name: &str, target: &GdbTarget, source: &Source, format: Format) -> Res
             source,
             instruction,
             socket: &target.address,
-            message: early_end.as_ref().unwrap_or(&target.monitor_output),
+            message: early_end.as_deref().unwrap_or_default(),
             gdb_commands: commands,
         };
         return output::value(format, &view);

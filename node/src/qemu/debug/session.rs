@@ -1,0 +1,257 @@
+//! Relays between gdb and QEMU's gdb server, and lets gdb move through the whole recording.
+//!
+//! A QEMU can go back only to the snapshot from which it has started. When gdb needs an earlier instruction, the session
+//! replaces that QEMU with one that starts at an earlier snapshot.
+//!
+//! QEMU's own backward search has three gaps, which the session fills:
+//!
+//! - It does not see a breakpoint at the previous instruction.
+//! - If it finds nothing and has not started at power-on, it stops at the previous instruction as if that were a hit.
+//! - It skips the last instruction before the snapshot that it saves when a debugger connects.
+
+use super::{POLL, Replay, Replays};
+use crate::qemu::gdb_link::{GdbLink, Message};
+use crate::qemu::stepper::{Reached, parse_pc};
+use anyhow::{Result, bail};
+use std::time::Duration;
+
+const STOPPED: &[u8] = b"T05";
+const INTERRUPTED: &[u8] = b"T02";
+const AT_BEGINNING: &[u8] = b"T05replaylog:begin;";
+const AT_END: &[u8] = b"T05replaylog:end;";
+/// The starts of the packets that change how QEMU answers later packets.
+const SETTINGS: [&[u8]; 3] = [b"qSupported", b"qXfer:features:read:target.xml:0,", b"Qqemu."];
+
+/// The way in which gdb has ended a connection.
+#[derive(PartialEq, Eq)]
+pub(super) enum Farewell {
+    Detached,
+    Killed,
+}
+
+/// One connection of gdb.
+pub(super) struct Session<'a> {
+    replays: &'a Replays,
+    replay: &'a mut Replay,
+    gdb: GdbLink,
+    /// The packets that a new QEMU must get.
+    settings: Vec<Vec<u8>>,
+    /// The breakpoints and watchpoints, as `TYPE,ADDRESS,LENGTH`. QEMU has them only while it runs for gdb.
+    points: Vec<Vec<u8>>,
+    is_interrupted: bool,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn new(replays: &'a Replays, replay: &'a mut Replay, gdb: GdbLink) -> Session<'a> {
+        Session { replays, replay, gdb, settings: vec![], points: vec![], is_interrupted: false }
+    }
+
+    /// Answers gdb until it leaves.
+    pub(super) fn serve(mut self) -> Result<Farewell> {
+        loop {
+            self.replay.stepper.ensure_running()?;
+            let packet = match self.gdb.receive(POLL)? {
+                Some(Message::Packet(packet)) => packet,
+                Some(Message::Closed) => return Ok(Farewell::Detached),
+                Some(Message::Interrupt) | None => continue,
+            };
+            self.gdb.acknowledge()?;
+            let farewell = match &packet[..] {
+                [b'D', ..] => Farewell::Detached,
+                _ if packet == b"k" || packet.starts_with(b"vKill") => Farewell::Killed,
+                _ => {
+                    let reply = self.answer(&packet)?;
+                    self.gdb.send(&reply)?;
+                    continue;
+                }
+            };
+            self.gdb.send(b"OK")?;
+            return Ok(farewell);
+        }
+    }
+
+    fn answer(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
+        let command = packet.strip_prefix(b"vCont;").unwrap_or(packet);
+        if matches!(command, [b'b' | b'c' | b'C' | b's' | b'S', ..]) {
+            self.prepare_to_move()?;
+        }
+        match command {
+            b"bc" => self.continue_backward(),
+            b"bs" => self.step_backward(),
+            [b'c' | b'C', ..] => self.run_forward(packet, false),
+            [b's' | b'S', ..] => self.run_forward(packet, true),
+            [b'Z', point @ ..] => {
+                // QEMU decides whether it supports the point.
+                let reply = self.replay.stepper.ask_gdb_server(packet)?;
+                if reply == b"OK" {
+                    self.replay.stepper.ask_gdb_server(&[b"z", point].concat())?;
+                    self.points.push(point.into());
+                }
+                Ok(reply)
+            }
+            [b'z', point @ ..] => {
+                self.points.retain(|known| known != point);
+                Ok(b"OK".into())
+            }
+            _ => self.relay(packet),
+        }
+    }
+
+    /// Passes on a packet that does not move the guest.
+    fn relay(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
+        if SETTINGS.iter().any(|start| packet.starts_with(start)) {
+            self.settings.retain(|known| known != packet);
+            self.settings.push(packet.into());
+        }
+        let mut reply = self.replay.stepper.ask_gdb_server(packet)?;
+        // The output of a `monitor` command precedes the reply.
+        while packet.starts_with(b"qRcmd") && reply.starts_with(b"O") && reply != b"OK" {
+            self.gdb.send(&reply)?;
+            reply = self.replay.stepper.gdb_reply(&mut || Ok(false))?;
+        }
+        Ok(reply)
+    }
+
+    fn prepare_to_move(&mut self) -> Result<()> {
+        self.is_interrupted = false;
+        // A `monitor` command may have moved the guest.
+        let here = self.replay.stepper.refresh()?;
+        // After an interrupted search, QEMU ignores all breakpoints until it has completed a backward step.
+        if std::mem::take(&mut self.replay.is_searching) {
+            self.seek(here.max(self.replay.start + 1))?;
+            self.replay.stepper.resume(b"bs", &mut || Ok(false))?;
+            self.seek(here)?;
+        }
+        Ok(())
+    }
+
+    fn run_forward(&mut self, packet: &[u8], is_step: bool) -> Result<Vec<u8>> {
+        let end = self.replay.end;
+        if self.icount() >= end {
+            return Ok(AT_END.into());
+        }
+        if !is_step {
+            self.replay.stepper.hmp(&format!("replay_break {end}"))?;
+        }
+        let reply = self.run(packet, |_| true)?;
+        self.replay.stepper.hmp("replay_delete_break")?;
+        Ok(if reply.starts_with(INTERRUPTED) && self.icount() >= end { AT_END.into() } else { reply })
+    }
+
+    fn step_backward(&mut self) -> Result<Vec<u8>> {
+        let here = self.icount();
+        if here <= self.replays.first_icount {
+            return Ok(AT_BEGINNING.into());
+        }
+        if here > self.replay.start {
+            return self.search(b"bs");
+        }
+        self.start_earlier(here - 1)?;
+        Ok(STOPPED.into())
+    }
+
+    fn continue_backward(&mut self) -> Result<Vec<u8>> {
+        // The search has covered every stop at or after this icount.
+        let mut searched = self.icount();
+        loop {
+            if searched > self.replay.start + 1
+                && let Some(reply) = self.find_stop_before(searched)?
+            {
+                return Ok(reply);
+            }
+            if self.replay.start <= self.replays.first_icount {
+                self.seek(self.replay.start)?;
+                return Ok(AT_BEGINNING.into());
+            }
+            if self.is_interrupted {
+                return Ok(INTERRUPTED.into());
+            }
+            searched = searched.min(self.replay.start + 1);
+            self.start_earlier(searched.saturating_sub(2))?;
+        }
+    }
+
+    /// Moves to the last stop before icount `limit` that the current QEMU can reach. Returns `None` if there is none.
+    fn find_stop_before(&mut self, limit: u64) -> Result<Option<Vec<u8>>> {
+        let previous = limit - 1;
+        // Going back to the previous instruction takes a replay, so it is put off if QEMU's search may suffice.
+        let checks_first = self.icount() < previous || self.points.iter().any(|point| !is_watchpoint(point));
+        if checks_first && self.stops_at(previous)? {
+            return Ok(Some(STOPPED.into()));
+        }
+        self.seek(limit)?;
+        let reply = self.search(b"bc")?;
+        let found = self.icount();
+        if !reply.starts_with(STOPPED) {
+            return Ok(Some(reply));
+        }
+        if let Some(saved) = self.replay.saved_at.take_if(|saved| found < *saved && *saved < limit) {
+            self.replay.stepper.hmp("delvm start_debugging")?;
+            return self.find_stop_before(saved + 1);
+        }
+        let is_hit = if found == previous { !checks_first && self.stops_at(previous)? } else { found > 0 };
+        Ok(is_hit.then_some(reply))
+    }
+
+    /// Moves to `icount`, and returns whether a breakpoint is there or the instruction before it triggers a watchpoint.
+    fn stops_at(&mut self, icount: u64) -> Result<bool> {
+        let mut is_watched = false;
+        if self.points.iter().any(|point| is_watchpoint(point)) {
+            self.seek(icount - 1)?;
+            is_watched = self.run(b"s", is_watchpoint)?.windows(6).any(|text| text == b"watch:");
+        }
+        self.seek(icount)?;
+        let pc = format!("{:x}", parse_pc(&self.replay.stepper.registers()?));
+        let is_at_pc = |point: &[u8]| point.split(|byte| *byte == b',').nth(1) == Some(pc.as_bytes());
+        Ok(is_watched || self.points.iter().any(|point| !is_watchpoint(point) && is_at_pc(point)))
+    }
+
+    /// Lets QEMU go backwards.
+    fn search(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
+        let reply = self.run(packet, |_| packet == b"bc")?;
+        self.replay.is_searching = reply.starts_with(INTERRUPTED);
+        Ok(reply)
+    }
+
+    /// Resumes the guest with the chosen points, and returns QEMU's reply once it has stopped.
+    fn run(&mut self, packet: &[u8], is_chosen: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
+        let Session { replay: Replay { stepper, .. }, gdb, points, is_interrupted, .. } = self;
+        let points = Vec::from_iter(points.iter().filter(|point| is_chosen(point)));
+        for point in &points {
+            stepper.ask_gdb_server(&[b"Z", &point[..]].concat())?;
+        }
+        let reply = stepper.resume(packet, &mut || {
+            *is_interrupted |= gdb.receive(Duration::from_micros(1))?.is_some();
+            Ok(*is_interrupted)
+        })?;
+        for point in &points {
+            stepper.ask_gdb_server(&[b"z", &point[..]].concat())?;
+        }
+        Ok(reply)
+    }
+
+    fn seek(&mut self, icount: u64) -> Result<()> {
+        match self.replay.stepper.seek(icount)? {
+            Reached::Target => Ok(()),
+            Reached::Stuck(at) => bail!("the replay is stuck at icount {at} after going back"),
+            Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
+        }
+    }
+
+    /// Replaces QEMU with one that starts at an earlier snapshot, and replays up to `icount`.
+    fn start_earlier(&mut self, icount: u64) -> Result<()> {
+        *self.replay = self.replays.start_before(self.replay.start, icount)?;
+        for packet in &self.settings {
+            self.replay.stepper.ask_gdb_server(packet)?;
+        }
+        Ok(())
+    }
+
+    fn icount(&self) -> u64 {
+        self.replay.stepper.icount
+    }
+}
+
+fn is_watchpoint(point: &[u8]) -> bool {
+    !matches!(point, [b'0' | b'1', ..])
+}
