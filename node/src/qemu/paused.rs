@@ -55,10 +55,16 @@ impl Paused {
 
     /// Reads guest memory. Reading the registers of a device may change that device.
     pub(crate) fn read(&mut self, address: u64, bytes: u64, is_virtual: bool) -> Result<Vec<u8>> {
-        let command = if is_virtual { "memsave" } else { "pmemsave" };
-        let error = self.stepper.hmp(&format!("{command} {address:#x} {bytes} \"memory\""))?;
-        if !error.is_empty() {
-            bail!(QueryError::Invalid(format!("no memory is mapped at {address:#x}:{bytes}")));
+        let unmapped = || QueryError::Invalid(format!("no memory or device answers at {address:#x}:{bytes}"));
+        if !is_virtual {
+            // `pmemsave` returns zeros for a failed read, and misses the devices that only the CPU sees.
+            let dump = self.stepper.hmp(&format!("xp /{bytes}xb {address:#x}"))?;
+            let digits = dump.split_whitespace().filter_map(|word| word.strip_prefix("0x"));
+            let read = Vec::from_iter(digits.filter_map(|digits| u8::from_str_radix(digits, 16).ok()));
+            return if read.len() as u64 == bytes { Ok(read) } else { bail!(unmapped()) };
+        }
+        if !self.stepper.hmp(&format!("memsave {address:#x} {bytes} \"memory\""))?.is_empty() {
+            bail!(unmapped());
         }
         let (path, mut read) =
             (self.stepper.started().scratch.path().join("memory"), vec![0; bytes as usize]);
