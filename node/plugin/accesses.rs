@@ -1,12 +1,13 @@
 //! Finds the reads or writes of a range of memory.
 
 use crate::Hits;
+use crate::changes::{Changes, Step};
 use crate::observe::hits::{AccessFilter, Kind, RawHit};
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::cell::Cell;
-use core::ffi::{c_uint, c_void};
+use core::ffi::{c_int, c_uint, c_void};
 use core::ptr::{self, null_mut};
 
 const PAGE: u64 = 4096;
@@ -22,6 +23,8 @@ struct Site {
     left: u64,
     /// If the block's last instruction is doubtful, whether it has ever run.
     has_doubtful_run: Option<&'static Cell<bool>>,
+    /// The step that starts at this instruction, if one does.
+    step: Step,
 }
 
 pub struct Accesses {
@@ -30,12 +33,15 @@ pub struct Accesses {
     /// The number of bits that are the same in the virtual and the watched address, as a mask.
     compared_bits: u64,
     hits: Hits,
+    changes: Changes,
+    has_started: bool,
     /// The hits of one execution of a block with a doubtful end. Their icounts are known once the block has ended.
     pending: Vec<(RawHit, &'static Cell<bool>)>,
     pending_end: u64,
 }
 
 pub fn start(accesses: &'static mut Accesses) {
+    (accesses.qemu.on_run_state)(run_state_changed, null_mut());
     // SAFETY: QEMU calls the plugin on one thread at a time.
     unsafe { STATE = accesses };
 }
@@ -47,9 +53,18 @@ pub fn state() -> Option<&'static mut Accesses> {
 }
 
 impl Accesses {
-    pub fn new(qemu: Qemu, filter: AccessFilter, hits: Hits) -> Accesses {
+    pub fn new(qemu: Qemu, filter: AccessFilter, changes: Changes, hits: Hits) -> Accesses {
         let compared_bits = if filter.is_physical { PAGE - 1 } else { u64::MAX };
-        Accesses { qemu, filter, compared_bits, hits, pending: Vec::new(), pending_end: 0 }
+        Accesses {
+            qemu,
+            filter,
+            compared_bits,
+            hits,
+            changes,
+            has_started: false,
+            pending: Vec::new(),
+            pending_end: 0,
+        }
     }
 
     pub fn instrument(&mut self, block: Handle) {
@@ -61,11 +76,17 @@ impl Accesses {
             pc: instruction.pc,
             left: (certain - index) as u64,
             has_doubtful_run,
+            step: Step::default(),
         };
         let sites = Vec::from_iter(instructions.iter().enumerate().map(site)).leak();
         let kinds = self.qemu.access_kinds(self.filter.is_write);
         // SAFETY: the handles belong to the block that is being translated, and the data is never freed.
         unsafe {
+            for (index, step) in self.changes.steps(&self.qemu, &instructions) {
+                sites[index].step = step;
+                let (handle, site) = (instructions[index].handle, ptr::from_mut(&mut sites[index]).cast());
+                qemu::qemu_plugin_register_vcpu_insn_exec_cb(handle, stepping, NO_REGISTERS, site);
+            }
             for (instruction, site) in instructions.iter().zip(sites) {
                 qemu::qemu_plugin_register_vcpu_mem_cb(
                     instruction.handle,
@@ -87,8 +108,17 @@ impl Accesses {
     }
 
     pub fn finish(&mut self) {
-        self.flush_pending();
+        flush(&mut self.pending, &mut self.hits);
         self.hits.flush();
+    }
+
+    /// Lists the changes of the memory that no hit explains.
+    fn compare(&mut self, icount: u64) {
+        let Accesses { qemu, changes, hits, pending, .. } = self;
+        changes.compare(qemu, icount, |hit| {
+            flush(pending, hits);
+            hits.push(hit);
+        });
     }
 
     #[inline(never)]
@@ -123,6 +153,12 @@ impl Accesses {
         }
         let (kind, end) =
             (if self.filter.is_write { Kind::Write } else { Kind::Read }, self.qemu.icount_after_block());
+        if self.filter.is_write {
+            if qemu::qemu_plugin_mem_size_shift(access) > 0 {
+                self.changes.shadow.is_big_endian = qemu::qemu_plugin_mem_is_big_endian(access);
+            }
+            self.changes.accept(&self.qemu, (address, bytes), end.saturating_sub(site.left));
+        }
         let read = |skipped, bytes| self.qemu.value(access, virtual_address, offset + skipped, bytes);
         let Some(hit) = self.filter.select(
             RawHit::new(kind, end.saturating_sub(site.left), 0, site.pc),
@@ -132,19 +168,41 @@ impl Accesses {
             return;
         };
         if end != core::mem::replace(&mut self.pending_end, end) {
-            self.flush_pending();
+            flush(&mut self.pending, &mut self.hits);
         }
         match site.has_doubtful_run {
             Some(has_run) => self.pending.push((hit, has_run)),
             None => self.hits.push(hit),
         }
     }
+}
 
-    fn flush_pending(&mut self) {
-        for (hit, has_doubtful_run) in self.pending.drain(..) {
-            self.hits.push(RawHit { icount: hit.icount - u64::from(has_doubtful_run.get()), ..hit });
-        }
+fn flush(pending: &mut Vec<(RawHit, &'static Cell<bool>)>, hits: &mut Hits) {
+    for (hit, has_doubtful_run) in pending.drain(..) {
+        hits.push(RawHit { icount: hit.icount - u64::from(has_doubtful_run.get()), ..hit });
     }
+}
+
+/// Copies the memory before the first event of the span, and compares it after the last.
+extern "C" fn run_state_changed(_: *mut c_void, is_running: bool, _: c_int) {
+    let Some(accesses) = state() else { return };
+    if accesses.has_started {
+        accesses.compare(accesses.qemu.paused_icount());
+    } else if is_running {
+        accesses.has_started = true;
+        accesses.changes.start(&accesses.qemu);
+    }
+}
+
+extern "C" fn stepping(_: c_uint, site: *mut c_void) {
+    let Some(accesses) = state() else { return };
+    // SAFETY: `instrument` registered this pointer.
+    let site: &Site = unsafe { &*site.cast() };
+    if accesses.changes.is_due(&accesses.qemu) {
+        let left = site.left + u64::from(site.has_doubtful_run.is_some_and(Cell::get));
+        accesses.compare(accesses.qemu.icount_after_block().saturating_sub(left));
+    }
+    accesses.changes.begin(site.step);
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {

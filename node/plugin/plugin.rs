@@ -18,6 +18,7 @@ extern crate alloc;
 
 mod accesses;
 mod blocks;
+mod changes;
 mod qemu;
 mod runtime;
 
@@ -29,11 +30,13 @@ mod observe {
     pub mod hits;
     pub mod instructions;
     pub mod job;
+    pub mod shadow;
 }
 
 use accesses::Accesses;
 use alloc::boxed::Box;
 use blocks::Blocks;
+use changes::Changes;
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
 use observe::call_tree::SpanCounts;
@@ -93,7 +96,12 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     let hits: Hits = HitLog::new(job.window, runtime::write_output);
     let is_new_api = span.api_version >= 7;
     match job.goal {
-        Goal::Accesses(filter) => accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, hits)))),
+        Goal::Accesses(filter) => accesses::start(Box::leak(Box::new(Accesses::new(
+            qemu,
+            filter,
+            Changes::new(filter, job, span),
+            hits,
+        )))),
         _ => blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits)))),
     }
     let translated =

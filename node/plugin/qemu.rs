@@ -1,5 +1,6 @@
 //! The functions of QEMU that the plugin calls: its plugin API, and a few internal functions that give the icount.
 
+use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
 use alloc::vec::Vec;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
@@ -10,6 +11,7 @@ use core::sync::atomic::{AtomicU64, Ordering};
 /// An opaque object of QEMU.
 pub type Handle = *mut c_void;
 pub type Callback = extern "C" fn(c_uint, *mut c_void);
+pub type RunStateCallback = extern "C" fn(*mut c_void, bool, c_int);
 pub type AccessCallback = extern "C" fn(c_uint, u32, u64, *mut c_void);
 
 /// The start of `qemu_info_t`.
@@ -58,6 +60,7 @@ unsafe extern "C" {
         data: *mut c_void,
     );
     pub safe fn qemu_plugin_mem_is_store(access: u32) -> bool;
+    pub safe fn qemu_plugin_mem_is_big_endian(access: u32) -> bool;
     pub safe fn qemu_plugin_mem_size_shift(access: u32) -> c_uint;
     fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
     fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
@@ -96,6 +99,13 @@ pub struct Qemu {
     instruction_data: unsafe extern "C" fn(Handle, *mut u8, usize) -> *const u8,
     accessed_value: Option<unsafe extern "C" fn(u32) -> AccessedValue>,
     read_virtual: unsafe extern "C" fn(Handle, u64, *mut u8, usize, bool) -> c_int,
+    /// QEMU 11.1 has only the second of these two functions, and versions before 10.1 only the first.
+    physical_page: Option<unsafe extern "C" fn(Handle, u64) -> u64>,
+    physical_address: Option<unsafe extern "C" fn(u64, *mut u64) -> bool>,
+    find_ram: unsafe extern "C" fn(*mut Handle, u64, u64, Handle) -> *const u8,
+    release_region: unsafe extern "C" fn(Handle),
+    cpu: extern "C" fn(c_int) -> Handle,
+    pub on_run_state: extern "C" fn(RunStateCallback, *mut c_void) -> Handle,
     update_icount: unsafe extern "C" fn(Handle),
     icount: unsafe extern "C" fn() -> u64,
     clock: unsafe extern "C" fn() -> u64,
@@ -116,6 +126,12 @@ impl Qemu {
                 instruction_data: symbol(c"qemu_plugin_insn_data")?,
                 accessed_value: symbol(c"qemu_plugin_mem_get_value").ok(),
                 read_virtual: symbol(c"cpu_memory_rw_debug")?,
+                physical_page: symbol(c"cpu_get_phys_page_debug").ok(),
+                physical_address: symbol(c"qemu_plugin_translate_vaddr").ok(),
+                find_ram: symbol(c"gpa2hva")?,
+                release_region: symbol(c"memory_region_unref")?,
+                cpu: symbol(c"qemu_get_cpu")?,
+                on_run_state: symbol(c"qemu_add_vm_change_state_handler")?,
                 update_icount: symbol(c"icount_update")?,
                 icount: symbol(c"icount_get_raw")?,
                 clock: symbol(c"icount_get")?,
@@ -195,6 +211,12 @@ impl Qemu {
         unsafe { (self.clock)() }
     }
 
+    /// Returns the icount while the CPU is paused.
+    pub fn paused_icount(&self) -> u64 {
+        // SAFETY: the function may be called on any thread.
+        unsafe { (self.icount)() }
+    }
+
     /// QEMU refuses to read its counters within a block, but only if the calling thread has a current CPU.
     fn read_counter(&self, read: unsafe extern "C" fn() -> u64) -> u64 {
         // SAFETY: this is the vCPU thread, and the variable is restored before QEMU can read it again.
@@ -207,35 +229,64 @@ impl Qemu {
         }
     }
 
+    /// Walks the guest's page tables, whose pages must have 4 KiB.
+    pub fn translate(&self, address: u64) -> Option<u64> {
+        // SAFETY: the CPU is paused or this is its thread, and `current_cpu` is restored before QEMU can read it again.
+        unsafe {
+            if let Some(physical_page) = self.physical_page {
+                let page = physical_page((self.cpu)(0), address / PAGE * PAGE);
+                return (page != u64::MAX).then_some((page / PAGE * PAGE) | (address % PAGE));
+            }
+            let (physical_address, mut physical) = (self.physical_address?, 0);
+            let current_cpu: *mut Handle = symbol(c"current_cpu").ok()?;
+            let previous = current_cpu.replace((self.cpu)(0));
+            let is_mapped = physical_address(address, &mut physical);
+            current_cpu.write(previous);
+            is_mapped.then_some(physical)
+        }
+    }
+
+    /// Returns the address in this process of a range of physical memory, if all of that is RAM or ROM.
+    pub fn host_address(&self, physical: u64, bytes: usize) -> Option<u64> {
+        let mut region = null_mut();
+        // SAFETY: the function accepts a null pointer for its error, and returns a reference to the region on success.
+        unsafe {
+            let found = (self.find_ram)(&mut region, physical, bytes as u64, null_mut());
+            (!found.is_null()).then(|| (self.release_region)(region)).map(|()| found as u64)
+        }
+    }
+
     /// Returns the physical address of the current access, and whether a device is there.
     pub fn locate(&self, access: u32, address: u64) -> Option<(u64, bool)> {
         // SAFETY: QEMU has passed both values to the current callback.
-        unsafe {
-            let location = qemu_plugin_get_hwaddr(access, address);
-            (!location.is_null())
-                .then(|| (qemu_plugin_hwaddr_phys_addr(location), qemu_plugin_hwaddr_is_io(location)))
-        }
+        let (physical, is_device) = unsafe {
+            let location =
+                Some(qemu_plugin_get_hwaddr(access, address)).filter(|location| !location.is_null())?;
+            (qemu_plugin_hwaddr_phys_addr(location), qemu_plugin_hwaddr_is_io(location))
+        };
+        // QEMU 7.2 adds the sizes of all earlier blocks of RAM and ROM to the address. Only a PC has none.
+        let is_shifted = self.api_version < 2
+            && !matches!(self.instruction_set, InstructionSet::X86 | InstructionSet::Other);
+        Some((if is_shifted && !is_device { self.translate(address)? } else { physical }, is_device))
     }
 
     /// Returns the value of `bytes` bytes at `offset` in the current access. Before QEMU 9.2, it must be read from
     /// memory, which is not possible for a device.
     pub fn value(&self, access: u32, address: u64, offset: u64, bytes: usize) -> Option<u64> {
+        let is_big_endian = qemu_plugin_mem_is_big_endian(access);
         // SAFETY: QEMU has passed `access` to the current callback, and the buffer holds `bytes` bytes.
         unsafe {
             if let Some(accessed_value) = self.accessed_value {
                 let AccessedValue { words: [low, high], .. } = accessed_value(access);
-                return Some(((u128::from(high) << 64 | u128::from(low)) >> (8 * offset)) as u64);
+                let after = (1 << qemu_plugin_mem_size_shift(access)) - offset - bytes as u64;
+                let lower_bytes = if is_big_endian { after } else { offset };
+                return Some(((u128::from(high) << 64 | u128::from(low)) >> (8 * lower_bytes)) as u64);
             }
             self.locate(access, address).filter(|(_, is_device)| !is_device)?;
-            let mut value = [0; 8];
-            let status = (self.read_virtual)(
-                *self.current_cpu,
-                address + offset,
-                value.as_mut_ptr(),
-                bytes.min(8),
-                false,
-            );
-            (status == 0).then_some(u64::from_le_bytes(value))
+            let value = &mut [0; 8][..bytes];
+            let status =
+                (self.read_virtual)(*self.current_cpu, address + offset, value.as_mut_ptr(), bytes, false);
+            (status == 0).then(|| number(value, is_big_endian))
         }
     }
 }

@@ -8,6 +8,7 @@ pub mod call_tree;
 pub mod hits;
 pub mod instructions;
 pub mod job;
+pub mod shadow;
 
 use call_tree::SpanCounts;
 use heddle_proto::Verdict;

@@ -7,6 +7,7 @@ pub mod log_diff;
 pub mod profile;
 pub mod qemu_state;
 pub mod range;
+mod raw_hits;
 pub mod run_diff;
 mod search;
 pub mod span;

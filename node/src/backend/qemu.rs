@@ -159,8 +159,9 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Option<Kallsyms>> {
         let spec = spec(recording)?.clone();
-        let target = recording.manifest.build.split('-').nth(1).unwrap_or_default();
-        let Some(layout) = paused::linux_layout(target) else { return Ok(None) };
+        let Some(layout) = paused::linux_layout(observe::target(&recording.manifest)) else {
+            return Ok(None);
+        };
         let mut blocks = recording.context.blocks.reading(recording.manifest.id);
         if let Some(last) = recording.row.snapshots.iter().max_by_key(|snapshot| snapshot.icount) {
             let root = Hash::from_slice(&last.root)?;

@@ -1,5 +1,6 @@
 //! Records, replays, indexes, compares and debugs guests on the built-in RISC-V machine, which runs in this process.
 
+mod accesses;
 pub mod compare;
 pub mod debug;
 pub mod execution;

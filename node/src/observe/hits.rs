@@ -11,14 +11,27 @@ const BUFFERED_HITS: usize = 4096;
 
 /// The kind of a [`RawHit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub enum Kind {
+    /// A load.
     Read,
+    /// A store. If it has used another address than the watched one, `related` is that address.
     Write,
+    /// A write by a device.
     DeviceWrite,
+    /// A call.
     Call,
+    /// An interrupt.
     Interrupt,
+    /// An exception or a system call.
     Exception,
+    /// The registers that the CPU has pushed for a trap after the instruction at `pc`.
+    TrapWrite,
+    /// A change without a known writer, during the instruction at `pc` or, if that is 0, after the one at `icount`.
+    UnseenWrite,
+    /// A change without a known writer, at an icount from `related` to `icount`.
+    LateWrite,
+    /// A return from a trap handler.
+    TrapReturn,
 }
 
 /// A hit without symbols. A field that does not apply is 0.
@@ -61,12 +74,29 @@ impl RawHit {
     pub fn decode(bytes: &[u8; RawHit::BYTES]) -> Option<RawHit> {
         let [sizes, icount, pc, related, address, value] =
             core::array::from_fn(|n| u64::from_le_bytes(bytes.as_chunks().0[n]));
-        let kinds =
-            [Kind::Read, Kind::Write, Kind::DeviceWrite, Kind::Call, Kind::Interrupt, Kind::Exception];
+        use Kind::*;
+        let kinds = [
+            Read,
+            Write,
+            DeviceWrite,
+            Call,
+            Interrupt,
+            Exception,
+            TrapWrite,
+            UnseenWrite,
+            LateWrite,
+            TrapReturn,
+        ];
         let (kind, cpu, value) =
             (*kinds.get(usize::from(bytes[0]))?, bytes[1], (bytes[2] != 0).then_some(value));
         Some(RawHit { kind, icount, cpu, pc, related, address, bytes: (sizes >> 32) as u32, value })
     }
+}
+
+/// Converts at most 8 bytes of memory to a number.
+pub fn number(bytes: &[u8], is_big_endian: bool) -> u64 {
+    let append = |value: u64, byte: &u8| value << 8 | u64::from(*byte);
+    if is_big_endian { bytes.iter().fold(0, append) } else { bytes.iter().rfold(0, append) }
 }
 
 /// Selects the accesses to a range of memory.

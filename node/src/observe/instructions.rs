@@ -42,6 +42,15 @@ impl InstructionSet {
         }
     }
 
+    /// Returns whether QEMU executes an instruction's writes without telling a plugin.
+    pub fn writes_directly(self, bytes: &[u8]) -> bool {
+        let (InstructionSet::Arm, Ok(bits)) = (self, bytes.try_into().map(u32::from_le_bytes)) else {
+            return false;
+        };
+        // dc zva and dc gzva; the copy and set instructions of FEAT_MOPS.
+        matches!(bits & !31, 0xd50b_7420 | 0xd50b_7480) || bits & 0xfb20_0c00 == 0x1900_0400
+    }
+
     /// Classifies the instruction that consists of `bytes`.
     pub fn exit(self, bytes: &[u8]) -> Exit {
         match (self, bytes) {

@@ -28,6 +28,9 @@ pub struct Job {
     pub window: Window,
     /// The start and end of each function, in ascending order.
     pub functions: Vec<[u64; 2]>,
+    /// The ranges of icounts in which an earlier observation has found a change of memory without its exact position.
+    /// They are ascending and do not overlap.
+    pub doubts: Vec<[u64; 2]>,
 }
 
 /// The facts about a span that the QEMU plugin cannot get from QEMU.
@@ -37,12 +40,20 @@ pub struct SpanFacts {
     pub api_version: u64,
     /// Whether the CPU is a Cortex-M.
     pub is_cortex_m: bool,
+    /// Whether the CPU is a RISC-V.
+    pub has_riscv_cpu: bool,
+    /// Whether the CPU starts in big-endian mode.
+    pub is_big_endian: bool,
+    /// Whether QEMU can translate any virtual address without changing the guest's page tables.
+    pub can_translate: bool,
     /// The icount at the start of the span.
     pub from: u64,
     /// The icount at the end of the span.
     pub to: u64,
     /// The icount of each trap in the log, and 1 for an interrupt or 0 for an exception.
     pub traps: Vec<[u64; 2]>,
+    /// The icounts at which the log has input from the host, which a device may write to memory.
+    pub inputs: Vec<[u64; 1]>,
 }
 
 impl Job {
@@ -61,11 +72,15 @@ impl Job {
         let Window { from, before, limit, keeps_last } = self.window;
         let mut words =
             Vec::from([span.api_version, span.from, span.to, from, before, limit, keeps_last.into()]);
-        words.push(span.is_cortex_m.into());
-        for list in [&span.traps, &self.functions] {
+        words.extend(
+            [span.is_cortex_m, span.has_riscv_cpu, span.is_big_endian, span.can_translate].map(u64::from),
+        );
+        for list in [&span.traps, &self.functions, &self.doubts] {
             words.push(list.len() as u64);
             words.extend(list.as_flattened());
         }
+        words.push(span.inputs.len() as u64);
+        words.extend(span.inputs.as_flattened());
         match &self.goal {
             Goal::Accesses(filter) => {
                 let flags = [filter.clips, filter.is_write, filter.is_physical, filter.value.is_some()];
@@ -83,9 +98,14 @@ impl Job {
     /// Decodes the result of [`Job::encode`].
     pub fn decode(bytes: &[u8]) -> Option<(Job, SpanFacts)> {
         let words = to_words(bytes);
-        let (&[api_version, span_from, to, from, before, limit, keeps_last, is_cortex_m], mut rest) =
+        let (&[api_version, span_from, to, from, before, limit, keeps_last], rest) =
             words.split_first_chunk()?;
-        let (traps, functions) = (split_list(&mut rest)?.to_vec(), split_list(&mut rest)?.to_vec());
+        let (flags, mut rest) = rest.split_first_chunk()?;
+        let [is_cortex_m, has_riscv_cpu, is_big_endian, can_translate] = flags.map(|flag| flag != 0);
+        let traps = split_list(&mut rest)?.to_vec();
+        let functions = split_list(&mut rest)?.to_vec();
+        let doubts = split_list(&mut rest)?.to_vec();
+        let inputs = split_list(&mut rest)?.to_vec();
         let goal = match *rest {
             [0, address, bytes, low, high, clips, is_write, is_physical, has_value] => {
                 let value = (has_value != 0).then_some(i128::from(high as i64) << 64 | i128::from(low));
@@ -98,10 +118,18 @@ impl Job {
             _ => return None,
         };
         let window = Window { from, before, limit, keeps_last: keeps_last != 0 };
-        Some((
-            Job { goal, window, functions },
-            SpanFacts { api_version, is_cortex_m: is_cortex_m != 0, from: span_from, to, traps },
-        ))
+        let span = SpanFacts {
+            api_version,
+            is_cortex_m,
+            has_riscv_cpu,
+            is_big_endian,
+            can_translate,
+            from: span_from,
+            to,
+            traps,
+            inputs,
+        };
+        Some((Job { goal, window, functions, doubts }, span))
     }
 }
 

@@ -3,8 +3,10 @@
 use crate::control::Control;
 use crate::error::{QueryError, Unsupported};
 use crate::observe::call_tree::SpanCounts;
+use crate::observe::instructions::InstructionSet;
 use crate::observe::job::SpanFacts;
 use crate::observe::{Job, Observed};
+use crate::qemu::debug::BIG_ENDIAN;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
@@ -13,7 +15,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::{Body, QemuEvent, Verdict};
+use heddle_proto::{Body, Event, Manifest, QemuEvent, Verdict};
 use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
@@ -59,9 +61,23 @@ pub(crate) fn observe(
         Body::Qemu(QemuEvent::Interrupt) => Some([event.icount, 1]),
         _ => None,
     });
-    let (api_version, from, to) = (api_version(&build.version), span.from.icount, span.to.icount);
-    let is_cortex_m = is_cortex_m(span.spec()?);
-    let job = job.encode(&SpanFacts { api_version, is_cortex_m, from, to, traps: traps.collect() });
+    let is_input = |event: &&Event| match event.body {
+        Body::Qemu(QemuEvent::Instruction | QemuEvent::Interrupt | QemuEvent::Exception) => false,
+        Body::Qemu(QemuEvent::CharWrite { .. }) => false,
+        _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)),
+    };
+    let spec = span.spec()?;
+    let job = job.encode(&SpanFacts {
+        api_version: api_version(&build.version),
+        is_cortex_m: is_cortex_m(spec),
+        has_riscv_cpu: build.arch.starts_with("riscv"),
+        is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
+        can_translate: can_translate(&span.manifest),
+        from: span.from.icount,
+        to: span.to.icount,
+        traps: traps.collect(),
+        inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
+    });
     span.plugin = Some(Plugin {
         library: Bytes::from_static(OBSERVER),
         arguments: String::new(),
@@ -137,8 +153,31 @@ fn quit(replay: &mut RunningReplay) -> Result<()> {
     Ok(())
 }
 
+/// Returns the architecture of a recording's guest, as QEMU names it.
+pub(crate) fn target(manifest: &Manifest) -> &str {
+    manifest.qemu().map_or("riscv64", |_| manifest.build.split('-').nth(1).unwrap_or_default())
+}
+
+/// Returns the instruction set of a recording's guest.
+pub(crate) fn instruction_set(manifest: &Manifest) -> InstructionSet {
+    InstructionSet::of_target(target(manifest).as_bytes())
+}
+
+/// Returns whether the plugin may have QEMU translate any virtual address. On other targets, and on RISC-V before QEMU
+/// 8.1, a translation can set bits in the guest's page tables. A Cortex-M has no virtual addresses.
+pub(crate) fn can_translate(manifest: &Manifest) -> bool {
+    let Some(spec) = manifest.qemu() else { return false };
+    match instruction_set(manifest) {
+        InstructionSet::X86 | InstructionSet::Arm => !is_cortex_m(spec),
+        InstructionSet::Riscv32 | InstructionSet::Riscv64 => {
+            !["7.", "8.0"].iter().any(|old| spec.version.starts_with(old))
+        }
+        InstructionSet::Other => false,
+    }
+}
+
 /// Returns whether the guest runs on one of QEMU's Cortex-M boards.
-fn is_cortex_m(spec: &QemuSpec) -> bool {
+pub(crate) fn is_cortex_m(spec: &QemuSpec) -> bool {
     const BOARDS: [&str; 12] = [
         "ast1030",
         "b-l475e",

@@ -32,7 +32,8 @@ pub(super) async fn span(
 ) -> Result<(Verdict, SpanProfile)> {
     let symbols = symbols::load(recording, &control).await?;
     let lists_all = coverage == Coverage::All && bounds.snapshot_root.is_empty();
-    let observed = observe(recording, bounds, (Goal::Profile, Window::ALL), &symbols, control).await?;
+    let observed =
+        observe(recording, bounds, (Goal::Profile, Window::ALL, vec![]), &symbols, control).await?;
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);

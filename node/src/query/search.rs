@@ -1,25 +1,32 @@
 //! Searches one span for accesses, calls or traps, and adds symbols to the hits.
 
+use super::raw_hits::HitFile;
 use super::span::{Answers, observe};
 use crate::backend::Recording;
-use crate::builtin::observe::DEVICE_WRITE_RANGE_MAX;
 use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::hits::{AccessFilter, Kind, RawHit, SPAN_HITS_MAX, Window};
+use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
+use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Goal;
-use anyhow::{Context, Result, bail};
+use crate::observe::shadow::SHADOW_BYTES_MAX;
+use crate::qemu::observe::{can_translate, instruction_set, is_cortex_m};
+use anyhow::{Result, bail};
 use heddle_proto::query::{Answer, Frame, HITS_PER_ANSWER, Hex, Hit, HitKind, MemoryBase, Search, Subject};
 use heddle_proto::units::grouped;
-use heddle_proto::v1;
+use heddle_proto::{Manifest, v1};
 use heddle_replay_engine::machine::hart::Trap;
 use std::collections::HashMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// The number of addresses whose frames stay in memory.
 const FRAMES_CACHED_MAX: usize = 100_000;
+/// The maximum number of times that a span is replayed again to find the exact positions of changes.
+const NARROWINGS_MAX: usize = 2;
+/// The maximum number of bytes that such a replay compares. It compares the whole range before each instruction.
+const COMPARED_BYTES_MAX: u64 = 1 << 37;
+/// The physical addresses at which RISC-V boards have their RAM.
+const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 
 /// Replays a span, and returns its verdict, notes and hits.
 pub(super) async fn search(
@@ -39,21 +46,68 @@ pub(super) async fn search(
         limit: search.limit.unwrap_or(u64::MAX),
         keeps_last: search.is_backward,
     };
-    let observed = observe(recording, bounds, (goal, window), &symbols, control).await?;
-    let file = observed.hits.context("the emulator returned no hits")?;
-    let count = file.metadata()?.len() / RawHit::BYTES as u64;
-    if count > SPAN_HITS_MAX {
-        bail!(QueryError::Invalid(format!(
-            "one span has more than {} hits; narrow the query, or split the recording with `heddle index` and --spans",
-            grouped(SPAN_HITS_MAX)
-        )));
-    }
-    let mut reader =
-        HitReader { file, count, is_backward: search.is_backward, symbols, frames: HashMap::new() };
+    let (mut doubts, mut narrowings) = (vec![], 0);
+    let (verdict, file) = loop {
+        let job = (goal.clone(), window, doubts.clone());
+        let observed = observe(recording, bounds.clone(), job, &symbols, control.clone()).await?;
+        let file = HitFile::new(observed.hits)?;
+        let wanted = match &goal {
+            Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &file, filter, window)?,
+            _ => vec![],
+        };
+        if wanted == doubts || narrowings == NARROWINGS_MAX {
+            break (observed.verdict, file);
+        }
+        (doubts, narrowings) = (wanted, narrowings + 1);
+    };
+    let count = file.count;
+    let mut reader = HitReader { file, is_backward: search.is_backward, symbols, frames: HashMap::new() };
     let hits = (0..count).step_by(HITS_PER_ANSWER).map(move |done| reader.read(done).map(Answer::Hits));
-    let first =
-        [Answer::Replayed(observed.verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
+    let first = [Answer::Replayed(verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
     Ok(Box::new(first.map(Ok).chain(hits)))
+}
+
+/// Adds the ranges of icounts in which `file` has a change without an exact position, as far as a replay can afford them.
+fn add_doubts(
+    known: &[[u64; 2]],
+    file: &HitFile,
+    filter: &AccessFilter,
+    window: Window,
+) -> Result<Vec<[u64; 2]>> {
+    let (mut late, mut instructions_left) = (known.to_vec(), COMPARED_BYTES_MAX / filter.bytes.max(1024));
+    for done in (0..file.count).step_by(HITS_PER_ANSWER) {
+        for hit in file.read(done, window.keeps_last)?.iter().filter(|hit| hit.kind == Kind::LateWrite) {
+            if let Some(left) = instructions_left.checked_sub((hit.icount + 1).saturating_sub(hit.related)) {
+                instructions_left = left;
+                late.push([hit.related, hit.icount + 1]);
+            }
+        }
+    }
+    late.sort_unstable();
+    late.dedup_by(|next, joined| {
+        let overlaps = next[0] <= joined[1];
+        joined[1] = if overlaps { joined[1].max(next[1]) } else { joined[1] };
+        overlaps
+    });
+    Ok(late)
+}
+
+/// Describes the accesses that a search cannot see.
+fn blind_spot(manifest: &Manifest, filter: &AccessFilter) -> Option<&'static str> {
+    if !filter.is_write {
+        return Some("the reads of devices (DMA) are not listed");
+    }
+    if filter.bytes > SHADOW_BYTES_MAX && (manifest.qemu().is_some() || !filter.is_physical) {
+        return Some(
+            "for a range of more than 1 MiB, only the CPU's ordinary stores are listed, and not DMA or trap frames",
+        );
+    }
+    let is_riscv = matches!(instruction_set(manifest), InstructionSet::Riscv32 | InstructionSet::Riscv64);
+    let is_identity = is_cortex_m(manifest.qemu()?) || (is_riscv && RISCV_RAM.contains(&filter.address));
+    (!filter.is_physical && !is_identity && !can_translate(manifest)).then_some(
+        "this QEMU cannot follow a virtual address, so only the CPU's ordinary stores are listed; use --physical to \
+         see DMA too",
+    )
 }
 
 /// Resolves the names in `subject`. Also returns notes on the hits that the emulator cannot see.
@@ -71,18 +125,6 @@ fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Res
             }
             let (address, bytes) = symbols.resolve(memory)?;
             let qemu = recording.manifest.qemu();
-            if qemu.is_some() {
-                notes.push(
-                    "QEMU does not show the accesses of devices (DMA), so only those of the CPU are listed"
-                        .into(),
-                );
-            } else if !is_write {
-                notes.push("the reads of devices (DMA) are not listed".into());
-            } else if !is_physical && bytes > Some(DEVICE_WRITE_RANGE_MAX) {
-                notes.push(
-                    "the writes of devices are not listed for a virtual range of more than 1 MiB".into(),
-                );
-            }
             if qemu.is_some_and(|spec| {
                 ["7.", "8.", "9.0", "9.1"].iter().any(|old| spec.version.starts_with(old))
             }) && value.is_some()
@@ -93,7 +135,9 @@ fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Res
                 );
             }
             let (clips, bytes) = (bytes.is_some(), bytes.unwrap_or(1).max(1));
-            Goal::Accesses(AccessFilter { address, bytes, clips, is_write, is_physical, value })
+            let filter = AccessFilter { address, bytes, clips, is_write, is_physical, value };
+            notes.extend(blind_spot(&recording.manifest, &filter).map(String::from));
+            Goal::Accesses(filter)
         }
     };
     Ok((goal, notes))
@@ -101,8 +145,7 @@ fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Res
 
 /// Reads the hits of a span from their file.
 struct HitReader {
-    file: File,
-    count: u64,
+    file: HitFile,
     is_backward: bool,
     symbols: Arc<GuestSymbols>,
     frames: HashMap<u64, Frame>,
@@ -111,16 +154,7 @@ struct HitReader {
 impl HitReader {
     /// Returns the hits that follow the first `done`, in the order of the search.
     fn read(&mut self, done: u64) -> Result<Vec<Hit>> {
-        let count = (self.count - done).min(HITS_PER_ANSWER as u64);
-        let first = if self.is_backward { self.count - done - count } else { done };
-        let mut bytes = vec![0; count as usize * RawHit::BYTES];
-        self.file.read_exact_at(&mut bytes, first * RawHit::BYTES as u64).context("cannot read the hits")?;
-        let hits = bytes.as_chunks().0.iter().map(|raw| Some(self.describe(RawHit::decode(raw)?)));
-        let mut hits: Vec<Hit> = hits.collect::<Option<_>>().context("the emulator wrote an invalid hit")?;
-        if self.is_backward {
-            hits.reverse();
-        }
-        Ok(hits)
+        Ok(self.file.read(done, self.is_backward)?.into_iter().map(|raw| self.describe(raw)).collect())
     }
 
     fn frame(&mut self, pc: u64) -> Frame {
@@ -133,14 +167,15 @@ impl HitReader {
     fn describe(&mut self, raw: RawHit) -> Hit {
         let kind = match raw.kind {
             Kind::Read => HitKind::Read,
-            Kind::Write => HitKind::Write,
+            Kind::Write | Kind::TrapWrite | Kind::UnseenWrite | Kind::LateWrite => HitKind::Write,
             Kind::DeviceWrite => HitKind::DeviceWrite,
             Kind::Call => HitKind::Call,
             Kind::Interrupt => HitKind::Interrupt,
-            Kind::Exception => HitKind::Exception,
+            Kind::Exception | Kind::TrapReturn => HitKind::Exception,
         };
         let mut hit = Hit { value: raw.value.map(Hex), ..Hit::new(raw.icount, kind) };
-        if kind != HitKind::DeviceWrite {
+        let has_writer = raw.pc != 0 || !matches!(raw.kind, Kind::UnseenWrite | Kind::LateWrite);
+        if kind != HitKind::DeviceWrite && has_writer {
             // QEMU's plugin has seen no instruction before an interrupt at the start of a span.
             let is_known = kind != HitKind::Interrupt || raw.pc != 0;
             (hit.cpu, hit.at) = (Some(raw.cpu.into()), is_known.then(|| self.frame(raw.pc)));
@@ -160,7 +195,17 @@ impl HitReader {
                 hit.address = Some(Hex(raw.address)).filter(|address| address.0 != 0);
                 hit.text = raw.value.map(|cause| Trap { cause, tval: 0 }.name().into());
             }
-            _ => (hit.address, hit.bytes) = (Some(Hex(raw.address)), Some(raw.bytes.into())),
+            _ => {
+                (hit.address, hit.bytes) = (Some(Hex(raw.address)), Some(raw.bytes.into()));
+                hit.text = match raw.kind {
+                    Kind::TrapWrite => Some("exception frame".into()),
+                    Kind::LateWrite if raw.related < raw.icount => {
+                        Some(format!("unseen source, at icount {} or later", grouped(raw.related)))
+                    }
+                    Kind::UnseenWrite | Kind::LateWrite => Some("unseen source".into()),
+                    _ => related.map(|alias| format!("through address {alias:#x}")),
+                };
+            }
         }
         hit
     }

@@ -91,7 +91,7 @@ pub async fn locate(
 pub(super) async fn observe(
     recording: &Recording,
     bounds: v1::SpanBounds,
-    (goal, window): (Goal, Window),
+    (goal, window, doubts): (Goal, Window, Vec<[u64; 2]>),
     symbols: &GuestSymbols,
     control: Control,
 ) -> Result<Observed> {
@@ -103,7 +103,7 @@ pub(super) async fn observe(
     };
     let observed = recording
         .backend()
-        .observe(recording, bounds, Arc::new(Job { goal, window, functions }), control)
+        .observe(recording, bounds, Arc::new(Job { goal, window, functions, doubts }), control)
         .await;
     let reason = match observed {
         Err(error) if error.is::<BrokenSnapshot>() => format!("the replay from a snapshot failed: {error:#}"),

@@ -18,7 +18,8 @@ use std::ops::Range;
 /// During a call, the machine shows its guest state, but not its observers or its code cache.
 #[allow(unused_variables)]
 pub trait Observer: Any + Send {
-    /// Returns what the observer needs besides traps and console output. The result must not change.
+    /// Returns what the observer needs besides traps and console output. The result may change only in
+    /// [`Machine::update_observer`].
     fn interest(&self) -> Interest {
         Interest::default()
     }
@@ -51,7 +52,7 @@ pub trait Observer: Any + Send {
 }
 
 /// The events that an observer needs.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interest {
     /// Whether the observer needs each instruction. The machine then interprets one instruction at a time.
     pub instructions: bool,
@@ -147,6 +148,27 @@ impl Machine {
     /// Returns the attached observer of type `T`.
     pub fn observer<T: Observer>(&self) -> Option<&T> {
         self.observers.list.iter().find_map(|observer| (&**observer as &dyn Any).downcast_ref())
+    }
+
+    /// Calls `update` for the observer of type `T`, which may change its interest.
+    pub fn update_observer<T: Observer, R>(
+        &mut self,
+        update: impl FnOnce(&mut T, &Machine) -> R,
+    ) -> Option<R> {
+        self.report_device_writes();
+        let mut list = std::mem::take(&mut self.observers.list);
+        let observer =
+            list.iter_mut().find_map(|observer| (&mut **observer as &mut dyn Any).downcast_mut::<T>());
+        let updated = observer.map(|observer| {
+            let before = observer.interest();
+            (update(observer, self), observer.interest() != before)
+        });
+        self.observers.list = list;
+        let (result, has_changed) = updated?;
+        if has_changed {
+            self.apply_interest();
+        }
+        Some(result)
     }
 
     /// Detaches and returns the observer of type `T`.

@@ -95,7 +95,10 @@ fn text(hit: &Hit) -> String {
     };
     let event = match hit.kind {
         HitKind::Read => access("reads", " from "),
-        HitKind::Write => access("writes", " to "),
+        HitKind::Write => {
+            let how = name.map_or_else(String::new, |how| format!(" ({how})"));
+            access(if hit.cpu.is_some() { "writes" } else { "something writes" }, " to ") + &how
+        }
         HitKind::DeviceWrite => access("a device writes", " to "),
         HitKind::Call => format!("calls {}{}", at.clone().unwrap_or_default(), optional(" from ", related)),
         HitKind::Interrupt | HitKind::Exception => format!(
