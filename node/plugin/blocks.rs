@@ -7,15 +7,22 @@
 use crate::Hits;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
-use crate::observe::instructions::Exit;
+use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::job::{Goal, Job, SpanFacts};
+use crate::observe::trap_log::{self, Logged};
 use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
+use crate::runtime::GrowingFile;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ffi::{c_uint, c_void};
 use core::ptr::{self, null_mut};
+
+/// The addresses of a Cortex-M's fault status registers.
+const CFSR: u64 = 0xe000_ed28;
+const HFSR: u64 = 0xe000_ed2c;
 
 static mut STATE: *mut Blocks = null_mut();
 
@@ -60,6 +67,10 @@ pub struct Blocks {
     span: SpanFacts,
     /// The index of the first trap in `span` that has not been handled.
     next_trap: usize,
+    /// QEMU's account of the traps, if the node has asked for one.
+    trap_log: Option<GrowingFile>,
+    /// Whether the job lists the next call, because it is the first after a trap or a return from one.
+    lists_call: bool,
     hits: Hits,
     segments: Vec<&'static Segment>,
     /// The count and first icount of the segments' parts that ran before QEMU left them early.
@@ -90,9 +101,11 @@ impl Blocks {
             cursor: Cursor::new(0, span.from == 0),
             qemu,
             tree: CallTree::default(),
+            next_trap: 0,
+            trap_log: GrowingFile::open(c"observer-traps"),
+            lists_call: job.goal == Goal::Handlers,
             job,
             span,
-            next_trap: 0,
             hits,
             segments: Vec::new(),
             partial: BTreeMap::new(),
@@ -193,16 +206,32 @@ impl Blocks {
         if next_pc != current.end || current.exit == Exit::Call && self.job.function_at(next_pc).0 == next_pc
         {
             self.cursor.exit = current.exit;
+            if current.exit != Exit::Jump && self.job.goal == Goal::Handlers {
+                self.list_exit(next_pc);
+            }
         }
+    }
+
+    /// Lists the last instruction of the current segment, if it enters or leaves a handler or is a handler's first call.
+    #[inline(never)]
+    fn list_exit(&mut self, next_pc: u64) {
+        let (kind, related) = match self.current.exit {
+            Exit::Call if self.lists_call => (Kind::Call, self.current.end),
+            Exit::Trap => (Kind::Exception, next_pc),
+            Exit::TrapReturn => (Kind::TrapReturn, 0),
+            _ => return,
+        };
+        self.lists_call = kind != Kind::Call;
+        let pc = self.current.address_after(self.current.sizes.len() - 1);
+        self.hits.push(RawHit { related, ..RawHit::new(kind, self.icount - 1, 0, pc) });
     }
 
     #[inline(never)]
     fn enter(&mut self, pc: u64, function: u64) {
-        let is_direct = !matches!(self.cursor.exit, Exit::Trap | Exit::TrapReturn);
+        let related = self.cursor.call_site(self.current.end);
         if self.tree.enter(&mut self.cursor, pc, function)
             && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
         {
-            let related = if is_direct { self.current.end } else { 0 };
             self.hits.push(RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) });
         }
     }
@@ -244,27 +273,67 @@ impl Blocks {
         self.icount = icount;
         let last_pc =
             current.address_after((executed.max(1) as usize - 1).min(current.sizes.len().saturating_sub(1)));
-        for index in core::mem::replace(&mut self.next_trap, traps_end)..traps_end {
-            let [icount, is_interrupt] = self.span.traps[index];
+        let traps = core::mem::replace(&mut self.next_trap, traps_end)..traps_end;
+        let text =
+            self.trap_log.as_mut().filter(|_| !traps.is_empty()).map(GrowingFile::take).unwrap_or_default();
+        let mut logged = trap_log::parse(&String::from_utf8_lossy(&text));
+        let mut pending = Vec::new();
+        for &[icount, is_interrupt] in &self.span.traps[traps] {
             let hit = match (is_interrupt != 0, is_whole) {
                 (true, _) => RawHit::new(Kind::Interrupt, icount, 0, last_pc),
                 (false, true) => RawHit::new(Kind::Exception, icount.saturating_sub(1), 0, last_pc),
                 (false, false) => RawHit::new(Kind::Exception, icount, 0, stopped_at),
             };
-            let is_exception = hit.kind == Kind::Exception;
-            // QEMU implements the return from a Cortex-M handler as an exception.
-            if is_exception && self.span.is_cortex_m && self.cursor.exit == Exit::Return {
-                self.cursor.exit = Exit::TrapReturn;
-                continue;
+            let position = logged.iter().position(|trap| trap.is_interrupt == (is_interrupt != 0));
+            pending.push((hit, position.map(|position| logged.remove(position))));
+        }
+        pending.into_iter().for_each(|(hit, logged)| self.trap(hit, logged, next_pc));
+    }
+
+    /// Handles a trap of the replay log, after which the guest continues at `next_pc`.
+    fn trap(&mut self, mut hit: RawHit, logged: Option<Logged>, next_pc: u64) {
+        // On x86, the log also has an interrupt whenever QEMU only looks at the interrupt controller.
+        let is_unlogged = logged.is_none() && self.trap_log.is_some();
+        if hit.kind == Kind::Interrupt && is_unlogged && self.qemu.instruction_set == InstructionSet::X86 {
+            return;
+        }
+        let Logged { is_return, cause, detail, address, .. } = logged.unwrap_or_default();
+        // QEMU implements the return from a Cortex-M handler as an exception, which may enter the next handler at once.
+        if is_return {
+            self.cursor.exit = Exit::TrapReturn;
+            if cause.is_none() {
+                return;
             }
-            // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
-            let is_handled = is_exception && next_pc == current.end;
-            if !is_handled {
-                self.cursor.trap();
+        }
+        (hit.value, hit.bytes) = (cause, detail);
+        (hit.address, hit.has_address) = (address.unwrap_or(0), address.is_some());
+        if let Some(number) = cause.filter(|_| self.span.is_cortex_m) {
+            let read =
+                |register| if (3..=7).contains(&number) { self.qemu.system_register(register) } else { 0 };
+            (hit.value, hit.bytes) = (Some(u64::from(read(HFSR)) << 32 | number), read(CFSR));
+            if is_return && !matches!(number, 3..=7 | 11 | 12) {
+                (hit.kind, hit.icount) = (Kind::Interrupt, self.icount);
             }
-            if self.job.goal == Goal::Traps {
-                self.hits.push(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit });
-            }
+        }
+        // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
+        let is_answered = if self.span.is_cortex_m {
+            cause.is_none()
+        } else {
+            next_pc == self.current.end && address.is_none()
+        };
+        let is_handled = hit.kind == Kind::Exception && is_answered;
+        if !is_handled {
+            self.cursor.trap();
+        }
+        let is_listed = match self.job.goal {
+            Goal::Traps => true,
+            Goal::Exceptions => !is_handled && hit.kind == Kind::Exception,
+            Goal::Handlers => !is_handled,
+            _ => false,
+        };
+        if is_listed {
+            self.lists_call = true;
+            self.hits.push(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit });
         }
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! observer-job     the job                                          written by the node before QEMU starts
+//! observer-traps   the causes of traps                              written by QEMU, and emptied by the plugin
 //! observer-hits    the hits                                         written by the plugin
 //! observer-pc      the final pc, as 8 bytes                         written by the node before it ends QEMU
 //! observer-counts  the profile, which is empty for a search         written last, and only if all went well
@@ -31,6 +32,7 @@ mod observe {
     pub mod instructions;
     pub mod job;
     pub mod shadow;
+    pub mod trap_log;
 }
 
 use accesses::Accesses;

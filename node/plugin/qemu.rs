@@ -256,6 +256,14 @@ impl Qemu {
         }
     }
 
+    /// Reads a register of a Cortex-M's system control block.
+    pub fn system_register(&self, address: u64) -> u32 {
+        let mut value = [0; 4];
+        // SAFETY: the buffer has the given length.
+        unsafe { (self.read_virtual)((self.cpu)(0), address, value.as_mut_ptr(), value.len(), false) };
+        u32::from_le_bytes(value)
+    }
+
     /// Returns the physical address of the current access, and whether a device is there.
     pub fn locate(&self, access: u32, address: u64) -> Option<(u64, bool)> {
         // SAFETY: QEMU has passed both values to the current callback.

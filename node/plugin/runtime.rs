@@ -17,12 +17,14 @@ mod libc {
         pub fn open64(path: *const c_char, flags: c_int, ...) -> c_int;
         pub fn read(file: c_int, buffer: *mut u8, bytes: usize) -> isize;
         pub fn write(file: c_int, buffer: *const u8, bytes: usize) -> isize;
+        pub safe fn ftruncate64(file: c_int, bytes: i64) -> c_int;
         pub fn close(file: c_int) -> c_int;
     }
 }
 
 /// `O_WRONLY | O_CREAT | O_TRUNC`.
 const CREATE: c_int = 0o1101;
+const READ_WRITE: c_int = 2;
 const STANDARD_ERROR: c_int = 2;
 
 static OUTPUT: AtomicI32 = AtomicI32::new(-1);
@@ -60,14 +62,45 @@ fn panic(_: &core::panic::PanicInfo) -> ! {
 pub fn read(path: &CStr) -> Option<Vec<u8>> {
     // SAFETY: `path` is NUL-terminated.
     let file = Some(unsafe { libc::open64(path.as_ptr(), 0) }).filter(|file| *file >= 0)?;
-    let (mut contents, mut buffer) = (Vec::new(), [0; 16 << 10]);
+    let contents = read_to_end(file);
+    // SAFETY: nothing else uses the descriptor.
+    unsafe { libc::close(file) };
+    Some(contents)
+}
+
+fn read_to_end(file: c_int) -> Vec<u8> {
+    let (mut contents, mut buffer) = (Vec::new(), [0; 4 << 10]);
     // SAFETY: the length is that of the buffer.
     while let count @ 1.. = unsafe { libc::read(file, buffer.as_mut_ptr(), buffer.len()) } {
         contents.extend_from_slice(&buffer[..count as usize]);
     }
-    // SAFETY: nothing else uses the descriptor.
-    unsafe { libc::close(file) };
-    Some(contents)
+    contents
+}
+
+/// A file to which QEMU keeps appending.
+pub struct GrowingFile {
+    file: c_int,
+    /// The number of bytes that have been read but still take up space.
+    kept_bytes: usize,
+}
+
+impl GrowingFile {
+    pub fn open(path: &CStr) -> Option<GrowingFile> {
+        // SAFETY: `path` is NUL-terminated.
+        let file = unsafe { libc::open64(path.as_ptr(), READ_WRITE) };
+        (file >= 0).then_some(GrowingFile { file, kept_bytes: 0 })
+    }
+
+    /// Returns the bytes that have been added since the last call.
+    pub fn take(&mut self) -> Vec<u8> {
+        let added = read_to_end(self.file);
+        self.kept_bytes += added.len();
+        // The reader and the writer keep their offsets, so this leaves a hole.
+        if self.kept_bytes > 1 << 20 && libc::ftruncate64(self.file, 0) == 0 {
+            self.kept_bytes = 0;
+        }
+        added
+    }
 }
 
 /// Creates the file to which [`write_output`] writes from now on.

@@ -17,12 +17,11 @@ use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Job, Observed};
+use crate::observe::{Job, Moment, Observed};
 use anyhow::{Context, Result};
-use heddle_proto::query::Frame;
 use heddle_proto::verdict::{Finding, Overrides};
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
-use heddle_symbols::Kallsyms;
+use heddle_symbols::{Backtrace, Kallsyms};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,14 +76,14 @@ pub trait Backend: Sync {
         control: Control,
     ) -> Result<Observed>;
 
-    /// Replays up to `icount`, and unwinds the stack of the CPU that runs there.
-    async fn backtrace(
+    /// Replays past some moments, which must be in order, and unwinds the stack at each. Also returns the last one's CPU.
+    async fn unwind(
         &self,
         recording: &Recording,
-        icount: u64,
+        moments: Vec<Moment>,
         symbols: Arc<GuestSymbols>,
         control: Control,
-    ) -> Result<Vec<Frame>>;
+    ) -> Result<(Vec<Backtrace>, u32)>;
 
     /// Searches the guest's memory for the symbols of a running Linux. The memory is that of the last snapshot, or that
     /// of a later state if a replay of at most `instructions_max` instructions is needed to get one.

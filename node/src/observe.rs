@@ -9,14 +9,18 @@ pub mod hits;
 pub mod instructions;
 pub mod job;
 pub mod shadow;
+pub mod trap_log;
 
 use call_tree::SpanCounts;
 use heddle_proto::Verdict;
-use heddle_proto::query::Frame;
-use heddle_symbols::{Architecture, Cpu, Stack, Symbols};
+use heddle_symbols::{Architecture, Backtrace, Cpu, Stack, Symbols};
 use instructions::{Exit, InstructionSet};
 pub use job::Job;
 use std::fs::File;
+use std::ops::Range;
+
+/// The size of the largest function that is searched for a return from a trap.
+const HANDLER_BYTES_MAX: u64 = 8 << 10;
 
 /// The result of an observation.
 pub struct Observed {
@@ -35,12 +39,36 @@ impl Observed {
     }
 }
 
+/// A point at which to unwind a CPU's stack.
+#[derive(Clone, Copy, Debug)]
+pub enum Moment {
+    /// The point before an instruction.
+    At {
+        /// The number of instructions before it.
+        icount: u64,
+        /// The CPU. The default is the one that runs there, after it has taken any interrupt.
+        cpu: Option<u32>,
+    },
+    /// The point just before a CPU takes this trap.
+    BeforeTrap(hits::RawHit),
+}
+
+impl Moment {
+    /// Returns the number of instructions before the point.
+    pub fn icount(&self) -> u64 {
+        match self {
+            Moment::At { icount, .. } => *icount,
+            Moment::BeforeTrap(trap) => trap.icount,
+        }
+    }
+}
+
 /// Unwinds the stack of a paused CPU. `read` fills a buffer from the CPU's virtual memory.
 pub(crate) fn backtrace(
     symbols: &Symbols,
     cpu: Cpu,
     read: impl FnMut(u64, &mut [u8]) -> Option<()>,
-) -> Vec<Frame> {
+) -> Backtrace {
     let architecture = cpu.architecture;
     symbols.backtrace(cpu, &mut GuestStack { architecture, read })
 }
@@ -67,5 +95,23 @@ impl<F: FnMut(u64, &mut [u8]) -> Option<()>> Stack for GuestStack<F> {
             let bytes = &mut [0; 8][..*length];
             self.read(address.wrapping_sub(*length as u64), bytes).is_some() && set.exit(bytes) == Exit::Call
         })
+    }
+
+    fn has_trap_return(&mut self, code: Range<u64>) -> bool {
+        let mut bytes = vec![0; (code.end - code.start).min(HANDLER_BYTES_MAX) as usize];
+        if self.read(code.start, &mut bytes).is_none() {
+            return false;
+        }
+        let has = |set: InstructionSet, alignment| {
+            bytes.windows(4).step_by(alignment).any(|instruction| set.exit(instruction) == Exit::TrapReturn)
+        };
+        match self.architecture {
+            // Only the last instruction can be found without decoding the others. 0xeb would make it a jump.
+            Architecture::X86 | Architecture::X86_64 => {
+                bytes.ends_with(&[0xcf]) && !bytes.ends_with(&[0xeb, 0xcf])
+            }
+            Architecture::Arm | Architecture::Aarch64 => has(InstructionSet::Arm, 4),
+            Architecture::Riscv32 | Architecture::Riscv64 => has(InstructionSet::Riscv64, 2),
+        }
     }
 }

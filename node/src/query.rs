@@ -1,5 +1,6 @@
 //! Answers questions about stored recordings. Results are typed values, and nothing here prints.
 
+mod backtrace;
 pub mod console;
 pub mod gdb_symbols;
 pub mod location;
@@ -13,3 +14,4 @@ mod search;
 pub mod span;
 pub mod state;
 pub mod symbols;
+mod trap_cause;

@@ -58,16 +58,19 @@ pub async fn store(
     Ok(stored)
 }
 
-/// Attaches files to a recording that has ended. Each replaces an attached file with the same name.
+/// Attaches files to a recording that has ended. Each replaces the attached files with the same name, except
+/// the same file at another address.
 pub async fn attach(client: &StoreClient, id: RecordingId, files: &[LocalSymbolFile]) -> Result<()> {
     if files.is_empty() {
         return Ok(());
     }
     let mut all = store(client, id, files).await?;
     let earlier = SymbolFile::from_labels(&Manifest::decode(&client.get(id).await?.manifest)?.labels);
-    all.extend(
-        earlier.into_iter().filter(|earlier| files.iter().all(|file| file.name != earlier.image.name)),
-    );
+    let replaces = |new: &SymbolFile, old: &SymbolFile| {
+        new.image.name == old.image.name && (new.image != old.image || new.address == old.address)
+    };
+    let kept = Vec::from_iter(earlier.into_iter().filter(|old| !all.iter().any(|new| replaces(new, old))));
+    all.extend(kept);
     ensure!(
         all.len() <= SymbolFile::COUNT_MAX,
         "a recording can have at most {} symbol files",

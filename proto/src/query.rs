@@ -8,7 +8,7 @@ mod stitch;
 mod symbol_file;
 
 pub use frame::{Frame, Hex};
-pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number};
+pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number, split_file};
 pub use stitch::{InvalidProfile, Link, SpanNode, SpanProfile, Stitcher};
 pub use symbol_file::SymbolFile;
 
@@ -34,6 +34,29 @@ pub struct Query {
     /// Symbol files in addition to those of the recording. Their blocks must be stored under each queried recording.
     #[serde(default)]
     pub symbol_files: Vec<SymbolFile>,
+}
+
+/// The further keys of an encoded [`Query`]. Release 0.6.0 ignores them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct QueryOptions {
+    /// Whether [`Subject::Traps`] leaves out interrupts, and the calls that QEMU answers itself.
+    pub only_exceptions: bool,
+}
+
+impl Query {
+    /// Encodes the query and its options as one JSON object.
+    pub fn encode(&self, options: QueryOptions) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Encoded<'a> {
+            #[serde(flatten)]
+            query: &'a Query,
+            #[serde(flatten)]
+            options: QueryOptions,
+        }
+        serde_json::to_vec(&Encoded { query: self, options }).expect("a query has only string keys")
+    }
 }
 
 /// A question about one execution.

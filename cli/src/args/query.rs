@@ -47,6 +47,9 @@ pub struct Query {
     /// Treat the address of `reads` or `writes` as physical instead of virtual.
     #[arg(long)]
     pub physical: bool,
+    /// List only exceptions among the `traps`, and neither interrupts nor semihosting calls.
+    #[arg(long)]
+    pub exceptions: bool,
     /// Replay each recording in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub spans: Option<u32>,
@@ -84,6 +87,12 @@ pub struct Profile {
     /// Write line and function coverage for `genhtml`. The symbols must include debug information.
     #[arg(long, value_name = "FILE", conflicts_with = "against", help_heading = FILES)]
     pub lcov: Option<PathBuf>,
+    /// List only this source file or directory in the coverage, after --lcov-map. Can be repeated.
+    #[arg(long, value_name = "PATH", requires = "lcov", help_heading = FILES)]
+    pub lcov_include: Vec<PathBuf>,
+    /// Replace the directory FROM by TO in the paths of the coverage. Can be repeated.
+    #[arg(long, value_name = "FROM=TO", requires = "lcov", value_parser = values::path_map, help_heading = FILES)]
+    pub lcov_map: Vec<(PathBuf, PathBuf)>,
 }
 
 /// The arguments of `heddle symbols`.

@@ -175,6 +175,14 @@ pub enum PositionArg {
     Function(String),
 }
 
+/// Parses `FROM=TO`.
+pub fn path_map(text: &str) -> Result<(std::path::PathBuf, std::path::PathBuf), ValueError> {
+    let paths = text.split_once('=').filter(|(from, to)| !from.is_empty() && !to.is_empty());
+    paths
+        .map(|(from, to)| (from.into(), to.into()))
+        .ok_or(ValueError::Expected("two directories, as in /build=src"))
+}
+
 impl FromStr for PositionArg {
     type Err = ValueError;
 
@@ -193,7 +201,9 @@ impl FromStr for PositionArg {
         if text.starts_with("end+") || text.starts_with("end ") {
             return Err(ValueError::Expected("end, or a distance from the end like end-1M"));
         }
-        if text.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c)) {
+        if text.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c))
+            || heddle_proto::query::split_file(text).is_some()
+        {
             return Ok(PositionArg::Function(text.into()));
         }
         // Try "s" last, because it is a suffix of the other units.

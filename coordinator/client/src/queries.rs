@@ -4,7 +4,7 @@ use crate::findings::is_unknown_method;
 use crate::{Error, Result, backoff, may_be_failover};
 use heddle_link::backoff::Backoff;
 use heddle_link::channel::Channel;
-use heddle_proto::query::{ANSWER_BYTES_MAX, Answer, Query};
+use heddle_proto::query::{ANSWER_BYTES_MAX, Answer, Query, QueryOptions};
 use heddle_proto::v1::queries_client::QueriesClient;
 use heddle_proto::{RecordingId, v1};
 use std::collections::VecDeque;
@@ -49,6 +49,7 @@ impl AnswerStream {
 pub struct RunningQuery {
     client: QueriesClient<Channel>,
     query: Query,
+    options: QueryOptions,
     spans: u32,
     /// The targets whose answers have not ended.
     targets: VecDeque<v1::QueryTarget>,
@@ -70,6 +71,7 @@ impl RunningQuery {
         RunningQuery {
             client: QueriesClient::new(channel),
             query,
+            options: QueryOptions::default(),
             spans,
             targets: targets.into(),
             stream: None,
@@ -78,6 +80,11 @@ impl RunningQuery {
             has_returned_output: false,
             retries: None,
         }
+    }
+
+    /// Sets the options of a query that has not started.
+    pub fn with_options(self, options: QueryOptions) -> RunningQuery {
+        RunningQuery { options, ..self }
     }
 
     /// Returns the next answer, or `None` after the last one. The answers for each target end with
@@ -105,7 +112,7 @@ impl RunningQuery {
         let (mut stream, mut unanswered) = match self.stream.take() {
             Some(connected) => connected,
             None => {
-                let query = serde_json::to_vec(&self.query).expect("a query has only string keys").into();
+                let query = self.query.encode(self.options).into();
                 let targets = Vec::from_iter(self.targets.iter().take(TARGETS_PER_REQUEST).cloned());
                 let count = targets.len();
                 self.repeated_hits = self.returned_hits;

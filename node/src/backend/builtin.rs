@@ -13,13 +13,12 @@ use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Job, Observed};
+use crate::observe::{Job, Moment, Observed};
 use anyhow::Result;
 use heddle_link::telemetry::part_of_trace;
-use heddle_proto::query::Frame;
 use heddle_proto::v1::SpanBounds;
 use heddle_replay_engine::Build;
-use heddle_symbols::Kallsyms;
+use heddle_symbols::{Backtrace, Kallsyms};
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::{Instrument, info_span};
@@ -105,21 +104,16 @@ impl Backend for BuiltinBackend {
         observe::observe(span, build, job, control).instrument(run_span()).await
     }
 
-    async fn backtrace(
+    async fn unwind(
         &self,
         recording: &Recording,
-        icount: u64,
+        moments: Vec<Moment>,
         symbols: Arc<GuestSymbols>,
         control: Control,
-    ) -> Result<Vec<Frame>> {
+    ) -> Result<(Vec<Backtrace>, u32)> {
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        let unwinding = tokio::task::spawn_blocking(move || {
-            let mut session = origin.session_exactly_at(icount)?;
-            session.settle();
-            Ok(paused::backtrace(session.machine().view(), &symbols.table))
-        });
-        unwinding.await?
+        tokio::task::spawn_blocking(move || paused::unwind_at(origin, &moments, &symbols.table)).await?
     }
 
     async fn kernel_symbols(

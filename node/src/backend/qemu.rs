@@ -11,7 +11,7 @@ use crate::delivery::Recorded;
 use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
-use crate::observe::{Job, Observed};
+use crate::observe::{Job, Moment, Observed};
 use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::paused::{self, Paused};
@@ -21,11 +21,10 @@ use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
-use heddle_proto::query::Frame;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_store::log::LogReader;
-use heddle_symbols::Kallsyms;
+use heddle_symbols::{Backtrace, Kallsyms};
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -138,18 +137,21 @@ impl Backend for QemuBackend {
         .await
     }
 
-    async fn backtrace(
+    async fn unwind(
         &self,
         recording: &Recording,
-        icount: u64,
+        moments: Vec<Moment>,
         symbols: Arc<GuestSymbols>,
         control: Control,
-    ) -> Result<Vec<Frame>> {
-        in_slot(
-            control,
-            with_paused_qemu(recording, icount, move |paused| Ok(paused.backtrace(&symbols.table))),
-        )
-        .await
+    ) -> Result<(Vec<Backtrace>, u32)> {
+        // QEMU can stop before a trap only by stepping up to it.
+        let first = moments.first().context("there is no moment to unwind at")?;
+        let icount = first.icount().saturating_sub(matches!(first, Moment::BeforeTrap(_)).into());
+        let unwind = move |paused: &mut Paused| {
+            let at = |moment: &Moment| paused.move_to(*moment).map(|()| paused.backtrace(&symbols.table));
+            Ok((moments.iter().map(at).collect::<Result<_>>()?, 0))
+        };
+        in_slot(control, with_paused_qemu(recording, icount.max(recording.first_icount()), unwind)).await
     }
 
     async fn kernel_symbols(

@@ -13,7 +13,7 @@ use crate::observe::{Job, Observed};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
-use heddle_replay_engine::machine::observe::Observer;
+use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
 use heddle_replay_engine::{Build, Emulator};
 use parking_lot::Mutex;
 use std::io::Write;
@@ -53,11 +53,14 @@ fn run(
         }
     };
     let hits: Hits = HitLog::new(job.window, Box::new(write));
+    let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
     let machine = emulator.machine_mut();
     let (start_icount, start_ns) = (machine.icount(), machine.virtual_now());
     match job.goal {
         Goal::Accesses(filter) => machine.attach(AccessFinder::new(filter, job, machine, hits)),
-        Goal::Traps => machine.attach(TrapFinder { hits }),
+        Goal::Traps | Goal::Exceptions | Goal::Handlers => {
+            machine.attach(TrapFinder { job, hits, lists_call: vec![true; machine.all_harts().count()] })
+        }
         Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job, machine, hits)),
     }
     loop {
@@ -65,7 +68,10 @@ fn run(
         if emulator.has_ended() {
             break;
         }
-        run_to(&mut emulator, next.unwrap_or(u64::MAX), control).map_err(|error| anyhow!(error))?;
+        run_to(&mut emulator, next.unwrap_or(end), control).map_err(|error| anyhow!(error))?;
+        if !emulator.has_ended() && emulator.machine().icount() >= end {
+            emulator.end_with_match();
+        }
     }
 
     let verdict = emulator.verdict().map_err(|error| anyhow!(error))?;
@@ -101,13 +107,44 @@ pub(super) fn hit_at(machine: &Machine, kind: Kind) -> RawHit {
     RawHit::new(kind, machine.icount(), machine.current_hart() as u8, machine.hart().pc)
 }
 
+/// An observer that lists traps and, if the job asks for them, the events in their handlers.
 struct TrapFinder {
+    job: Arc<Job>,
     hits: Hits,
+    /// For each hart, whether its next call is the first after a trap or a return from one.
+    lists_call: Vec<bool>,
 }
 
 impl Observer for TrapFinder {
+    fn interest(&self) -> Interest {
+        Interest { blocks: self.job.goal == Goal::Handlers, ..Interest::default() }
+    }
+
+    fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
+        let hart = machine.current_hart();
+        for block in blocks {
+            icount += u64::from(block.instructions);
+            let kind = match block.exit {
+                BlockExit::Call if self.lists_call[hart] => Kind::Call,
+                BlockExit::TrapReturn => Kind::TrapReturn,
+                _ => continue,
+            };
+            self.lists_call[hart] = kind != Kind::Call;
+            let related = block.pc.wrapping_add(block.bytes.into());
+            self.hits.push(RawHit { related, ..RawHit::new(kind, icount - 1, hart as u8, block.pc) });
+        }
+    }
+
     fn trap(&mut self, machine: &Machine, trap: Trap) {
         let kind = if trap.cause >> 63 == 1 { Kind::Interrupt } else { Kind::Exception };
-        self.hits.push(RawHit { address: trap.tval, value: Some(trap.cause), ..hit_at(machine, kind) });
+        self.lists_call[machine.current_hart()] = true;
+        if kind == Kind::Exception || self.job.goal != Goal::Exceptions {
+            self.hits.push(RawHit {
+                address: trap.tval,
+                has_address: true,
+                value: Some(trap.cause),
+                ..hit_at(machine, kind)
+            });
+        }
     }
 }

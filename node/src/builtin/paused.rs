@@ -1,15 +1,44 @@
 //! Reads the stack and the kernel's symbols of a paused built-in machine.
 
-use crate::observe;
-use heddle_proto::query::Frame;
+use super::debug::RecordingOrigin;
+use crate::observe::{self, Moment};
+use anyhow::{Context, Result, anyhow};
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
-use heddle_symbols::{Architecture, Cpu, Kallsyms, PhysicalMemory, Symbols};
+use heddle_symbols::{Architecture, Backtrace, Cpu, Kallsyms, PhysicalMemory, Symbols};
 
 /// Unwinds the stack of the hart that `view` belongs to.
-pub(crate) fn backtrace(view: MemoryView<'_>, symbols: &Symbols) -> Vec<Frame> {
+pub(crate) fn backtrace(view: MemoryView<'_>, symbols: &Symbols) -> Backtrace {
     let hart = view.hart();
     let cpu = Cpu::new(Architecture::Riscv64, hart.pc, hart.x[..32].iter().copied().map(Some));
     observe::backtrace(symbols, cpu, |address, out| (view.read(address, out) == out.len()).then_some(()))
+}
+
+/// Unwinds the stack at each moment, and returns the hart of the last one too. Blocks the thread.
+pub(crate) fn unwind_at(
+    origin: RecordingOrigin,
+    moments: &[Moment],
+    symbols: &Symbols,
+) -> Result<(Vec<Backtrace>, u32)> {
+    let mut session = origin.session_exactly_at(moments.first().map_or(0, Moment::icount))?;
+    let (mut backtraces, mut hart) = (vec![], 0);
+    for moment in moments {
+        session.goto(moment.icount()).map_err(|error| anyhow!(error))?;
+        let chosen = match *moment {
+            Moment::At { cpu, .. } => cpu,
+            Moment::BeforeTrap(trap) => Some(trap.cpu.into()),
+        };
+        // An exception may directly follow an interrupt.
+        let pc_of = |hart: u32| session.machine().hart_view(hart as usize).map(|view| view.hart().pc);
+        if chosen.is_none()
+            || matches!(moment, Moment::BeforeTrap(trap) if pc_of(trap.cpu.into()) != Some(trap.pc))
+        {
+            session.settle();
+        }
+        hart = chosen.unwrap_or(session.machine().current_hart() as u32);
+        let view = session.machine().hart_view(hart as usize).context("the machine has no such hart")?;
+        backtraces.push(backtrace(view, symbols));
+    }
+    Ok((backtraces, hart))
 }
 
 /// Searches RAM for the symbols of a running Linux.

@@ -97,11 +97,11 @@ impl Profiler {
     /// Moves a cursor to the block of `function` that `call` describes, and reports `call` if it is a wanted one.
     #[inline(always)]
     fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) {
-        let is_direct = !matches!(cursor.exit, Exit::Trap | Exit::TrapReturn);
+        let related = cursor.call_site(call.related);
         if self.tree.enter(cursor, call.pc, function)
             && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
         {
-            self.hits.push(if is_direct { call } else { RawHit { related: 0, ..call } });
+            self.hits.push(RawHit { related, ..call });
         }
     }
 

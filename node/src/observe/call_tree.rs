@@ -15,6 +15,8 @@ const DEPTH_MAX: u32 = 512;
 const UNNAMED_DEPTH_MAX: u32 = 64;
 /// The number of nodes from which new stacks lose their callers.
 const NODES_MAX: usize = 2_000_000;
+/// The distance from the start of a retpoline thunk to the end of its call.
+const THUNK_CALL_BYTES: u64 = 16;
 const CACHE_ENTRIES: usize = 1 << 18;
 const NO_NODE: u32 = u32::MAX;
 
@@ -164,6 +166,10 @@ pub struct Cursor {
     interrupted: Exit,
     /// Whether the current function has called an address within itself, as a retpoline does.
     has_inner_call: bool,
+    /// The address after the instruction that has entered the current function, or the retpoline.
+    entered_from: u64,
+    /// The previous value of `entered_from`, which applies again if the call was within a function.
+    entered_before: u64,
     /// The number of callers that may still be added above the roots. It is 0 after a switch of threads, because the
     /// stack from the start of the span then no longer applies.
     callers_left: u32,
@@ -182,6 +188,8 @@ impl Cursor {
             node: NO_NODE,
             interrupted,
             has_inner_call: false,
+            entered_from: 0,
+            entered_before: 0,
             callers_left: DEPTH_MAX,
             is_at_power_on,
         }
@@ -191,6 +199,25 @@ impl Cursor {
     #[inline(always)]
     pub fn continues_in(&self, function: u64) -> bool {
         self.exit == Exit::Jump && self.function == function
+    }
+
+    /// Returns the address after the call or jump that leads to the next block, or 0 if a trap does. `end` is the address
+    /// after the last block. Call this before [`CallTree::enter`].
+    #[inline(always)]
+    pub fn call_site(&mut self, end: u64) -> u64 {
+        match self.exit {
+            Exit::Trap | Exit::TrapReturn => {
+                self.entered_from = 0;
+                0
+            }
+            // A retpoline enters its target with a return.
+            Exit::Return if self.has_inner_call => self.entered_from,
+            Exit::Jump if self.has_inner_call => end,
+            _ => {
+                self.entered_before = core::mem::replace(&mut self.entered_from, end);
+                end
+            }
+        }
     }
 
     /// Notes that the next block starts a trap handler.
@@ -272,19 +299,26 @@ impl CallTree {
         if is_same && matches!(exit, Exit::Jump | Exit::Halt) {
             return false;
         }
-        // A span can start inside a retpoline.
-        let may_be_retpoline = core::mem::take(&mut cursor.has_inner_call)
-            || matches!(self.nodes[cursor.node as usize].link, Link::Start(_));
+        // A retpoline may jump to a return thunk, and a span can start in either.
+        let may_be_retpoline = cursor.has_inner_call || self.is_first_function(cursor.node);
+        cursor.has_inner_call &= exit == Exit::Jump;
         match exit {
             // A call within a function only gets the pc, or is part of a retpoline.
             Exit::Call if is_same && !is_entry && function != NO_FUNCTION => {
                 cursor.has_inner_call = true;
+                if cursor.entered_from.wrapping_sub(function) <= THUNK_CALL_BYTES {
+                    cursor.entered_from = cursor.entered_before;
+                }
                 return false;
             }
             Exit::Call => self.call(cursor, Link::Callee(cursor.node), FunctionId::new(function, pc)),
             Exit::Trap => {
                 let interrupted = core::mem::replace(&mut cursor.interrupted, Exit::Jump);
-                self.call(cursor, Link::Handler(cursor.node, interrupted), FunctionId::new(function, pc));
+                // A trap directly after the return from a handler interrupts the code that this handler had interrupted.
+                let earlier =
+                    (interrupted == Exit::TrapReturn).then(|| self.innermost_handler(cursor.node)).flatten();
+                let (node, exit) = earlier.unwrap_or((cursor.node, interrupted));
+                self.call(cursor, Link::Handler(node, exit), FunctionId::new(function, pc));
             }
             // A scheduler starts a thread by returning to its first function.
             Exit::Return if is_entry && !may_be_retpoline => {
@@ -334,6 +368,14 @@ impl CallTree {
             Link::Callee(caller) | Link::Handler(caller, _) => Some(caller),
             _ => None,
         }
+    }
+
+    /// Returns whether the span has started in this node's function, or in one that has jumped to it.
+    #[inline]
+    fn is_first_function(&self, node: u32) -> bool {
+        let link = |node: u32| self.nodes[node as usize].link;
+        matches!(link(node), Link::Start(_))
+            || matches!(link(node), Link::Sibling(first) if matches!(link(first), Link::Start(_)))
     }
 
     /// Returns the interrupted node of the innermost trap handler, and the exit of its last block.

@@ -49,7 +49,9 @@ pub struct RawHit {
     pub related: u64,
     /// The accessed address, or the address that caused a trap.
     pub address: u64,
-    /// The size of the access.
+    /// Whether a trap has an address, which may be 0.
+    pub has_address: bool,
+    /// The size of an access, or a further number that describes the cause of a trap.
     pub bytes: u32,
     /// The value of an access of at most 8 bytes, or the cause of a trap, if the emulator provides it.
     pub value: Option<u64>,
@@ -61,11 +63,16 @@ impl RawHit {
 
     /// Creates a hit without details.
     pub fn new(kind: Kind, icount: u64, cpu: u8, pc: u64) -> RawHit {
-        RawHit { kind, icount, cpu, pc, related: 0, address: 0, bytes: 0, value: None }
+        RawHit { kind, icount, cpu, pc, related: 0, address: 0, has_address: false, bytes: 0, value: None }
     }
 
     fn encode(&self) -> [u64; 6] {
-        let small = u32::from_le_bytes([self.kind as u8, self.cpu, self.value.is_some().into(), 0]);
+        let small = u32::from_le_bytes([
+            self.kind as u8,
+            self.cpu,
+            self.value.is_some().into(),
+            self.has_address.into(),
+        ]);
         let sizes = u64::from(self.bytes) << 32 | u64::from(small);
         [sizes, self.icount, self.pc, self.related, self.address, self.value.unwrap_or(0)]
     }
@@ -89,7 +96,17 @@ impl RawHit {
         ];
         let (kind, cpu, value) =
             (*kinds.get(usize::from(bytes[0]))?, bytes[1], (bytes[2] != 0).then_some(value));
-        Some(RawHit { kind, icount, cpu, pc, related, address, bytes: (sizes >> 32) as u32, value })
+        Some(RawHit {
+            kind,
+            icount,
+            cpu,
+            pc,
+            related,
+            address,
+            has_address: bytes[3] != 0,
+            bytes: (sizes >> 32) as u32,
+            value,
+        })
     }
 }
 

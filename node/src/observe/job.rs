@@ -15,6 +15,11 @@ pub enum Goal {
     Calls(Vec<u64>),
     /// All interrupts and exceptions.
     Traps,
+    /// The exceptions that the guest handles itself.
+    Exceptions,
+    /// The traps, the returns from their handlers, and the first call after each of these. The replay may end at the
+    /// end of the window.
+    Handlers,
     /// The instructions of each call stack and each basic block.
     Profile,
 }
@@ -91,6 +96,8 @@ impl Job {
             Goal::Calls(functions) => words.extend([1].iter().chain(functions)),
             Goal::Traps => words.push(2),
             Goal::Profile => words.push(3),
+            Goal::Exceptions => words.push(4),
+            Goal::Handlers => words.push(5),
         }
         to_bytes(&words)
     }
@@ -115,6 +122,8 @@ impl Job {
             [1, ref functions @ ..] => Goal::Calls(functions.to_vec()),
             [2] => Goal::Traps,
             [3] => Goal::Profile,
+            [4] => Goal::Exceptions,
+            [5] => Goal::Handlers,
             _ => return None,
         };
         let window = Window { from, before, limit, keeps_last: keeps_last != 0 };

@@ -4,7 +4,7 @@ use crate::control::Control;
 use crate::error::{QueryError, Unsupported};
 use crate::observe::call_tree::SpanCounts;
 use crate::observe::instructions::InstructionSet;
-use crate::observe::job::SpanFacts;
+use crate::observe::job::{Goal, SpanFacts};
 use crate::observe::{Job, Observed};
 use crate::qemu::debug::BIG_ENDIAN;
 use crate::qemu::install::builds::QemuBuild;
@@ -33,6 +33,8 @@ pub(crate) struct Plugin {
     arguments: String,
     /// The job of Heddle's own plugin.
     job: Option<Bytes>,
+    /// Whether QEMU logs the cause of each trap for Heddle's own plugin.
+    logs_traps: bool,
 }
 
 impl Plugin {
@@ -45,7 +47,12 @@ impl Plugin {
                 .context("cannot write the plugin")?;
         }
         let plugin = format!("./plugin.so,{}", self.arguments);
-        Ok(["-plugin", plugin.trim_end_matches(','), "-d", "plugin"].map(String::from).into())
+        let log: &[&str] = if self.logs_traps { &["int", "-D", "observer-traps"] } else { &["plugin"] };
+        Ok(["-plugin", plugin.trim_end_matches(','), "-d"]
+            .iter()
+            .chain(log)
+            .map(|word| word.to_string())
+            .collect())
     }
 }
 
@@ -67,6 +74,12 @@ pub(crate) fn observe(
         _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)),
     };
     let spec = span.spec()?;
+    let logs_traps = match job.goal {
+        Goal::Accesses(_) => false,
+        Goal::Traps | Goal::Exceptions => instruction_set(&span.manifest) != InstructionSet::Other,
+        // On these two, not every trap of the replay log enters a handler.
+        _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
+    };
     let job = job.encode(&SpanFacts {
         api_version: api_version(&build.version),
         is_cortex_m: is_cortex_m(spec),
@@ -82,6 +95,7 @@ pub(crate) fn observe(
         library: Bytes::from_static(OBSERVER),
         arguments: String::new(),
         job: Some(job.into()),
+        logs_traps,
     });
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => anyhow!(Unsupported(format!(
@@ -112,7 +126,7 @@ pub(crate) fn run_user_plugin(
     control: &Control,
 ) -> Result<(Verdict, File)> {
     ensure!(build.is_uploaded, "a user's plugin must run in the namespaces of an uploaded emulator");
-    span.plugin = Some(Plugin { library, arguments, job: None });
+    span.plugin = Some(Plugin { library, arguments, job: None, logs_traps: false });
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => {
             anyhow!(QueryError::Invalid(format!("{} cannot load the plugin: {reason}", build.name)))

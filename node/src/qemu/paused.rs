@@ -1,16 +1,18 @@
 //! Reads the registers, the memory and the stack of a paused QEMU replay.
 
+use crate::blocks::BlockCache;
 use crate::error::QueryError;
-use crate::observe;
+use crate::observe::hits::Kind;
+use crate::observe::{self, Moment};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Root;
-use crate::qemu::span::QemuSpan;
+use crate::qemu::snapshot::difference::fields;
+use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper, parse_pc, parse_registers};
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use heddle_proto::QemuSpec;
-use heddle_proto::query::Frame;
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
-use heddle_symbols::{Architecture, Cpu, Kallsyms, PhysicalMemory, Symbols};
+use heddle_symbols::{Architecture, Backtrace, CortexM, Cpu, Kallsyms, PhysicalMemory, Symbols};
 use std::collections::HashMap;
 use std::io::Read;
 
@@ -24,6 +26,9 @@ pub(crate) struct Paused {
     /// The registers, as QEMU's monitor prints them.
     pub(crate) registers: String,
     target: String,
+    blocks: BlockCache,
+    /// The last icount that the replay can reach.
+    end: u64,
 }
 
 impl Paused {
@@ -34,7 +39,14 @@ impl Paused {
             Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),
             Reached::Exited(output) => format!("QEMU ended before icount {icount}: {output}"),
             Reached::Target | Reached::Stuck(_) => {
-                return Ok(Paused { registers: stepper.registers()?, stepper, target: build.arch.clone() });
+                let (target, blocks) = (build.arch.clone(), span.blocks().clone());
+                return Ok(Paused {
+                    registers: stepper.registers()?,
+                    stepper,
+                    target,
+                    blocks,
+                    end: span.to.icount,
+                });
             }
         };
         Err(if span.start.is_some() {
@@ -42,6 +54,29 @@ impl Paused {
         } else {
             QueryError::Diverged(reason).into()
         })
+    }
+
+    /// Moves forwards to a moment.
+    pub(crate) fn move_to(&mut self, moment: Moment) -> Result<()> {
+        // A pause lets QEMU take the traps at its icount first, but a step does not.
+        let steps = matches!(moment, Moment::BeforeTrap(_));
+        let icount = moment.icount().saturating_sub(steps.into()).min(self.end);
+        let reached = self.stepper.advance(icount)?;
+        ensure!(
+            reached == Reached::Target || icount == self.end,
+            "the replay does not reach icount {icount}"
+        );
+        if steps && self.stepper.icount < moment.icount() {
+            self.stepper.connect_gdb_server()?;
+            self.stepper.resume(b"s", &mut || Ok(false))?;
+        }
+        self.registers = self.stepper.registers()?;
+        if let Moment::BeforeTrap(trap) = moment {
+            let pc = parse_pc(&self.registers);
+            let is_before = if trap.kind == Kind::Exception { pc == trap.pc } else { pc != trap.related };
+            ensure!(is_before, "QEMU cannot pause before the trap at icount {}", trap.icount);
+        }
+        Ok(())
     }
 
     /// Returns the name and value of each register that is one hexadecimal number of at most 64 bits.
@@ -75,8 +110,11 @@ impl Paused {
     }
 
     /// Unwinds the stack. For an architecture without an unwinder, returns only the innermost function.
-    pub(crate) fn backtrace(&mut self, symbols: &Symbols) -> Vec<Frame> {
-        let Some(cpu) = self.cpu() else { return symbols.frames(parse_pc(&self.registers)) };
+    pub(crate) fn backtrace(&mut self, symbols: &Symbols) -> Backtrace {
+        let Some(cpu) = self.cpu() else {
+            let frames = symbols.frames(parse_pc(&self.registers));
+            return Backtrace { frames, is_complete: true, ..Backtrace::default() };
+        };
         let mut pieces: HashMap<u64, Option<Vec<u8>>> = HashMap::new();
         observe::backtrace(symbols, cpu, |address, out| {
             out.iter_mut().zip(0..).try_for_each(|(byte, offset)| {
@@ -90,7 +128,17 @@ impl Paused {
         })
     }
 
-    fn cpu(&self) -> Option<Cpu> {
+    /// Returns the stack pointer that a Cortex-M is not using. Only a saved state shows it in every version of QEMU.
+    fn other_stack_pointer(&mut self) -> Option<u64> {
+        let captured = self.stepper.capture_for_comparison().ok()??;
+        let mut source =
+            Overlay { blocks: captured.blocks.into_iter().collect(), below: self.blocks.clone() };
+        let fields = fields(&captured.root, &mut source).ok()?;
+        let (_, bytes) = fields.iter().find(|(path, _)| path.ends_with("v7m.other_sp"))?;
+        Some(observe::hits::number(bytes, true))
+    }
+
+    fn cpu(&mut self) -> Option<Cpu> {
         let values: HashMap<String, u64> = self.register_values().into_iter().collect();
         let words = |names: &str| names.split(' ').map(String::from).collect();
         let numbered =
@@ -110,11 +158,12 @@ impl Paused {
             "riscv64" => (Architecture::Riscv64, words(riscv)),
             _ => return None,
         };
-        Some(Cpu::new(
-            architecture,
-            parse_pc(&self.registers),
-            names.iter().map(|name| values.get(name).copied()),
-        ))
+        let cortex_m = values.get("xpsr").map(|xpsr| {
+            let is_in_handler = xpsr & 0x1ff != 0;
+            CortexM { is_in_handler, process_sp: is_in_handler.then(|| self.other_stack_pointer()).flatten() }
+        });
+        let registers = names.iter().map(|name| values.get(name).copied());
+        Some(Cpu { cortex_m, ..Cpu::new(architecture, parse_pc(&self.registers), registers) })
     }
 }
 

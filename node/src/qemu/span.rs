@@ -3,7 +3,7 @@
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
-use crate::qemu::observe::Plugin;
+use crate::qemu::observe::{Plugin, is_cortex_m};
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::process::ring::Mode;
@@ -24,7 +24,7 @@ use heddle_qemu::feed::{
 };
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
-use heddle_qemu::semihosting;
+use heddle_qemu::semihosting::{self, HostCall};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashMap};
@@ -526,11 +526,19 @@ async fn end_without_snapshot(
     };
     let is_closed = tail.last().is_some_and(|last| last.body == Body::End);
     let mut closing = tail.iter().rev().take_while(|event| is_closed && is_closing(event)).count();
-    // A final exception may be a semihosting request that made QEMU exit, or whose answer never came.
-    let is_request =
+    // A final exception may be a semihosting request that made QEMU exit or whose answer never came, or the fault that has
+    // locked up a Cortex-M. The tap logs QEMU's message about a lockup as if the guest had printed it.
+    let before_closing = || tail.iter().rev().skip(closing);
+    let is_message =
+        |event: &&Event| is_closed && matches!(HostCall::from_event(&event.body), Some(HostCall::Print(_)));
+    let messages = before_closing().take_while(is_message).count();
+    let is_final =
         |event: &Event| event.icount == whole.icount && event.body == Body::Qemu(QemuEvent::Exception);
-    let has_semihosting = manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments));
-    closing += usize::from(has_semihosting && tail.iter().rev().nth(closing).is_some_and(is_request));
+    let may_be_fatal =
+        manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments) || is_cortex_m(spec));
+    if may_be_fatal && before_closing().nth(messages).is_some_and(is_final) {
+        closing += messages + 1;
+    }
     if closing == 0 {
         return Ok(whole);
     }

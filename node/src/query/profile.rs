@@ -118,17 +118,41 @@ impl Builder<'_> {
 
     /// Lists every function and line that has debug information, with a count of zero.
     fn add_all_lines(&mut self) {
+        // The first line of each function by name and file, and an address of that line.
+        let mut first_lines: BTreeMap<(String, String), (u32, u64)> = BTreeMap::new();
         let (symbols, mut lines) = (self.symbols, HashSet::new());
         for range in symbols.function_ranges() {
-            let mut has_lines = false;
+            let (mut has_lines, mut new_lines) = (false, vec![]);
             symbols.visit_statements(range.clone(), |statement| {
                 has_lines = true;
-                lines.insert((self.file(statement.file), statement.line));
+                if lines.insert((self.file(statement.file), statement.line)) {
+                    new_lines.push(statement.addresses.start.max(range.start));
+                }
             });
             if has_lines {
                 self.function(FunctionId { address: range.start, is_named: true });
             }
+            for frame in new_lines.into_iter().map(|address| symbols.frame(address)) {
+                if let (Some(name), Some(file), Some(line)) = (frame.function, frame.file, frame.line) {
+                    let place = (line, frame.pc.0);
+                    first_lines
+                        .entry((name, file))
+                        .and_modify(|first| *first = place.min(*first))
+                        .or_insert(place);
+                }
+            }
         }
+        // A function may be only inlined, and its first instruction need not belong to its first line. An entry is
+        // identified by its address, so these get addresses at which no symbol starts.
+        self.profile.functions.extend(first_lines.into_iter().map(|((name, file), (line, address))| {
+            Function {
+                address: Hex(address ^ 1 << 62),
+                name: Some(name),
+                file: Some(file),
+                line: Some(line),
+                first_icount: None,
+            }
+        }));
         self.profile
             .statements
             .extend(lines.into_iter().map(|(file, line)| (file, line, LineCount::default())));

@@ -2,7 +2,7 @@
 
 use super::location::{Location, resolve_within};
 use super::state::{MemoryDump, MemoryRequest, Register, StateRequest, check_hart};
-use super::symbols;
+use super::{backtrace, symbols};
 use crate::backend::{Recording, with_paused_qemu};
 use crate::control::Control;
 use crate::qemu::paused::Paused;
@@ -41,11 +41,12 @@ pub async fn state_at(
     request.hart.map(|hart| check_hart(hart, 1)).transpose()?;
     let icount = resolve_within(recording, location).await?;
     let symbols = symbols::load(recording, &Control::default()).await?;
+    let shared = symbols.clone();
     let read = move |paused: &mut Paused| {
         let memory = request.memory.map(|MemoryRequest { address, bytes, is_virtual }| {
             paused.read(address, bytes, is_virtual).map(|bytes| MemoryDump { address, is_virtual, bytes })
         });
-        Ok(QemuState {
+        let state = QemuState {
             icount: paused.stepper.icount,
             pc: Hex(parse_pc(&paused.registers)),
             instruction: paused.stepper.instruction(&paused.registers),
@@ -56,8 +57,14 @@ pub async fn state_at(
                 .collect(),
             register_dump: paused.registers.replace('\r', ""),
             memory: memory.transpose()?,
-            backtrace: if symbols.table.is_empty() { vec![] } else { paused.backtrace(&symbols.table) },
-        })
+            backtrace: vec![],
+        };
+        Ok((state, (!shared.table.is_empty()).then(|| paused.backtrace(&shared.table))))
     };
-    with_paused_qemu(recording, icount, read).await
+    let (mut state, inner) = with_paused_qemu(recording, icount, read).await?;
+    if let Some(inner) = inner {
+        state.backtrace =
+            backtrace::complete(recording, (state.icount, 0), inner, symbols, Control::default()).await;
+    }
+    Ok(state)
 }

@@ -2,6 +2,7 @@
 
 use super::raw_hits::HitFile;
 use super::span::{Answers, observe};
+use super::trap_cause;
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::QueryError;
@@ -12,10 +13,12 @@ use crate::observe::job::Goal;
 use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::qemu::observe::{can_translate, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
-use heddle_proto::query::{Answer, Frame, HITS_PER_ANSWER, Hex, Hit, HitKind, MemoryBase, Search, Subject};
+use heddle_proto::query::{
+    Answer, Frame, HITS_PER_ANSWER, Hex, Hit, HitKind, MemoryBase, QueryOptions, Search, Subject,
+};
 use heddle_proto::units::grouped;
 use heddle_proto::{Manifest, v1};
-use heddle_replay_engine::machine::hart::Trap;
+use heddle_symbols::is_thunk;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -31,12 +34,12 @@ const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 /// Replays a span, and returns its verdict, notes and hits.
 pub(super) async fn search(
     recording: &Recording,
-    search: &Search,
+    (search, options): (&Search, QueryOptions),
     (target, bounds): (&v1::QueryTarget, v1::SpanBounds),
     symbols: Arc<GuestSymbols>,
     control: Control,
 ) -> Result<Answers> {
-    let (goal, notes) = goal(recording, &search.subject, &symbols)?;
+    let (goal, notes) = goal(recording, &search.subject, options, &symbols)?;
     if target.before_icount.is_some_and(|before| before <= target.from_icount) {
         return Ok(Box::new(std::iter::empty()));
     }
@@ -61,7 +64,13 @@ pub(super) async fn search(
         (doubts, narrowings) = (wanted, narrowings + 1);
     };
     let count = file.count;
-    let mut reader = HitReader { file, is_backward: search.is_backward, symbols, frames: HashMap::new() };
+    let mut reader = HitReader {
+        manifest: recording.manifest.clone(),
+        file,
+        is_backward: search.is_backward,
+        symbols,
+        frames: HashMap::new(),
+    };
     let hits = (0..count).step_by(HITS_PER_ANSWER).map(move |done| reader.read(done).map(Answer::Hits));
     let first = [Answer::Replayed(verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
     Ok(Box::new(first.map(Ok).chain(hits)))
@@ -111,10 +120,16 @@ fn blind_spot(manifest: &Manifest, filter: &AccessFilter) -> Option<&'static str
 }
 
 /// Resolves the names in `subject`. Also returns notes on the hits that the emulator cannot see.
-fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Result<(Goal, Vec<String>)> {
+fn goal(
+    recording: &Recording,
+    subject: &Subject,
+    options: QueryOptions,
+    symbols: &GuestSymbols,
+) -> Result<(Goal, Vec<String>)> {
     let mut notes = symbols.notes.clone();
     let goal = match subject {
         Subject::Calls(name) => Goal::Calls(symbols.functions(name)?),
+        Subject::Traps if options.only_exceptions => Goal::Exceptions,
         Subject::Traps => Goal::Traps,
         Subject::Console(_) => bail!("a console search needs no observer"),
         &Subject::Accesses { ref memory, is_write, is_physical, value } => {
@@ -124,6 +139,7 @@ fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Res
                 )));
             }
             let (address, bytes) = symbols.resolve(memory)?;
+            notes.extend(symbols.note_on(memory));
             let qemu = recording.manifest.qemu();
             if qemu.is_some_and(|spec| {
                 ["7.", "8.", "9.0", "9.1"].iter().any(|old| spec.version.starts_with(old))
@@ -145,6 +161,7 @@ fn goal(recording: &Recording, subject: &Subject, symbols: &GuestSymbols) -> Res
 
 /// Reads the hits of a span from their file.
 struct HitReader {
+    manifest: Manifest,
     file: HitFile,
     is_backward: bool,
     symbols: Arc<GuestSymbols>,
@@ -189,11 +206,14 @@ impl HitReader {
                 }
                 hit.related =
                     related.map(|after_call| Frame { pc: Hex(after_call), ..self.frame(after_call - 1) });
+                // A span that starts in a thunk has not seen the caller.
+                hit.related.take_if(|caller| caller.function.as_deref().is_some_and(is_thunk));
             }
             HitKind::Interrupt | HitKind::Exception => {
                 hit.related = related.map(|handler| self.frame(handler));
-                hit.address = Some(Hex(raw.address)).filter(|address| address.0 != 0);
-                hit.text = raw.value.map(|cause| Trap { cause, tval: 0 }.name().into());
+                let cause = trap_cause::explain(&self.manifest, &raw);
+                (hit.text, hit.value, hit.address) =
+                    (cause.text, cause.value.map(Hex), cause.address.map(Hex));
             }
             _ => {
                 (hit.address, hit.bytes) = (Some(Hex(raw.address)), Some(raw.bytes.into()));

@@ -1,18 +1,18 @@
 //! Answers a question for one span. The span is replayed and verified first, and the answers are read afterwards, so
 //! that a slow reader does not hold a slot.
 
-use super::{console, profile, search, symbols};
+use super::{backtrace, console, profile, search, symbols};
 use crate::backend::{Recording, run_user_plugin};
 use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::Window;
 use crate::observe::job::Goal;
-use crate::observe::{Job, Observed};
+use crate::observe::{Job, Moment, Observed};
 use crate::qemu::span::BrokenSnapshot;
 use anyhow::{Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, Located, Question, Search, Subject};
+use heddle_proto::query::{Answer, Located, QueryOptions, Question, Search, Subject};
 use heddle_proto::{Verdict, v1};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -29,7 +29,7 @@ pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
 #[boxed]
 pub async fn answer(
     recording: &Recording,
-    question: &Question,
+    (question, options): (&Question, QueryOptions),
     target: &v1::QueryTarget,
     bounds: v1::SpanBounds,
     control: Control,
@@ -42,7 +42,7 @@ pub async fn answer(
         }
         Question::Search(question) => {
             let symbols = symbols::load(recording, &control).await?;
-            return search::search(recording, question, (target, bounds), symbols, control).await;
+            return search::search(recording, (question, options), (target, bounds), symbols, control).await;
         }
         Question::Plugin { stored, arguments } => {
             if recording.manifest.qemu().is_none() {
@@ -80,11 +80,16 @@ pub async fn locate(
     };
     let icount =
         icount.clamp(recording.first_icount(), recording.row.committed_icount.max(recording.first_icount()));
-    match recording.backend().backtrace(recording, icount, symbols, control).await {
-        // The name of the function is still useful.
-        Err(_) if at.is_some() => Ok(Located { at, backtrace: vec![] }),
-        backtrace => Ok(Located { at, backtrace: backtrace? }),
-    }
+    let moments = vec![Moment::At { icount, cpu: None }];
+    let (mut unwound, cpu) =
+        match recording.backend().unwind(recording, moments, symbols.clone(), control.clone()).await {
+            // The name of the function is still useful.
+            Err(_) if at.is_some() => return Ok(Located { at, backtrace: vec![] }),
+            unwound => unwound?,
+        };
+    let backtrace =
+        backtrace::complete(recording, (icount, cpu), unwound.swap_remove(0), symbols, control).await;
+    Ok(Located { at, backtrace })
 }
 
 /// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.
@@ -96,7 +101,7 @@ pub(super) async fn observe(
     control: Control,
 ) -> Result<Observed> {
     let functions = match goal {
-        Goal::Accesses(_) | Goal::Traps => vec![],
+        Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
         Goal::Calls(_) | Goal::Profile => {
             symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
         }

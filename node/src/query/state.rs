@@ -1,7 +1,7 @@
 //! Reads the registers, memory and device state of the built-in machine at a location in a recording.
 
 use super::location::{Location, resolve_within};
-use super::symbols;
+use super::{backtrace, symbols};
 use crate::backend::Recording;
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::paused;
@@ -14,7 +14,6 @@ use heddle_proto::query::Frame;
 use heddle_replay_engine::debugger::{Session, registers};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
-use heddle_symbols::Symbols;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -153,10 +152,20 @@ pub async fn state_at(
     let context = &recording.context;
     let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
     let symbols = symbols::load(recording, &Control::default()).await?;
-    tokio::task::spawn_blocking(move || {
-        read_state(&mut origin.session_exactly_at(icount)?, request, &symbols.table)
-    })
-    .await?
+    let shared = symbols.clone();
+    let read = move || {
+        let mut session = origin.session_exactly_at(icount)?;
+        let hart = request.hart.unwrap_or(session.machine().current_hart());
+        let view = session.machine().hart_view(hart).filter(|_| !shared.table.is_empty());
+        let inner = view.map(|view| paused::backtrace(view, &shared.table));
+        anyhow::Ok((read_state(&mut session, request)?, hart as u32, inner))
+    };
+    let (mut state, hart, inner) = tokio::task::spawn_blocking(read).await??;
+    if let Some(inner) = inner {
+        state.backtrace =
+            backtrace::complete(recording, (icount, hart), inner, symbols, Control::default()).await;
+    }
+    Ok(state)
 }
 
 /// Fails if a machine with `count` harts has no hart with this number.
@@ -171,7 +180,7 @@ pub(super) fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
     Err(QueryError::Invalid(format!("--hart {hart}: the recording's machine has {available}")))
 }
 
-fn read_state(session: &mut Session, request: StateRequest, symbols: &Symbols) -> Result<MachineState> {
+fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineState> {
     let (digest, leaves) = (session.digest(), read_leaves(session));
     let machine = session.machine();
     let number = request.hart.unwrap_or(machine.current_hart());
@@ -199,7 +208,7 @@ fn read_state(session: &mut Session, request: StateRequest, symbols: &Symbols) -
         digest,
         leaves,
         memory: request.memory.map(|range| read_memory(machine, view, range)).transpose()?,
-        backtrace: if symbols.is_empty() { vec![] } else { paused::backtrace(view, symbols) },
+        backtrace: vec![],
         smp: machine.hart_for_report().map(|running| Harts {
             selected: number as u32,
             running,

@@ -11,7 +11,7 @@ use heddle_proto::Hash;
 use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile};
 use heddle_proto::run::slots;
 use heddle_store::StoreError;
-use heddle_symbols::{ElfError, ElfFile, LookupError, Symbols};
+use heddle_symbols::{ElfError, ElfFile, LookupError, SymbolKind, Symbols};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -54,6 +54,13 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     for (elf, file, _) in parsed.iter().filter(|(_, _, role)| role.is_none()) {
         if is_for_another_cpu(&file.bytes, manifest.qemu().map_or("riscv64", |spec| &spec.program)) {
             notes.push(format!("{} is for another CPU architecture than the guest has", file.name));
+        }
+        if elf.as_ref().is_ok_and(|elf| elf.lacks_address && !elf.is_linux()) {
+            notes.push(format!(
+                "{0} is position-independent, so its symbols start at address 0; give the address at which it runs, as \
+                 in {0}@ADDRESS",
+                file.name
+            ));
         }
         let images = parsed.iter().filter(|(_, _, role)| role.is_some()).map(|(_, image, _)| image);
         // Linux has its own check, which compares the symbols of the running kernel.
@@ -106,10 +113,14 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
 
 /// Returns whether an ELF file evidently cannot run on the emulator with this name.
 fn is_for_another_cpu(file: &[u8], emulator: &str) -> bool {
-    let names: &[&str] = match file.get(18..20).map(|machine| u16::from_le_bytes([machine[0], machine[1]])) {
+    let file = elf::ElfBytes::<elf::endian::AnyEndian>::minimal_parse(file);
+    let names: &[&str] = match file.ok().map(|file| file.ehdr.e_machine) {
         Some(elf::abi::EM_RISCV) => &["riscv"],
         Some(elf::abi::EM_X86_64 | elf::abi::EM_386) => &["x86_64", "i386"],
         Some(elf::abi::EM_AARCH64 | elf::abi::EM_ARM) => &["aarch64", "arm"],
+        Some(elf::abi::EM_PPC | elf::abi::EM_PPC64) => &["ppc"],
+        Some(elf::abi::EM_MIPS) => &["mips"],
+        Some(elf::abi::EM_S390) => &["s390"],
         _ => return false,
     };
     !names.iter().any(|name| emulator.contains(name))
@@ -128,7 +139,8 @@ impl GuestSymbols {
         let (base, size) = match &memory.base {
             MemoryBase::Address(address) => (*address, None),
             MemoryBase::Symbol(name) => {
-                let symbol = self.table.find_variable(name).map_err(|error| self.explain(&error))?;
+                let symbol =
+                    self.table.find_variable(name).map_err(|error| self.explain(&error))?.swap_remove(0);
                 (symbol.address, Some(symbol.bytes.saturating_sub(memory.offset)).filter(|bytes| *bytes > 0))
             }
         };
@@ -138,6 +150,22 @@ impl GuestSymbols {
             address.ok_or_else(|| QueryError::Invalid(format!("{memory} extends past the last address")))?,
             bytes,
         ))
+    }
+
+    /// Returns a note if a variable has copies that [`GuestSymbols::resolve`] leaves out.
+    pub fn note_on(&self, memory: &MemoryRef) -> Option<String> {
+        let MemoryBase::Symbol(name) = &memory.base else { return None };
+        match &self.table.find_variable(name).ok()?[..] {
+            [first, second, ..] => Some(format!(
+                "using the copy of {name} at {:#x}; its program also runs at another address, with the copy {:#x}:{}",
+                first.address, second.address, second.bytes
+            )),
+            [only] if only.kind == SymbolKind::PerCpu => Some(format!(
+                "{name} is a per-CPU variable; using the copy at {:#x}, which exists after setup_per_cpu_areas",
+                only.address
+            )),
+            _ => None,
+        }
     }
 
     /// Returns the addresses of the functions that `name` refers to.

@@ -66,6 +66,8 @@ impl Worker {
     ) -> Result<(RecordingId, Answers)> {
         let query: Query =
             serde_json::from_slice(&request.query).context("cannot parse the query; upgrade this node")?;
+        let options =
+            serde_json::from_slice(&request.query).context("cannot parse the options of the query")?;
         let (target, bounds) = (request.target.unwrap_or_default(), request.span.unwrap_or_default());
         let id = RecordingId::from_slice(&target.recording)?;
         let (mut recording, _memory) = self.admit(id).await?;
@@ -74,7 +76,7 @@ impl Worker {
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
-        Ok((id, span::answer(&recording, &query.question, &target, bounds, control).await?))
+        Ok((id, span::answer(&recording, (&query.question, options), &target, bounds, control).await?))
     }
 }
 

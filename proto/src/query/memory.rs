@@ -1,4 +1,4 @@
-//! A range of guest memory, as a user names it: `SYMBOL[+OFFSET][:LEN]` or `ADDR[:LEN]`.
+//! A range of guest memory, as a user names it: `[FILE:]SYMBOL[+OFFSET][:LEN]` or `ADDR[:LEN]`.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -44,6 +44,12 @@ pub fn parse_number(text: &str) -> Option<u64> {
     }
 }
 
+/// Splits a name such as `uart.c:state` into a file and a symbol. Returns `None` if it does not have both.
+pub fn split_file(name: &str) -> Option<(&str, &str)> {
+    let is_symbol = |symbol: &str| symbol.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c));
+    name.split_once(':').filter(|(file, symbol)| file.contains('.') && is_symbol(symbol))
+}
+
 /// Splits a number off the end of `text`, if `separator` precedes it.
 fn split_number(text: &str, separator: char) -> (&str, Option<u64>) {
     let split =
@@ -57,8 +63,9 @@ impl FromStr for MemoryRef {
     fn from_str(text: &str) -> Result<MemoryRef, InvalidMemory> {
         let (text, bytes) = split_number(text, ':');
         let (text, offset) = split_number(text, '+');
+        let name = split_file(text).map_or(text, |(_, name)| name);
         let is_name =
-            text.starts_with(|c: char| !c.is_ascii_digit()) && !text.replace("::", "").contains(':');
+            name.starts_with(|c: char| !c.is_ascii_digit()) && !name.replace("::", "").contains(':');
         let base = match parse_number(text) {
             Some(address) => MemoryBase::Address(address),
             None if is_name => MemoryBase::Symbol(text.into()),
@@ -96,6 +103,7 @@ mod tests {
             ("4096", MemoryBase::Address(4096), 0, None),
             ("table+0x10:8", symbol("table"), 16, Some(8)),
             ("app::state::COUNT", symbol("app::state::COUNT"), 0, None),
+            ("8250.c:state+4:2", symbol("8250.c:state"), 4, Some(2)),
             ("count.0:4", symbol("count.0"), 0, Some(4)),
         ] {
             assert_eq!(text.parse(), Ok(MemoryRef { base, offset, bytes }), "{text}");

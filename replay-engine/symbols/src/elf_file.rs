@@ -1,11 +1,13 @@
 //! Reads the symbols, source lines and unwind tables of an ELF file.
 
-use crate::symbol::{Symbol, SymbolKind, estimate_sizes};
+use crate::discarded::{self, Bytes, Section};
+use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
 use elf::{ElfBytes, abi};
-use gimli::{BaseAddresses, EndianArcSlice, RunTimeEndian};
+use gimli::{BaseAddresses, RunTimeEndian, SectionId};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::io::Read;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,8 +22,6 @@ const NAMES_BYTES_MAX: usize = 512 << 20;
 const LINE_TABLE_BYTES_MAX: usize = 128 << 20;
 /// The maximum nesting of the entries of the debug information, which addr2line parses recursively.
 const ENTRY_DEPTH_MAX: isize = 256;
-
-pub(crate) type Section = EndianArcSlice<RunTimeEndian>;
 
 /// The reason why a file provides no symbols.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +53,11 @@ pub struct ElfFile {
     pub(crate) symbols: Vec<Symbol>,
     /// The distance from an address in the file to its address in the guest.
     pub(crate) bias: u64,
+    /// The address in the file at which the program starts.
+    pub(crate) entry: u64,
+    pub(crate) is_big_endian: bool,
+    /// Whether the file is position-independent and has no address, so that it describes the start of memory.
+    pub lacks_address: bool,
     /// The ranges of the file's code.
     pub(crate) code: Vec<Range<u64>>,
     pub(crate) debug_info: Mutex<addr2line::Context<Section>>,
@@ -75,20 +80,34 @@ impl ElfFile {
             return Err(ElfError::NotLinked);
         }
         let headers: Vec<SectionHeader> = file.section_headers().into_iter().flatten().collect();
-        let symbols = read_symbols(&file, &headers)?;
+        let mut symbols = read_symbols(&file, &headers)?;
+        mark_per_cpu(&mut symbols);
         let segments = file.segments().into_iter().flatten().filter(|segment| segment.p_type == abi::PT_LOAD);
         let linked_at = segments.map(|segment| segment.p_vaddr).min().unwrap_or(0);
 
         let mut sections = Sections { file: &file, bytes_left: FILE_BYTES_MAX };
-        let dwarf = gimli::Dwarf::load(|id| match id {
-            // These are large, and describe only variables.
-            gimli::SectionId::DebugLoc | gimli::SectionId::DebugLocLists => sections.read(""),
-            id => sections.read(id.name()),
+        let mut loaded = HashMap::new();
+        let plain = gimli::Dwarf::load(|id| {
+            // Location lists are large, and describe only variables.
+            let is_needed = !matches!(id, SectionId::DebugLoc | SectionId::DebugLocLists);
+            let bytes = sections.read(if is_needed { id.name() } else { "" })?;
+            Ok(loaded.entry(id).or_insert(bytes).clone())
         })?;
-        check_limits(&dwarf)?;
-        let mut eh_frame = gimli::EhFrame::from(sections.read(".eh_frame")?);
-        let mut debug_frame = gimli::DebugFrame::from(sections.read(".debug_frame")?);
+        let units = Arc::from(check_limits(&plain)?);
         let address_size = if file.ehdr.class == elf::file::Class::ELF64 { 8 } else { 4 };
+        // If code at address 0 shares that address with discarded code, it is better to have no lines than wrong ones.
+        let is_at_zero = |symbol: &Symbol| {
+            symbol.address == 0
+                && symbol.kind == SymbolKind::Function
+                && (!symbol.is_size_estimated || file.ehdr.e_entry == 0)
+        };
+        let hides = !symbols.iter().any(is_at_zero)
+            || discarded::has_several_at_zero(&loaded[&SectionId::DebugLine], address_size);
+        let hide = |id, bytes| discarded::hide(id, bytes, hides.then_some(&units));
+        let dwarf = gimli::Dwarf::load(|id| Ok::<_, ElfError>(hide(id, loaded[&id].clone())))?;
+        let mut eh_frame = gimli::EhFrame::from(hide(SectionId::EhFrame, sections.read(".eh_frame")?));
+        let mut debug_frame =
+            gimli::DebugFrame::from(hide(SectionId::DebugFrame, sections.read(".debug_frame")?));
         eh_frame.set_address_size(address_size);
         debug_frame.set_address_size(address_size);
         if file.ehdr.e_machine == abi::EM_AARCH64 {
@@ -100,6 +119,9 @@ impl ElfFile {
         let code = headers.iter().filter(|header| is_code(header));
         Ok(ElfFile {
             symbols,
+            entry: file.ehdr.e_entry,
+            is_big_endian: file.ehdr.endianness == AnyEndian::Big,
+            lacks_address: file.ehdr.e_type == abi::ET_DYN && linked_at == 0 && address.is_none(),
             bias: address.map_or(0, |address| address.wrapping_sub(linked_at)),
             code: code.map(|header| header.sh_addr..header.sh_addr.saturating_add(header.sh_size)).collect(),
             debug_info: Mutex::new(addr2line::Context::from_dwarf(dwarf).map_err(corrupt)?),
@@ -130,17 +152,23 @@ impl ElfFile {
     }
 }
 
-/// Refuses debug information that would exhaust the stack or the memory during a lookup.
-fn check_limits(dwarf: &gimli::Dwarf<Section>) -> Result<(), ElfError> {
+/// Refuses debug information that would exhaust the stack or the memory during a lookup. Returns the offsets of each
+/// unit's own entry.
+fn check_limits(dwarf: &gimli::Dwarf<Bytes>) -> Result<Vec<Range<usize>>, ElfError> {
     if gimli::Section::reader(&dwarf.debug_line).len() > LINE_TABLE_BYTES_MAX {
         return Err(ElfError::TooLarge("128 MiB of line tables"));
     }
-    let is_too_deep = |header: &gimli::UnitHeader<Section>| -> gimli::Result<bool> {
+    let mut units = vec![];
+    let mut is_too_deep = |header: &gimli::UnitHeader<Bytes>| -> gimli::Result<bool> {
         let abbreviations = dwarf.abbreviations(header)?;
         let mut entries = header.entries_raw(&abbreviations, None)?;
+        let (start, earlier) = (header.offset().0, units.len());
         while !entries.is_empty() && entries.next_depth() <= ENTRY_DEPTH_MAX {
             if let Some(abbreviation) = entries.read_abbreviation()? {
                 entries.skip_attributes(abbreviation.attributes())?;
+            }
+            if units.len() == earlier {
+                units.push(start..start + entries.next_offset().0);
             }
         }
         Ok(entries.next_depth() > ENTRY_DEPTH_MAX)
@@ -152,7 +180,7 @@ fn check_limits(dwarf: &gimli::Dwarf<Section>) -> Result<(), ElfError> {
             return Err(ElfError::TooLarge("256 levels of nested debug information"));
         }
     }
-    Ok(())
+    Ok(units)
 }
 
 fn is_code(header: &SectionHeader) -> bool {
@@ -165,7 +193,13 @@ fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result
         return Err(ElfError::TooLarge("4 million symbols"));
     }
     let (mut symbols, mut names_bytes) = (vec![], 0);
+    let mut source_file: Option<Arc<str>> = None;
     for entry in table.iter() {
+        // The static symbols of each source file follow that file's name.
+        if entry.st_symtype() == abi::STT_FILE {
+            let name = names.get(entry.st_name as usize).ok().filter(|name| (1..=4096).contains(&name.len()));
+            source_file = name.map(Into::into);
+        }
         let header = headers.get(usize::from(entry.st_shndx));
         let Some(header) = header.filter(|header| header.sh_flags & u64::from(abi::SHF_ALLOC) != 0) else {
             continue;
@@ -196,6 +230,7 @@ fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result
             kind,
             raw_name: String::from_utf8_lossy(name).into(),
             module: None,
+            file: source_file.clone().filter(|_| entry.st_bind() == abi::STB_LOCAL),
         });
     }
     // Global symbols follow the local ones, and have the better names if several share an address.
@@ -212,14 +247,26 @@ struct Sections<'a> {
 
 impl Sections<'_> {
     /// Returns the contents of a section, which are empty if the file has no such section.
-    fn read(&mut self, name: &str) -> Result<Section, ElfError> {
-        let header = self.file.section_header_by_name(name).map_err(corrupt)?.filter(|_| !name.is_empty());
-        let data = header.map(|header| self.file.section_data(&header)).transpose().map_err(corrupt)?;
-        let (stored, compression) = data.unwrap_or((&[], None));
-        let bytes = compression.as_ref().map_or(stored.len() as u64, |compression| compression.ch_size);
+    fn read(&mut self, name: &str) -> Result<Bytes, ElfError> {
+        let data = |name: &str| {
+            let header =
+                self.file.section_header_by_name(name).map_err(corrupt)?.filter(|_| !name.is_empty());
+            header.map(|header| self.file.section_data(&header)).transpose().map_err(corrupt)
+        };
+        // The older form of compression renames the section, and starts it with a mark and the original size.
+        let old = data(&name.replace(".debug_", ".zdebug_"))?
+            .and_then(|(stored, _)| stored.strip_prefix(b"ZLIB")?.split_first_chunk());
+        let (stored, compression) = match (old, data(name)?) {
+            (Some((size, stored)), None) => {
+                (stored, Some((abi::ELFCOMPRESS_ZLIB, u64::from_be_bytes(*size))))
+            }
+            (_, Some((stored, header))) => (stored, header.map(|header| (header.ch_type, header.ch_size))),
+            (None, None) => (&[][..], None),
+        };
+        let bytes = compression.map_or(stored.len() as u64, |(_, bytes)| bytes);
         self.bytes_left =
             self.bytes_left.checked_sub(bytes).ok_or(ElfError::TooLarge("2 GiB of debug information"))?;
-        let contents: Arc<[u8]> = match compression.map(|compression| compression.ch_type) {
+        let contents: Arc<[u8]> = match compression.map(|(kind, _)| kind) {
             None => stored.into(),
             Some(kind) => {
                 let decoder: Box<dyn Read> = match kind {
@@ -236,7 +283,7 @@ impl Sections<'_> {
             }
         };
         let is_little = self.file.ehdr.endianness == AnyEndian::Little;
-        Ok(Section::new(contents, if is_little { RunTimeEndian::Little } else { RunTimeEndian::Big }))
+        Ok(Bytes::new(contents, if is_little { RunTimeEndian::Little } else { RunTimeEndian::Big }))
     }
 }
 
@@ -245,7 +292,7 @@ mod tests {
     use super::*;
 
     /// Returns debug information with one unit, whose entries are nested `depth` levels deep.
-    fn nested(depth: usize) -> gimli::Dwarf<Section> {
+    fn nested(depth: usize) -> gimli::Dwarf<Bytes> {
         let mut unit = vec![4, 0, 0, 0, 0, 0, 8];
         unit.extend([vec![1; depth], vec![0; depth]].concat());
         let load = |id| {
@@ -255,7 +302,7 @@ mod tests {
                 gimli::SectionId::DebugInfo => [&(unit.len() as u32).to_le_bytes()[..], &unit].concat(),
                 _ => vec![],
             };
-            Ok::<_, ElfError>(Section::new(bytes.into(), RunTimeEndian::Little))
+            Ok::<_, ElfError>(Bytes::new(bytes.into(), RunTimeEndian::Little))
         };
         gimli::Dwarf::load(load).unwrap()
     }

@@ -1,7 +1,8 @@
 //! Finds the symbols of a running 64-bit Linux in the guest's physical memory.
 //!
 //! The kernel's table (kallsyms) consists of these arrays. The offsets and the base precede the others up to Linux 6.3,
-//! and follow them in later versions. The base has been relocated, so it includes the shift of KASLR.
+//! and follow them in later versions. The base has been relocated, so it includes the shift of KASLR. Since
+//! Linux 7.0 there is no base, and each offset counts from its own address.
 //!
 //! ```text
 //! offsets      i32 for each symbol: its distance from the base
@@ -13,10 +14,11 @@
 //! token index  u16 for each token: its offset in `tokens`
 //! ```
 
+mod image;
 mod modules;
 mod paging;
 
-use crate::symbol::{Symbol, SymbolKind, estimate_sizes};
+use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 pub use paging::PhysicalMemory;
 
 /// The tokens for the digits. Every kernel has them, at the token numbers that equal their ASCII codes.
@@ -31,6 +33,7 @@ const TABLES_MAX: usize = 4;
 const NAMES_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of names to skip while searching for the start of `names`.
 const SEARCH_STEPS_MAX: usize = 64 << 20;
+const CPUS_MAX: u32 = 64;
 const NAME_BYTES_MAX: usize = 512;
 /// The size that a symbol gets if the next one is further away.
 const SYMBOL_BYTES_MAX: u64 = 1 << 20;
@@ -38,8 +41,11 @@ const SYMBOL_BYTES_MAX: u64 = 1 << 20;
 const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
 /// The symbols of a running Linux and of its loaded modules.
+#[derive(Default)]
 pub struct Kallsyms {
     pub(crate) symbols: Vec<Symbol>,
+    /// The address of each CPU's copy of the per-CPU variables, if the kernel names the array that holds them.
+    pub(crate) per_cpu_areas: Vec<u64>,
 }
 
 impl Kallsyms {
@@ -59,10 +65,27 @@ impl Kallsyms {
             code.is_some_and(|code| memory.find_address_space(code.address, is_before_table).is_some())
         };
         let running = if tables.len() > 1 { tables.iter().position(is_mapped).unwrap_or(0) } else { 0 };
-        let (_, mut symbols) = tables.into_iter().nth(running)?;
+        let (at, mut symbols) = tables.into_iter().nth(running)?;
+        let per_cpu_areas = find_per_cpu_areas(memory, at, &mut symbols).unwrap_or_default();
         symbols.extend(modules::find(memory));
-        Some(Kallsyms { symbols })
+        Some(Kallsyms { symbols, per_cpu_areas })
     }
+}
+
+/// Marks the per-CPU variables among the symbols of the table at the physical address `table`, and finds their areas.
+fn find_per_cpu_areas(memory: &PhysicalMemory, table: u64, symbols: &mut [Symbol]) -> Option<Vec<u64>> {
+    let section = mark_per_cpu(symbols)?;
+    let address_of =
+        |name: &str| symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address);
+    let (offsets, code) = (address_of("__per_cpu_offset")?, address_of("_stext")?);
+    let (base, ram) = memory.regions.iter().rfind(|(base, _)| *base <= table)?;
+    let is_image =
+        |distance: &u64| (table - base).wrapping_add(*distance).wrapping_sub(code) < IMAGE_BYTES_MAX;
+    let distance = image::distances(ram, (table - base) as usize).into_iter().find(is_image)?;
+    let at = |address: u64| address.wrapping_sub(distance) as usize;
+    let cpus = address_of("nr_cpu_ids").map_or(Some(1), |count| u32_at(ram, at(count)));
+    let area = |cpu: u64| Some(section.wrapping_add(u64_at(ram, at(offsets.wrapping_add(8 * cpu)))?));
+    (0..cpus.filter(|cpus| *cpus <= CPUS_MAX)?.into()).map(area).collect()
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -156,11 +179,24 @@ fn read_addresses(ram: &[u8], at: usize, count: usize) -> Option<Vec<u64>> {
     Some(offsets.iter().map(address).collect::<Vec<_>>()).filter(|addresses| addresses.is_sorted())
 }
 
+/// Reads `count` offsets at `at` that count from their own addresses.
+fn read_relative_addresses(ram: &[u8], at: usize, count: usize) -> Option<Vec<u64>> {
+    let (offsets, _) = ram.get(at..at + 4 * count)?.as_chunks();
+    let places = offsets
+        .iter()
+        .zip((at as i64..).step_by(4))
+        .map(|(offset, at)| at + i64::from(i32::from_le_bytes(*offset)));
+    let places = Some(Vec::from_iter(places)).filter(|places| places.is_sorted())?;
+    let distance = image::distance_by_pointers(ram, at, &places)?;
+    Some(places.into_iter().map(|place| distance.wrapping_add_signed(place)).collect())
+}
+
 fn read_table(ram: &[u8], tokens: &Tokens) -> Option<Vec<Symbol>> {
     let (count_at, names) = find_names(ram, tokens)?;
     let before = count_at.checked_sub(8 + (4 * names.len()).next_multiple_of(8));
     let addresses =
-        [before, Some(tokens.end)].into_iter().find_map(|at| read_addresses(ram, at?, names.len()))?;
+        [before, Some(tokens.end)].into_iter().find_map(|at| read_addresses(ram, at?, names.len()));
+    let addresses = addresses.or_else(|| read_relative_addresses(ram, tokens.end, names.len()))?;
     let length = |numbers: &&[u8]| {
         numbers.iter().map(|number| tokens.strings[usize::from(*number)].len()).sum::<usize>()
     };
@@ -171,9 +207,10 @@ fn read_table(ram: &[u8], tokens: &Tokens) -> Option<Vec<Symbol>> {
         let text =
             numbers.iter().flat_map(|number| tokens.strings[usize::from(*number)]).take(NAME_BYTES_MAX);
         let text: Vec<u8> = text.copied().collect();
-        let (letter, name) = text.split_first().filter(|_| address >> 56 == 0xff)?;
+        let (letter, name) = text.split_first()?;
         // The symbols that mark the end of a section of code have the type of a function.
-        let is_code = b"tTwW".contains(letter) && !matches!(name, b"_etext" | b"_einittext");
+        let is_code =
+            address >> 56 == 0xff && b"tTwW".contains(letter) && !matches!(name, b"_etext" | b"_einittext");
         Some(Symbol {
             address,
             bytes: SYMBOL_BYTES_MAX,
@@ -181,6 +218,7 @@ fn read_table(ram: &[u8], tokens: &Tokens) -> Option<Vec<Symbol>> {
             kind: if is_code { SymbolKind::Function } else { SymbolKind::Variable },
             raw_name: String::from_utf8_lossy(name).into(),
             module: None,
+            file: None,
         })
     };
     let mut symbols: Vec<Symbol> = names.into_iter().zip(addresses).filter_map(symbol).collect();

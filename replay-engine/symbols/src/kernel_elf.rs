@@ -33,6 +33,7 @@ pub(crate) fn write(symbols: &[&Symbol], qemu_target: &str) -> Option<Vec<u8>> {
         let (kind, section) = match symbol.kind {
             SymbolKind::Function => (abi::STT_FUNC, 1),
             SymbolKind::Variable => (abi::STT_OBJECT, abi::SHN_ABS),
+            SymbolKind::PerCpu => continue,
         };
         let info = abi::STB_GLOBAL << 4 | kind;
         put(

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod discarded;
 mod elf_file;
 mod kallsyms;
 mod kernel_elf;
@@ -18,4 +19,4 @@ pub use kallsyms::{Kallsyms, PhysicalMemory};
 pub use stale::is_other_build;
 pub use symbol::{Symbol, SymbolKind};
 pub use table::{LookupError, Statement, Symbols};
-pub use unwind::{Architecture, Cpu, Stack};
+pub use unwind::{Architecture, Backtrace, CortexM, Cpu, Stack, is_thunk};

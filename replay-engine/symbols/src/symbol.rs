@@ -11,6 +11,8 @@ pub enum SymbolKind {
     Function,
     /// Data.
     Variable,
+    /// Data of which Linux has a copy for each CPU. The symbol's address is its offset in each CPU's area.
+    PerCpu,
 }
 
 /// A function or a variable.
@@ -28,6 +30,8 @@ pub struct Symbol {
     pub raw_name: Box<str>,
     /// The Linux module that defines the symbol.
     pub module: Option<Arc<str>>,
+    /// The name of the source file, if the symbol is static.
+    pub file: Option<Arc<str>>,
 }
 
 impl Symbol {
@@ -107,6 +111,17 @@ pub(crate) fn estimate_sizes(symbols: &mut [Symbol]) {
     }
 }
 
+/// Gives a Linux kernel's per-CPU variables their own kind. Returns the address of their section, if there is one.
+pub(crate) fn mark_per_cpu(symbols: &mut [Symbol]) -> Option<u64> {
+    let address_of =
+        |name: &str| symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address);
+    let section = address_of("__per_cpu_start")?..address_of("__per_cpu_end")?;
+    for symbol in symbols.iter_mut().filter(|symbol| section.contains(&symbol.address)) {
+        (symbol.kind, symbol.address) = (SymbolKind::PerCpu, symbol.address - section.start);
+    }
+    Some(section.start)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -134,8 +149,15 @@ mod tests {
             ("parser", "parse", false),
         ] {
             let (kind, raw_name) = (SymbolKind::Function, raw_name.into());
-            let symbol =
-                Symbol { address: 0, bytes: 1, is_size_estimated: false, kind, raw_name, module: None };
+            let symbol = Symbol {
+                address: 0,
+                bytes: 1,
+                is_size_estimated: false,
+                kind,
+                raw_name,
+                module: None,
+                file: None,
+            };
             assert_eq!(symbol.resembles(wanted), is_match, "{} and {wanted}", symbol.name());
         }
     }

@@ -3,13 +3,17 @@
 use crate::elf_file::ElfFile;
 use crate::kallsyms::Kallsyms;
 use crate::symbol::{Symbol, SymbolKind, demangle};
-use heddle_proto::query::Frame;
+use heddle_proto::query::{Frame, split_file};
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::Path;
 
 /// The maximum number of inlined frames at one address.
 const INLINED_MAX: usize = 64;
 /// The maximum number of similar names that an error suggests.
 const SUGGESTIONS_MAX: usize = 5;
+/// The maximum number of variables with one name that an error lists.
+const CHOICES_MAX: usize = 32;
 
 /// The symbols of a guest.
 #[derive(Default)]
@@ -22,6 +26,8 @@ pub struct Symbols {
     functions: Vec<(Range<u64>, usize)>,
     /// The index in `all` of the first symbol of a running Linux.
     first_of_kernel: usize,
+    /// The address of each CPU's copy of Linux's per-CPU variables.
+    per_cpu_areas: Vec<u64>,
 }
 
 /// The reason why a name does not identify a symbol.
@@ -36,8 +42,14 @@ pub enum LookupError {
     #[error("the guest has no {0}{1}")]
     Unknown(String, String),
     /// Several variables have the name. The second field lists them.
-    #[error("several variables are named {0}; choose one by its address: {1}")]
+    #[error("several variables are named {0}; choose one of these: {1}")]
     Ambiguous(String, String),
+    /// The variable has a copy for each CPU, and their addresses are not known.
+    #[error(
+        "{0} is a per-CPU variable, and Heddle cannot find its copies, because the kernel lacks CONFIG_KALLSYMS_ALL or \
+         has not set them up; add __per_cpu_offset[CPU] to its address yourself"
+    )]
+    PerCpu(String),
 }
 
 /// The instructions of one statement.
@@ -54,20 +66,24 @@ impl Symbols {
     /// Combines ELF files with the symbols of a running Linux, and moves a Linux among the files to its randomized
     /// address. Leaves out such a file if it is another build than the running kernel; see [`Symbols::file`].
     pub fn new(files: Vec<ElfFile>, kernel: Option<Kallsyms>) -> Symbols {
-        let kernel = kernel.map(|kernel| kernel.symbols).unwrap_or_default();
+        let Kallsyms { symbols: kernel, per_cpu_areas } = kernel.unwrap_or_default();
         let files: Vec<Option<ElfFile>> =
             files.into_iter().map(|file| align_with_kernel(file, &kernel)).collect();
         let mut all: Vec<Symbol> = vec![];
         for file in files.iter().flatten() {
             let moved = |symbol: &Symbol| Symbol {
-                address: symbol.address.wrapping_add(file.bias),
+                address: symbol.address.wrapping_add(if symbol.kind == SymbolKind::PerCpu {
+                    0
+                } else {
+                    file.bias
+                }),
                 ..symbol.clone()
             };
             all.extend(file.symbols.iter().map(moved));
         }
         let first_of_kernel = all.len();
         all.extend(kernel);
-        Symbols { functions: function_ranges(&all), files, all, first_of_kernel }
+        Symbols { functions: function_ranges(&all), files, all, first_of_kernel, per_cpu_areas }
     }
 
     /// Returns an ELF file for gdb with those symbols of a running Linux that no other file has, if there are any.
@@ -117,21 +133,46 @@ impl Symbols {
         }
     }
 
-    /// Returns the variable, or else the function, that `name` refers to.
-    pub fn find_variable(&self, name: &str) -> Result<&Symbol, LookupError> {
-        let variables = self.find(name, |symbol| symbol.kind == SymbolKind::Variable, "variable");
-        match &variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?[..] {
-            [symbol] => Ok(symbol),
-            several => {
-                let describe =
-                    |symbol: &&Symbol| format!("{:#x}:{} ({})", symbol.address, symbol.bytes, symbol.name());
-                let listed: Vec<String> = several.iter().take(2 * SUGGESTIONS_MAX).map(describe).collect();
-                Err(LookupError::Ambiguous(name.into(), listed.join(", ")))
+    /// Returns the variable, or else the function, that `name` refers to. If its program runs at several addresses, the
+    /// result has one symbol for each, in the order of the files.
+    pub fn find_variable(&self, name: &str) -> Result<Vec<Symbol>, LookupError> {
+        let variables = self.find(name, |symbol| symbol.kind != SymbolKind::Function, "variable");
+        let found = variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?;
+        // Each symbol is paired with the words that tell it from the others.
+        let mut choices: Vec<(Symbol, String)> = vec![];
+        for &symbol in &found {
+            let is_unique =
+                |file: &&str| found.iter().filter(|other| other.file.as_deref() == Some(file)).count() == 1;
+            let file = symbol.file.as_deref().filter(|_| found.len() <= CHOICES_MAX).filter(is_unique);
+            let label = file.map_or_else(|| symbol.name().into(), |file| format!("{file}:{}", symbol.name()));
+            if symbol.kind != SymbolKind::PerCpu {
+                choices.push((symbol.clone(), label));
+                continue;
             }
+            choices.extend(self.per_cpu_areas.iter().enumerate().map(|(cpu, area)| {
+                (
+                    Symbol { address: area.wrapping_add(symbol.address), ..symbol.clone() },
+                    format!("{label} of CPU {cpu}"),
+                )
+            }));
         }
+        let (first, _) = choices.first().ok_or_else(|| LookupError::PerCpu(name.into()))?;
+        let biases = || self.files.iter().flatten().map(ElfFile::bias);
+        let is_copy = |other: &Symbol| {
+            let distance = other.address.wrapping_sub(first.address);
+            distance == 0 || biases().any(|a| biases().any(|b| a.wrapping_sub(b) == distance))
+        };
+        if choices.iter().all(|(symbol, _)| is_copy(symbol)) {
+            return Ok(choices.into_iter().map(|(symbol, _)| symbol).collect());
+        }
+        let describe =
+            |(symbol, label): &(Symbol, String)| format!("{:#x}:{} ({label})", symbol.address, symbol.bytes);
+        let listed = Vec::from_iter(choices.iter().take(CHOICES_MAX).map(describe));
+        Err(LookupError::Ambiguous(name.into(), listed.join(", ")))
     }
 
     /// Returns the symbols with this name or, if there are none, with a longer form of it. The result is not empty.
+    /// The name may start with a source file or a module, as in `uart.c:state`.
     fn find(
         &self,
         name: &str,
@@ -140,6 +181,32 @@ impl Symbols {
     ) -> Result<Vec<&Symbol>, LookupError> {
         if self.is_empty() {
             return Err(LookupError::NoSymbols(name.into()));
+        }
+        if let Some((file, name)) = split_file(name) {
+            let mut found = self.find(name, is_wanted, noun)?;
+            let path_of = |symbol: &Symbol| {
+                let code =
+                    (symbol.kind == SymbolKind::Function).then(|| self.frames(symbol.address).pop()?.file);
+                [
+                    code.flatten(),
+                    symbol.file.as_deref().map(String::from),
+                    symbol.module.as_ref().map(|module| format!("{module}.ko")),
+                ]
+            };
+            let is_file = |path: &String| Path::new(path).ends_with(file);
+            let files = BTreeSet::from_iter(
+                found.iter().filter_map(|symbol| path_of(symbol).into_iter().flatten().next()),
+            );
+            found.retain(|symbol| path_of(symbol).iter().flatten().any(is_file));
+            let hint = match Vec::from_iter(files.into_iter().take(CHOICES_MAX)).join(", ") {
+                files if files.is_empty() => "; only a static variable has a file".into(),
+                files => format!("; it is in {files}"),
+            };
+            return if found.is_empty() {
+                Err(LookupError::Unknown(format!("{noun} {name} in {file}"), hint))
+            } else {
+                Ok(found)
+            };
         }
         // Every mangling keeps identifiers as they are, so most symbols need not be demangled.
         let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
@@ -151,8 +218,8 @@ impl Symbols {
         if found.is_empty() {
             found = similar().filter(|symbol| symbol.resembles(name)).collect();
         }
-        found.sort_by_key(|symbol| symbol.address);
-        found.dedup_by_key(|symbol| symbol.address);
+        let mut addresses = BTreeSet::new();
+        found.retain(|symbol| addresses.insert(symbol.address));
         if !found.is_empty() {
             return Ok(found);
         }
@@ -242,6 +309,20 @@ impl Symbols {
                 visit(Statement { addresses: address..address.saturating_add(bytes), file: path, line });
             }
         }
+    }
+
+    /// Returns whether a function is where a program starts.
+    pub(crate) fn is_entry_point(&self, function: &Symbol) -> bool {
+        self.file_at(function.address).is_some_and(|(file, address)| address == file.entry & !1)
+    }
+
+    /// Returns whether `pc` is in the code of a running Linux.
+    pub(crate) fn is_in_linux(&self, pc: u64) -> bool {
+        pc >> 56 == 0xff && self.first_of_kernel < self.all.len()
+    }
+
+    pub(crate) fn is_big_endian(&self) -> bool {
+        self.files.iter().flatten().next().is_some_and(|file| file.is_big_endian)
     }
 
     /// Returns the address of a symbol with exactly this name.

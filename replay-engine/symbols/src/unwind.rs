@@ -3,13 +3,20 @@
 //! Each frame is unwound by the first method that works: the call frame information (CFI) of an ELF file, the ORC
 //! tables of an x86-64 Linux, the link register, or the frame pointer. If none works for the first frames, the stack
 //! is scanned for return addresses, and those frames are marked as guessed.
+//!
+//! A trap is crossed only where its frame has a fixed layout: on a Cortex-M, and in Linux. For other handlers, the
+//! result says that it may be incomplete.
 
+mod cortex_m;
 mod orc;
 
-use crate::elf_file::Section;
+use crate::discarded::Section;
 use crate::table::Symbols;
+pub use cortex_m::CortexM;
+use cortex_m::is_exception_return;
 use gimli::{CfaRule, RegisterRule, UnwindContext, UnwindSection};
 use heddle_proto::query::{Frame, Hex};
+use std::ops::Range;
 
 const FRAMES_MAX: usize = 64;
 const GUESSED_FRAMES_MAX: usize = 16;
@@ -54,13 +61,15 @@ pub struct Cpu {
     pub pc: u64,
     /// The known registers, by DWARF number.
     pub registers: [Option<u64>; REGISTERS],
+    /// The further state of a Cortex-M.
+    pub cortex_m: Option<CortexM>,
 }
 
 impl Cpu {
     /// Creates a CPU whose first registers, in the order of their DWARF numbers, have these values.
     pub fn new(architecture: Architecture, pc: u64, values: impl IntoIterator<Item = Option<u64>>) -> Cpu {
         let mut values = values.into_iter();
-        Cpu { architecture, pc, registers: std::array::from_fn(|_| values.next().flatten()) }
+        Cpu { architecture, pc, registers: std::array::from_fn(|_| values.next().flatten()), cortex_m: None }
     }
 
     fn sp(&self) -> Option<u64> {
@@ -76,6 +85,7 @@ impl Cpu {
         let ([sp_number, fp_number, _], mut caller) =
             (self.architecture.special_registers(), Cpu::new(self.architecture, pc, []));
         (caller.registers[sp_number], caller.registers[fp_number]) = (sp, fp);
+        caller.cortex_m = self.cortex_m;
         caller
     }
 }
@@ -87,6 +97,46 @@ pub trait Stack {
 
     /// Returns whether the instruction before `address` is a call.
     fn follows_call(&mut self, address: u64) -> bool;
+
+    /// Returns whether some code has an instruction that returns from a trap handler.
+    fn has_trap_return(&mut self, code: Range<u64>) -> bool;
+}
+
+/// The frames that a CPU's registers and stack show.
+#[derive(Clone, Debug, Default)]
+pub struct Backtrace {
+    /// The frames, innermost first.
+    pub frames: Vec<Frame>,
+    /// The stack pointer of each frame, except those that a scan of the stack has found.
+    pub stack_pointers: Vec<Option<u64>>,
+    /// The number of frames up to and including the first function that returns from a trap.
+    pub handler: Option<usize>,
+    /// Whether there is no reason to think that the frames belong to a handler whose trap has not been crossed.
+    pub is_complete: bool,
+}
+
+impl Backtrace {
+    /// Returns the CPU's stack pointer.
+    pub fn innermost_sp(&self) -> Option<u64> {
+        *self.stack_pointers.first()?
+    }
+
+    /// Returns the number of frames up to and including the outermost one with this stack pointer, if there is one.
+    pub fn frames_up_to(&self, sp: Option<u64>) -> Option<usize> {
+        let handled = &self.stack_pointers[..self.handler.unwrap_or(self.stack_pointers.len())];
+        Some(handled.iter().rposition(|other| sp.is_some() && *other == sp)? + 1)
+    }
+
+    /// Returns the number of frames at the CPU's pc: one, and those that are inlined into it.
+    pub fn innermost_frames(&self) -> usize {
+        self.frames.iter().position(|frame| !frame.inlined).map_or(0, |last| last + 1)
+    }
+}
+
+/// Returns whether a function only passes on an indirect call or a return, to keep the CPU from speculating.
+pub fn is_thunk(function: &str) -> bool {
+    (function.starts_with("__x86_indirect_") && function.contains("thunk"))
+        || function.ends_with("_return_thunk")
 }
 
 /// The result of unwinding one frame with a table.
@@ -102,46 +152,108 @@ struct Unwinder<'a> {
     symbols: &'a Symbols,
     stack: &'a mut dyn Stack,
     architecture: Architecture,
+    /// Whether the remaining frames are guesses.
+    is_guessing: bool,
+    /// Whether every frame so far has been unwound by a table.
+    is_exact: bool,
 }
 
 impl Symbols {
-    /// Returns the frames of a CPU's stack, innermost first.
-    pub fn backtrace(&self, mut cpu: Cpu, stack: &mut dyn Stack) -> Vec<Frame> {
-        let mut unwinder = Unwinder { symbols: self, stack, architecture: cpu.architecture };
-        let (mut frames, mut is_innermost, mut has_unwound) = (vec![], true, false);
-        while frames.len() < FRAMES_MAX {
+    /// Returns the frames of a CPU's stack.
+    pub fn backtrace(&self, mut cpu: Cpu, stack: &mut dyn Stack) -> Backtrace {
+        let mut unwinder = Unwinder {
+            symbols: self,
+            stack,
+            architecture: cpu.architecture,
+            is_guessing: false,
+            is_exact: true,
+        };
+        let crosses_traps =
+            cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc) || self.function_at(cpu.pc).is_none();
+        let (mut found, mut is_innermost, mut has_unwound) = (Backtrace::default(), true, false);
+        let (mut is_hidden, mut steps) = (false, 0);
+        let has_root = loop {
             // A return address may already belong to the next line or the next function.
             let pc = cpu.pc.wrapping_sub(u64::from(!is_innermost));
-            frames.extend(self.frames(pc).into_iter().map(|frame| Frame { pc: Hex(cpu.pc), ..frame }));
-            let step = unwinder.by_linux_trap_frame(&cpu, pc, is_innermost);
-            let step = step
-                .or_else(|| unwinder.by_cfi(&cpu, pc, is_innermost))
-                .or_else(|| unwinder.by_orc(&cpu, pc));
-            let step =
-                step.or_else(|| unwinder.by_convention(&cpu, is_innermost).map(Box::new).map(Step::Caller));
-            let Some(step) = step else {
-                // After reliable frames, this is usually startup code, above which the stack holds only stale data.
-                if !has_unwound || self.function_at(pc).is_some_and(|function| function.module.is_some()) {
-                    frames.extend(unwinder.scan(&cpu));
-                }
-                break;
-            };
-            is_innermost = matches!(step, Step::Interrupted(_));
-            let (Step::Caller(caller) | Step::Interrupted(caller)) = step else { break };
-            if caller.pc == 0 || (caller.pc, caller.sp()) == (cpu.pc, cpu.sp()) {
-                break;
+            let function = self.function_at(pc);
+            let is_in_thunk = function.is_some_and(|function| is_thunk(&function.raw_name));
+            if !is_hidden && (is_innermost || !is_in_thunk) {
+                let guessed = unwinder.is_guessing;
+                found.frames.extend(self.frames(pc).into_iter().map(|frame| Frame {
+                    pc: Hex(cpu.pc),
+                    guessed,
+                    ..frame
+                }));
+                found.stack_pointers.resize(found.frames.len(), cpu.sp());
             }
+            let code =
+                function.filter(|_| !crosses_traps && found.handler.is_none()).map(|f| f.address..f.end());
+            if code.is_some_and(|code| unwinder.stack.has_trap_return(code)) {
+                (found.handler, unwinder.is_guessing) = (Some(found.frames.len()), true);
+            }
+            steps += 1;
+            if found.frames.len().max(steps) >= FRAMES_MAX {
+                return Backtrace { is_complete: true, ..found };
+            }
+            let step = unwinder.step(&cpu, pc, is_innermost);
+            // After reliable frames, this is usually startup code, above which the stack holds only stale data.
+            if step.is_none() && (!has_unwound || function.is_some_and(|function| function.module.is_some()))
+            {
+                found.frames.extend(unwinder.scan(&cpu));
+            }
+            is_innermost = matches!(step, Some(Step::Interrupted(_)));
+            let Some(Step::Caller(caller) | Step::Interrupted(caller)) = step else {
+                break function.is_some_and(|function| self.is_entry_point(function));
+            };
+            // The first function of a thread returns to the start of another function, and a retpoline does too.
+            let is_entry = self.function_at(caller.pc).is_some_and(|function| function.address == caller.pc);
+            is_hidden = !is_innermost && is_entry && !unwinder.stack.follows_call(caller.pc);
+            if !is_innermost && (caller.pc == 0 || (is_hidden && !is_in_thunk)) {
+                break true;
+            }
+            if (caller.pc, caller.sp()) == (cpu.pc, cpu.sp()) || (is_in_thunk && caller.sp() <= cpu.sp()) {
+                break false;
+            }
+            is_innermost |= is_hidden;
             has_unwound |= caller.sp() != cpu.sp() || self.file_at(pc).is_some();
             cpu = *caller;
-        }
-        frames
+        };
+        // The frame record that Linux on aarch64 makes for a trap leaves out the interrupted function.
+        let is_in_kernel_trap =
+            self.function_at(cpu.pc).is_some_and(|function| function.raw_name.starts_with("el1"));
+        found.is_complete = match crosses_traps {
+            true => !is_in_kernel_trap,
+            false => has_root && unwinder.is_exact && found.handler.is_none(),
+        };
+        found
     }
 }
 
 impl Unwinder<'_> {
+    /// Unwinds one frame by the first method that works.
+    fn step(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {
+        let step = self.by_linux_trap_frame(cpu, pc, is_innermost);
+        let step = step.or_else(|| self.by_cfi(cpu, pc, is_innermost)).or_else(|| self.by_orc(cpu, pc));
+        if matches!(step, Some(Step::Caller(_) | Step::Interrupted(_))) {
+            return step;
+        }
+        let step = step.or_else(|| {
+            let caller = self.by_convention(cpu, is_innermost)?;
+            self.is_exact = false;
+            Some(Step::Caller(Box::new(caller)))
+        });
+        match step {
+            Some(Step::End) | None => self.by_saved_exception_return(cpu, is_innermost).or(step),
+            step => step,
+        }
+    }
+
     fn word(&mut self, address: u64) -> Option<u64> {
-        let mut bytes = [0; 8];
-        self.stack.read(address, &mut bytes[..self.architecture.word_bytes() as usize])?;
+        let (mut bytes, size) = ([0; 8], self.architecture.word_bytes() as usize);
+        self.stack.read(address, &mut bytes[..size])?;
+        if self.symbols.is_big_endian() {
+            bytes[..size].reverse();
+        }
         Some(u64::from_le_bytes(bytes))
     }
 
@@ -208,6 +320,18 @@ impl Unwinder<'_> {
         caller.registers[sp] = Some(frame);
         let Some(return_address) = caller.registers[ra] else { return Some(Step::End) };
         caller.pc = self.code_address(return_address);
+        if let Some(CortexM { is_in_handler, .. }) = cpu.cortex_m {
+            if is_in_handler && is_exception_return(return_address) {
+                return self.by_exception_frame(caller, return_address).or(Some(Step::End));
+            }
+            // The tables of a naked function do not say that it has saved the link register and made a call.
+            let has_called =
+                self.symbols.function_at(pc).is_some_and(|f| (f.address + 1..=pc).contains(&caller.pc));
+            // The link register has all bits set after a reset.
+            if return_address >> 8 == 0xff_ffff || (is_in_handler && has_called && caller.sp() == cpu.sp()) {
+                return Some(Step::End);
+            }
+        }
         Some(Step::Caller(Box::new(caller)))
     }
 

@@ -30,6 +30,10 @@ impl Stack for RepeatingStack {
         Some(())
     }
 
+    fn has_trap_return(&mut self, code: std::ops::Range<u64>) -> bool {
+        code.start % 64 == 0
+    }
+
     fn follows_call(&mut self, _: u64) -> bool {
         true
     }

@@ -6,15 +6,20 @@ mod question;
 use crate::args::{self, Format, PositionArg};
 use crate::batch::with_events;
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::exit::{INCOMPATIBLE, NOTHING, OK, USAGE, coded, exit_code};
 use crate::local_replay;
 use crate::output::{self, counted, grouped};
 use crate::queries::{self, Notes};
 use crate::recordings::{self, Recording, name_and_id};
 use anyhow::Result;
-use heddle_proto::query::{Answer, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::query::{
+    Answer, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile,
+};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashMap;
+
+const MOVED: &str =
+    "if the program runs at another address than it was linked for, add it with --symbols FILE@ADDRESS";
 
 /// The recordings for which the query has failed.
 struct Failures {
@@ -61,16 +66,36 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     }
     let by_id: HashMap<RecordingId, &Recording> =
         recordings.iter().map(|recording| (recording.id(), recording)).collect();
+    let is_whole = command.after.is_none() && command.before.is_none() && command.value.is_none();
     let no_hits = match &search.subject {
+        Subject::Accesses { memory, .. } if is_whole && matches!(memory.base, MemoryBase::Symbol(_)) => {
+            format!("no hits at {memory}; {MOVED}")
+        }
         Subject::Accesses { memory, .. } => format!("no hits at {memory}"),
+        Subject::Calls(name) if is_whole => {
+            format!(
+                "no hits: {} never ran at its address. Its calls may have been inlined; or {MOVED}",
+                output::plain(name)
+            )
+        }
         _ => "no hits".into(),
     };
     let query = Query { question: Question::Search(search), symbol_files };
-    let mut answers = queries::start(cluster, query, targets, command.spans)?;
+    let mut options = QueryOptions::default();
+    options.only_exceptions = command.exceptions;
+    let mut answers = queries::start(cluster, query, targets, command.spans)?.with_options(options);
     let (mut notes, mut count) = (Notes::default(), 0);
     while let Some((id, answer)) = answers.next().await? {
         let Some(recording) = by_id.get(&id) else { continue };
         match answer {
+            Answer::Hits(hits)
+                if command.exceptions && hits.iter().any(|hit| hit.kind == HitKind::Interrupt) =>
+            {
+                return Err(coded(
+                    INCOMPATIBLE,
+                    "--exceptions needs nodes of release 0.7.0 or later; upgrade them",
+                ));
+            }
             Answer::Hits(hits) => {
                 count += hits.len();
                 hit::print(&hits, recording, is_selection, format)?;

@@ -67,7 +67,11 @@ async fn memory_request(
     if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
         return Ok(MemoryRequest { address: address.wrapping_add(offset), bytes, is_virtual });
     }
-    let (address, bytes) = symbols::load(recording, &Control::default()).await?.resolve(memory)?;
+    let symbols = symbols::load(recording, &Control::default()).await?;
+    let (address, bytes) = symbols.resolve(memory)?;
+    if let Some(note) = symbols.note_on(memory) {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
+    }
     // Linux's own symbol table has no sizes.
     Ok(MemoryRequest { address, bytes: bytes.unwrap_or(8).min(MEMORY_RANGE_MAX), is_virtual: true })
 }

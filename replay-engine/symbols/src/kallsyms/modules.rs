@@ -96,6 +96,7 @@ fn read_symbols(
             kind,
             raw_name: String::from_utf8_lossy(c_string(&name)?).into(),
             module: module.clone(),
+            file: None,
         })
     };
     entries.chunks_exact(ELF_SYMBOL_BYTES).filter_map(symbol).collect()

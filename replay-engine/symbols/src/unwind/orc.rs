@@ -6,12 +6,16 @@
 use super::{Architecture, Cpu, Step, Unwinder};
 
 const ENTRY_BYTES: u64 = 6;
-/// The codes of the values from which an offset counts.
-const PREVIOUS_SP: u8 = 1;
+/// The codes of the values from which an offset counts, in Linux 7.1 and later.
+const SP: u8 = 3;
 const BP: u8 = 4;
-const SP: u8 = 5;
-const BP_INDIRECT: u8 = 8;
+const PREVIOUS_SP: u8 = 8;
 const SP_INDIRECT: u8 = 9;
+const BP_INDIRECT: u8 = 10;
+/// The codes that differ in earlier versions, each with its current one.
+const OLD_CODES: [(u8, u8); 4] = [(1, PREVIOUS_SP), (3, 0), (5, SP), (8, BP_INDIRECT)];
+/// The number of entries that show which codes a table uses.
+const SAMPLED_ENTRIES: usize = 128;
 /// The offsets in `struct pt_regs` of the frame pointer and of the frame that the CPU pushes for a trap.
 const REGISTERS_BP: u64 = 4 * 8;
 const REGISTERS_IP: u64 = 16 * 8;
@@ -30,14 +34,17 @@ impl Unwinder<'_> {
         // Linux 6.4 added a header, and two types before the three that describe a frame.
         let has_header = self.symbols.address_of("__start_orc_header").is_some();
         let kind = if has_header { (entry[5] & 7).wrapping_sub(2) } else { entry[5] & 3 };
-        let sp = match entry[4] & 0xf {
+        let old_codes = if self.has_current_orc_codes()? { &[][..] } else { &OLD_CODES };
+        let [sp_base, bp_base] = [entry[4] & 0xf, entry[4] >> 4]
+            .map(|code| old_codes.iter().find(|(old, _)| *old == code).map_or(code, |(_, current)| *current));
+        let sp = match sp_base {
             SP => cpu.sp()?.wrapping_add_signed(sp_offset),
             BP => cpu.fp()?.wrapping_add_signed(sp_offset),
             SP_INDIRECT => self.word(cpu.sp()?)?.wrapping_add_signed(sp_offset),
             BP_INDIRECT => self.word(cpu.fp()?.wrapping_add_signed(sp_offset))?,
             _ => return Some(Step::End),
         };
-        let bp = match entry[4] >> 4 {
+        let bp = match bp_base {
             PREVIOUS_SP => self.word(sp.wrapping_add_signed(bp_offset)),
             BP => self.word(cpu.fp()?.wrapping_add_signed(bp_offset)),
             _ if kind == 1 => self.word(sp.wrapping_add(REGISTERS_BP)),
@@ -57,6 +64,16 @@ impl Unwinder<'_> {
         };
         let (pc, sp) = (self.word(trap_frame)?, self.word(trap_frame.wrapping_add(TRAP_SP)));
         Some(Step::Interrupted(Box::new(cpu.caller(pc, sp, bp))))
+    }
+
+    /// Returns whether the table uses the codes of Linux 7.1. Most frames count from the stack pointer, whose current
+    /// code used to stand for a register that hardly any frame uses.
+    fn has_current_orc_codes(&mut self) -> Option<bool> {
+        let mut entries = [0; SAMPLED_ENTRIES * ENTRY_BYTES as usize];
+        self.stack.read(self.symbols.address_of("__start_orc_unwind")?, &mut entries)?;
+        let count =
+            |code: u8| entries.chunks(ENTRY_BYTES as usize).filter(|entry| entry[4] & 0xf == code).count();
+        Some(count(SP) > count(5))
     }
 
     fn find_orc_entry(&mut self, pc: u64) -> Option<[u8; ENTRY_BYTES as usize]> {

@@ -43,6 +43,9 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search)> {
     if !matches!(subject, Subject::Accesses { .. }) && (command.physical || command.value.is_some()) {
         return Err(usage("--value and --physical apply only to `writes` and `reads`".into()));
     }
+    if command.exceptions && subject != Subject::Traps {
+        return Err(usage("--exceptions applies only to `traps`".into()));
+    }
     let limit = command.limit.or((command.first || command.last).then_some(1));
     if command.last && limit > Some(LAST_HITS_MAX) {
         return Err(usage(format!("with --last, --limit can be at most {LAST_HITS_MAX}")));

@@ -1,0 +1,233 @@
+//! Continues a backtrace past trap handlers, from the history of the recording.
+//!
+//! A handler saves the interrupted registers wherever it likes, and its unwind tables seldom say where. So an
+//! observation lists the earlier traps, and a replay pauses just before the one that is being handled and unwinds there.
+//!
+//! That trap is usually the last one that has not returned. But a handler may switch threads, so the choice is checked:
+//! one frame of the backtrace must have the stack pointer with which the handler made its first call.
+
+use super::raw_hits::HitFile;
+use super::span::observe;
+use crate::backend::Recording;
+use crate::bounds::{bounds_before, ending_at, usable_snapshots};
+use crate::control::Control;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::Moment;
+use crate::observe::hits::{Kind, RawHit, Window};
+use crate::observe::job::Goal;
+use crate::qemu::timeline::events_until;
+use anyhow::{Context, Result};
+use heddle_link::boxed;
+use heddle_proto::query::{Frame, HITS_PER_ANSWER};
+use heddle_proto::v1;
+use heddle_store::log::LogReader;
+use heddle_symbols::Backtrace;
+use std::sync::Arc;
+
+/// The maximum number of nested handlers that a backtrace crosses.
+const NESTING_MAX: usize = 8;
+/// The number of instructions to search for a trap if nothing shows that the CPU is in a handler.
+const SEARCHED_INSTRUCTIONS: u64 = 200_000_000;
+/// The maximum number of events to keep from the history.
+const EVENTS_MAX: u64 = 1_000_000;
+/// The maximum number of earlier traps whose stack pointers are checked.
+const CANDIDATES_MAX: usize = 200;
+/// The distance from a handler's first stack pointer within which a frame may belong to that handler.
+const STACK_BYTES: u64 = 2048;
+
+/// Returns the whole backtrace of a CPU at `icount`, given the part that its registers and stack show.
+///
+/// If the history cannot be replayed, as on a QEMU without plugins, the result is that part.
+#[boxed]
+pub(super) async fn complete(
+    recording: &Recording,
+    (icount, cpu): (u64, u32),
+    mut inner: Backtrace,
+    symbols: Arc<GuestSymbols>,
+    control: Control,
+) -> Vec<Frame> {
+    let pc = inner.frames.first().map_or(0, |frame| frame.pc.0);
+    let mut history =
+        History { recording, symbols, control, cpu, end: (icount, pc), events: vec![], start: None };
+    let (mut frames, mut is_guess) = (vec![], false);
+    for _ in 0..NESTING_MAX {
+        let crossing = if inner.is_complete { Ok(None) } else { history.cross(&inner).await };
+        let crossing =
+            crossing.inspect_err(|error| tracing::debug!("cannot find the interrupted code: {error:#}"));
+        let Ok(Some(Crossing { kept, interrupted, is_checked })) = crossing else { break };
+        frames.extend(
+            inner.frames.drain(..kept).map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }),
+        );
+        (inner, is_guess) = (interrupted, is_guess || !is_checked);
+    }
+    frames
+        .extend(inner.frames.into_iter().map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }));
+    frames
+}
+
+/// The step from a handler to the code that it has interrupted.
+struct Crossing {
+    /// The number of frames that belong to the handler.
+    kept: usize,
+    interrupted: Backtrace,
+    is_checked: bool,
+}
+
+/// A trap, by its index in the history, and the first call of its handler.
+#[derive(Clone, Copy)]
+struct Handler {
+    index: usize,
+    first_call: Option<RawHit>,
+    is_open: bool,
+}
+
+/// The traps of one CPU, which are fetched span by span, from the latest to the earliest.
+struct History<'a> {
+    recording: &'a Recording,
+    symbols: Arc<GuestSymbols>,
+    control: Control,
+    cpu: u32,
+    /// The icount and the pc at which the backtrace starts.
+    end: (u64, u64),
+    /// The hits of [`Goal::Handlers`] before the frames that remain to be explained.
+    events: Vec<RawHit>,
+    /// The icount from which `events` is complete.
+    start: Option<u64>,
+}
+
+impl History<'_> {
+    /// Finds the trap whose handler `inner` shows, and drops it and all later events.
+    async fn cross(&mut self, inner: &Backtrace) -> Result<Option<Crossing>> {
+        let limit =
+            if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
+        let open = loop {
+            if let Some(open) = self.handlers().into_iter().find(|handler| handler.is_open) {
+                break open;
+            }
+            let is_exhausted =
+                self.start.is_some_and(|start| start <= limit.max(self.recording.first_icount()));
+            if is_exhausted || self.events.len() as u64 >= EVENTS_MAX {
+                return Ok(None);
+            }
+            self.fetch_earlier().await?;
+        };
+        let before = |handler: Handler| Moment::BeforeTrap(self.events[handler.index]);
+        let at_call = |call: RawHit| Moment::At { icount: call.icount, cpu: Some(self.cpu) };
+        let mut unwound =
+            self.unwind([before(open)].into_iter().chain(open.first_call.map(at_call)).collect()).await?;
+        let call_sp = unwound.get(1).and_then(Backtrace::innermost_sp);
+        let mut interrupted = unwound.swap_remove(0);
+        let mut chosen = (
+            open,
+            if open.first_call.is_none() {
+                Some(inner.innermost_frames())
+            } else {
+                inner.frames_up_to(call_sp)
+            },
+        );
+
+        if chosen.1.is_none() {
+            let is_caller = |call: &RawHit| {
+                let function = |pc: u64| self.symbols.table.function_at(pc).map(|function| function.address);
+                inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc))
+            };
+            let others = self.handlers().into_iter().filter(|handler| handler.index != open.index);
+            let others = others.filter_map(|handler| Some((handler, handler.first_call.filter(is_caller)?)));
+            let others = Vec::from_iter(others.take(CANDIDATES_MAX));
+            let unwound = self.unwind(others.iter().rev().map(|(_, call)| at_call(*call)).collect()).await?;
+            let mut matches = others.iter().zip(unwound.iter().rev());
+            let matched = matches.find_map(|((handler, _), at)| {
+                Some((*handler, Some(inner.frames_up_to(at.innermost_sp())?)))
+            });
+            if let Some(matched) = matched {
+                interrupted = self.unwind(vec![before(matched.0)]).await?.swap_remove(0);
+                chosen = matched;
+            }
+        }
+        // Without a match, the handler may be returning, or unwinding may have failed below it.
+        let is_near = inner
+            .innermost_sp()
+            .zip(call_sp)
+            .is_some_and(|(sp, call_sp)| sp.abs_diff(call_sp) <= STACK_BYTES);
+        let is_returning = inner.handler.filter(|handler| *handler == inner.innermost_frames());
+        let Some(kept) = chosen
+            .1
+            .or(is_returning)
+            .or(is_near.then(|| inner.handler.unwrap_or(inner.stack_pointers.len())))
+        else {
+            return Ok(None);
+        };
+        self.events.truncate(chosen.0.index);
+        Ok(Some(Crossing { kept, interrupted, is_checked: chosen.1.is_some() }))
+    }
+
+    /// Returns the traps, the latest first.
+    fn handlers(&self) -> Vec<Handler> {
+        // The earliest call that has been seen at each level of nesting.
+        let (mut handlers, mut calls) = (vec![], vec![None]);
+        for (index, event) in self.events.iter().enumerate().rev() {
+            match event.kind {
+                Kind::TrapReturn => calls.push(None),
+                Kind::Call => calls.last_mut().into_iter().for_each(|call| *call = Some(*event)),
+                _ => {
+                    let first_call = calls.pop().flatten();
+                    handlers.push(Handler { index, first_call, is_open: calls.is_empty() });
+                    calls.resize(calls.len().max(1), None);
+                }
+            }
+        }
+        handlers
+    }
+
+    /// Adds the events of the span before the known ones.
+    async fn fetch_earlier(&mut self) -> Result<()> {
+        let Recording { context, row, manifest } = self.recording;
+        let (icount, pc) = self.end;
+        let mut bounds = bounds_before(row, self.start.unwrap_or(icount).saturating_sub(1));
+        if let Some(snapshot) = usable_snapshots(row).find(|snapshot| Some(snapshot.icount) == self.start) {
+            bounds = ending_at(bounds, snapshot);
+        } else if manifest.qemu().is_some() && icount + 1 < row.committed_icount {
+            let to_event = events_until(LogReader::open(&context.store, manifest.id).await?, icount).await?;
+            bounds = v1::SpanBounds { to_icount: icount, to_event, ..bounds };
+        }
+        let window = Window { from: 0, before: icount + 1, limit: EVENTS_MAX, keeps_last: true };
+        let job = || (Goal::Handlers, window, vec![]);
+        let mut observed =
+            observe(self.recording, bounds.clone(), job(), &self.symbols, self.control.clone()).await;
+        // QEMU does not restore the state of every device from a snapshot.
+        if observed.is_err() && manifest.qemu().is_some() && bounds.from_icount > 0 {
+            bounds =
+                v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds };
+            observed =
+                observe(self.recording, bounds.clone(), job(), &self.symbols, self.control.clone()).await;
+        }
+        let (file, mut events) = (HitFile::new(observed?.hits)?, vec![]);
+        for done in (0..file.count).step_by(HITS_PER_ANSWER) {
+            events.extend(file.read(done, false)?);
+        }
+        // A trap at the last icount has been taken if the CPU is in its handler. Only QEMU names that handler.
+        let is_past = |event: &RawHit| match event.kind {
+            _ if event.icount < icount => true,
+            Kind::Interrupt | Kind::Exception if manifest.qemu().is_some() => event.related == pc,
+            Kind::Interrupt => event.pc != pc,
+            _ => false,
+        };
+        events.retain(|event| u32::from(event.cpu) == self.cpu && is_past(event));
+        self.events.splice(..0, events);
+        self.start = Some(bounds.from_icount);
+        Ok(())
+    }
+
+    async fn unwind(&self, moments: Vec<Moment>) -> Result<Vec<Backtrace>> {
+        if moments.is_empty() {
+            return Ok(vec![]);
+        }
+        let unwinding = self.recording.backend().unwind(
+            self.recording,
+            moments,
+            self.symbols.clone(),
+            self.control.clone(),
+        );
+        Ok(unwinding.await.context("cannot replay up to the trap")?.0)
+    }
+}
