@@ -144,14 +144,34 @@ fn write_files(
     if let Some(path) = &command.pprof {
         write_output_file(path, pprof::encode(profile)?)?;
     }
-    match &command.lcov {
-        Some(_) if profile.lines.is_empty() => Err(coded(
+    command.lcov.as_ref().map_or(Ok(()), |path| write_coverage(path, command, profile))
+}
+
+fn write_coverage(path: &Path, command: &args::Profile, profile: &Profile) -> Result<()> {
+    let Some(example) = profile.lines.keys().next() else {
+        return Err(coded(
             USAGE,
             "--lcov needs source lines; build the guest with -g, or add its ELF file with --symbols",
-        )),
-        Some(path) => write_output_file(path, lcov::report(profile)),
-        None => Ok(()),
+        ));
+    };
+    let tracefile = lcov::Tracefile::new(profile, &command.lcov_map, &command.lcov_include);
+    let (count, absent) =
+        (tracefile.paths().count(), Vec::from_iter(tracefile.paths().filter(|path| !path.is_file())));
+    if count == 0 {
+        return Err(coded(
+            USAGE,
+            format!("--lcov-include matches no source file; one of them is {}", plain(example)),
+        ));
     }
+    if let Some(first) = absent.first() {
+        output::eprint_line(format_args!(
+            "heddle: note: genhtml needs every source file, but {} of {count} are not on this host, such as {}; choose \
+             files with --lcov-include, or correct their paths with --lcov-map",
+            absent.len(),
+            plain(&first.to_string_lossy())
+        ));
+    }
+    write_output_file(path, tracefile.text())
 }
 
 fn print(mut view: ProfileView, limit: Option<u64>, format: Format) -> Result<()> {
