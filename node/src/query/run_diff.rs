@@ -10,15 +10,22 @@ use heddle_link::boxed;
 use heddle_proto::query::Hex;
 use heddle_proto::query::profile::Profile;
 use heddle_proto::verdict::TaskResult;
+use heddle_symbols::Symbols;
 use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 
 /// The maximum number of source lines that a comparison lists.
 const SOURCE_LINES_MAX: usize = 1000;
+/// The maximum number of the bad run's last console lines that a comparison lists.
+const LAST_LINES_MAX: usize = 20;
+/// The maximum number of functions that a comparison ranks.
+const RANKED_MAX: usize = 100;
 
 /// The behaviour of one run, as observed in replays.
 pub struct Run {
     lines: Vec<String>,
+    /// The icount at which each console line starts, if that is known.
+    line_icounts: Vec<u64>,
     profile: Profile,
     instructions: u64,
 }
@@ -28,15 +35,23 @@ impl Run {
     /// would then be incomplete or wrong. `profile` must list the executed lines, or be empty.
     #[boxed]
     pub async fn observe(recording: &Recording, profile: Profile) -> Result<Run> {
-        let Replayed { result, console, .. } = recording.replay(None, Control::default()).await?;
-        if let TaskResult::Replay(verdict) = &result
+        let replayed =
+            recording.replay(None, Control { collect_console_icounts: true, ..Control::default() }).await?;
+        let Replayed { result, console, .. } = &replayed;
+        if let TaskResult::Replay(verdict) = result
             && let Some(divergence) = verdict.divergence()
         {
             return Err(QueryError::Diverged(format!("the replay diverged: {divergence}")).into());
         }
         let lines =
-            String::from_utf8_lossy(&console).lines().map(|line| line.trim_end().to_string()).collect();
-        Ok(Run { lines, profile, instructions: recording.row.committed_icount })
+            String::from_utf8_lossy(console).lines().map(|line| line.trim_end().to_string()).collect();
+        let icounts = recording.backend().console_icounts(recording, &replayed).await.unwrap_or_default();
+        let starts = icounts
+            .iter()
+            .zip([&b'\n'].into_iter().chain(console))
+            .filter(|(_, previous)| **previous == b'\n');
+        let line_icounts = starts.map(|(icount, _)| *icount).collect();
+        Ok(Run { lines, line_icounts, profile, instructions: recording.row.committed_icount })
     }
 
     /// Leaves the run's functions and source lines out of comparisons.
@@ -77,6 +92,19 @@ pub struct SourceLine {
     pub pc: Hex,
 }
 
+/// A function in which the bad run executes code that the good runs do not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Suspect {
+    /// The function, if it is known.
+    pub function: Option<String>,
+    /// The source file of that code, if it is known.
+    pub file: Option<String>,
+    /// The line of that code that first ran closest to the failure.
+    pub line: Option<u32>,
+    /// The icount at which the line or the function first ran.
+    pub icount: u64,
+}
+
 /// The differences between a bad run and two good runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct RunDiff {
@@ -87,6 +115,12 @@ pub struct RunDiff {
     /// The first console line that both good runs print and the bad run does not. Its line number is its
     /// position among the lines that both good runs print.
     pub only_good: Option<Line>,
+    /// The last console lines of the bad run that neither good run prints.
+    pub last_lines: Vec<Line>,
+    /// The icount at which the bad run starts to print its last block of such lines, or else at which it ends.
+    pub failure_icount: u64,
+    /// The code that only the bad run executes: that before the failure, and then that after it, each the closest first.
+    pub nearest: Vec<Suspect>,
     /// The functions that only the bad run executes, in alphabetical order.
     pub functions: Vec<String>,
     /// The source lines that only the bad run executes, in the order of their first executions.
@@ -116,12 +150,15 @@ pub struct Instructions {
 }
 
 /// Compares a bad run with two good runs.
-pub fn diff([a, b]: [&Run; 2], bad: &Run) -> RunDiff {
-    let only_bad = first_unique_line(&bad.lines, &[&a.lines, &b.lines]);
+pub fn diff([a, b]: [&Run; 2], bad: &Run, symbols: &Symbols) -> RunDiff {
+    let mut last_lines = unique_lines(&bad.lines, &[&a.lines, &b.lines]);
+    let only_bad = last_lines.first().cloned();
+    let failure_icount = last_block(&last_lines).and_then(|line| bad.line_icounts.get(line - 1).copied());
+    let failure_icount = failure_icount.unwrap_or(bad.instructions);
     let in_a: HashSet<String> = a.lines.iter().map(|line| normalize(line)).collect();
     let in_both: Vec<String> =
         b.lines.iter().filter(|line| in_a.contains(&normalize(line))).cloned().collect();
-    let only_good = first_unique_line(&in_both, &[&bad.lines]);
+    let only_good = unique_lines(&in_both, &[&bad.lines]).into_iter().next();
     let (mut functions, good_functions) = (bad.functions(), [a.functions(), b.functions()]);
     functions.retain(|name, _| good_functions.iter().all(|good| !good.contains_key(name)));
     let executed =
@@ -137,16 +174,53 @@ pub fn diff([a, b]: [&Run; 2], bad: &Run) -> RunDiff {
         })
     }));
     source_lines.sort_by_key(|line| (line.icount, line.pc));
+    let by_line = source_lines.iter().map(|SourceLine { file, line, icount, pc }| Suspect {
+        function: symbols.frame(pc.0).function,
+        file: Some(file.clone()),
+        line: Some(*line),
+        icount: *icount,
+    });
+    let by_name = functions.iter().map(|(name, icount)| Suspect {
+        function: Some(name.to_string()),
+        file: None,
+        line: None,
+        icount: *icount,
+    });
+    let nearest = rank(by_line.chain(by_name).collect(), failure_icount);
     source_lines.truncate(SOURCE_LINES_MAX);
     RunDiff {
         equal: only_bad.is_none() && only_good.is_none() && functions.is_empty() && source_lines.is_empty(),
         first_icount: source_lines.first().map(|line| line.icount).or(functions.values().copied().min()),
         source_lines,
+        last_lines: last_lines.split_off(last_lines.len().saturating_sub(LAST_LINES_MAX)),
+        failure_icount,
+        nearest,
         only_bad,
         only_good,
         functions: functions.into_keys().map(String::from).collect(),
         instructions: Instructions { good: [a.instructions, b.instructions], bad: bad.instructions },
     }
+}
+
+/// Returns the number of the line with which the last block of lines starts. A block may skip one other line at a time.
+fn last_block(lines: &[Line]) -> Option<usize> {
+    let gap = lines.windows(2).rposition(|pair| pair[1].line > pair[0].line + 2);
+    lines.get(gap.map_or(0, |gap| gap + 1)).map(|first| first.line)
+}
+
+/// Orders code by its distance from the failure, and keeps the closest line of each function. The code after the failure
+/// comes last, because it mostly reports that failure.
+fn rank(mut suspects: Vec<Suspect>, failure_icount: u64) -> Vec<Suspect> {
+    let with_lines: HashSet<Option<String>> = suspects
+        .iter()
+        .filter(|suspect| suspect.line.is_some())
+        .map(|suspect| suspect.function.clone())
+        .collect();
+    suspects.retain(|suspect| suspect.line.is_some() || !with_lines.contains(&suspect.function));
+    suspects
+        .sort_by_key(|suspect| (suspect.icount > failure_icount, suspect.icount.abs_diff(failure_icount)));
+    let mut seen = HashSet::new();
+    suspects.into_iter().filter(|suspect| seen.insert(suspect.function.clone())).take(RANKED_MAX).collect()
 }
 
 /// Replaces the numbers in a line by `#`, because times, addresses and counts differ from run to run.
@@ -161,12 +235,13 @@ fn normalize(line: &str) -> String {
     masked.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the first non-empty line of `lines` that occurs in none of `others`, ignoring numbers.
-fn first_unique_line(lines: &[String], others: &[&[String]]) -> Option<Line> {
+/// Returns the non-empty lines of `lines` that occur in none of `others`, ignoring numbers.
+fn unique_lines(lines: &[String], others: &[&[String]]) -> Vec<Line> {
     let known: HashSet<String> =
         others.iter().flat_map(|lines| lines.iter()).map(|line| normalize(line)).collect();
-    let index = lines.iter().position(|line| !line.is_empty() && !known.contains(&normalize(line)))?;
-    Some(Line { line: index + 1, text: lines[index].clone() })
+    let unique =
+        lines.iter().zip(1..).filter(|(text, _)| !text.is_empty() && !known.contains(&normalize(text)));
+    unique.map(|(text, line)| Line { line, text: text.clone() }).collect()
 }
 
 #[cfg(test)]
@@ -176,12 +251,32 @@ mod tests {
     #[test]
     fn lines_that_differ_only_in_numbers_are_equal() {
         let lines = |text: &str| text.lines().map(String::from).collect::<Vec<_>>();
-        let line = |line, text: &str| Some(Line { line, text: text.into() });
+        let line = |line, text: &str| [Line { line, text: text.into() }];
         let good = lines("[    0.5] cpu0 up\n[    1.25] ready in 9 ms\nsum 7f3a00129bc4");
         let other = lines("[   10.5] cpu0 up\n[    1.26] ready in 12 ms\nsum 00aa00129bc4");
         let bad = lines("[    0.5] cpu0 up\n[    1.3] BUG: at 0x1234\n[    1.3] ready in 9 ms");
-        assert_eq!(first_unique_line(&other, &[&good]), None);
-        assert_eq!(first_unique_line(&bad, &[&good, &other]), line(2, "[    1.3] BUG: at 0x1234"));
-        assert_eq!(first_unique_line(&good, &[&bad]), line(3, "sum 7f3a00129bc4"));
+        assert_eq!(unique_lines(&other, &[&good]), []);
+        assert_eq!(unique_lines(&bad, &[&good, &other]), line(2, "[    1.3] BUG: at 0x1234"));
+        assert_eq!(unique_lines(&good, &[&bad]), line(3, "sum 7f3a00129bc4"));
+    }
+
+    #[test]
+    fn code_just_before_the_last_messages_comes_first() {
+        let lines = [3, 40, 41, 43].map(|line| Line { line, text: String::new() });
+        assert_eq!(last_block(&lines), Some(40));
+        let suspect = |(name, line, icount): (&str, _, _)| Suspect {
+            function: Some(name.into()),
+            file: None,
+            line,
+            icount,
+        };
+        let all = [
+            ("noise", None, 5),
+            ("bug", Some(7), 80),
+            ("bug", Some(9), 90),
+            ("bug", None, 95),
+            ("dump", None, 101),
+        ];
+        assert_eq!(rank(all.map(suspect).into(), 100), [all[2], all[0], all[4]].map(suspect));
     }
 }

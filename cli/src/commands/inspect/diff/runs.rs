@@ -5,21 +5,21 @@ use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
 use crate::local_replay;
 use crate::output::divergence::debug_command;
-use crate::output::{self, counted, grouped, plain};
+use crate::output::{self, grouped, plain};
 use crate::recordings;
 use crate::source::Source;
 use anyhow::{Context, Result};
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;
-use heddle_node::query::run_diff::{self, Line, Run, RunDiff};
+use heddle_node::query::run_diff::{self, Line, Run, RunDiff, Suspect};
 use heddle_node::query::{profile, span, symbols};
 use heddle_proto::query::Coverage;
 use serde::Serialize;
 
 /// The maximum number of functions in the text output.
 const FUNCTIONS_SHOWN: usize = 20;
-/// The maximum number of source lines in the text output.
-const LINES_SHOWN: usize = 8;
+/// The maximum number of ranked functions in the text output.
+const SUSPECTS_SHOWN: usize = 15;
 
 /// The JSON and YAML output of the command.
 #[derive(Serialize)]
@@ -55,7 +55,7 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, fo
         );
         bad.forget_code();
     }
-    let diff = run_diff::diff([&a, &b], &bad);
+    let diff = run_diff::diff([&a, &b], &bad, &symbols::load(&opened[2], &Control::default()).await?.table);
     let pc = diff.source_lines.first().map(|line| line.pc.0);
     let located =
         span::locate(&opened[2], pc, diff.first_icount, Control::default()).await.unwrap_or_default();
@@ -98,6 +98,13 @@ fn print(diff: &RunDiff, bad: &str, source: &Source, next: Option<&str>) -> Resu
     if let Some(Line { line, text }) = &diff.only_bad {
         output::line(format!("only {bad} prints, in line {line}: {}", plain(text)))?;
     }
+    let later = Vec::from_iter(diff.last_lines.iter().filter(|line| Some(*line) != diff.only_bad.as_ref()));
+    if !later.is_empty() {
+        output::line(format!("the last lines that only {bad} prints:"))?;
+    }
+    for Line { line, text } in later {
+        output::line(format!("{line:>6}  {}", plain(text)))?;
+    }
     if let Some(Line { text, .. }) = &diff.only_good {
         output::line(format!("{bad} never prints: {}", plain(text)))?;
     }
@@ -106,14 +113,17 @@ fn print(diff: &RunDiff, bad: &str, source: &Source, next: Option<&str>) -> Resu
         let more = if hidden.is_empty() { String::new() } else { format!(" and {} more", hidden.len()) };
         output::line(format!("only {bad} runs: {}{more}", plain(&shown.join(" "))))?;
     }
-    if !diff.source_lines.is_empty() {
+    if !diff.nearest.is_empty() {
+        let failure = grouped(diff.failure_icount);
         output::line(format!(
-            "only {bad} runs {}, in this order:",
-            counted(diff.source_lines.len(), "source line")
+            "the code that only {bad} runs, by distance from its failure at icount {failure}:"
         ))?;
     }
-    for line in diff.source_lines.iter().take(LINES_SHOWN) {
-        output::line(format!("   {}:{} at icount {}", plain(&line.file), line.line, grouped(line.icount)))?;
+    for Suspect { function, file, line, icount } in diff.nearest.iter().take(SUSPECTS_SHOWN) {
+        let place =
+            file.as_ref().zip(*line).map_or_else(String::new, |(file, line)| format!(" at {file}:{line}"));
+        let place = plain(&format!("{}{place}", function.as_deref().unwrap_or("[unknown]")));
+        output::line(format!("   {place}, first at icount {}", grouped(*icount)))?;
     }
     if let Some(next) = next {
         output::line(format!("the first code that only {bad} runs:{}\n   debug     {next}", source.text()))?;
