@@ -297,7 +297,7 @@ impl Blocks {
         if hit.kind == Kind::Interrupt && is_unlogged && self.qemu.instruction_set == InstructionSet::X86 {
             return;
         }
-        let Logged { is_return, cause, detail, address, .. } = logged.unwrap_or_default();
+        let Logged { is_return, is_answered, cause, detail, address, .. } = logged.unwrap_or_default();
         // QEMU implements the return from a Cortex-M handler as an exception, which may enter the next handler at once.
         if is_return {
             self.cursor.exit = Exit::TrapReturn;
@@ -316,12 +316,8 @@ impl Blocks {
             }
         }
         // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
-        let is_answered = if self.span.is_cortex_m {
-            cause.is_none()
-        } else {
-            next_pc == self.current.end && address.is_none()
-        };
-        let is_handled = hit.kind == Kind::Exception && is_answered;
+        let continues = logged.is_none() && next_pc == self.current.end;
+        let is_handled = hit.kind == Kind::Exception && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
         if !is_handled {
             self.cursor.trap();
         }

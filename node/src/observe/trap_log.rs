@@ -28,6 +28,8 @@ pub struct Logged {
     pub is_interrupt: bool,
     /// Whether a Cortex-M has returned from a handler. If there is a cause too, it has gone on to another handler.
     pub is_return: bool,
+    /// Whether QEMU itself has answered a semihosting or PSCI call on Arm.
+    pub is_answered: bool,
     /// RISC-V's `mcause`, the x86 vector, the Arm syndrome or fault status, or the Cortex-M exception number.
     pub cause: Option<u64>,
     /// The x86 error code, or QEMU's number for an Arm exception.
@@ -56,14 +58,17 @@ pub fn parse(text: &str) -> Vec<Logged> {
             let detail = if is_software { X86_SOFTWARE } else { hex(" e=").unwrap_or(0) as u32 };
             let is_interrupt = vector == 2 && !is_software;
             let trap =
-                Logged { is_interrupt, cause: Some(vector), detail, address: hex("CR2="), is_return: false };
+                Logged { is_interrupt, cause: Some(vector), detail, address: hex("CR2="), ..Logged::default() };
             traps.extend((!is_repeated).then_some(trap));
         } else if let Some(kind) = number_after(line, "Taking exception ", 10) {
             let (is_interrupt, is_return) = (ARM_INTERRUPTS.contains(&kind), kind == CORTEX_M_RETURN);
             traps.push(Logged { is_interrupt, is_return, detail: kind as u32, ..Logged::default() });
         } else if let Some(trap) = traps.last_mut().filter(|_| line.starts_with("...")) {
             let number = number_after(line, "secure exception ", 10);
-            trap.cause = number.or(hex("/0x")).or(hex("FSR 0x")).or(trap.cause);
+            // QEMU also prints the stale syndrome of an earlier exception for an interrupt.
+            let status = hex("/0x").or(hex("FSR 0x")).filter(|_| !trap.is_interrupt);
+            trap.cause = number.or(status).or(trap.cause);
+            trap.is_answered |= line.starts_with("...handling as semihosting") || line.starts_with("...handled as PSCI");
             trap.address = hex("FAR 0x").or(hex("fault address 0x")).or(trap.address);
         }
     }

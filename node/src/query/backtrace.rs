@@ -98,67 +98,58 @@ struct History<'a> {
 impl History<'_> {
     /// Finds the trap whose handler `inner` shows, and drops it and all later events.
     async fn cross(&mut self, inner: &Backtrace) -> Result<Option<Crossing>> {
-        let limit =
-            if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
-        let open = loop {
-            if let Some(open) = self.handlers().into_iter().find(|handler| handler.is_open) {
-                break open;
-            }
-            let is_exhausted =
-                self.start.is_some_and(|start| start <= limit.max(self.recording.first_icount()));
-            if is_exhausted || self.events.len() as u64 >= EVENTS_MAX {
-                return Ok(None);
-            }
-            self.fetch_earlier().await?;
-        };
-        let before = |handler: Handler| Moment::BeforeTrap(self.events[handler.index]);
-        let at_call = |call: RawHit| Moment::At { icount: call.icount, cpu: Some(self.cpu) };
-        let mut unwound =
-            self.unwind([before(open)].into_iter().chain(open.first_call.map(at_call)).collect()).await?;
+        let Some(open) = self.find_open(inner).await? else { return Ok(None) };
+        let moments = [self.before(open)].into_iter().chain(open.first_call.map(|call| self.at(call)));
+        let mut unwound = self.unwind(moments.collect()).await?;
         let call_sp = unwound.get(1).and_then(Backtrace::innermost_sp);
-        let mut interrupted = unwound.swap_remove(0);
-        let mut chosen = (
-            open,
-            if open.first_call.is_none() {
-                Some(inner.innermost_frames())
-            } else {
-                inner.frames_up_to(call_sp)
-            },
-        );
-
-        if chosen.1.is_none() {
-            let is_caller = |call: &RawHit| {
-                let function = |pc: u64| self.symbols.table.function_at(pc).map(|function| function.address);
-                inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc))
-            };
-            let others = self.handlers().into_iter().filter(|handler| handler.index != open.index);
-            let others = others.filter_map(|handler| Some((handler, handler.first_call.filter(is_caller)?)));
-            let others = Vec::from_iter(others.take(CANDIDATES_MAX));
-            let unwound = self.unwind(others.iter().rev().map(|(_, call)| at_call(*call)).collect()).await?;
-            let mut matches = others.iter().zip(unwound.iter().rev());
-            let matched = matches.find_map(|((handler, _), at)| {
-                Some((*handler, Some(inner.frames_up_to(at.innermost_sp())?)))
-            });
-            if let Some(matched) = matched {
-                interrupted = self.unwind(vec![before(matched.0)]).await?.swap_remove(0);
-                chosen = matched;
-            }
-        }
-        // Without a match, the handler may be returning, or unwinding may have failed below it.
-        let is_near = inner
-            .innermost_sp()
-            .zip(call_sp)
-            .is_some_and(|(sp, call_sp)| sp.abs_diff(call_sp) <= STACK_BYTES);
-        let is_returning = inner.handler.filter(|handler| *handler == inner.innermost_frames());
-        let Some(kept) = chosen
-            .1
-            .or(is_returning)
-            .or(is_near.then(|| inner.handler.unwrap_or(inner.stack_pointers.len())))
-        else {
+        let interrupted = unwound.swap_remove(0);
+        let kept = if open.first_call.is_none() { Some(inner.innermost_frames()) } else { inner.frames_up_to(call_sp) };
+        let (handler, crossing) = if let Some(kept) = kept {
+            (open, Crossing { kept, interrupted, is_checked: true })
+        } else if let Some((earlier, kept)) = self.find_by_stack(inner).await? {
+            let interrupted = self.unwind(vec![self.before(earlier)]).await?.swap_remove(0);
+            (earlier, Crossing { kept, interrupted, is_checked: true })
+        } else if let Some(kept) = guess_kept(inner, call_sp) {
+            (open, Crossing { kept, interrupted, is_checked: false })
+        } else {
             return Ok(None);
         };
-        self.events.truncate(chosen.0.index);
-        Ok(Some(Crossing { kept, interrupted, is_checked: chosen.1.is_some() }))
+        self.events.truncate(handler.index);
+        Ok(Some(crossing))
+    }
+
+    /// Returns the last trap that has not returned.
+    async fn find_open(&mut self, inner: &Backtrace) -> Result<Option<Handler>> {
+        let limit = if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
+        loop {
+            let open = self.handlers().into_iter().find(|handler| handler.is_open);
+            let is_exhausted = self.start.is_some_and(|start| start <= limit.max(self.recording.first_icount()));
+            if open.is_some() || is_exhausted || self.events.len() as u64 >= EVENTS_MAX {
+                return Ok(open);
+            }
+            self.fetch_earlier().await?;
+        }
+    }
+
+    /// Returns the last trap whose first call was made by one of the frames, and the number of frames up to that one.
+    async fn find_by_stack(&self, inner: &Backtrace) -> Result<Option<(Handler, usize)>> {
+        let function = |pc: u64| self.symbols.table.function_at(pc).map(|function| function.address);
+        let is_in_frame = |call: &RawHit| inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc));
+        let handlers = self.handlers().into_iter();
+        let candidates = handlers.filter_map(|handler| Some((handler, handler.first_call.filter(is_in_frame)?)));
+        let mut candidates = Vec::from_iter(candidates.take(CANDIDATES_MAX));
+        candidates.sort_by_key(|(_, call)| call.icount);
+        let unwound = self.unwind(candidates.iter().map(|(_, call)| self.at(*call)).collect()).await?;
+        let mut latest_first = candidates.iter().zip(unwound).rev();
+        Ok(latest_first.find_map(|((handler, _), at_call)| Some((*handler, inner.frames_up_to(at_call.innermost_sp())?))))
+    }
+
+    fn before(&self, handler: Handler) -> Moment {
+        Moment::BeforeTrap(self.events[handler.index])
+    }
+
+    fn at(&self, call: RawHit) -> Moment {
+        Moment::At { icount: call.icount, cpu: Some(self.cpu) }
     }
 
     /// Returns the traps, the latest first.
@@ -230,4 +221,15 @@ impl History<'_> {
         );
         Ok(unwinding.await.context("cannot replay up to the trap")?.0)
     }
+}
+
+/// Returns the number of frames that may belong to a handler whose first call has matched none of them. That handler may
+/// be returning, or unwinding may have failed below it.
+fn guess_kept(inner: &Backtrace, call_sp: Option<u64>) -> Option<usize> {
+    if inner.handler == Some(inner.innermost_frames()) {
+        return inner.handler;
+    }
+    let below = inner.stack_pointers.iter().take_while(|sp| **sp <= call_sp).count();
+    let kept = below.clamp(inner.innermost_frames(), inner.handler.unwrap_or(usize::MAX));
+    (inner.innermost_sp()?.abs_diff(call_sp?) <= STACK_BYTES).then_some(kept)
 }

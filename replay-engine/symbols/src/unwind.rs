@@ -107,7 +107,7 @@ pub trait Stack {
 pub struct Backtrace {
     /// The frames, innermost first.
     pub frames: Vec<Frame>,
-    /// The stack pointer of each frame, except those that a scan of the stack has found.
+    /// The stack pointer of each frame.
     pub stack_pointers: Vec<Option<u64>>,
     /// The number of frames up to and including the first function that returns from a trap.
     pub handler: Option<usize>,
@@ -199,7 +199,7 @@ impl Symbols {
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
             if step.is_none() && (!has_unwound || function.is_some_and(|function| function.module.is_some()))
             {
-                found.frames.extend(unwinder.scan(&cpu));
+                unwinder.scan(&cpu, &mut found);
             }
             is_innermost = matches!(step, Some(Step::Interrupted(_)));
             let Some(Step::Caller(caller) | Step::Interrupted(caller)) = step else {
@@ -360,15 +360,16 @@ impl Unwinder<'_> {
         }
     }
 
-    fn scan(&mut self, cpu: &Cpu) -> Vec<Frame> {
-        let (mut frames, Some(sp)) = (vec![], cpu.sp()) else { return vec![] };
-        for index in 0..SCANNED_WORDS_MAX {
-            let word = self.word(sp.wrapping_add(index * self.architecture.word_bytes()));
-            let Some(word) = word.filter(|_| frames.len() < GUESSED_FRAMES_MAX) else { break };
+    /// Adds a guessed frame for each return address on the stack.
+    fn scan(&mut self, cpu: &Cpu, found: &mut Backtrace) {
+        let (Some(sp), word_bytes) = (cpu.sp(), self.architecture.word_bytes()) else { return };
+        let limit = found.frames.len() + GUESSED_FRAMES_MAX;
+        for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
+            let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };
             if let Some(pc) = self.return_address(word).filter(|pc| *pc != cpu.pc) {
-                frames.push(Frame { pc: Hex(pc), guessed: true, ..self.symbols.frame(pc - 1) });
+                found.frames.push(Frame { pc: Hex(pc), guessed: true, ..self.symbols.frame(pc - 1) });
+                found.stack_pointers.push(Some(at.wrapping_add(word_bytes)));
             }
         }
-        frames
     }
 }
