@@ -317,7 +317,8 @@ impl Blocks {
         }
         // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
         let continues = logged.is_none() && next_pc == self.current.end;
-        let is_handled = hit.kind == Kind::Exception && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
+        let is_handled = hit.kind == Kind::Exception
+            && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
         if !is_handled {
             self.cursor.trap();
         }

@@ -3,6 +3,7 @@
 use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
 use alloc::vec::Vec;
+use core::cell::Cell;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use core::mem::transmute_copy;
 use core::ptr::null_mut;
@@ -105,6 +106,8 @@ pub struct Qemu {
     find_ram: unsafe extern "C" fn(*mut Handle, u64, u64, Handle) -> *const u8,
     release_region: unsafe extern "C" fn(Handle),
     cpu: extern "C" fn(c_int) -> Handle,
+    /// The amount by which QEMU 7.2 has last misreported a physical address.
+    shift: Cell<u64>,
     pub on_run_state: extern "C" fn(RunStateCallback, *mut c_void) -> Handle,
     update_icount: unsafe extern "C" fn(Handle),
     icount: unsafe extern "C" fn() -> u64,
@@ -130,6 +133,7 @@ impl Qemu {
                 physical_address: symbol(c"qemu_plugin_translate_vaddr").ok(),
                 find_ram: symbol(c"gpa2hva")?,
                 release_region: symbol(c"memory_region_unref")?,
+                shift: Cell::new(0),
                 cpu: symbol(c"qemu_get_cpu")?,
                 on_run_state: symbol(c"qemu_add_vm_change_state_handler")?,
                 update_icount: symbol(c"icount_update")?,
@@ -275,7 +279,13 @@ impl Qemu {
         // QEMU 7.2 adds the sizes of all earlier blocks of RAM and ROM to the address. Only a PC has none.
         let is_shifted = self.api_version < 2
             && !matches!(self.instruction_set, InstructionSet::X86 | InstructionSet::Other);
-        Some((if is_shifted && !is_device { self.translate(address)? } else { physical }, is_device))
+        if !is_shifted || is_device {
+            return Some((physical, is_device));
+        }
+        // The walk fails where a kernel accesses a user's memory with a special instruction.
+        self.shift
+            .set(self.translate(address).map_or(self.shift.get(), |found| physical.wrapping_sub(found)));
+        Some((physical.wrapping_sub(self.shift.get()), false))
     }
 
     /// Returns the value of `bytes` bytes at `offset` in the current access. Before QEMU 9.2, it must be read from

@@ -194,24 +194,28 @@ pub struct HitLog<W> {
     window: Window,
     buffer: VecDeque<RawHit>,
     count: u64,
+    /// The icount of the last hit within the limit.
+    last_icount: u64,
     write: W,
 }
 
 impl<W: FnMut(&[u8])> HitLog<W> {
     /// Creates an empty log.
     pub fn new(window: Window, write: W) -> HitLog<W> {
-        HitLog { window, buffer: VecDeque::new(), count: 0, write }
+        HitLog { window, buffer: VecDeque::new(), count: 0, last_icount: 0, write }
     }
 
     /// Adds a hit, unless it is outside the window. The log keeps one hit more than [`SPAN_HITS_MAX`], so that the
     /// reader sees that the limit was exceeded.
     pub fn push(&mut self, hit: RawHit) {
         let Window { from, before, limit, keeps_last } = self.window;
-        if !(from..before).contains(&hit.icount)
-            || (!keeps_last && self.count >= limit.min(SPAN_HITS_MAX + 1))
-        {
+        let is_full = !keeps_last && self.count >= limit.min(SPAN_HITS_MAX + 1);
+        // A change that is noticed late may precede the hits that have filled the log.
+        let may_precede = hit.kind == Kind::LateWrite && hit.related < self.last_icount;
+        if !(from..before).contains(&hit.icount) || (is_full && !may_precede) {
             return;
         }
+        self.last_icount = if is_full { self.last_icount } else { hit.icount };
         self.count += 1;
         self.buffer.push_back(hit);
         if keeps_last && self.count > limit {

@@ -57,8 +57,13 @@ pub fn parse(text: &str) -> Vec<Logged> {
                 && traps.last().is_some_and(|last| last.cause == Some(vector));
             let detail = if is_software { X86_SOFTWARE } else { hex(" e=").unwrap_or(0) as u32 };
             let is_interrupt = vector == 2 && !is_software;
-            let trap =
-                Logged { is_interrupt, cause: Some(vector), detail, address: hex("CR2="), ..Logged::default() };
+            let trap = Logged {
+                is_interrupt,
+                cause: Some(vector),
+                detail,
+                address: hex("CR2="),
+                ..Logged::default()
+            };
             traps.extend((!is_repeated).then_some(trap));
         } else if let Some(kind) = number_after(line, "Taking exception ", 10) {
             let (is_interrupt, is_return) = (ARM_INTERRUPTS.contains(&kind), kind == CORTEX_M_RETURN);
@@ -68,7 +73,8 @@ pub fn parse(text: &str) -> Vec<Logged> {
             // QEMU also prints the stale syndrome of an earlier exception for an interrupt.
             let status = hex("/0x").or(hex("FSR 0x")).filter(|_| !trap.is_interrupt);
             trap.cause = number.or(status).or(trap.cause);
-            trap.is_answered |= line.starts_with("...handling as semihosting") || line.starts_with("...handled as PSCI");
+            trap.is_answered |=
+                line.starts_with("...handling as semihosting") || line.starts_with("...handled as PSCI");
             trap.address = hex("FAR 0x").or(hex("fault address 0x")).or(trap.address);
         }
     }

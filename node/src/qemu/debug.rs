@@ -37,6 +37,8 @@ struct Replays {
     recording: Recording,
     build: QemuBuild,
     first_icount: u64,
+    /// Whether a running QEMU can load its own snapshot, which its backward steps and searches do.
+    can_reload: bool,
     runtime: Handle,
     options: DebugOptions,
     /// Set when the user ends the session.
@@ -46,6 +48,7 @@ struct Replays {
 /// A paused QEMU that can move between two icounts.
 struct Replay {
     stepper: Stepper,
+    span: Arc<QemuSpan>,
     start: u64,
     end: u64,
     /// The icount of the snapshot that QEMU has saved because a debugger connected, if that is after `start`.
@@ -69,7 +72,11 @@ pub(crate) async fn serve(
         UnixListener::bind(&socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
     listener.set_nonblocking(true)?;
     let stop = Arc::new(AtomicBool::new(false));
+    // Loading a snapshot resets RISC-V's `mtime`, and makes a Stellaris board abort.
+    let board = recording.manifest.qemu().map_or("", |spec| &spec.machine_type);
+    let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
+        can_reload,
         first_icount: recording.first_icount(),
         recording: recording.clone(),
         build,
@@ -113,6 +120,11 @@ impl Replays {
         replay.early_end.clone().map_or(Ok(replay), |reason| bail!(reason))
     }
 
+    /// Replays up to `icount` with a new QEMU that starts where `replay` has.
+    fn restart(&self, replay: &Replay, icount: u64) -> Result<Replay> {
+        self.replay_to(&replay.span, icount, false, false)
+    }
+
     fn start(&self, limit: u64, icount: u64, is_first: bool) -> Result<Replay> {
         let Recording { context, row, manifest } = &self.recording;
         let replay_from = |bounds: v1::SpanBounds| {
@@ -124,8 +136,10 @@ impl Replays {
                 manifest.id,
                 bounds,
             ))?;
+            span.ensure_restorable(&self.build)?;
             // A replay ends before the instruction that made QEMU exit.
-            self.replay_to(&span, icount.min(span.to.icount), may_stop_early, is_first)
+            let icount = icount.min(span.to.icount);
+            self.replay_to(&Arc::new(span), icount, may_stop_early, is_first)
         };
         let nearest = bounds_before(row, limit.saturating_sub(1));
         match replay_from(nearest.clone()) {
@@ -144,17 +158,19 @@ impl Replays {
     /// replay that cannot reach `icount` pauses as late as it can.
     fn replay_to(
         &self,
-        span: &QemuSpan,
+        span: &Arc<QemuSpan>,
         icount: u64,
         may_stop_early: bool,
         is_first: bool,
     ) -> Result<Replay> {
         let mut stepper = Stepper::start(span, &self.build, false)?;
         stepper.started().process.set_cancel_flag(self.stop.clone());
-        stepper.ensure_savable()?;
-        // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
-        let error = stepper.hmp("savevm heddle-begin")?;
-        ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
+        if self.can_reload {
+            stepper.ensure_savable()?;
+            // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
+            let error = stepper.hmp("savevm heddle-begin")?;
+            ensure!(error.is_empty(), "cannot save the snapshot that reverse execution needs: {error}");
+        }
         // A QEMU that has started at power-on saves a snapshot when a debugger connects. That speeds up backward steps
         // after the session's first position, but would only be in the way of a search.
         if !is_first {
@@ -186,7 +202,15 @@ impl Replays {
         }
         stepper.connect_gdb_server()?;
         let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
-        Ok(Replay { stepper, start, end: span.to.icount, saved_at, is_searching: false, early_end: None })
+        Ok(Replay {
+            stepper,
+            span: span.clone(),
+            start,
+            end: span.to.icount,
+            saved_at,
+            is_searching: false,
+            early_end: None,
+        })
     }
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {

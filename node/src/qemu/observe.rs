@@ -63,6 +63,7 @@ pub(crate) fn observe(
     job: &Job,
     control: &Control,
 ) -> Result<Observed> {
+    span.ensure_restorable(build)?;
     let traps = span.events.iter().filter_map(|event| match event.body {
         Body::Qemu(QemuEvent::Exception) => Some([event.icount, 0]),
         Body::Qemu(QemuEvent::Interrupt) => Some([event.icount, 1]),

@@ -34,6 +34,7 @@ pub(crate) struct Paused {
 impl Paused {
     /// Replays `span` up to `icount`, or up to its end if that comes first. This call blocks.
     pub(crate) fn at(span: &QemuSpan, build: &QemuBuild, icount: u64) -> Result<Paused> {
+        span.ensure_restorable(build)?;
         let mut stepper = Stepper::start(span, build, false)?;
         let reason = match stepper.advance(icount.min(span.to.icount))? {
             Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::Overrides;
-use heddle_proto::{Body, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
+use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
 use heddle_qemu::feed::{
     Feed, FeedBounds, VcpuOnly, feed, header, saving_reads, stray_reads, with_second_reset,
@@ -336,6 +336,19 @@ impl QemuSpan {
     /// snapshot.
     pub(crate) fn blame_snapshot(&self, error: anyhow::Error) -> anyhow::Error {
         if self.start.is_some() { BrokenSnapshot(format!("{error:#}")).into() } else { error }
+    }
+
+    /// Fails with [`BrokenSnapshot`] if the replay is expected to stall. A RISC-V snapshot omits the pending timer.
+    pub(crate) fn ensure_restorable(&self, build: &QemuBuild) -> Result<()> {
+        let is_timer = |event: &Event| event.body == Body::Checkpoint(CheckpointKind::ClockVirtual);
+        // A recording without its start has no other snapshot to try.
+        let has_power_on = self.start.is_some() && !self.manifest.is_tail;
+        let stalls = has_power_on && build.arch.starts_with("riscv") && self.events.iter().any(is_timer);
+        if stalls {
+            Err(BrokenSnapshot("QEMU does not restore the RISC-V timer".into()).into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Encodes the span's events as the log that QEMU reads.

@@ -103,7 +103,14 @@ impl History<'_> {
         let mut unwound = self.unwind(moments.collect()).await?;
         let call_sp = unwound.get(1).and_then(Backtrace::innermost_sp);
         let interrupted = unwound.swap_remove(0);
-        let kept = if open.first_call.is_none() { Some(inner.innermost_frames()) } else { inner.frames_up_to(call_sp) };
+        if self.has_gone_back(unwound.first().unwrap_or(inner), &interrupted) {
+            return Ok(None);
+        }
+        let kept = if open.first_call.is_none() {
+            Some(inner.innermost_frames())
+        } else {
+            inner.frames_up_to(call_sp)
+        };
         let (handler, crossing) = if let Some(kept) = kept {
             (open, Crossing { kept, interrupted, is_checked: true })
         } else if let Some((earlier, kept)) = self.find_by_stack(inner).await? {
@@ -118,12 +125,24 @@ impl History<'_> {
         Ok(Some(crossing))
     }
 
+    /// Returns whether the guest is back in one of the interrupted frames at `later`. It has then left the handler with a
+    /// jump, as code does that probes for a register.
+    fn has_gone_back(&self, later: &Backtrace, interrupted: &Backtrace) -> bool {
+        let function =
+            |frame: &Frame| self.symbols.table.function_at(frame.pc.0).map(|function| function.address);
+        let (current, sp) = (later.frames.first().and_then(function), later.innermost_sp());
+        let mut frames = interrupted.frames.iter().zip(&interrupted.stack_pointers);
+        frames.any(|(frame, frame_sp)| current.is_some() && function(frame) == current && sp >= *frame_sp)
+    }
+
     /// Returns the last trap that has not returned.
     async fn find_open(&mut self, inner: &Backtrace) -> Result<Option<Handler>> {
-        let limit = if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
+        let limit =
+            if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
         loop {
             let open = self.handlers().into_iter().find(|handler| handler.is_open);
-            let is_exhausted = self.start.is_some_and(|start| start <= limit.max(self.recording.first_icount()));
+            let is_exhausted =
+                self.start.is_some_and(|start| start <= limit.max(self.recording.first_icount()));
             if open.is_some() || is_exhausted || self.events.len() as u64 >= EVENTS_MAX {
                 return Ok(open);
             }
@@ -134,14 +153,18 @@ impl History<'_> {
     /// Returns the last trap whose first call was made by one of the frames, and the number of frames up to that one.
     async fn find_by_stack(&self, inner: &Backtrace) -> Result<Option<(Handler, usize)>> {
         let function = |pc: u64| self.symbols.table.function_at(pc).map(|function| function.address);
-        let is_in_frame = |call: &RawHit| inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc));
+        let is_in_frame =
+            |call: &RawHit| inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc));
         let handlers = self.handlers().into_iter();
-        let candidates = handlers.filter_map(|handler| Some((handler, handler.first_call.filter(is_in_frame)?)));
+        let candidates =
+            handlers.filter_map(|handler| Some((handler, handler.first_call.filter(is_in_frame)?)));
         let mut candidates = Vec::from_iter(candidates.take(CANDIDATES_MAX));
         candidates.sort_by_key(|(_, call)| call.icount);
         let unwound = self.unwind(candidates.iter().map(|(_, call)| self.at(*call)).collect()).await?;
         let mut latest_first = candidates.iter().zip(unwound).rev();
-        Ok(latest_first.find_map(|((handler, _), at_call)| Some((*handler, inner.frames_up_to(at_call.innermost_sp())?))))
+        Ok(latest_first.find_map(|((handler, _), at_call)| {
+            Some((*handler, inner.frames_up_to(at_call.innermost_sp())?))
+        }))
     }
 
     fn before(&self, handler: Handler) -> Moment {

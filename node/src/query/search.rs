@@ -28,6 +28,8 @@ const FRAMES_CACHED_MAX: usize = 100_000;
 const NARROWINGS_MAX: usize = 2;
 /// The maximum number of bytes that such a replay compares. It compares the whole range before each instruction.
 const COMPARED_BYTES_MAX: u64 = 1 << 37;
+/// The Cortex-M boards whose RAM the plugin cannot find, because it lies behind protection controllers.
+const TRUSTZONE_BOARDS: [&str; 5] = ["mps2-an505", "mps2-an521", "mps3-an524", "mps3-an547", "musca"];
 /// The physical addresses at which RISC-V boards have their RAM.
 const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 
@@ -109,6 +111,14 @@ fn blind_spot(manifest: &Manifest, filter: &AccessFilter) -> Option<&'static str
     if filter.bytes > SHADOW_BYTES_MAX && (manifest.qemu().is_some() || !filter.is_physical) {
         return Some(
             "for a range of more than 1 MiB, only the CPU's ordinary stores are listed, and not DMA or trap frames",
+        );
+    }
+    if manifest
+        .qemu()
+        .is_some_and(|spec| TRUSTZONE_BOARDS.iter().any(|board| spec.machine_type.starts_with(board)))
+    {
+        return Some(
+            "on this board, only the CPU's ordinary stores are listed, and not DMA or exception frames",
         );
     }
     let is_riscv = matches!(instruction_set(manifest), InstructionSet::Riscv32 | InstructionSet::Riscv64);

@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 /// The maximum size of a file, and separately of its debug information after decompression.
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
+/// A symbol that only Linux has.
+const LINUX_MARK: &str = "linux_banner";
 const SYMBOLS_MAX: usize = 4_000_000;
 /// The maximum total length of the names of a file's symbols.
 const NAMES_BYTES_MAX: usize = 512 << 20;
@@ -81,7 +83,9 @@ impl ElfFile {
         }
         let headers: Vec<SectionHeader> = file.section_headers().into_iter().flatten().collect();
         let mut symbols = read_symbols(&file, &headers)?;
-        mark_per_cpu(&mut symbols);
+        if symbols.iter().any(|symbol| &*symbol.raw_name == LINUX_MARK) {
+            mark_per_cpu(&mut symbols);
+        }
         let segments = file.segments().into_iter().flatten().filter(|segment| segment.p_type == abi::PT_LOAD);
         let linked_at = segments.map(|segment| segment.p_vaddr).min().unwrap_or(0);
 
@@ -133,7 +137,7 @@ impl ElfFile {
 
     /// Returns whether the file is a Linux kernel.
     pub fn is_linux(&self) -> bool {
-        self.address_of("linux_banner").is_some()
+        self.address_of(LINUX_MARK).is_some()
     }
 
     /// Returns the distance from an address in the file to its address in the guest.

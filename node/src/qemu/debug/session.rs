@@ -8,6 +8,8 @@
 //! - It does not see a breakpoint at the previous instruction.
 //! - If it finds nothing and has not started at power-on, it stops at the previous instruction as if that were a hit.
 //! - It skips the last instruction before the snapshot that it saves when a debugger connects.
+//!
+//! On boards where QEMU cannot go back at all, the session starts a new QEMU for each backward move, and searches forwards.
 
 use super::{POLL, Replay, Replays};
 use crate::qemu::gdb_link::{GdbLink, Message};
@@ -21,6 +23,9 @@ const AT_BEGINNING: &[u8] = b"T05replaylog:begin;";
 const AT_END: &[u8] = b"T05replaylog:end;";
 /// The starts of the packets that change how QEMU answers later packets.
 const SETTINGS: [&[u8]; 3] = [b"qSupported", b"qXfer:features:read:target.xml:0,", b"Qqemu."];
+
+/// The number of stops after which a forward search skips half of the remaining instructions.
+const STOPS_BEFORE_SKIP: u32 = 8;
 
 /// The way in which gdb has ended a connection.
 #[derive(PartialEq, Eq)]
@@ -38,6 +43,7 @@ pub(super) struct Session<'a> {
     settings: Vec<Vec<u8>>,
     /// The breakpoints and watchpoints, as `TYPE,ADDRESS,LENGTH`. QEMU has them only while it runs for gdb.
     points: Vec<Vec<u8>>,
+    /// Whether gdb has asked for an interrupt that no reply has reported yet.
     is_interrupted: bool,
 }
 
@@ -53,7 +59,11 @@ impl<'a> Session<'a> {
             let packet = match self.gdb.receive(POLL)? {
                 Some(Message::Packet(packet)) => packet,
                 Some(Message::Closed) => return Ok(Farewell::Detached),
-                Some(Message::Interrupt) | None => continue,
+                // gdb steps through a source line with many short runs, and the next one must report the interrupt.
+                message => {
+                    self.is_interrupted |= message.is_some();
+                    continue;
+                }
             };
             self.gdb.acknowledge()?;
             let farewell = match &packet[..] {
@@ -61,11 +71,14 @@ impl<'a> Session<'a> {
                 _ if packet == b"k" || packet.starts_with(b"vKill") => Farewell::Killed,
                 _ => {
                     let reply = self.answer(&packet)?;
+                    self.is_interrupted &= !reply.starts_with(INTERRUPTED);
                     self.gdb.send(&reply)?;
                     continue;
                 }
             };
             self.gdb.send(b"OK")?;
+            // gdb fails if it cannot acknowledge the reply, and closes the connection afterwards.
+            self.gdb.receive(Duration::from_secs(2))?;
             return Ok(farewell);
         }
     }
@@ -73,6 +86,9 @@ impl<'a> Session<'a> {
     fn answer(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
         let command = packet.strip_prefix(b"vCont;").unwrap_or(packet);
         if matches!(command, [b'b' | b'c' | b'C' | b's' | b'S', ..]) {
+            if self.is_interrupted {
+                return Ok(INTERRUPTED.into());
+            }
             self.prepare_to_move()?;
         }
         match command {
@@ -113,7 +129,6 @@ impl<'a> Session<'a> {
     }
 
     fn prepare_to_move(&mut self) -> Result<()> {
-        self.is_interrupted = false;
         // A `monitor` command may have moved the guest.
         let here = self.replay.stepper.refresh()?;
         // After an interrupted search, QEMU ignores all breakpoints until it has completed a backward step.
@@ -143,10 +158,12 @@ impl<'a> Session<'a> {
         if here <= self.replays.first_icount {
             return Ok(AT_BEGINNING.into());
         }
-        if here > self.replay.start {
+        if here <= self.replay.start {
+            self.start_earlier(here - 1)?;
+        } else if self.replays.can_reload {
             return self.search(b"bs");
         }
-        self.start_earlier(here - 1)?;
+        self.seek(here - 1)?;
         Ok(STOPPED.into())
     }
 
@@ -163,16 +180,19 @@ impl<'a> Session<'a> {
                 self.seek(self.replay.start)?;
                 return Ok(AT_BEGINNING.into());
             }
-            if self.is_interrupted {
+            if self.is_interrupted || self.gdb.receive(Duration::from_micros(1))?.is_some() {
                 return Ok(INTERRUPTED.into());
             }
             searched = searched.min(self.replay.start + 1);
-            self.start_earlier(searched.saturating_sub(2))?;
+            self.start_earlier(if self.replays.can_reload { searched.saturating_sub(2) } else { 0 })?;
         }
     }
 
     /// Moves to the last stop before icount `limit` that the current QEMU can reach. Returns `None` if there is none.
     fn find_stop_before(&mut self, limit: u64) -> Result<Option<Vec<u8>>> {
+        if !self.replays.can_reload {
+            return self.search_forwards(limit);
+        }
         let previous = limit - 1;
         // Going back to the previous instruction takes a replay, so it is put off if QEMU's search may suffice.
         let checks_first = self.icount() < previous || self.points.iter().any(|point| !is_watchpoint(point));
@@ -193,12 +213,46 @@ impl<'a> Session<'a> {
         Ok(is_hit.then_some(reply))
     }
 
+    /// Like [`Session::find_stop_before`], but only runs forwards. It needs a QEMU that stops before a watched access.
+    fn search_forwards(&mut self, mut limit: u64) -> Result<Option<Vec<u8>>> {
+        let (mut from, mut last) = (self.replay.start, None);
+        loop {
+            self.seek(from)?;
+            // The icount up to which the last skip has gone, if no stop has followed it.
+            let (mut skipped_to, mut stops) = (None, 0);
+            while self.icount() < limit {
+                self.replay.stepper.hmp(&format!("replay_break {limit}"))?;
+                let reply = self.run(b"c", |_| true)?;
+                self.replay.stepper.hmp("replay_delete_break")?;
+                let here = self.icount();
+                if self.is_interrupted {
+                    return Ok(Some(INTERRUPTED.into()));
+                } else if !reply.starts_with(STOPPED) || here >= limit {
+                    break;
+                }
+                let stop = here + u64::from(reports_watchpoint(&reply));
+                if stop >= limit {
+                    break;
+                }
+                (last, skipped_to) = (Some(stop), None);
+                (from, stops) = (here + 1, stops + 1);
+                if stops % STOPS_BEFORE_SKIP == 0 && from + 2 < limit {
+                    skipped_to = Some(from.midpoint(limit));
+                }
+                self.seek(skipped_to.unwrap_or(from))?;
+            }
+            let Some(skipped_to) = skipped_to else { break };
+            limit = skipped_to + 1;
+        }
+        last.map(|last| self.seek(last).map(|()| STOPPED.into())).transpose()
+    }
+
     /// Moves to `icount`, and returns whether a breakpoint is there or the instruction before it triggers a watchpoint.
     fn stops_at(&mut self, icount: u64) -> Result<bool> {
         let mut is_watched = false;
         if self.points.iter().any(|point| is_watchpoint(point)) {
             self.seek(icount - 1)?;
-            is_watched = self.run(b"s", is_watchpoint)?.windows(6).any(|text| text == b"watch:");
+            is_watched = reports_watchpoint(&self.run(b"s", is_watchpoint)?);
         }
         self.seek(icount)?;
         let pc = format!("{:x}", parse_pc(&self.replay.stepper.registers()?));
@@ -231,6 +285,9 @@ impl<'a> Session<'a> {
     }
 
     fn seek(&mut self, icount: u64) -> Result<()> {
+        if icount < self.icount() && !self.replays.can_reload {
+            return self.replace(self.replays.restart(self.replay, icount)?);
+        }
         match self.replay.stepper.seek(icount)? {
             Reached::Target => Ok(()),
             Reached::Stuck(at) => bail!("the replay is stuck at icount {at} after going back"),
@@ -240,7 +297,11 @@ impl<'a> Session<'a> {
 
     /// Replaces QEMU with one that starts at an earlier snapshot, and replays up to `icount`.
     fn start_earlier(&mut self, icount: u64) -> Result<()> {
-        *self.replay = self.replays.start_before(self.replay.start, icount)?;
+        self.replace(self.replays.start_before(self.replay.start, icount)?)
+    }
+
+    fn replace(&mut self, replay: Replay) -> Result<()> {
+        *self.replay = replay;
         for packet in &self.settings {
             self.replay.stepper.ask_gdb_server(packet)?;
         }
@@ -254,4 +315,8 @@ impl<'a> Session<'a> {
 
 fn is_watchpoint(point: &[u8]) -> bool {
     !matches!(point, [b'0' | b'1', ..])
+}
+
+fn reports_watchpoint(reply: &[u8]) -> bool {
+    reply.windows(6).any(|text| text == b"watch:")
 }
