@@ -88,6 +88,9 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
         let mut session = origin.session_at(icount)?;
         session.settle();
         let pc = session.machine().hart().pc;
+        // gdb starts in the first thread, which is hart 0.
+        let hart = session.machine().current_hart();
+        let thread = (hart > 0).then(|| format!("thread {}", hart + 1));
         let _ = ready.send(GdbTarget {
             icount: session.icount(),
             pc,
@@ -95,7 +98,7 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
             instruction: session.machine().instruction_at(pc),
             early_end: session.ending().filter(|_| session.icount() < icount),
             program: "gdb-multiarch",
-            commands: vec![format!("target remote {address}")],
+            commands: [format!("target remote {address}")].into_iter().chain(thread).collect(),
             address,
             features: "reverse-stepi, reverse-continue, watch and `monitor where`",
         });

@@ -15,6 +15,7 @@ use super::{POLL, Replay, Replays};
 use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::stepper::{Reached, parse_pc};
 use anyhow::{Result, bail};
+use heddle_proto::{Body, QemuEvent};
 use std::time::Duration;
 
 const STOPPED: &[u8] = b"T05";
@@ -26,6 +27,9 @@ const SETTINGS: [&[u8]; 3] = [b"qSupported", b"qXfer:features:read:target.xml:0,
 
 /// The number of stops after which a forward search skips half of the remaining instructions.
 const STOPS_BEFORE_SKIP: u32 = 8;
+
+/// The number of instructions after which a forward run looks for an interrupt, because a busy QEMU does not.
+const SLICE_INSTRUCTIONS: u64 = 30_000_000;
 
 /// The way in which gdb has ended a connection.
 #[derive(PartialEq, Eq)]
@@ -45,11 +49,20 @@ pub(super) struct Session<'a> {
     points: Vec<Vec<u8>>,
     /// Whether gdb has asked for an interrupt that no reply has reported yet.
     is_interrupted: bool,
+    has_written: bool,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn new(replays: &'a Replays, replay: &'a mut Replay, gdb: GdbLink) -> Session<'a> {
-        Session { replays, replay, gdb, settings: vec![], points: vec![], is_interrupted: false }
+        Session {
+            replays,
+            replay,
+            gdb,
+            settings: vec![],
+            points: vec![],
+            is_interrupted: false,
+            has_written: false,
+        }
     }
 
     /// Answers gdb until it leaves.
@@ -119,6 +132,13 @@ impl<'a> Session<'a> {
             self.settings.retain(|known| known != packet);
             self.settings.push(packet.into());
         }
+        if matches!(packet, [b'M' | b'X' | b'G' | b'P', ..])
+            && !std::mem::replace(&mut self.has_written, true)
+        {
+            (self.replays.options.notify)(
+                "gdb has changed the guest, which may no longer follow the recording; going backwards undoes that",
+            );
+        }
         let mut reply = self.replay.stepper.ask_gdb_server(packet)?;
         // The output of a `monitor` command precedes the reply.
         while packet.starts_with(b"qRcmd") && reply.starts_with(b"O") && reply != b"OK" {
@@ -145,18 +165,64 @@ impl<'a> Session<'a> {
         if self.icount() >= end {
             return Ok(AT_END.into());
         }
-        if !is_step {
-            self.replay.stepper.hmp(&format!("replay_break {end}"))?;
+        if is_step {
+            return self.run(packet, |_| true);
         }
-        let reply = self.run(packet, |_| true)?;
-        self.replay.stepper.hmp("replay_delete_break")?;
+        let reply = self.run_until(end)?;
         Ok(if reply.starts_with(INTERRUPTED) && self.icount() >= end { AT_END.into() } else { reply })
+    }
+
+    /// Runs forwards until the guest stops, gdb interrupts it, or it reaches icount `limit`.
+    fn run_until(&mut self, limit: u64) -> Result<Vec<u8>> {
+        loop {
+            let pause = limit.min(self.icount() + SLICE_INSTRUCTIONS);
+            self.replay.stepper.hmp(&format!("replay_break {pause}"))?;
+            let reply = self.run(b"c", |_| true)?;
+            self.replay.stepper.hmp("replay_delete_break")?;
+            if !reply.starts_with(INTERRUPTED) || self.icount() >= limit || self.check_interrupt()? {
+                return Ok(reply);
+            }
+        }
+    }
+
+    fn check_interrupt(&mut self) -> Result<bool> {
+        self.is_interrupted |= self.gdb.receive(Duration::from_micros(1))?.is_some();
+        Ok(self.is_interrupted)
+    }
+
+    /// Moves to the instruction that faults at the current icount, if the guest is past that fault. Such an instruction
+    /// shares its icount with the start of the handler. Returns whether the guest has moved.
+    fn undo_fault(&mut self) -> Result<bool> {
+        let (here, events) = (self.icount(), &self.replay.span.events);
+        let mut now = events[events.partition_point(|event| event.icount < here)..]
+            .iter()
+            .take_while(|event| event.icount == here);
+        if here <= self.replay.start || !now.any(|event| event.body == Body::Qemu(QemuEvent::Exception)) {
+            return Ok(false);
+        }
+        let pc = self.pc()?;
+        self.seek(here - 1)?;
+        self.run(b"s", |_| false)?;
+        Ok(self.pc()? != pc)
+    }
+
+    fn pc(&mut self) -> Result<u64> {
+        Ok(parse_pc(&self.replay.stepper.registers()?))
+    }
+
+    fn is_at_breakpoint(&mut self) -> Result<bool> {
+        let pc = format!("{:x}", self.pc()?);
+        let is_at_pc = |point: &[u8]| point.split(|byte| *byte == b',').nth(1) == Some(pc.as_bytes());
+        Ok(self.points.iter().any(|point| !is_watchpoint(point) && is_at_pc(point)))
     }
 
     fn step_backward(&mut self) -> Result<Vec<u8>> {
         let here = self.icount();
         if here <= self.replays.first_icount {
             return Ok(AT_BEGINNING.into());
+        }
+        if self.undo_fault()? {
+            return Ok(STOPPED.into());
         }
         if here <= self.replay.start {
             self.start_earlier(here - 1)?;
@@ -168,6 +234,18 @@ impl<'a> Session<'a> {
     }
 
     fn continue_backward(&mut self) -> Result<Vec<u8>> {
+        let has_breakpoints = self.points.iter().any(|point| !is_watchpoint(point));
+        if has_breakpoints && self.undo_fault()? && self.is_at_breakpoint()? {
+            return Ok(STOPPED.into());
+        }
+        let reply = self.search_all_spans()?;
+        if has_breakpoints && reply.starts_with(STOPPED) && !self.is_at_breakpoint()? {
+            self.undo_fault()?;
+        }
+        Ok(reply)
+    }
+
+    fn search_all_spans(&mut self) -> Result<Vec<u8>> {
         // The search has covered every stop at or after this icount.
         let mut searched = self.icount();
         loop {
@@ -180,7 +258,7 @@ impl<'a> Session<'a> {
                 self.seek(self.replay.start)?;
                 return Ok(AT_BEGINNING.into());
             }
-            if self.is_interrupted || self.gdb.receive(Duration::from_micros(1))?.is_some() {
+            if self.check_interrupt()? {
                 return Ok(INTERRUPTED.into());
             }
             searched = searched.min(self.replay.start + 1);
@@ -221,9 +299,7 @@ impl<'a> Session<'a> {
             // The icount up to which the last skip has gone, if no stop has followed it.
             let (mut skipped_to, mut stops) = (None, 0);
             while self.icount() < limit {
-                self.replay.stepper.hmp(&format!("replay_break {limit}"))?;
-                let reply = self.run(b"c", |_| true)?;
-                self.replay.stepper.hmp("replay_delete_break")?;
+                let reply = self.run_until(limit)?;
                 let here = self.icount();
                 if self.is_interrupted {
                     return Ok(Some(INTERRUPTED.into()));
@@ -255,9 +331,7 @@ impl<'a> Session<'a> {
             is_watched = reports_watchpoint(&self.run(b"s", is_watchpoint)?);
         }
         self.seek(icount)?;
-        let pc = format!("{:x}", parse_pc(&self.replay.stepper.registers()?));
-        let is_at_pc = |point: &[u8]| point.split(|byte| *byte == b',').nth(1) == Some(pc.as_bytes());
-        Ok(is_watched || self.points.iter().any(|point| !is_watchpoint(point) && is_at_pc(point)))
+        Ok(is_watched || self.is_at_breakpoint()?)
     }
 
     /// Lets QEMU go backwards.
