@@ -103,7 +103,7 @@ impl History<'_> {
         let mut unwound = self.unwind(moments.collect()).await?;
         let call_sp = unwound.get(1).and_then(Backtrace::innermost_sp);
         let interrupted = unwound.swap_remove(0);
-        if self.has_gone_back(unwound.first().unwrap_or(inner), &interrupted) {
+        if has_gone_back(unwound.first().unwrap_or(inner), &interrupted) {
             return Ok(None);
         }
         let kept = if open.first_call.is_none() {
@@ -125,16 +125,6 @@ impl History<'_> {
         Ok(Some(crossing))
     }
 
-    /// Returns whether the guest is back in one of the interrupted frames at `later`. It has then left the handler with a
-    /// jump, as code does that probes for a register.
-    fn has_gone_back(&self, later: &Backtrace, interrupted: &Backtrace) -> bool {
-        let function =
-            |frame: &Frame| self.symbols.table.function_at(frame.pc.0).map(|function| function.address);
-        let (current, sp) = (later.frames.first().and_then(function), later.innermost_sp());
-        let mut frames = interrupted.frames.iter().zip(&interrupted.stack_pointers);
-        frames.any(|(frame, frame_sp)| current.is_some() && function(frame) == current && sp >= *frame_sp)
-    }
-
     /// Returns the last trap that has not returned.
     async fn find_open(&mut self, inner: &Backtrace) -> Result<Option<Handler>> {
         let limit =
@@ -152,9 +142,10 @@ impl History<'_> {
 
     /// Returns the last trap whose first call was made by one of the frames, and the number of frames up to that one.
     async fn find_by_stack(&self, inner: &Backtrace) -> Result<Option<(Handler, usize)>> {
-        let function = |pc: u64| self.symbols.table.function_at(pc).map(|function| function.address);
-        let is_in_frame =
-            |call: &RawHit| inner.frames.iter().any(|frame| function(frame.pc.0) == function(call.pc));
+        let is_in_frame = |call: &RawHit| {
+            let name = self.symbols.table.function_at(call.pc).map(|function| function.name());
+            name.is_some() && inner.frames.iter().any(|frame| frame.function.as_deref() == name.as_deref())
+        };
         let handlers = self.handlers().into_iter();
         let candidates =
             handlers.filter_map(|handler| Some((handler, handler.first_call.filter(is_in_frame)?)));
@@ -244,6 +235,16 @@ impl History<'_> {
         );
         Ok(unwinding.await.context("cannot replay up to the trap")?.0)
     }
+}
+
+/// Returns whether the guest is back in one of the interrupted frames at `later`. It has then left the handler with a jump,
+/// as code does that probes for a register.
+fn has_gone_back(later: &Backtrace, interrupted: &Backtrace) -> bool {
+    let current = later.frames.iter().find(|frame| !frame.inlined).and_then(|frame| frame.function.as_ref());
+    let mut frames = interrupted.frames.iter().zip(&interrupted.stack_pointers);
+    frames.any(|(frame, sp)| {
+        current.is_some() && frame.function.as_ref() == current && later.innermost_sp() >= *sp
+    })
 }
 
 /// Returns the number of frames that may belong to a handler whose first call has matched none of them. That handler may

@@ -168,8 +168,7 @@ impl Symbols {
             is_guessing: false,
             is_exact: true,
         };
-        let crosses_traps =
-            cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc) || self.function_at(cpu.pc).is_none();
+        let crosses_traps = cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc);
         let (mut found, mut is_innermost, mut has_unwound) = (Backtrace::default(), true, false);
         let (mut is_hidden, mut steps) = (false, 0);
         let has_root = loop {
@@ -195,6 +194,13 @@ impl Symbols {
             if found.frames.len().max(steps) >= FRAMES_MAX {
                 return Backtrace { is_complete: true, ..found };
             }
+            // The registers with which a program starts mean nothing.
+            if !is_innermost
+                && cpu.cortex_m.is_none()
+                && function.is_some_and(|function| self.is_entry_point(function))
+            {
+                break true;
+            }
             let step = unwinder.step(&cpu, pc, is_innermost);
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
             if step.is_none() && (!has_unwound || function.is_some_and(|function| function.module.is_some()))
@@ -207,7 +213,9 @@ impl Symbols {
             };
             // The first function of a thread returns to the start of another function, and a retpoline does too.
             let is_entry = self.function_at(caller.pc).is_some_and(|function| function.address == caller.pc);
-            is_hidden = !is_innermost && is_entry && !unwinder.stack.follows_call(caller.pc);
+            let is_own_entry = function.is_some_and(|function| function.address == caller.pc);
+            is_hidden =
+                !is_innermost && is_entry && (is_own_entry || !unwinder.stack.follows_call(caller.pc));
             if !is_innermost && (caller.pc == 0 || (is_hidden && !is_in_thunk)) {
                 break true;
             }
@@ -222,6 +230,7 @@ impl Symbols {
         let is_in_kernel_trap =
             self.function_at(cpu.pc).is_some_and(|function| function.raw_name.starts_with("el1"));
         found.is_complete = match crosses_traps {
+            _ if found.frames.iter().all(|frame| frame.function.is_none()) => true,
             true => !is_in_kernel_trap,
             false => has_root && unwinder.is_exact && found.handler.is_none(),
         };
@@ -240,6 +249,10 @@ impl Unwinder<'_> {
         let step = step.or_else(|| {
             let caller = self.by_convention(cpu, is_innermost)?;
             self.is_exact = false;
+            // Assembly code follows no convention once it has started, and may be switching threads.
+            let function = self.symbols.function_at(pc).filter(|_| self.symbols.file_at(pc).is_some());
+            self.is_guessing |=
+                function.is_some_and(|function| function.is_size_estimated && function.address != cpu.pc);
             Some(Step::Caller(Box::new(caller)))
         });
         match step {

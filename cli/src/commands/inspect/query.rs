@@ -11,6 +11,7 @@ use crate::local_replay;
 use crate::output::{self, counted, grouped};
 use crate::queries::{self, Notes};
 use crate::recordings::{self, Recording, name_and_id};
+use crate::source::{Point, Source};
 use anyhow::Result;
 use heddle_proto::query::{
     Answer, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile,
@@ -66,9 +67,14 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     }
     let by_id: HashMap<RecordingId, &Recording> =
         recordings.iter().map(|recording| (recording.id(), recording)).collect();
-    let is_whole = command.after.is_none() && command.before.is_none() && command.value.is_none();
+    let is_whole = command.after.is_none()
+        && command.before.is_none()
+        && command.value.is_none()
+        && !recordings.iter().any(|recording| recording.manifest.is_tail);
     let no_hits = match &search.subject {
-        Subject::Accesses { memory, .. } if is_whole && matches!(memory.base, MemoryBase::Symbol(_)) => {
+        Subject::Accesses { memory, .. }
+            if is_whole && memory.offset == 0 && matches!(memory.base, MemoryBase::Symbol(_)) =>
+        {
             format!("no hits at {memory}; {MOVED}")
         }
         Subject::Accesses { memory, .. } => format!("no hits at {memory}"),
@@ -80,7 +86,8 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         }
         _ => "no hits".into(),
     };
-    let query = Query { question: Question::Search(search), symbol_files };
+    let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
+    let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
     let mut options = QueryOptions::default();
     options.only_exceptions = command.exceptions;
     let mut answers = queries::start(cluster, query, targets, command.spans)?.with_options(options);
@@ -99,6 +106,16 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             Answer::Hits(hits) => {
                 count += hits.len();
                 hit::print(&hits, recording, is_selection, format)?;
+                // After a jump to a bad address, only the stack shows which code is at fault.
+                if let [hit] = &hits[..]
+                    && shows_callers
+                    && hit.kind == HitKind::Exception
+                    && hit.at.as_ref().is_some_and(|at| at.function.is_none())
+                {
+                    let point = Point { id, pc: None, icount: Some(hit.icount) };
+                    let backtrace = Source::find(cluster, point, &symbol_files).await.backtrace_text();
+                    backtrace.lines().skip(1).try_for_each(|line| output::line(line.into()))?;
+                }
             }
             Answer::Note(note) => notes.print(note),
             Answer::Failed { code, message } => {
