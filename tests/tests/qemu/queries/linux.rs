@@ -117,17 +117,27 @@ impl Boot {
         assert_ne!(flags[0] & 2, 0, "the kernel has booted without KASLR");
     }
 
+    /// Checks that a backtrace crosses a timer interrupt, and that a per-CPU variable changes in a switch of tasks.
+    fn check_interrupt_and_current_task(&self) {
+        let tick = self.hit("calls do_timer --first --after rest_init");
+        let state = self.heddle(&format!("state linux --at {}", tick["icount"])).expect(0).json();
+        let trap = self.hit(&format!("traps --last --before {}", tick["icount"]));
+        let functions = backtrace(&state);
+        let handler = functions.iter().position(|function| function.starts_with("asm_"));
+        let interrupted = handler.and_then(|handler| functions.get(handler + 1));
+        assert!(
+            interrupted.is_some() && !state["backtrace"].to_string().contains("guessed"),
+            "{functions:?}"
+        );
+        assert_eq!(trap["handler"]["function"], functions[handler.unwrap()], "{trap}");
+        assert_eq!(self.hit("writes current_task:8 --last")["function"], "__switch_to");
+    }
+
     /// Compares the last write before random icounts with the position at which `reverse-continue` stops.
     fn check_writes_against_gdb(&self, jiffies: u64, icounts: Range<u64>) {
         let mut random = ChaCha8Rng::seed_from_u64(seed());
-        let places = std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(100);
-        let writes = places.map(|at| (at, self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"))));
-        // gdb cannot go back past the snapshot from which its session starts.
-        let reachable = writes.filter(|(at, write)| {
-            !self.snapshots.iter().any(|snapshot| (number(&write["icount"])..=*at).contains(snapshot))
-        });
-        let (wanted, mut compared) = (count(2, 5) as usize, 0);
-        for (at, write) in reachable.take(wanted) {
+        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(count(2, 5) as usize) {
+            let write = self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"));
             let (watch, print) = (
                 format!("watch *(unsigned long *){jiffies:#x}"),
                 format!("p/x *(unsigned long *){jiffies:#x}"),
@@ -152,28 +162,27 @@ impl Boot {
             let [after, pc, before] = printed[..] else { panic!("before {at}: {output}") };
             assert_eq!((after, pc), (number(&write["value"]), number(&write["pc"])), "before {at}: {output}");
             assert!(INITIAL_JIFFIES <= before && before < after, "before {at}: {output}");
-            compared += 1;
         }
-        assert_eq!(compared, wanted, "too few writes follow a snapshot");
     }
 }
 
-async fn check_pc(qemu: PathBuf) {
+async fn check_pc(qemu: PathBuf, kernel: &str) {
     assert!(
         root().join("target/guests/initrd").exists(),
         "the Linux guest is missing: run tests/linux-guest"
     );
-    let boot = Boot::record(qemu, "guests", PC).await;
+    let boot = Boot::record(qemu, "guests", &PC.replace("vmlinuz", kernel)).await;
     tokio::task::block_in_place(|| {
         boot.check(boot.check_variables());
         boot.check_kaslr_on_pc();
+        boot.check_interrupt_and_current_task();
     });
     boot.p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn x86_64_boot_has_names_and_agrees_with_gdb() {
-    check_pc("/usr/bin/qemu-system-x86_64".into()).await;
+    check_pc("/usr/bin/qemu-system-x86_64".into(), "vmlinuz").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,7 +190,17 @@ async fn qemu_10_boot_has_names_and_agrees_with_gdb() {
     if std::env::var_os("HEDDLE_FULL").is_none() {
         return leave_out("HEDDLE_FULL is not set");
     }
-    check_pc(root().join("target/qemu10/qemu-system-x86_64")).await;
+    check_pc(root().join("target/qemu10/qemu-system-x86_64"), "vmlinuz").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oldest_and_newest_kernel_have_names_and_agree_with_gdb() {
+    if std::env::var_os("HEDDLE_FULL").is_none() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    run(&mut Command::new(root().join("tests/linux-kernels")), b"").expect(0);
+    check_pc("/usr/bin/qemu-system-x86_64".into(), "oldest/vmlinuz").await;
+    check_pc(root().join("target/qemu11/qemu-system-x86_64"), "newest/vmlinuz").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
