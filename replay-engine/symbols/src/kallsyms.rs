@@ -20,6 +20,7 @@ mod paging;
 
 use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 pub use paging::PhysicalMemory;
+use std::collections::HashSet;
 
 /// The tokens for the digits. Every kernel has them, at the token numbers that equal their ASCII codes.
 const DIGITS: &[u8] = b"0\x001\x002\x003\x004\x005\x006\x007\x008\x009\x00";
@@ -143,13 +144,15 @@ fn next_name<'a>(names: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Returns the offset of the count, and the token numbers of each name.
 fn find_names<'a>(ram: &'a [u8], tokens: &Tokens) -> Option<(usize, Vec<&'a [u8]>)> {
     let mut steps_left = SEARCH_STEPS_MAX;
-    let mut read = |start: usize, count: usize| {
+    // The words after a zero word, among which the second marker must be. They rule out most wrong counts early.
+    let mut markers = HashSet::new();
+    let mut read = |start: usize, count: usize, markers: &HashSet<usize>| {
         let (mut rest, mut names, mut marker) = (ram.get(start..tokens.start)?, vec![], 0);
         while names.len() < count {
             steps_left = steps_left.checked_sub(1)?;
             names.push(next_name(&mut rest)?);
             if names.len() == 256 {
-                marker = tokens.start - rest.len() - start;
+                marker = *markers.get(&(tokens.start - rest.len() - start))?;
             }
         }
         let has_markers = [4, 8].into_iter().any(|alignment| {
@@ -159,9 +162,12 @@ fn find_names<'a>(ram: &'a [u8], tokens: &Tokens) -> Option<(usize, Vec<&'a [u8]
         has_markers.then_some(names)
     };
     (tokens.start.saturating_sub(TABLE_BYTES_MAX) / 4..tokens.start / 4).rev().find_map(|word| {
+        if u32_at(ram, 4 * word)? == 0 {
+            markers.insert(u32_at(ram, 4 * word + 4)? as usize);
+        }
         let count = Some(u32_at(ram, 4 * word)? as usize).filter(|count| (257..COUNT_MAX).contains(count))?;
         let padding = if u32_at(ram, 4 * word + 4)? == 0 { 4 } else { 0 };
-        Some((4 * word, read(4 * word + 4 + padding, count)?))
+        Some((4 * word, read(4 * word + 4 + padding, count, &markers)?))
     })
 }
 

@@ -139,6 +139,23 @@ pub fn is_thunk(function: &str) -> bool {
         || function.ends_with("_return_thunk")
 }
 
+/// Returns whether a function of Linux on aarch64 or RISC-V saves or restores the registers of a trap.
+fn is_linux_stub(function: &str) -> bool {
+    let is_entry = ["el1h_64_", "el0t_64_"].iter().any(|start| function.starts_with(start))
+        && !function.ends_with("_handler");
+    is_entry
+        || [
+            "vectors",
+            "el1_irq",
+            "el1_sync",
+            "ret_to_kernel",
+            "ret_to_user",
+            "handle_exception",
+            "ret_from_exception",
+        ]
+        .contains(&function)
+}
+
 /// The result of unwinding one frame with a table.
 enum Step {
     Caller(Box<Cpu>),
@@ -200,6 +217,12 @@ impl Symbols {
                 && function.is_some_and(|function| self.is_entry_point(function))
             {
                 break true;
+            }
+            if is_innermost
+                && self.is_in_linux(pc)
+                && function.is_some_and(|function| is_linux_stub(&function.raw_name))
+            {
+                return Backtrace { handler: Some(found.frames.len()), ..found };
             }
             let step = unwinder.step(&cpu, pc, is_innermost);
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
