@@ -276,15 +276,18 @@ impl Qemu {
                 Some(qemu_plugin_get_hwaddr(access, address)).filter(|location| !location.is_null())?;
             (qemu_plugin_hwaddr_phys_addr(location), qemu_plugin_hwaddr_is_io(location))
         };
-        // QEMU 7.2 adds the sizes of all earlier blocks of RAM and ROM to the address. Only a PC has none.
-        let is_shifted = self.api_version < 2
-            && !matches!(self.instruction_set, InstructionSet::X86 | InstructionSet::Other);
-        if !is_shifted || is_device {
+        // QEMU 7.2 gives an offset among its blocks of RAM and ROM, which is the address only in a PC's first 2 GiB.
+        let is_right =
+            self.api_version >= 2 || (self.instruction_set == InstructionSet::X86 && physical < 2 << 30);
+        if is_right || is_device {
             return Some((physical, is_device));
         }
         // The walk fails where a kernel accesses a user's memory with a special instruction.
-        self.shift
-            .set(self.translate(address).map_or(self.shift.get(), |found| physical.wrapping_sub(found)));
+        if let Some(found) = self.translate(address) {
+            // Some targets have pages of 8 KiB, for which the walk misses one bit.
+            let unknown = if self.instruction_set == InstructionSet::Other { PAGE } else { 0 };
+            self.shift.set(physical.wrapping_sub(found) & !unknown);
+        }
         Some((physical.wrapping_sub(self.shift.get()), false))
     }
 

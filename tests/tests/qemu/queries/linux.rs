@@ -123,13 +123,19 @@ impl Boot {
         let state = self.heddle(&format!("state linux --at {}", tick["icount"])).expect(0).json();
         let trap = self.hit(&format!("traps --last --before {}", tick["icount"]));
         let functions = backtrace(&state);
-        let handler = functions.iter().position(|function| function.starts_with("asm_"));
-        let interrupted = handler.and_then(|handler| functions.get(handler + 1));
+        let handler = functions
+            .iter()
+            .position(|function| function.starts_with("asm_") && !function.starts_with("asm_call"))
+            .expect("an interrupt's stub");
+        assert!(!state["backtrace"].to_string().contains("guessed"), "{functions:?}");
+        // The last instruction before the interrupt may have been a call or a return.
+        let before =
+            self.heddle(&format!("state linux --at {}", number(&trap["icount"]) - 1)).expect(0).json();
+        let (before, interrupted) = (backtrace(&before), &functions[handler + 1..]);
         assert!(
-            interrupted.is_some() && !state["backtrace"].to_string().contains("guessed"),
-            "{functions:?}"
+            interrupted == before || interrupted == &before[1..] || interrupted[1..] == before,
+            "{interrupted:?} does not follow {before:?}"
         );
-        assert_eq!(trap["handler"]["function"], functions[handler.unwrap()], "{trap}");
         assert_eq!(self.hit("writes current_task:8 --last")["function"], "__switch_to");
     }
 
