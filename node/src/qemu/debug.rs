@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use heddle_link::temporary::Temporary;
 use heddle_proto::v1;
 use session::{Farewell, Session};
+use std::cell::Cell;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -38,7 +39,7 @@ struct Replays {
     build: QemuBuild,
     first_icount: u64,
     /// Whether a running QEMU can load its own snapshot, which its backward steps and searches do.
-    can_reload: bool,
+    can_reload: Cell<bool>,
     runtime: Handle,
     options: DebugOptions,
     /// Set when the user ends the session.
@@ -76,7 +77,7 @@ pub(crate) async fn serve(
     let board = recording.manifest.qemu().map_or("", |spec| &spec.machine_type);
     let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
-        can_reload,
+        can_reload: Cell::new(can_reload),
         first_icount: recording.first_icount(),
         recording: recording.clone(),
         build,
@@ -165,7 +166,7 @@ impl Replays {
     ) -> Result<Replay> {
         let mut stepper = Stepper::start(span, &self.build, false)?;
         stepper.started().process.set_cancel_flag(self.stop.clone());
-        if self.can_reload {
+        if self.can_reload.get() {
             stepper.ensure_savable()?;
             // QEMU implements a reverse step by loading an earlier snapshot, so there must be one.
             let error = stepper.hmp("savevm heddle-begin")?;

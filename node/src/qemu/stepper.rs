@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The time to wait for a `STOP` event before checking the icount.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
@@ -30,6 +30,11 @@ pub enum Reached {
     /// QEMU exited. The string holds its standard error and exit status.
     Exited(String),
 }
+
+/// The error for a replay that has stopped making progress at this icount.
+#[derive(Debug, thiserror::Error)]
+#[error("the replay is stuck at icount {0}")]
+pub(crate) struct Stalled(pub(crate) u64);
 
 /// A paused replay that can be advanced in steps.
 pub struct Stepper {
@@ -153,7 +158,10 @@ impl Stepper {
     }
 
     /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
+    /// Fails with [`Stalled`] if the guest neither stops nor makes progress.
     pub(crate) fn gdb_reply(&mut self, interrupts: &mut dyn FnMut() -> Result<bool>) -> Result<Vec<u8>> {
+        let (mut last, mut last_progress) = (None, self.started.process.stopwatch());
+        let mut checked_at = Instant::now();
         loop {
             let gdb = self.gdb.as_mut().context("QEMU's gdb server has not been started")?;
             match gdb.receive(GDB_POLL_INTERVAL)? {
@@ -163,6 +171,15 @@ impl Stepper {
                 _ => {}
             }
             self.ensure_running()?;
+            if checked_at.elapsed() >= POLL_INTERVAL {
+                let icount = self.qmp.icount()?;
+                if last.replace(icount) != Some(icount) {
+                    last_progress.restart();
+                } else if last_progress.elapsed()? > STALL_TIMEOUT {
+                    bail!(Stalled(icount));
+                }
+                checked_at = Instant::now();
+            }
         }
     }
 

@@ -9,11 +9,12 @@
 //! - If it finds nothing and has not started at power-on, it stops at the previous instruction as if that were a hit.
 //! - It skips the last instruction before the snapshot that it saves when a debugger connects.
 //!
-//! On boards where QEMU cannot go back at all, the session starts a new QEMU for each backward move, and searches forwards.
+//! QEMU does not always reload its state correctly. On boards that are known for that, and after a stall on any other, the
+//! session starts a new QEMU for each backward move, and searches forwards.
 
 use super::{POLL, Replay, Replays};
 use crate::qemu::gdb_link::{GdbLink, Message};
-use crate::qemu::stepper::{Reached, parse_pc};
+use crate::qemu::stepper::{Reached, Stalled, parse_pc};
 use anyhow::{Result, bail};
 use heddle_proto::{Body, QemuEvent};
 use std::time::Duration;
@@ -25,6 +26,8 @@ const AT_END: &[u8] = b"T05replaylog:end;";
 /// The starts of the packets that change how QEMU answers later packets.
 const SETTINGS: [&[u8]; 3] = [b"qSupported", b"qXfer:features:read:target.xml:0,", b"Qqemu."];
 
+/// The targets on which QEMU stops before a watched access instead of after it.
+const STOPS_BEFORE_ACCESS: [&str; 7] = ["aarch64", "arm", "cris", "loongarch", "mips", "riscv", "xtensa"];
 /// The number of stops after which a forward search skips half of the remaining instructions.
 const STOPS_BEFORE_SKIP: u32 = 8;
 
@@ -98,17 +101,9 @@ impl<'a> Session<'a> {
 
     fn answer(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
         let command = packet.strip_prefix(b"vCont;").unwrap_or(packet);
-        if matches!(command, [b'b' | b'c' | b'C' | b's' | b'S', ..]) {
-            if self.is_interrupted {
-                return Ok(INTERRUPTED.into());
-            }
-            self.prepare_to_move()?;
-        }
         match command {
-            b"bc" => self.continue_backward(),
-            b"bs" => self.step_backward(),
-            [b'c' | b'C', ..] => self.run_forward(packet, false),
-            [b's' | b'S', ..] => self.run_forward(packet, true),
+            [b'b' | b'c' | b'C' | b's' | b'S', ..] if self.is_interrupted => Ok(INTERRUPTED.into()),
+            [b'b' | b'c' | b'C' | b's' | b'S', ..] => self.move_or_recover(command),
             [b'Z', point @ ..] => {
                 // QEMU decides whether it supports the point.
                 let reply = self.replay.stepper.ask_gdb_server(packet)?;
@@ -148,25 +143,47 @@ impl<'a> Session<'a> {
         Ok(reply)
     }
 
-    fn prepare_to_move(&mut self) -> Result<()> {
+    /// Moves the guest. If QEMU stalls, starts again with a new one.
+    fn move_or_recover(&mut self, command: &[u8]) -> Result<Vec<u8>> {
         // A `monitor` command may have moved the guest.
         let here = self.replay.stepper.refresh()?;
+        loop {
+            let stall = match self.move_guest(command, here) {
+                Err(error) if error.is::<Stalled>() => error,
+                result => return result,
+            };
+            let may_be_reload = self.replays.can_reload.replace(false);
+            let next = if may_be_reload { "trying a slower way" } else { "staying at the previous position" };
+            (self.replays.options.notify)(&format!("{stall}; {next}"));
+            self.replace(self.replays.restart(self.replay, here)?)?;
+            if !may_be_reload {
+                return Ok(INTERRUPTED.into());
+            }
+        }
+    }
+
+    fn move_guest(&mut self, command: &[u8], here: u64) -> Result<Vec<u8>> {
         // After an interrupted search, QEMU ignores all breakpoints until it has completed a backward step.
         if std::mem::take(&mut self.replay.is_searching) {
             self.seek(here.max(self.replay.start + 1))?;
             self.replay.stepper.resume(b"bs", &mut || Ok(false))?;
             self.seek(here)?;
         }
-        Ok(())
+        match command {
+            b"bc" => self.continue_backward(),
+            b"bs" => self.step_backward(),
+            [b'b', ..] => Ok(vec![]),
+            _ => self.run_forward(matches!(command, [b's' | b'S', ..])),
+        }
     }
 
-    fn run_forward(&mut self, packet: &[u8], is_step: bool) -> Result<Vec<u8>> {
+    fn run_forward(&mut self, is_step: bool) -> Result<Vec<u8>> {
         let end = self.replay.end;
         if self.icount() >= end {
             return Ok(AT_END.into());
         }
         if is_step {
-            return self.run(packet, |_| true);
+            return self.run(b"s", |_| true);
         }
         let reply = self.run_until(end)?;
         Ok(if reply.starts_with(INTERRUPTED) && self.icount() >= end { AT_END.into() } else { reply })
@@ -226,7 +243,7 @@ impl<'a> Session<'a> {
         }
         if here <= self.replay.start {
             self.start_earlier(here - 1)?;
-        } else if self.replays.can_reload {
+        } else if self.replays.can_reload.get() {
             return self.search(b"bs");
         }
         self.seek(here - 1)?;
@@ -262,13 +279,13 @@ impl<'a> Session<'a> {
                 return Ok(INTERRUPTED.into());
             }
             searched = searched.min(self.replay.start + 1);
-            self.start_earlier(if self.replays.can_reload { searched.saturating_sub(2) } else { 0 })?;
+            self.start_earlier(if self.replays.can_reload.get() { searched.saturating_sub(2) } else { 0 })?;
         }
     }
 
     /// Moves to the last stop before icount `limit` that the current QEMU can reach. Returns `None` if there is none.
     fn find_stop_before(&mut self, limit: u64) -> Result<Option<Vec<u8>>> {
-        if !self.replays.can_reload {
+        if !self.replays.can_reload.get() {
             return self.search_forwards(limit);
         }
         let previous = limit - 1;
@@ -291,7 +308,7 @@ impl<'a> Session<'a> {
         Ok(is_hit.then_some(reply))
     }
 
-    /// Like [`Session::find_stop_before`], but only runs forwards. It needs a QEMU that stops before a watched access.
+    /// Like [`Session::find_stop_before`], but only runs forwards.
     fn search_forwards(&mut self, mut limit: u64) -> Result<Option<Vec<u8>>> {
         let (mut from, mut last) = (self.replay.start, None);
         loop {
@@ -306,12 +323,15 @@ impl<'a> Session<'a> {
                 } else if !reply.starts_with(STOPPED) || here >= limit {
                     break;
                 }
-                let stop = here + u64::from(reports_watchpoint(&reply));
+                let is_watched = reports_watchpoint(&reply);
+                let is_before =
+                    STOPS_BEFORE_ACCESS.iter().any(|target| self.replays.build.arch.starts_with(target));
+                let stop = here + u64::from(is_watched && is_before);
                 if stop >= limit {
                     break;
                 }
                 (last, skipped_to) = (Some(stop), None);
-                (from, stops) = (here + 1, stops + 1);
+                (from, stops) = (if is_watched { stop } else { here + 1 }, stops + 1);
                 if stops % STOPS_BEFORE_SKIP == 0 && from + 2 < limit {
                     skipped_to = Some(from.midpoint(limit));
                 }
@@ -359,12 +379,12 @@ impl<'a> Session<'a> {
     }
 
     fn seek(&mut self, icount: u64) -> Result<()> {
-        if icount < self.icount() && !self.replays.can_reload {
+        if icount < self.icount() && !self.replays.can_reload.get() {
             return self.replace(self.replays.restart(self.replay, icount)?);
         }
         match self.replay.stepper.seek(icount)? {
             Reached::Target => Ok(()),
-            Reached::Stuck(at) => bail!("the replay is stuck at icount {at} after going back"),
+            Reached::Stuck(at) => bail!(Stalled(at)),
             Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
         }
     }
