@@ -52,11 +52,9 @@ impl Unwinder<'_> {
         };
         let trap_frame = match kind {
             0 => {
-                return Some(Step::Caller(Box::new(cpu.caller(
-                    self.word(sp.wrapping_sub(8))?,
-                    Some(sp),
-                    bp,
-                ))));
+                // The table does not describe the code that Linux 5.10 patches in, such as `push` and `popf`.
+                let pc = self.word(sp.wrapping_sub(8)).filter(|pc| pc >> 56 == 0xff)?;
+                return Some(Step::Caller(Box::new(cpu.caller(pc, Some(sp), bp))));
             }
             1 => sp.wrapping_add(REGISTERS_IP),
             2 => sp,

@@ -128,12 +128,13 @@ impl Boot {
             .position(|function| function.starts_with("asm_") && !function.starts_with("asm_call"))
             .expect("an interrupt's stub");
         assert!(!state["backtrace"].to_string().contains("guessed"), "{functions:?}");
-        // The last instruction before the interrupt may have been a call or a return.
+        // The last instruction before the interrupt may have left its function.
         let before =
             self.heddle(&format!("state linux --at {}", number(&trap["icount"]) - 1)).expect(0).json();
         let (before, interrupted) = (backtrace(&before), &functions[handler + 1..]);
+        let is_same = interrupted.iter().take(2).any(|function| trap["function"] == *function);
         assert!(
-            interrupted == before || interrupted == &before[1..] || interrupted[1..] == before,
+            is_same || interrupted == &before[1..] || interrupted[1..] == before[1..],
             "{interrupted:?} does not follow {before:?}"
         );
         assert_eq!(self.hit("writes current_task:8 --last")["function"], "__switch_to");
