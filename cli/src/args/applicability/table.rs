@@ -355,7 +355,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry { commands: "state", effective: "--at --hart --memory --virtual --devices --symbols", rules: &[] },
     Entry {
         commands: "query",
-        effective: "--selector --first --last --limit --before --after --value --physical --spans --symbols",
+        effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols",
         rules: &[
             warn("--output=yaml", ALWAYS, "each hit is printed as a line of JSON"),
             warn("--output=wide", ALWAYS, "the output has no more columns"),
@@ -363,7 +363,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "profile",
-        effective: "--against --limit --spans --symbols --flamegraph --folded --pprof --lcov",
+        effective: "--against --limit --spans --symbols --flamegraph --folded --pprof --lcov --lcov-include --lcov-map",
         rules: &[],
     },
     Entry { commands: "symbols", effective: "--selector --add --clear", rules: &[] },
