@@ -120,7 +120,7 @@ impl Backend for QemuBackend {
             bail!(QueryError::Invalid("--listen works only with recordings of the built-in machine".into()));
         }
         let build = recording.context.qemu_build(&recording.manifest.build).await?;
-        debug::serve(recording, build, icount, options).await
+        debug::serve(&recording.context.blocks, &recording.row, build, icount, options).await
     }
 
     async fn observe(

@@ -2,7 +2,7 @@
 
 mod session;
 
-use crate::backend::Recording;
+use crate::blocks::BlockCache;
 use crate::bounds::{bounds_before, bounds_from};
 use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
@@ -12,7 +12,7 @@ use crate::qemu::stepper::{Reached, Stepper, parse_pc};
 use crate::qemu::stop;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_proto::v1;
+use heddle_proto::{Manifest, v1};
 use session::{Farewell, Session};
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -35,7 +35,9 @@ const BRANCH: u64 = 0x80_3800;
 
 /// The source of a session's replays.
 struct Replays {
-    recording: Recording,
+    blocks: BlockCache,
+    row: v1::RecordingRow,
+    manifest: Manifest,
     build: QemuBuild,
     first_icount: u64,
     /// Whether a running QEMU can load its own snapshot, which its backward steps and searches do.
@@ -60,9 +62,10 @@ struct Replay {
     early_end: Option<String>,
 }
 
-/// Replays a recording up to `icount` and starts a gdb server there.
+/// Replays the recording in `row` up to `icount` and starts a gdb server there.
 pub(crate) async fn serve(
-    recording: &Recording,
+    blocks: &BlockCache,
+    row: &v1::RecordingRow,
     build: QemuBuild,
     icount: u64,
     options: DebugOptions,
@@ -72,14 +75,17 @@ pub(crate) async fn serve(
     let listener =
         UnixListener::bind(&socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
     listener.set_nonblocking(true)?;
+    let manifest = Manifest::decode(&row.manifest)?;
     let stop = Arc::new(AtomicBool::new(false));
     // Loading a snapshot resets RISC-V's `mtime`, and makes a Stellaris board abort.
-    let board = recording.manifest.qemu().map_or("", |spec| &spec.machine_type);
+    let board = manifest.qemu().map_or("", |spec| &spec.machine_type);
     let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
         can_reload: Cell::new(can_reload),
-        first_icount: recording.first_icount(),
-        recording: recording.clone(),
+        first_icount: manifest.beginning(&row.snapshots).map_or(0, |first| first.icount),
+        blocks: blocks.clone(),
+        row: row.clone(),
+        manifest,
         build,
         runtime: Handle::current(),
         options,
@@ -127,16 +133,11 @@ impl Replays {
     }
 
     fn start(&self, limit: u64, icount: u64, is_first: bool) -> Result<Replay> {
-        let Recording { context, row, manifest } = &self.recording;
+        let Replays { blocks, row, manifest, .. } = self;
         let replay_from = |bounds: v1::SpanBounds| {
             // If a replay from a snapshot stops early, the retry below decides whether the recording does.
             let may_stop_early = bounds.snapshot_root.is_empty();
-            let span = self.runtime.block_on(QemuSpan::fetch(
-                &context.store,
-                &context.blocks,
-                manifest.id,
-                bounds,
-            ))?;
+            let span = self.runtime.block_on(QemuSpan::fetch(blocks.store(), blocks, manifest.id, bounds))?;
             span.ensure_restorable(&self.build)?;
             // A replay ends before the instruction that made QEMU exit.
             let icount = icount.min(span.to.icount);
@@ -216,7 +217,7 @@ impl Replays {
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {
         let arch = self.build.arch.as_str();
-        let board = self.recording.manifest.qemu().map_or("", |spec| &spec.machine_type);
+        let board = self.manifest.qemu().map_or("", |spec| &spec.machine_type);
         let registers = replay.stepper.registers()?;
         Ok(GdbTarget {
             icount: replay.stepper.icount,
