@@ -155,7 +155,7 @@ impl Changes {
         }
     }
 
-    /// Describes what has written between the start of the previous step and `icount`, if only one thing can have.
+    /// Returns the hit for a change since the start of the previous step, or `None` if its instruction is uncertain.
     fn cause(&self, icount: u64, has_trapped: bool) -> Option<RawHit> {
         let Step { length, last_pc, writes_directly, is_host_call } = self.previous;
         let hit = |kind, pc| Some(RawHit::new(kind, icount.saturating_sub(1).max(self.span.from), 0, pc));

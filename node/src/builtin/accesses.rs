@@ -21,7 +21,7 @@ pub(super) struct AccessFinder {
     pub(super) hits: Hits,
     shadow: Shadow,
     compared_at: u64,
-    /// The physical ranges behind a virtual one.
+    /// The physical ranges to which a watched virtual range is mapped.
     aliases: Vec<Watch>,
 }
 
@@ -82,15 +82,15 @@ impl AccessFinder {
         };
         let ram = self.ram(machine);
         self.shadow.remap(&ram, self.compared_at);
+        if self.filter.is_physical {
+            return self.report(machine, hit, 0, overlap(self.filter.address, self.filter.bytes));
+        }
         let doubt = self.job.doubts.get(self.job.doubts.partition_point(|[_, to]| *to <= hit.icount));
         let is_in_doubt = doubt.is_some_and(|[from, _]| *from <= hit.icount);
         let parts = self.shadow.parts().filter(|(.., is_mapped)| *is_mapped || is_in_doubt);
         let parts = parts
             .map(|(address, physical, bytes, _)| (address.wrapping_sub(physical), overlap(physical, bytes)));
         let parts = Vec::from_iter(parts.filter(|(_, overlap)| !overlap.is_empty()));
-        if self.filter.is_physical {
-            return self.report(machine, hit, 0, overlap(self.filter.address, self.filter.bytes));
-        }
         parts.into_iter().for_each(|(distance, overlap)| self.report(machine, hit, distance, overlap));
     }
 

@@ -8,7 +8,7 @@ use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepper::{Reached, Stepper, parse_pc};
+use crate::qemu::stepper::{Reached, Stalled, Stepper, parse_pc};
 use crate::qemu::stop;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::temporary::Temporary;
@@ -52,9 +52,7 @@ struct Replays {
 struct Replay {
     stepper: Stepper,
     span: Arc<QemuSpan>,
-    start: u64,
-    end: u64,
-    /// The icount of the snapshot that QEMU has saved because a debugger connected, if that is after `start`.
+    /// The icount of the snapshot that QEMU has saved because a debugger connected, if that is after the span's start.
     saved_at: Option<u64>,
     /// Whether gdb has interrupted a backward search.
     is_searching: bool,
@@ -180,7 +178,7 @@ impl Replays {
         }
         let stopped = match stepper.advance(icount)? {
             Reached::Target => None,
-            Reached::Stuck(at) => Some((Some(at), format!("the replay is stuck at icount {at}"))),
+            Reached::Stuck(at) => Some((Some(at), Stalled(at).to_string())),
             Reached::Exited(output) => Some((None, format!("QEMU ended before icount {icount}: {output}"))),
         };
         if let Some((at, reason)) = stopped {
@@ -204,15 +202,7 @@ impl Replays {
         }
         stepper.connect_gdb_server()?;
         let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
-        Ok(Replay {
-            stepper,
-            span: span.clone(),
-            start,
-            end: span.to.icount,
-            saved_at,
-            is_searching: false,
-            early_end: None,
-        })
+        Ok(Replay { stepper, span: span.clone(), saved_at, is_searching: false, early_end: None })
     }
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {

@@ -84,7 +84,7 @@ impl GdbLink {
         Some(Message::Packet(payload))
     }
 
-    /// Writes bytes. If the other side has gone, the next read says so.
+    /// Writes bytes. A closed connection is not an error here, because the next read reports it.
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         match self.stream.write_all(bytes) {
             Err(error) if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) => {

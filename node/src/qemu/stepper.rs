@@ -136,12 +136,19 @@ impl Stepper {
 
     /// Sends QEMU's gdb server a packet that does not resume the guest, and returns the reply.
     pub(crate) fn ask_gdb_server(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
-        let gdb = self.gdb.as_mut().context("QEMU's gdb server has not been started")?;
-        // QEMU 7.2 also reports the stops that the monitor has caused. The reply to `qC` marks the end of those.
-        gdb.send(b"qC")?;
-        while !self.gdb_reply(&mut || Ok(false))?.starts_with(b"QC") {}
-        self.gdb.iter_mut().try_for_each(|gdb| gdb.send(packet))?;
+        self.send_to_gdb_server(packet)?;
         self.gdb_reply(&mut || Ok(false))
+    }
+
+    fn send_to_gdb_server(&mut self, packet: &[u8]) -> Result<()> {
+        // QEMU 7.2 also reports the stops that the monitor has caused. The reply to `qC` marks the end of those.
+        self.gdb_link()?.send(b"qC")?;
+        while !self.gdb_reply(&mut || Ok(false))?.starts_with(b"QC") {}
+        self.gdb_link()?.send(packet)
+    }
+
+    fn gdb_link(&mut self) -> Result<&mut GdbLink> {
+        self.gdb.as_mut().context("QEMU's gdb server has not been started")
     }
 
     /// Sends QEMU's gdb server a packet that resumes the guest, and returns the reply once the guest has stopped.
@@ -150,8 +157,7 @@ impl Stepper {
         packet: &[u8],
         interrupts: &mut dyn FnMut() -> Result<bool>,
     ) -> Result<Vec<u8>> {
-        self.ask_gdb_server(b"qC")?;
-        self.gdb.iter_mut().try_for_each(|gdb| gdb.send(packet))?;
+        self.send_to_gdb_server(packet)?;
         let reply = self.gdb_reply(interrupts)?;
         self.refresh()?;
         Ok(reply)
@@ -163,7 +169,7 @@ impl Stepper {
         let (mut last, mut last_progress) = (None, self.started.process.stopwatch());
         let mut checked_at = Instant::now();
         loop {
-            let gdb = self.gdb.as_mut().context("QEMU's gdb server has not been started")?;
+            let gdb = self.gdb_link()?;
             match gdb.receive(GDB_POLL_INTERVAL)? {
                 Some(Message::Packet(reply)) => return Ok(reply),
                 Some(Message::Closed) => bail!("QEMU has ended: {}", self.started.process.read_stderr()),

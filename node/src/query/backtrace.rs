@@ -1,6 +1,6 @@
 //! Continues a backtrace past trap handlers, from the history of the recording.
 //!
-//! A handler saves the interrupted registers wherever it likes, and its unwind tables seldom say where. So an
+//! Each handler has its own place for the interrupted registers, which its unwind tables seldom describe. So an
 //! observation lists the earlier traps, and a replay pauses just before the one that is being handled and unwinds there.
 //!
 //! That trap is usually the last one that has not returned. But a handler may switch threads, so the choice is checked:

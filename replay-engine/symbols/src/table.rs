@@ -138,7 +138,7 @@ impl Symbols {
     pub fn find_variable(&self, name: &str) -> Result<Vec<Symbol>, LookupError> {
         let variables = self.find(name, |symbol| symbol.kind != SymbolKind::Function, "variable");
         let found = variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?;
-        // Each symbol is paired with the words that tell it from the others.
+        // Each symbol is paired with its label in the error message, such as `uart.c:state`.
         let mut choices: Vec<(Symbol, String)> = vec![];
         for &symbol in &found {
             let is_unique =

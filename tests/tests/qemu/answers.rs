@@ -4,6 +4,7 @@ mod cross_check;
 mod symbols;
 mod unseen_writes;
 
+use crate::queries::number;
 use heddle_tests::gdb::Session;
 use heddle_tests::{CommandOutput, Embedded, is_installed, root, run, skip};
 use serde_json::Value;
@@ -182,12 +183,6 @@ impl Guest {
 
 fn sources(name: &str) -> String {
     root().join("tests/guests/answers").join(name).display().to_string()
-}
-
-/// Parses a JSON number or a hexadecimal string.
-fn number(value: &Value) -> u64 {
-    let hexadecimal = || u64::from_str_radix(value.as_str()?.strip_prefix("0x")?, 16).ok();
-    value.as_u64().or_else(hexadecimal).unwrap_or_else(|| panic!("{value} is not a number"))
 }
 
 /// Returns the functions of a state's backtrace that are not inlined, innermost first.

@@ -81,7 +81,7 @@ fn hits(output: CommandOutput) -> Vec<Value> {
 }
 
 /// Parses a JSON number or a hexadecimal string.
-fn number(value: &Value) -> u64 {
+pub fn number(value: &Value) -> u64 {
     let hexadecimal = || u64::from_str_radix(value.as_str()?.strip_prefix("0x")?, 16).ok();
     value.as_u64().or_else(hexadecimal).unwrap_or_else(|| panic!("{value} is not a number"))
 }

@@ -165,7 +165,7 @@ impl<'a> Session<'a> {
     fn move_guest(&mut self, command: &[u8], here: u64) -> Result<Vec<u8>> {
         // After an interrupted search, QEMU ignores all breakpoints until it has completed a backward step.
         if std::mem::take(&mut self.replay.is_searching) {
-            self.seek(here.max(self.replay.start + 1))?;
+            self.seek(here.max(self.start() + 1))?;
             self.replay.stepper.resume(b"bs", &mut || Ok(false))?;
             self.seek(here)?;
         }
@@ -178,7 +178,7 @@ impl<'a> Session<'a> {
     }
 
     fn run_forward(&mut self, is_step: bool) -> Result<Vec<u8>> {
-        let end = self.replay.end;
+        let end = self.replay.span.to.icount;
         if self.icount() >= end {
             return Ok(AT_END.into());
         }
@@ -214,7 +214,7 @@ impl<'a> Session<'a> {
         let mut now = events[events.partition_point(|event| event.icount < here)..]
             .iter()
             .take_while(|event| event.icount == here);
-        if here <= self.replay.start || !now.any(|event| event.body == Body::Qemu(QemuEvent::Exception)) {
+        if here <= self.start() || !now.any(|event| event.body == Body::Qemu(QemuEvent::Exception)) {
             return Ok(false);
         }
         let pc = self.pc()?;
@@ -241,7 +241,7 @@ impl<'a> Session<'a> {
         if self.undo_fault()? {
             return Ok(STOPPED.into());
         }
-        if here <= self.replay.start {
+        if here <= self.start() {
             self.start_earlier(here - 1)?;
         } else if self.replays.can_reload.get() {
             return self.search(b"bs");
@@ -266,19 +266,19 @@ impl<'a> Session<'a> {
         // The search has covered every stop at or after this icount.
         let mut searched = self.icount();
         loop {
-            if searched > self.replay.start + 1
+            if searched > self.start() + 1
                 && let Some(reply) = self.find_stop_before(searched)?
             {
                 return Ok(reply);
             }
-            if self.replay.start <= self.replays.first_icount {
-                self.seek(self.replay.start)?;
+            if self.start() <= self.replays.first_icount {
+                self.seek(self.start())?;
                 return Ok(AT_BEGINNING.into());
             }
             if self.check_interrupt()? {
                 return Ok(INTERRUPTED.into());
             }
-            searched = searched.min(self.replay.start + 1);
+            searched = searched.min(self.start() + 1);
             self.start_earlier(if self.replays.can_reload.get() { searched.saturating_sub(2) } else { 0 })?;
         }
     }
@@ -310,7 +310,7 @@ impl<'a> Session<'a> {
 
     /// Like [`Session::find_stop_before`], but only runs forwards.
     fn search_forwards(&mut self, mut limit: u64) -> Result<Option<Vec<u8>>> {
-        let (mut from, mut last) = (self.replay.start, None);
+        let (mut from, mut last) = (self.start(), None);
         loop {
             self.seek(from)?;
             // The icount up to which the last skip has gone, if no stop has followed it.
@@ -391,7 +391,7 @@ impl<'a> Session<'a> {
 
     /// Replaces QEMU with one that starts at an earlier snapshot, and replays up to `icount`.
     fn start_earlier(&mut self, icount: u64) -> Result<()> {
-        self.replace(self.replays.start_before(self.replay.start, icount)?)
+        self.replace(self.replays.start_before(self.start(), icount)?)
     }
 
     fn replace(&mut self, replay: Replay) -> Result<()> {
@@ -400,6 +400,11 @@ impl<'a> Session<'a> {
             self.replay.stepper.ask_gdb_server(packet)?;
         }
         Ok(())
+    }
+
+    /// Returns the icount at which the current QEMU has started.
+    fn start(&self) -> u64 {
+        self.replay.span.from.icount
     }
 
     fn icount(&self) -> u64 {
