@@ -144,6 +144,10 @@ pub fn needed(path: &str) -> &'static [Role] {
     match method.split_once('/').unwrap_or_default() {
         _ if matches!(path, "/healthz" | "/readyz" | "/availablez") => &[],
         _ if path.starts_with("/grpc.health.v1.") => &[],
+        // The files of the web UI contain no data, and include the form for signing in.
+        _ if path == "/" || path.starts_with("/ui/") => &[],
+        // A handler that does more than read also checks the role of the corresponding gRPC method.
+        _ if path.starts_with(crate::web::API) => &[Role::Reader],
         _ if path == "/metrics" || path.starts_with("/grpc.reflection.") => &[Role::Reader],
         ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas" | "ProbeArchive") => &[Role::Reader],
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
@@ -202,7 +206,8 @@ const CLUSTER_WIDE_METHODS: [&str; 13] = [
 /// Returns whether a label-scoped caller may call `path`. This is true for the methods whose handlers enforce
 /// the scope, and for those that reveal no recordings.
 fn allows_label_scope(path: &str) -> bool {
-    needed(path) != [Role::Part] && !CLUSTER_WIDE_METHODS.iter().any(|method| path.ends_with(method))
+    path.starts_with(crate::web::API)
+        || (needed(path) != [Role::Part] && !CLUSTER_WIDE_METHODS.iter().any(|method| path.ends_with(method)))
 }
 
 /// Fails unless `peer` may call `path` under this process's access policy.
@@ -294,7 +299,7 @@ mod tests {
         let metrics = |rules| check_with_rules(rules, &Peer::Nobody, "/metrics");
         assert!(metrics(Rules::default()).unwrap_err().message().contains("role reader"));
         metrics(Rules { has_open_metrics: true, ..Rules::default() }).unwrap();
-        for path in ["/", "/else", "/heddle.v1.Later/Method"] {
+        for path in ["/api", "/else", "/heddle.v1.Later/Method"] {
             assert_eq!(needed(path), [Role::Part]);
         }
     }

@@ -4,15 +4,18 @@
 use crate::LinkError;
 use crate::access::{Peer, Role, needed};
 use crate::caller::Caller;
+use axum::http::Uri;
 use axum::response::Response;
 use parking_lot::Mutex;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
 /// Routine methods that are logged only if the call is refused.
@@ -25,6 +28,11 @@ const ROUTINE_METHODS: [&str; 7] = [
     "LogStore/PutPack",
     "LogStore/Replicas",
 ];
+
+/// How often a read that a web page repeats is logged.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of such reads that are remembered. At this limit all of them are forgotten.
+const REMEMBERED_READS_MAX: usize = 1000;
 
 static LOG: OnceLock<Mutex<File>> = OnceLock::new();
 
@@ -50,12 +58,28 @@ pub(crate) fn should_log(peer: &Peer, path: &str, is_admitted: bool) -> bool {
         [Role::Part] => is_admitted,
         // Do not log an admitted `MetaScan` call from a caller without a role. That caller may be the
         // coordinator, which polls this method and whose certificate may have no role.
-        _ if path.ends_with("/MetaScan") => {
+        _ if path.ends_with("LogStore/MetaScan") => {
             is_admitted && !matches!(peer, Peer::Known { roles, .. } if !roles.is_empty())
         }
         _ => path == "/metrics",
     };
     LOG.get().is_some() && !is_component && !is_internal
+}
+
+/// Returns whether the log already has this read by this caller from the last minute. An open web page repeats its reads
+/// every few seconds.
+pub(crate) fn is_repeated(caller: &Caller, uri: &Uri) -> bool {
+    static RECENT: Mutex<BTreeMap<(String, String), Instant>> = Mutex::new(BTreeMap::new());
+    let mut recent = RECENT.lock();
+    if recent.len() >= REMEMBERED_READS_MAX {
+        recent.clear();
+    }
+    let read = (caller.name().unwrap_or_default().to_string(), uri.to_string());
+    let is_repeated = recent.get(&read).is_some_and(|logged| logged.elapsed() < REPEAT_INTERVAL);
+    if !is_repeated {
+        recent.insert(read, Instant::now());
+    }
+    is_repeated
 }
 
 /// Appends a record of a call and its outcome to the audit log.

@@ -3,7 +3,7 @@
 //! [`channel`] connects to a component, and [`serve`] runs a server. Both use mutual TLS from [`tls`]. The
 //! modules [`access`], [`tokens`] and [`caller`] authorize calls, and [`audit`] logs them. The modules
 //! [`private`] and [`temporary`] create directories that only their owner can read. [`tunnel`] reaches the
-//! replicas through the coordinator.
+//! replicas through the coordinator, and [`web`] has the rules for browsers.
 #![forbid(unsafe_code)]
 
 pub mod access;
@@ -22,6 +22,7 @@ pub mod temporary;
 pub mod tls;
 pub mod tokens;
 pub mod tunnel;
+pub mod web;
 
 /// Boxes the future of a public async function, so that only the defining crate compiles it. Otherwise every
 /// crate that awaits the function would compile it again, with everything that it awaits.

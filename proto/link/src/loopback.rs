@@ -2,14 +2,16 @@
 //! the kernel which user owns the other end of each connection.
 
 use crate::io::Io;
+use axum::http::{StatusCode, Version};
+use axum::response::IntoResponse;
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
 use rustix::process::geteuid;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpStream;
-use tonic::service::{InterceptorLayer, Routes};
-use tonic::{Request, Status, transport::Server};
+use tonic::service::Routes;
+use tonic::{Status, transport::Server};
 
 const ROOT: u32 = 0;
 
@@ -26,18 +28,20 @@ pub(crate) fn admit_same_user(stream: TcpStream) -> Option<TcpStream> {
     None
 }
 
-/// Answers every request on `stream` with `PERMISSION_DENIED`.
+/// Refuses every request on `stream`, in the form that a gRPC client or a browser expects.
 async fn refuse(stream: TcpStream, user: u32) {
-    let refusal = move |_: Request<()>| -> Result<Request<()>, Status> {
-        Err(Status::permission_denied(format!(
-            "this cluster belongs to user {}, and you are user {user}; ask its owner to start it with \
-             `heddle up --mtls` and to give you a certificate",
-            geteuid().as_raw()
-        )))
+    let message = format!(
+        "this cluster belongs to user {}, and you are user {user}; ask its owner to start it with \
+         `heddle up --mtls` and to give you a certificate",
+        geteuid().as_raw()
+    );
+    let refusal = async move |version: Version| match version {
+        Version::HTTP_2 => Status::permission_denied(message).into_http(),
+        _ => (StatusCode::FORBIDDEN, message + "\n").into_response(),
     };
     let incoming = tokio_stream::once(Ok::<_, io::Error>(Io::tcp(stream)));
-    let server = Server::builder().layer(InterceptorLayer::new(refusal)).add_routes(Routes::default());
-    let _ = server.serve_with_incoming(incoming).await;
+    let routes = Routes::from(axum::Router::new().fallback(refusal));
+    let _ = Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(incoming).await;
 }
 
 /// Returns the id of the user who owns the socket that is bound to `from` and connected to `to`.

@@ -10,10 +10,10 @@ use crate::access::{Peer, check};
 use crate::caller::Caller;
 use crate::io::{Connection, Io};
 use crate::tls::Credentials;
-use crate::{audit, boxed, loopback, telemetry};
+use crate::{audit, boxed, loopback, telemetry, web};
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
+use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -23,8 +23,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::service::Routes;
+use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tower::Service;
 
@@ -241,9 +241,15 @@ async fn metrics(request: Request) -> String {
 async fn admit(mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let path = uri.path();
-    let peer = identify(request.extensions().get(), request.headers()).await;
+    let is_api = path.starts_with(web::API);
+    let is_page_read = is_api && request.method() == Method::GET;
+    let mut peer = identify(request.extensions().get(), request.headers()).await;
+    if is_api {
+        peer = peer.and_then(|sender| web::resolve_user(sender, request.headers()));
+    }
     let caller = peer.as_ref().map_or_else(|_| Caller::default(), Caller::new);
-    let admitted = check_certificate(&request).and_then(|()| match &peer {
+    let checked = check_certificate(&request).and_then(|()| web::refuse_grpc_from_pages(&request));
+    let admitted = checked.and_then(|()| match &peer {
         Ok(peer) => check(peer, path),
         Err(reason) => Err(Status::unauthenticated(reason)),
     });
@@ -257,10 +263,14 @@ async fn admit(mut request: Request, next: Next) -> Response {
             telemetry::traced(request, next).await
         }
         Err(status) if path.starts_with("/heddle.") || path.starts_with("/grpc.") => status.into_http(),
+        Err(status) if is_api && status.code() == Code::Unauthenticated => {
+            (StatusCode::UNAUTHORIZED, format!("{}\n", status.message())).into_response()
+        }
         Err(status) => (StatusCode::FORBIDDEN, format!("{}\n", status.message())).into_response(),
     };
     let peer = peer.unwrap_or(Peer::Nobody);
-    if audit::should_log(&peer, path, is_admitted) {
+    let is_refresh = || is_page_read && answer.status().is_success() && audit::is_repeated(&caller, &uri);
+    if audit::should_log(&peer, path, is_admitted) && !is_refresh() {
         audit::log_call(&peer, &caller, path, &answer);
     }
     crate::tunnel::with_instance_id(answer)

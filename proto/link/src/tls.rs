@@ -147,6 +147,11 @@ impl Credentials {
         }
     }
 
+    /// Returns the DNS names for which this process's certificate is valid. A name may start with `*.`.
+    pub fn dns_names(&self) -> Vec<String> {
+        self.now().files.dns_names()
+    }
+
     /// Returns whether the credentials include a certificate, which a server requires.
     pub fn can_serve(&self) -> bool {
         self.server().is_some()

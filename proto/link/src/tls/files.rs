@@ -20,7 +20,7 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 use tonic::codegen::http::HeaderValue;
-use x509_parser::prelude::{CertificateRevocationList, FromDer, Validity, X509Certificate};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, GeneralName, Validity, X509Certificate};
 
 /// The environment variable that overrides the [`TOKEN`] file.
 const TOKEN_VARIABLE: &str = "HEDDLE_TOKEN";
@@ -120,6 +120,18 @@ impl Files {
         let files =
             [(CERTIFICATE, own), (AUTHORITY, self.authorities.period), (REVOKED, self.revocations.period)];
         files.into_iter().filter_map(|(file, period)| Some((file, period?))).collect()
+    }
+
+    /// Returns the DNS names in this process's certificate.
+    pub fn dns_names(&self) -> Vec<String> {
+        let Identity::Certificate { key, .. } = &self.identity else { return vec![] };
+        let Ok((_, certificate)) = X509Certificate::from_der(&key.cert[0]) else { return vec![] };
+        let Ok(Some(names)) = certificate.subject_alternative_name() else { return vec![] };
+        let dns_name = |name: &GeneralName| match name {
+            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+            _ => None,
+        };
+        names.value.general_names.iter().filter_map(dns_name).collect()
     }
 
     /// Builds the client and server configuration.
