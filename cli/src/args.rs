@@ -33,7 +33,7 @@ pub use bench::{
     BenchVerify,
 };
 pub use cluster::{
-    AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Up,
+    AccessArgs, Certificate, Demo, Doctor, MembershipTimeout, ReplicaCommand, Scrub, Serve, Token, Ui, Up,
 };
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
@@ -176,6 +176,11 @@ pub enum Command {
     Run(Run),
     /// List recordings, jobs, batches, policies or cluster components.
     Get(Get),
+    /// Open the web UI, which shows batches, findings and recordings.
+    ///
+    /// Serves the cluster's UI on a loopback port that only you can use, with your credentials, until you press Ctrl-C.
+    /// Prints the address, and opens it in a browser if this is a desktop.
+    Ui(Ui),
     /// Show the details of a recording, job or other resource.
     ///
     /// Prints YAML, or JSON with `-o json`.

@@ -1,11 +1,5 @@
-//! Checks a selector against the resources that exist, and reports its mistakes.
-//!
-//! The parser cannot find most mistakes, because a label may contain any text: `suite=a team=b` is a valid test for
-//! the value `a team=b`. A term is therefore questioned only if no resource has its key or its value.
+//! Checks a command's selector against the resources that exist, and reports its mistakes.
 
-mod diagnosis;
-mod spelling;
-mod syntax;
 #[cfg(test)]
 mod tests;
 
@@ -14,65 +8,26 @@ use crate::exit::{NOTHING, USAGE, coded};
 use crate::listing::{self, Query};
 use crate::output::{self, plain, quoted};
 use anyhow::Result;
-use diagnosis::{Diagnosis, Severity};
+pub use heddle_coordinator::selection::Selectable;
+use heddle_coordinator::selection::{Diagnosis, Severity, is_beyond_doubt};
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, PolicyDetails, RecordingView, ReplicaView, ShardView,
-    TrashedView, View,
+    TrashedView,
 };
-use heddle_proto::wire::{JobOutcome, RecordingState};
 
-/// A type of resource that a selector can choose from.
-pub trait Selectable: View + Sized {
-    /// The name of one resource in messages.
-    const NOUN: &str;
-
-    /// Returns the keys of the resource's labels.
-    fn label_keys(&self) -> impl Iterator<Item = &str> {
-        std::iter::empty()
-    }
-
-    /// Returns whether `key` names a field that may normally be unset in every resource.
-    fn is_optional_field(_key: &str) -> bool {
-        false
-    }
-
-    /// Returns all values that the field `key` can have, or none if they are not a fixed set.
-    fn field_values(_key: &str) -> Vec<&'static str> {
-        vec![]
-    }
-
+/// A type of resource that a command lists.
+pub trait Listed: Selectable {
     /// Returns all resources, or `None` if the listing for `query` already has all of them.
     async fn fetch_unfiltered(_cluster: &Cluster, _query: &Query<'_>) -> Result<Option<Vec<Self>>> {
         Ok(None)
     }
 }
 
-impl Selectable for RecordingView {
-    const NOUN: &str = "recording";
-
-    fn label_keys(&self) -> impl Iterator<Item = &str> {
-        self.labels.keys().map(String::as_str)
-    }
-
-    fn is_optional_field(key: &str) -> bool {
-        key.parse().is_ok_and(|selector| RecordingView::needs_replay_results(&selector))
-    }
-
-    fn field_values(key: &str) -> Vec<&'static str> {
-        use RecordingState::{Cut, Recording, Sealed};
-        match key {
-            "state" => [Recording, Sealed, Cut].map(RecordingState::as_str).into(),
-            "emulator" => vec!["builtin", "qemu"],
-            "verified" => vec!["yes", "no", "unreplayable", "true", "false"],
-            RecordingView::RESULT => [JobOutcome::Match, JobOutcome::Diverged].map(JobOutcome::as_str).into(),
-            _ => vec![],
-        }
-    }
-
+impl Listed for RecordingView {
     async fn fetch_unfiltered(cluster: &Cluster, query: &Query<'_>) -> Result<Option<Vec<Self>>> {
         // The store filters a listing by the name and by the selector's labels.
         let has_labels = |selector: &Selector| !selector.labels(&RecordingView::FIELDS).is_empty();
@@ -85,49 +40,14 @@ impl Selectable for RecordingView {
     }
 }
 
-impl Selectable for TrashedView {
-    const NOUN: &str = "recording in the trash";
-
-    fn label_keys(&self) -> impl Iterator<Item = &str> {
-        self.recording.label_keys()
-    }
-
-    fn is_optional_field(key: &str) -> bool {
-        RecordingView::is_optional_field(key)
-    }
-
-    fn field_values(key: &str) -> Vec<&'static str> {
-        RecordingView::field_values(key)
-    }
-}
-
-impl Selectable for JobView {
-    const NOUN: &str = "job";
-}
-
-impl Selectable for BatchView {
-    const NOUN: &str = "batch";
-}
-
-impl Selectable for NodeView {
-    const NOUN: &str = "node";
-}
-
-impl Selectable for ReplicaView {
-    const NOUN: &str = "replica";
-}
-
-impl Selectable for ShardView {
-    const NOUN: &str = "shard";
-}
-
-impl Selectable for PolicyDetails {
-    const NOUN: &str = "policy";
-}
-
-impl Selectable for ArchiveView {
-    const NOUN: &str = "archive";
-}
+impl Listed for ArchiveView {}
+impl Listed for BatchView {}
+impl Listed for JobView {}
+impl Listed for NodeView {}
+impl Listed for PolicyDetails {}
+impl Listed for ReplicaView {}
+impl Listed for ShardView {}
+impl Listed for TrashedView {}
 
 /// The use that a command makes of the selected resources. It decides how strictly its selector is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,14 +74,14 @@ impl Purpose {
 /// Checks the selector of `query`, if it has one. `listed` is what the cluster returned for the query.
 ///
 /// Prints a warning for each doubtful term. Fails if the selector is malformed or matches nothing.
-pub async fn check<V: Selectable>(
+pub async fn check<V: Listed>(
     cluster: &Cluster,
     query: &Query<'_>,
     listed: &[V],
     purpose: Purpose,
 ) -> Result<()> {
     let Some(selector) = query.selector else { return Ok(()) };
-    if diagnosis::is_beyond_doubt(selector, listed, unix_ms()) {
+    if is_beyond_doubt(selector, listed, unix_ms()) {
         return Ok(());
     }
     let all = V::fetch_unfiltered(cluster, query).await?;

@@ -61,6 +61,7 @@ pub async fn run(command: args::Serve) -> Result<()> {
             address,
             forward,
             node_tls_name,
+            public_url,
             keep_days,
             keep_results,
             pause_policies,
@@ -84,7 +85,14 @@ pub async fn run(command: args::Serve) -> Result<()> {
             let config = CoordinatorConfig { name, replicas, lease_ms, address, retention };
             coordinator::run(
                 config,
-                coordinator::Options { listen, forward, node_tls_name, pause_policies, with_parent },
+                coordinator::Options {
+                    listen,
+                    forward,
+                    node_tls_name,
+                    public_url,
+                    pause_policies,
+                    with_parent,
+                },
             )
             .await
         }

@@ -11,7 +11,7 @@ mod group;
 pub use baseline::Baseline;
 
 use heddle_proto::finding::{Cause, Classification, Finding, Occurrence};
-use heddle_proto::report::{HuntResult, ReplayReport};
+use heddle_proto::report::{HuntResult, Interval, ReplayReport};
 use heddle_proto::wire::JobOutcome;
 use heddle_proto::{Divergence, DivergenceKind, Hash, RecordingId};
 use std::collections::BTreeMap;
@@ -219,6 +219,19 @@ impl Analysis {
     pub fn findings(&self) -> Vec<Finding> {
         group::by_cause(&self.cases, &self.replays, &self.baseline)
     }
+}
+
+/// Returns the icount just before the first instruction that differs. If the hunt did not find that
+/// instruction, returns the icount at which the replay noticed the divergence.
+pub fn debug_icount(hunted: &HuntResult) -> Option<u64> {
+    let before_instruction = hunted.finding.as_ref().map(|finding| finding.icount.saturating_sub(1));
+    before_instruction.or(hunted.interval.as_ref().map(noticed_at))
+}
+
+/// Returns the icount at which a replay noticed a divergence. A stalled replay may stop before the icount of
+/// the event that it expects.
+pub fn noticed_at(interval: &Interval) -> u64 {
+    interval.found.icount.min(interval.to.icount)
 }
 
 /// Returns each pair of emulator builds (recording build, replaying build) whose replays all diverge near the

@@ -7,6 +7,7 @@
 //! | [`schedule`] | decides which node runs which task | `work` |
 //! | [`findings`] | groups a batch's divergences by cause | nothing |
 //! | [`policies`] | decides when a policy runs and which step is next | nothing |
+//! | [`selection`] | explains the mistakes in a selector | nothing |
 //! | [`service`] | the gRPC service; stores each change before it replies | all of the above |
 //!
 //! Only [`service`] does I/O or reads a clock.
@@ -15,6 +16,7 @@
 pub mod findings;
 pub mod policies;
 pub mod schedule;
+pub mod selection;
 pub mod service;
 pub mod work;
 

@@ -217,12 +217,18 @@ impl Scheduler {
     /// Returns the number of leased tasks on each node.
     pub fn busy(&self) -> HashMap<&str, u32> {
         let mut busy = HashMap::new();
-        for (job, index) in &self.leases {
-            if let Some(task) = self.jobs.get(job).and_then(|job| job.tasks.get(*index as usize)) {
-                *busy.entry(task.node.as_str()).or_default() += 1;
-            }
+        for (_, task) in self.leased() {
+            *busy.entry(task.node.as_str()).or_default() += 1;
         }
         busy
+    }
+
+    /// Returns each leased task with its job.
+    pub fn leased(&self) -> impl Iterator<Item = (&Job, &Task)> {
+        self.leases.iter().filter_map(|(job, index)| {
+            let job = self.jobs.get(job)?;
+            Some((job, job.tasks.get(*index as usize)?))
+        })
     }
 
     /// Returns the jobs of a batch that have started and not ended.

@@ -10,9 +10,11 @@ mod idle_nodes;
 mod leadership;
 mod metrics;
 mod notes;
+pub mod pages;
 mod policies;
 mod queries;
 mod recorders;
+mod recording_notes;
 mod rows;
 mod rpc;
 mod scope;
@@ -108,6 +110,7 @@ pub struct Coordinator {
     recorders: Arc<tokio::sync::Mutex<Recorders>>,
     commits: Commits,
     idle_nodes: IdleNodes,
+    pages: Arc<pages::PageState>,
     policies: Arc<policies::Policies>,
     queries: Arc<queries::QueryState>,
     submissions: Submissions,
@@ -183,6 +186,7 @@ impl Coordinator {
             scheduler: Arc::new(Mutex::new(scheduler)),
             recorders: Arc::default(),
             idle_nodes: IdleNodes::default(),
+            pages: Arc::default(),
             policies: Arc::default(),
             queries: Arc::default(),
             submissions: Submissions::default(),

@@ -6,6 +6,7 @@ use clap::{Args as ClapArgs, Subcommand};
 use heddle_coordinator::Retention;
 use heddle_link::access::Role;
 use heddle_proto::selector::Selector;
+use heddle_web::PublicUrl;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -21,6 +22,20 @@ pub struct Demo {
     /// Keep the cluster's data in this directory instead of a temporary one.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
+    /// At the end, print a link to the finding in the web UI, and keep the cluster running until Ctrl-C.
+    #[arg(long)]
+    pub ui: bool,
+}
+
+/// The arguments of `heddle ui`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Ui {
+    /// Port to listen on. Defaults to 7480, or to a free port if that one is in use.
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<u16>,
+    /// Only print the address, and do not start a browser.
+    #[arg(long)]
+    pub no_open: bool,
 }
 
 /// The arguments of `heddle doctor`.
@@ -158,6 +173,11 @@ pub enum Serve {
         /// Use this if the nodes' addresses are not known when their certificate is issued, as in Kubernetes.
         #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         node_tls_name: Option<String>,
+        /// URL at which users open the web UI, such as https://heddle.example.org.
+        ///
+        /// Without it, the UI answers only for IP addresses, localhost and the names in this server's certificate.
+        #[arg(long, value_name = "URL")]
+        public_url: Option<PublicUrl>,
         /// Keep the result of a job for this many days after the job ends.
         #[arg(long, default_value_t = Retention::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
         keep_days: u32,

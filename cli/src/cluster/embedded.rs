@@ -125,7 +125,7 @@ impl Cluster {
             async move { worker.find_builds(&names).await }
         });
         let routes = worker.add_to(coordinator.add_to(replica.add_to(Routes::default())));
-        tokio::spawn(serve(Listener::Unix(listener), routes));
+        tokio::spawn(serve(Listener::Unix(listener), heddle_web::add_to(routes, &coordinator, None)));
         let running = worker.clone();
         tokio::spawn(async move { running.run().await });
         wait_ready(&file, 1, Duration::from_secs(20)).await?;

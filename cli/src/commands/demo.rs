@@ -4,13 +4,14 @@
 mod story;
 mod view;
 
+use super::ui;
 use crate::args::{Demo, Format};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK};
 use crate::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
 use crate::{output, recordings};
 use anyhow::{Context, Result, bail, ensure};
-use heddle_coordinator_client::{JobSpec, Work};
+use heddle_coordinator_client::{Entry, JobSpec, Request, Work, submit};
 use heddle_link::temporary::Temporary;
 use heddle_node::builtin::execution::disable_jit;
 use heddle_proto::event::KIND_NAMES;
@@ -89,12 +90,23 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         let failure = demo.cluster.failed_component().map(|(_, failure)| failure).unwrap_or_default();
         eprintln!("heddle: the demo failed: {error:#} {failure}");
     }
+    let shown = async {
+        let (view, hunt) = done?;
+        if is_json {
+            output::value(format, &view)?;
+        }
+        if command.ui {
+            tokio::select! {
+                served = demo.serve_ui(&story, &hunt) => served?,
+                () = &mut stop => {}
+            }
+        }
+        story.end();
+        Ok(OK)
+    };
+    let code = shown.await;
     demo.cluster.stop().await;
-    let view = done?;
-    if is_json {
-        output::value(format, &view)?;
-    }
-    Ok(OK)
+    code
 }
 
 /// The fields of `heddle record -o json` that the demo uses.
@@ -111,17 +123,29 @@ struct Demonstration {
 }
 
 impl Demonstration {
-    /// Runs all steps. Fails unless every replay matches and the hunt finds the injected fault.
-    async fn run(&mut self, story: &mut Story, seed: u64) -> Result<DemoView> {
+    /// Runs all steps, and also returns the report of the hunt. Fails unless every replay matches and the hunt finds the
+    /// injected fault.
+    async fn run(&mut self, story: &mut Story, seed: u64) -> Result<(DemoView, DivergenceReport)> {
         let client = Cluster::in_dir(self.cluster.dir())?;
         story.step("cluster", "started 3 replicas, 1 coordinator and 2 nodes as six local processes");
         let recorded = self.record(story, &client).await?;
         let replayed = self.replays(story, &client).await?;
         self.kill_a_node(story, &client).await?;
-        let (injected, found) = self.hunt(story, &client, recorded.instructions, seed).await?;
-        story.end();
+        let (injected, found, hunt) = self.hunt(story, &client, recorded.instructions, seed).await?;
         let killed = std::mem::take(&mut self.killed);
-        Ok(DemoView { replicas: REPLICAS, nodes: NODES, killed, recorded, replayed, injected, found })
+        Ok((DemoView { replicas: REPLICAS, nodes: NODES, killed, recorded, replayed, injected, found }, hunt))
+    }
+
+    /// Prints the link to the hunt's finding, and serves the web UI forever. Also starts a batch for the overview to show.
+    async fn serve_ui(&self, story: &Story, hunt: &DivergenceReport) -> Result<()> {
+        let client = Cluster::in_dir(self.cluster.dir())?;
+        let entry = Entry::new(&recordings::find(&client.store, NAME).await?, Some(&hunt.against));
+        let plan = Work::new(JobSpec::Replay { spans: SPANS }).batch_plan(format!("name={NAME}"));
+        submit(&client.coordinator, Request::Batch(plan, vec![entry])).await?;
+        let listener = ui::listen(None).await?;
+        let url = format!("http://{}/#/findings/{}", listener.local_addr()?, hunt.job);
+        story.step("serving", &format!("the finding at {url} until you press Ctrl-C"));
+        ui::serve(listener, &client, (self.cluster.dir().to_str(), None)).await
     }
 
     /// Records the bundled guest, sends it keyboard input, and kills the store's leader during the recording.
@@ -302,7 +326,7 @@ impl Demonstration {
         client: &Cluster,
         instructions: u64,
         seed: u64,
-    ) -> Result<(Injected, Found)> {
+    ) -> Result<(Injected, Found, DivergenceReport)> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let fault = Fault {
             icount: rng.gen_range(1..=instructions),
@@ -326,7 +350,7 @@ impl Demonstration {
         let job = client.run_job(request, Some(TIMEOUT.as_secs()), Format::Name).await?;
         let card = DivergenceReport::new(&job, started.elapsed().as_secs_f64())?;
         story.report(&output::divergence::report_text(&card, NAME, ""));
-        let finding = card.hunted.finding.context("the hunt did not find the injected fault")?;
+        let finding = card.hunted.finding.clone().context("the hunt did not find the injected fault")?;
         ensure!(
             finding.icount == fault.icount,
             "the fault was injected at icount {}, but the hunt reported icount {}",
@@ -343,7 +367,7 @@ impl Demonstration {
             ),
         );
         let found = Found { finding, replayed_instructions: card.hunted.replayed_instructions };
-        Ok((Injected { icount: fault.icount, description }, found))
+        Ok((Injected { icount: fault.icount, description }, found, card))
     }
 }
 

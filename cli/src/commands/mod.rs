@@ -12,6 +12,7 @@ mod inspect;
 mod policy;
 pub mod record;
 mod replay;
+mod ui;
 
 use crate::archive::readable_error;
 use crate::args::{Args, Command, Describe, Format, Get, Kind, PolicyCommand, Record, StandInOptions};
@@ -109,7 +110,12 @@ async fn dispatch(args: Args) -> Result<u8> {
     // This tracing span is the root of the command's trace. The spans that servers create for this command
     // are its descendants.
     let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
-    let result = async { run_with_cluster(&cluster, args.command, format).await }.instrument(span).await;
+    let result = match args.command {
+        Command::Ui(command) => {
+            ui::run(&cluster, command, (args.cluster.as_deref(), args.tls.as_deref())).await
+        }
+        command => async { run_with_cluster(&cluster, command, format).await }.instrument(span).await,
+    };
     cluster.close().await;
     result
 }
@@ -211,6 +217,7 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         | Command::Exec(_)
         | Command::Shim(_)
         | Command::Up(_)
+        | Command::Ui(_)
         | Command::Serve(_)
         | Command::Doctor(_)
         | Command::Run(_)

@@ -2,6 +2,7 @@
 
 mod range;
 
+pub use heddle_coordinator::findings::{debug_icount, noticed_at};
 pub use range::{Range, Stop};
 
 use super::{counted, grouped, plain, quoted};
@@ -33,19 +34,6 @@ pub struct Details {
 /// have the same name.
 pub fn debug_command(id: RecordingId, icount: u64) -> String {
     format!("heddle debug {} --at {icount}", id.short())
-}
-
-/// Returns the icount just before the first instruction that differs. If the hunt did not find that
-/// instruction, returns the icount at which the replay noticed the divergence.
-pub fn debug_icount(hunted: &HuntResult) -> Option<u64> {
-    let before_instruction = hunted.finding.as_ref().map(|finding| finding.icount.saturating_sub(1));
-    before_instruction.or(hunted.interval.as_ref().map(noticed_at))
-}
-
-/// Returns the icount at which a replay noticed a divergence. A stalled replay may stop before the icount of
-/// the event that it expects.
-pub fn noticed_at(interval: &Interval) -> u64 {
-    interval.found.icount.min(interval.to.icount)
 }
 
 /// Formats a program counter with its hart, function and instruction, as far as they are known.

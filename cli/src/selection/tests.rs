@@ -120,10 +120,3 @@ fn negative_term_that_excludes_nothing_warns_and_a_typo_stops_deletion() {
         assert_eq!(outcome(text, Purpose::Retention { deletes: false }).0, 0, "{text}");
     }
 }
-
-#[test]
-fn members_of_a_series_are_not_typos() {
-    for (word, other) in [("boot-7", "boot-8"), ("rev-a", "rev-b"), ("net", "set"), ("unstable", "stable")] {
-        assert!(!spelling::is_typo(word, other), "{word}");
-    }
-}

@@ -7,6 +7,7 @@ use heddle_coordinator::{Coordinator, CoordinatorConfig};
 use heddle_link::serve::{ForwardTarget, Listener, serve_forwarding, serve_standing_by, serve_when_ready};
 use heddle_proto::v1::coordinator_server;
 use heddle_store::StoreError;
+use heddle_web::PublicUrl;
 use std::net::SocketAddr;
 use tokio::sync::watch;
 use tonic::service::Routes;
@@ -17,6 +18,7 @@ pub(super) struct Options {
     pub listen: SocketAddr,
     pub forward: bool,
     pub node_tls_name: Option<String>,
+    pub public_url: Option<PublicUrl>,
     pub pause_policies: bool,
     pub with_parent: bool,
 }
@@ -34,7 +36,7 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
     tokio::select! {
         served = serve_when_ready(
             listener,
-            coordinator.add_to(Routes::default()),
+            heddle_web::add_to(coordinator.add_to(Routes::default()), &coordinator, options.public_url),
             coordinator_server::SERVICE_NAME,
             coordinator.watch_readiness(),
         ) => Ok(served?),
@@ -46,10 +48,13 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
 /// Runs one of several coordinators. It serves requests only while it is the leader. Until then, its
 /// readiness probe reports what it is waiting for.
 async fn run_with_standby(listener: Listener, config: CoordinatorConfig, options: Options) -> Result<()> {
-    let (routes, active_routes) = watch::channel(None);
     let (ready, is_ready) = watch::channel(Err("the coordinator is starting".to_string()));
     let (leader, forward_target) = watch::channel(ForwardTarget::Unknown);
     let (store_state, can_lead) = watch::channel(Ok(()));
+    let web_target =
+        if options.forward { forward_target.clone() } else { watch::channel(ForwardTarget::Unknown).1 };
+    let standby_routes = heddle_web::standby_routes(web_target, is_ready.clone(), options.public_url.clone());
+    let (routes, active_routes) = watch::channel(Some(standby_routes));
     let service = coordinator_server::SERVICE_NAME;
     let serving = match options.forward {
         true => serve_forwarding(listener, active_routes, service, is_ready, forward_target, can_lead),
@@ -62,7 +67,11 @@ async fn run_with_standby(listener: Listener, config: CoordinatorConfig, options
             .await?
             .with_node_tls_name(options.node_tls_name);
         active = Some(coordinator.clone());
-        routes.send_replace(Some(coordinator.add_to(Routes::default())));
+        routes.send_replace(Some(heddle_web::add_to(
+            coordinator.add_to(Routes::default()),
+            &coordinator,
+            options.public_url,
+        )));
         let _before = ready.send_replace(Ok(()));
         Ok::<String, anyhow::Error>(coordinator.stopped().await)
     };

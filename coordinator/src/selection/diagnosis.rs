@@ -1,7 +1,7 @@
-//! Finds the terms of a selector that are mistaken or that match nothing. This module does no I/O.
+//! Finds the terms of a selector that are mistaken or that match nothing.
 
 use super::{Selectable, spelling, syntax};
-use crate::output::quoted;
+use heddle_proto::finding::shell_quote as quoted;
 use heddle_proto::selector::{Selector, Term};
 use heddle_proto::view::RecordingView;
 use serde_json::Value;
@@ -24,6 +24,7 @@ pub enum Severity {
 /// A remark about one term.
 #[derive(Debug)]
 pub struct Problem {
+    /// How certain the mistake is.
     pub severity: Severity,
     /// Whether the mistake makes the selector match more resources instead of fewer.
     pub is_negative: bool,
@@ -34,7 +35,9 @@ pub struct Problem {
 /// The result of checking a selector.
 #[derive(Debug)]
 pub struct Diagnosis {
+    /// Whether the selector matches some resource.
     pub has_match: bool,
+    /// The remarks, in the order of the terms.
     pub problems: Vec<Problem>,
 }
 

@@ -30,3 +30,17 @@ pub fn is_typo(word: &str, intended: &str) -> bool {
             && stem(&word) != stem(&intended)
             && strsim::osa_distance(&word, &intended) == 1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_of_a_series_are_not_typos() {
+        for (word, other) in
+            [("boot-7", "boot-8"), ("rev-a", "rev-b"), ("net", "set"), ("unstable", "stable")]
+        {
+            assert!(!is_typo(word, other), "{word}");
+        }
+    }
+}

@@ -23,10 +23,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-/// Returns the id of the job for a hunt. The id cannot collide with a client's job id, because it contains
-/// underscores, which clients may not use.
-fn hunt_id(hunt: &Hunt) -> String {
-    format!("hunt_{}_{}", hunt.replay_job.replace('.', "_"), hunt.from_icount)
+/// Returns the id of the job that hunts in the span of a replay that starts at `from_icount`. The id cannot collide with
+/// a client's job id, because it contains underscores, which clients may not use.
+pub(super) fn hunt_id(replay_job: &str, from_icount: u64) -> String {
+    format!("hunt_{}_{from_icount}", replay_job.replace('.', "_"))
 }
 
 /// Adds the result of a hunt's job to the analysis, unless the job is still running or has failed.
@@ -108,7 +108,7 @@ impl Coordinator {
     /// Starts a hunt unless its job already exists, and waits for the job to end. Returns `None` if the hunt cannot
     /// run, for example because the batch was cancelled or the recording was deleted.
     async fn run_hunt(&self, plan: &v1::BatchPlan, hunt: &Hunt) -> Result<Option<Job>, Status> {
-        let id = hunt_id(hunt);
+        let id = hunt_id(&hunt.replay_job, hunt.from_icount);
         let mut written = self.commits.subscribe();
         if self.job(&id).await?.is_none() && self.scheduler().may_hunt(&plan.id) {
             let submission = Submission {
@@ -195,15 +195,23 @@ impl Coordinator {
         }
     }
 
-    /// Reads the accepted findings. A note that cannot be parsed is skipped, so that it does not block every batch.
-    async fn baseline(&self) -> Result<Baseline, Status> {
-        let rows = self.store.meta_scan(&row_key(notes::ACCEPTED)).await.map_err(store_unavailable)?;
-        Ok(Baseline::new(rows.iter().flat_map(|row| {
-            serde_json::from_slice::<Vec<Finding>>(&row.value).unwrap_or_else(|error| {
+    pub(super) async fn baseline(&self) -> Result<Baseline, Status> {
+        Ok(Baseline::new(self.accepted_findings().await?.into_iter().flat_map(|(_, findings)| findings)))
+    }
+
+    /// Returns the id and the findings of each accepted batch. A note that cannot be parsed is skipped, so that it does
+    /// not block every batch.
+    pub(super) async fn accepted_findings(&self) -> Result<Vec<(String, Vec<Finding>)>, Status> {
+        let prefix = row_key(notes::ACCEPTED);
+        let rows = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
+        let parse = |row: &v1::MetaRow| {
+            let findings = serde_json::from_slice(&row.value).unwrap_or_else(|error| {
                 tracing::warn!(key = row.key, %error, "ignoring accepted findings that cannot be parsed");
                 vec![]
-            })
-        })))
+            });
+            (row.key[prefix.len()..].to_string(), findings)
+        };
+        Ok(rows.iter().map(parse).collect())
     }
 
     /// Computes findings from the results and hunts that a batch has so far. Starts no hunt and stores nothing.
@@ -211,7 +219,7 @@ impl Coordinator {
         let mut analysis = self.analyze(row, scope).await?;
         let options = row.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default();
         for hunt in analysis.hunts(options.hunts) {
-            let job = self.job(&hunt_id(&hunt)).await?;
+            let job = self.job(&hunt_id(&hunt.replay_job, hunt.from_icount)).await?;
             apply(&mut analysis, &hunt, job);
         }
         Ok(analysis.findings())
@@ -224,7 +232,11 @@ impl Coordinator {
     }
 
     /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
-    async fn findings_for(&self, caller: &Caller, batch: &str) -> Result<(Vec<Finding>, bool), Status> {
+    pub(super) async fn findings_for(
+        &self,
+        caller: &Caller,
+        batch: &str,
+    ) -> Result<(Vec<Finding>, bool), Status> {
         let row = self.batch_row(batch).await?.filter(|row| may_see_batch(caller, row));
         let is_final = row.as_ref().is_none_or(|row| row.state != BatchState::Running);
         // The note can outlive the batch's row. A label-scoped caller must not read the note, because it may name
@@ -247,17 +259,27 @@ impl Coordinator {
         Ok((self.compute_findings(&row, &self.scope(caller).await?).await?, is_final))
     }
 
+    /// Like [`Self::findings_for`], but marks the accepted findings unless the caller has a label scope.
+    pub(super) async fn marked_findings(
+        &self,
+        caller: &Caller,
+        batch: &str,
+    ) -> Result<(Vec<Finding>, bool), Status> {
+        let (mut findings, is_final) = self.findings_for(caller, batch).await?;
+        if caller.only().is_none() {
+            self.baseline().await?.mark_known(&mut findings);
+        }
+        Ok((findings, is_final))
+    }
+
     /// Handles `Findings`.
     pub(super) async fn read_findings(
         &self,
         caller: &Caller,
         batch: &str,
     ) -> Result<v1::FindingsReply, Status> {
-        let (mut findings, is_final) = self.findings_for(caller, batch).await?;
+        let (findings, is_final) = self.marked_findings(caller, batch).await?;
         let ignores_accepted = caller.only().is_some();
-        if !ignores_accepted {
-            self.baseline().await?.mark_known(&mut findings);
-        }
         Ok(v1::FindingsReply { findings: to_json(&findings).into(), is_final, ignores_accepted })
     }
 

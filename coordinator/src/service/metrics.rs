@@ -171,6 +171,11 @@ impl Coordinator {
         Ok(self.read_row(&row_key(note)).await?.and_then(|json| serde_json::from_slice(&json).ok()))
     }
 
+    /// Returns the number of recordings with unrepaired damage in the archive, as of the last update of the metrics.
+    pub(super) fn damaged_recordings(&self) -> u64 {
+        self.commits.note_summary().lock().count(Problem::Damaged)
+    }
+
     async fn recording_points(&self) -> Result<Vec<Point>, Status> {
         let summary = self.commits.note_summary();
         if !summary.lock().is_loaded() {

@@ -21,6 +21,7 @@ use ordered::Task;
 use spans::RecordingQuery;
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -122,6 +123,24 @@ impl Queries for Coordinator {
 }
 
 impl Coordinator {
+    /// Returns all answers to a question about one recording. Dropping the future cancels the work.
+    pub(super) async fn ask(
+        &self,
+        caller: &Caller,
+        id: RecordingId,
+        question: Question,
+    ) -> Result<Vec<Answer>, Status> {
+        let query = Query { question, symbol_files: vec![] };
+        let encoded = query.encode(Default::default()).into();
+        let asked = Asked { query, encoded, spans: 0, caller: caller.clone() };
+        asked.validate()?;
+        let target = v1::QueryTarget { recording: id.to_vec().into(), ..Default::default() };
+        let (sender, answers) = mpsc::channel(1);
+        let answering = self.clone().answer(Arc::new(asked), id, target, sender);
+        let (result, answers) = tokio::join!(answering, ReceiverStream::new(answers).collect());
+        result.map(|()| answers)
+    }
+
     /// Sends the answers for each target. Only a transient error ends the whole stream.
     async fn answer_all(
         &self,

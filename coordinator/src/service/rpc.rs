@@ -59,6 +59,93 @@ impl Coordinator {
         self.started.elapsed() < Duration::from_millis(self.lease_ms)
     }
 
+    /// Authorizes and starts a batch, unless it already exists. Returns its id.
+    pub(super) async fn submit_batch_as(
+        &self,
+        caller: &Caller,
+        requests: Vec<v1::BatchRequest>,
+    ) -> Result<String, Status> {
+        let id = requests
+            .first()
+            .and_then(|part| part.plan.as_ref())
+            .map(|plan| plan.id.clone())
+            .unwrap_or_default();
+        check_id(&id)?;
+        caller.touches(&id);
+        authorize_batch(caller, &requests)?;
+        let _claim = self.submissions.claim(&id).await;
+        // Wait for pending writes, because an interrupted submission of this batch may have queued rows that
+        // are not in the store yet.
+        self.read_durable(|_| ()).await?;
+        if self.batch_row(&id).await?.is_some() {
+            return Ok(id);
+        }
+        if let scope @ Some(_) = &self.scope(caller).await? {
+            let mut recordings = requests.iter().flat_map(|part| &part.entries).map(|entry| &entry.recording);
+            if !recordings.all(|id| RecordingId::from_slice(id).is_ok_and(|id| in_scope(scope, id))) {
+                return Err(Status::permission_denied(
+                    "the batch has recordings outside the caller's label scope",
+                ));
+            }
+        }
+        self.remember_trace(&id);
+        let only = caller.only().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone()));
+        self.start_batch(requests, only.collect()).await?;
+        Ok(id)
+    }
+
+    /// Returns the current state of the batches that the caller may see, oldest first: all, or the one with this id.
+    pub(super) async fn current_batches(
+        &self,
+        caller: &Caller,
+        id: &str,
+    ) -> Result<Vec<v1::BatchRow>, Status> {
+        let mut batches = match id.is_empty() {
+            true => self.batch_rows("").await?,
+            false => self.batch_row(id).await?.into_iter().collect(),
+        };
+        let live = self.read_durable(|scheduler| {
+            let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.running_row()));
+            live.collect::<std::collections::HashMap<_, _>>()
+        });
+        let live = live.await?;
+        for row in batches.iter_mut().filter(|row| row.state == BatchState::Running) {
+            if let Some(now) = row.plan.as_ref().and_then(|plan| live.get(&plan.id)) {
+                *row = now.clone();
+            }
+        }
+        batches.retain(|row| may_see_batch(caller, row));
+        Ok(batches)
+    }
+
+    /// Returns the registered nodes, ordered by name.
+    pub(super) fn node_rows(&self) -> Vec<v1::NodeRow> {
+        let scheduler = self.scheduler();
+        let (now, busy) = (self.now(), scheduler.busy());
+        let mut nodes: Vec<v1::NodeRow> = scheduler
+            .nodes
+            .iter()
+            .map(|(name, node)| v1::NodeRow {
+                name: name.clone(),
+                state: if node.is_quarantined {
+                    "quarantined"
+                } else if now < node.last_heartbeat_ms + self.lease_ms {
+                    "ready"
+                } else {
+                    "lost"
+                }
+                .into(),
+                builds: node.builds.clone(),
+                slots: node.slots,
+                busy: busy.get(name.as_str()).copied().unwrap_or_default(),
+                done: node.done,
+                address: node.address.clone(),
+            })
+            .collect();
+        nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        nodes
+    }
+
     /// Streams the results of a batch until the batch ends or the client disconnects.
     async fn send_results(
         &self,
@@ -106,7 +193,11 @@ impl Coordinator {
 
     /// Returns the messages that submitted a batch. Fails unless the caller may access all of the batch's
     /// recordings.
-    async fn stored_submission(&self, id: &str, scope: &Scope) -> Result<Vec<v1::BatchRequest>, Status> {
+    pub(super) async fn stored_submission(
+        &self,
+        id: &str,
+        scope: &Scope,
+    ) -> Result<Vec<v1::BatchRequest>, Status> {
         let rows = self.store.meta_scan(&batch::entries_prefix(id)).await;
         let rows = rows.map_err(store_unavailable)?;
         let requests = rows.iter().map(|row| v1::BatchRequest::decode(&row.value[..]));
@@ -187,33 +278,7 @@ impl Service for Coordinator {
             }
             requests.push(part);
         }
-        let id = requests
-            .first()
-            .and_then(|part| part.plan.as_ref())
-            .map(|plan| plan.id.clone())
-            .unwrap_or_default();
-        check_id(&id)?;
-        caller.touches(&id);
-        authorize_batch(&caller, &requests)?;
-        let _claim = self.submissions.claim(&id).await;
-        // Wait for pending writes, because an interrupted submission of this batch may have queued rows that
-        // are not in the store yet.
-        self.read_durable(|_| ()).await?;
-        if self.batch_row(&id).await?.is_some() {
-            return Ok(Response::new(v1::SubmitReply { id }));
-        }
-        if let scope @ Some(_) = &self.scope(&caller).await? {
-            let mut recordings = requests.iter().flat_map(|part| &part.entries).map(|entry| &entry.recording);
-            if !recordings.all(|id| RecordingId::from_slice(id).is_ok_and(|id| in_scope(scope, id))) {
-                return Err(Status::permission_denied(
-                    "the batch has recordings outside the caller's label scope",
-                ));
-            }
-        }
-        self.remember_trace(&id);
-        let only = caller.only().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone()));
-        self.start_batch(requests, only.collect()).await?;
-        Ok(Response::new(v1::SubmitReply { id }))
+        Ok(Response::new(v1::SubmitReply { id: self.submit_batch_as(&caller, requests).await? }))
     }
 
     async fn batches(
@@ -221,22 +286,7 @@ impl Service for Coordinator {
         request: Request<v1::BatchesRequest>,
     ) -> Result<Response<v1::BatchesReply>, Status> {
         let caller = Caller::of(&request);
-        let v1::BatchesRequest { id } = request.into_inner();
-        let mut batches = match id.is_empty() {
-            true => self.batch_rows("").await?,
-            false => self.batch_row(&id).await?.into_iter().collect(),
-        };
-        let live = self.read_durable(|scheduler| {
-            let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.running_row()));
-            live.collect::<std::collections::HashMap<_, _>>()
-        });
-        let live = live.await?;
-        for row in batches.iter_mut().filter(|row| row.state == BatchState::Running) {
-            if let Some(now) = row.plan.as_ref().and_then(|plan| live.get(&plan.id)) {
-                *row = now.clone();
-            }
-        }
-        batches.retain(|row| may_see_batch(&caller, row));
+        let batches = self.current_batches(&caller, &request.get_ref().id).await?;
         Ok(Response::new(v1::BatchesReply { batches }))
     }
 
@@ -467,30 +517,7 @@ impl Service for Coordinator {
     }
 
     async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesReply>, Status> {
-        let scheduler = self.scheduler();
-        let (now, busy) = (self.now(), scheduler.busy());
-        let mut nodes: Vec<v1::NodeRow> = scheduler
-            .nodes
-            .iter()
-            .map(|(name, node)| v1::NodeRow {
-                name: name.clone(),
-                state: if node.is_quarantined {
-                    "quarantined"
-                } else if now < node.last_heartbeat_ms + self.lease_ms {
-                    "ready"
-                } else {
-                    "lost"
-                }
-                .into(),
-                builds: node.builds.clone(),
-                slots: node.slots,
-                busy: busy.get(name.as_str()).copied().unwrap_or_default(),
-                done: node.done,
-                address: node.address.clone(),
-            })
-            .collect();
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Response::new(v1::NodesReply { nodes }))
+        Ok(Response::new(v1::NodesReply { nodes: self.node_rows() }))
     }
 
     async fn recording(

@@ -47,7 +47,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "exec, shim, record, rerun, import, export, label, delete, undelete, replay, hunt, index, wait, \
             retry, cancel, accept, get, describe, debug, state, query, profile, symbols, events, diff, plot, \
-            archive, audit, backup, restore, replica, scrub, policy",
+            archive, audit, backup, restore, replica, scrub, policy, ui",
         effective: "--cluster",
         rules: &[warn(
             "--tls",
@@ -129,7 +129,7 @@ pub(super) const TABLE: &[Entry] = &[
         commands: "record qemu, exec, shim, import, export, label, delete, undelete, cancel, accept, get, describe, \
             plot, symbols, archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
             serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, policy resume, \
-            policy delete",
+            policy delete, ui",
         effective: "",
         rules: &[refuse("--interpret", ALWAYS, "it does not run the built-in machine")],
     },
@@ -146,7 +146,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[refuse("--output=name", ALWAYS, "its result is not a list of names")],
     },
     Entry {
-        commands: "run, serve, take-over, completions, certificate, plot, replica, archive restore",
+        commands: "run, serve, take-over, completions, certificate, plot, replica, archive restore, ui",
         effective: "",
         rules: &[warn("--output", ALWAYS, "it has no result to format")],
     },
@@ -447,7 +447,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "serve coordinator",
         effective: "--replica --lease-ms --standby --address --forward --keep-days --keep-results \
-            --pause-policies",
+            --pause-policies --public-url",
         rules: &[warn("--node-tls-name", mode("without --tls", "!--tls"), "no certificate is checked")],
     },
     Entry {
@@ -469,7 +469,8 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry { commands: "token", effective: "--file --role --scope", rules: &[] },
     // Other
-    Entry { commands: "demo", effective: "--seed --keep", rules: &[] },
+    Entry { commands: "demo", effective: "--seed --keep --ui", rules: &[] },
+    Entry { commands: "ui", effective: "--port --no-open", rules: &[] },
     Entry {
         commands: "bench machine",
         effective: "--part --one",

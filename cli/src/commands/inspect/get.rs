@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::listing::{self, Query};
 use crate::output::table::Row;
-use crate::selection::{self, Purpose, Selectable};
+use crate::selection::{self, Listed, Purpose};
 use crate::{output, trash};
 use anyhow::Result;
 use std::time::Duration;
@@ -66,7 +66,7 @@ struct Printer<'c> {
 
 impl Printer<'_> {
     /// Prints a listing once, or after every change. `fetch` returns the query to apply and the views to apply it to.
-    async fn run<'a, V: Selectable + Row + PartialEq>(
+    async fn run<'a, V: Listed + Row + PartialEq>(
         &self,
         fetch: impl AsyncFn() -> Result<(Query<'a>, Vec<V>)>,
     ) -> Result<u8> {

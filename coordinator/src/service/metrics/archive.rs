@@ -25,11 +25,13 @@ impl Coordinator {
                 continue;
             }
             let mut points = vec![];
+            *self.pages.archive_state.lock() = None;
             if settings.is_some() {
                 let current = self.probe_archive_state().await;
                 points.extend(STATES.map(|state| {
                     Point::new(Metric::ArchiveState, u64::from(current == state)).with("state", state)
                 }));
+                *self.pages.archive_state.lock() = Some(current);
             }
             publish(points);
             last = Some((settings, Instant::now()));

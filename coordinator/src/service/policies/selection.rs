@@ -9,18 +9,16 @@ use heddle_archive::settings::{self, Settings};
 use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::{AUDITED_NOTES, AuditAttempt, DAMAGED_NOTES, Damaged};
+use heddle_proto::archive::{AUDITED_NOTES, AuditAttempt};
 use heddle_proto::policy::Policy;
 use heddle_proto::policy::expiry::{Expiry, Retention, needs_replay_results};
-use heddle_proto::report::LastReplay;
 use heddle_proto::run::TEMPLATE;
 use heddle_proto::selector::Selector;
-use heddle_proto::verification::{VerificationNote, VerificationState};
+use heddle_proto::verification::VerificationState;
 use heddle_proto::view::{PolicyOverlapView, PolicyPlanView, RecordingView, View};
-use heddle_proto::wire::{JobKind, RecordingState, notes};
+use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
-use serde::de::DeserializeOwned;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 use tonic::Status;
 
@@ -91,15 +89,7 @@ impl Coordinator {
             |Recording { row, manifest }: &Recording| RecordingView::new(row, manifest, is_current(row));
         let mut views: Vec<RecordingView> = recordings.iter().map(view).collect();
         if with_results {
-            let replays = self.recording_notes::<LastReplay>(notes::LAST_REPLAY).await?;
-            let matches = self.recording_notes::<LastReplay>(notes::LAST_MATCH).await?;
-            let verifications = self.recording_notes::<VerificationNote>(notes::VERIFIED).await?;
-            let damage = self.recording_notes::<Damaged>(DAMAGED_NOTES).await?;
-            for view in &mut views {
-                let id = &view.id.clone();
-                view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
-                view.archive_damage = damage.get(id).map(|note| note.reason.clone());
-            }
+            self.add_replay_results(views.iter_mut().collect()).await?;
         }
         Ok(views)
     }
@@ -140,19 +130,6 @@ impl Coordinator {
         let scheduler = self.scheduler();
         let mut batches = scheduler.batches.values().filter(|batch| batch.kind() == JobKind::Record);
         batches.any(|batch| batch.all_recordings().any(|other| other == id))
-    }
-
-    /// Reads the notes whose keys consist of `prefix` and the id of a recording.
-    pub(in crate::service) async fn recording_notes<T: DeserializeOwned>(
-        &self,
-        prefix: &str,
-    ) -> Result<HashMap<RecordingId, T>, Status> {
-        let prefix = row_key(prefix);
-        let rows = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
-        let parse = |row: v1::MetaRow| {
-            Some((row.key.strip_prefix(&prefix)?.parse().ok()?, serde_json::from_slice(&row.value).ok()?))
-        };
-        Ok(rows.into_iter().filter_map(parse).collect())
     }
 
     /// Returns those of `recordings` that the policy moves to the archive.

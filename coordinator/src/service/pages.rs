@@ -1,0 +1,96 @@
+//! Assembles the data of the web UI's pages from the views that the command line prints.
+//!
+//! Every method applies the caller's label scope, and assumes that the caller has the role `reader`. An address is a
+//! [`Hex`](heddle_proto::query::Hex), because JavaScript's numbers have only 53 bits.
+
+mod batch;
+mod finding;
+mod findings;
+mod health;
+mod history;
+mod overview;
+mod recordings;
+mod result;
+mod retry;
+
+pub use recordings::{Cursor, RecordingSearch};
+pub use result::Verdict;
+
+use super::Coordinator;
+use heddle_link::caller::Caller;
+use heddle_proto::{Manifest, RecordingId};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::collections::{HashMap, HashSet};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+/// The number of rows that a page shows at once.
+const PAGE_ROWS: usize = 50;
+
+/// The state that the pages keep between requests.
+#[derive(Default)]
+pub(super) struct PageState {
+    indexes: Mutex<batch::IndexCache>,
+    /// The result of the last probe of the archive.
+    pub(super) archive_state: Mutex<Option<String>>,
+}
+
+/// One step of a search whose results are shown as they are found.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Step<T> {
+    /// A result.
+    Item(T),
+    /// The number of objects that have been searched so far.
+    Searched(usize),
+    /// A warning about the question, or about something that the search has missed.
+    Note(String),
+    /// The position at which the next page starts. Only a search that has not reached its end sends it.
+    Next(String),
+}
+
+async fn send<T>(steps: &mpsc::Sender<Step<T>>, step: Step<T>) -> Result<(), Status> {
+    steps.send(step).await.map_err(|_| Status::cancelled("the client has closed the search"))
+}
+
+/// A link to a recording.
+#[derive(Clone, Serialize)]
+pub struct RecordingLink {
+    id: RecordingId,
+    /// The name, or the short id if the recording was deleted.
+    name: String,
+    exists: bool,
+}
+
+/// The recordings that a page mentions, as one caller may see them.
+struct Links {
+    names: HashMap<RecordingId, String>,
+    is_scoped: bool,
+}
+
+impl Links {
+    /// Returns `None` if the recording is outside the caller's label scope. A deleted one is outside every scope.
+    fn get(&self, id: RecordingId) -> Option<RecordingLink> {
+        match self.names.get(&id) {
+            Some(name) => Some(RecordingLink { id, name: name.clone(), exists: true }),
+            None if self.is_scoped => None,
+            None => Some(RecordingLink { id, name: id.short(), exists: false }),
+        }
+    }
+}
+
+impl Coordinator {
+    async fn links(&self, caller: &Caller, ids: HashSet<RecordingId>) -> Result<Links, Status> {
+        let mut names = HashMap::new();
+        let is_visible = |manifest: &Manifest| caller.may(&manifest.labels).is_ok();
+        self.read_recordings(ids.into_iter().map(|id| (id, id)).collect(), |id, recording| {
+            if let Some((_, manifest)) = recording.filter(|(_, manifest)| is_visible(manifest)) {
+                names.insert(id, manifest.name);
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Links { names, is_scoped: caller.only().is_some() })
+    }
+}

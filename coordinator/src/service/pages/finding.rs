@@ -1,0 +1,282 @@
+//! The page of one divergence, with the finding that it belongs to.
+
+use super::findings::FindingSummary;
+use super::result::{self, Verdict};
+use super::{PAGE_ROWS, RecordingLink};
+use crate::findings::{debug_icount, noticed_at};
+use crate::service::Coordinator;
+use crate::service::findings::hunt_id;
+use crate::work::batch;
+use crate::work::job::Job;
+use heddle_link::caller::Caller;
+use heddle_proto::RecordingId;
+use heddle_proto::finding::{Finding, Occurrence, shell_quote};
+use heddle_proto::query::{Answer, Hex, Located, Question};
+use heddle_proto::report::{HuntResult, Interval, JobResult};
+use heddle_proto::verdict::{self, Masked, Side};
+use heddle_proto::wire::{JobKind, JobOutcome};
+use serde::Serialize;
+use std::collections::HashSet;
+use tonic::Status;
+
+/// One divergence of one recording.
+#[derive(Serialize)]
+pub struct FindingPage {
+    job: String,
+    /// The id of the job's batch, or an empty string.
+    batch: String,
+    recording: RecordingLink,
+    build: String,
+    against: String,
+    verdict: Verdict,
+    reason: Option<String>,
+    finding: Option<FindingSummary>,
+    /// The first of the finding's divergences, each with the icount at which it was noticed.
+    occurrences: Vec<(RecordingLink, u64)>,
+    noticed: Option<Noticed>,
+    origin: Option<Origin>,
+    /// Whether a second replay diverged in the same way.
+    is_reproducible: Option<bool>,
+    /// The position at which to start debugging.
+    icount: u64,
+    /// The address whose source line explains the divergence, unless it is that of the instruction at `icount`.
+    pc: Option<Hex>,
+    /// The arguments of `heddle` that pause the recording at `icount`, and that locate the divergence.
+    debug: String,
+    hunt: Option<String>,
+}
+
+/// The point at which a replay noticed that it had left its recording.
+#[derive(Serialize)]
+struct Noticed {
+    kind: String,
+    icount: u64,
+    last_good_icount: u64,
+    pc: Hex,
+    expected: Side,
+    actual: Side,
+}
+
+/// The first instruction whose result differs.
+#[derive(Serialize)]
+struct Origin {
+    icount: u64,
+    pc: Hex,
+    hart: Option<u32>,
+    instruction: String,
+    differences: Vec<Difference>,
+    masked: Option<Masked>,
+    /// The inputs that the user replaced.
+    inputs: Vec<String>,
+}
+
+/// A part of the machine's state that differs.
+#[derive(Debug, PartialEq, Serialize)]
+struct Difference {
+    name: String,
+    /// The expected and the actual value. They are not known for pages and devices.
+    values: Option<(String, String)>,
+}
+
+impl Difference {
+    /// Parses a line of [`verdict::Finding::differs`], such as `a0 (0x1 / 0x9)` or `RAX 01 / 09`.
+    fn parse(line: &str) -> Difference {
+        let split = || {
+            let (left, actual) = line.split_once(" / ")?;
+            match actual.strip_suffix(')') {
+                Some(actual) => Some((left.rsplit_once(" (")?, actual)),
+                None => {
+                    let is_number =
+                        |word: &str| word.trim_start_matches("0x").bytes().all(|b| b.is_ascii_hexdigit());
+                    Some((left.rsplit_once(' ').filter(|(_, value)| is_number(value))?, actual))
+                }
+            }
+        };
+        match split() {
+            Some(((name, expected), actual)) => {
+                Difference { name: name.into(), values: Some((expected.into(), actual.into())) }
+            }
+            None => Difference { name: line.into(), values: None },
+        }
+    }
+}
+
+impl From<Interval> for Noticed {
+    fn from(interval: Interval) -> Noticed {
+        Noticed {
+            kind: interval.kind.to_string(),
+            icount: interval.to.icount,
+            last_good_icount: interval.from.icount,
+            pc: Hex(interval.pc),
+            expected: interval.expected,
+            actual: interval.found,
+        }
+    }
+}
+
+impl From<verdict::Finding> for Origin {
+    fn from(found: verdict::Finding) -> Origin {
+        Origin {
+            icount: found.icount,
+            pc: Hex(found.pc),
+            hart: found.hart,
+            instruction: found.instruction,
+            differences: found.differs.iter().map(|line| Difference::parse(line)).collect(),
+            masked: found.masked,
+            inputs: found.inputs,
+        }
+    }
+}
+
+fn hunt_result(job: &Job) -> Option<HuntResult> {
+    match &job.result {
+        JobResult::Hunt { hunted, .. } => Some((**hunted).clone()),
+        _ => None,
+    }
+}
+
+impl Coordinator {
+    /// Returns the id of the job in which a batch replayed a recording.
+    pub async fn job_of_recording(
+        &self,
+        caller: &Caller,
+        batch: &str,
+        recording: RecordingId,
+    ) -> Result<String, Status> {
+        let index = self.index(&self.visible_batch(caller, batch).await?).await?;
+        let job = index.iter().find(|job| job.recording == recording);
+        job.map(|job| batch::job_id(batch, job.number)).ok_or_else(|| {
+            Status::not_found(format!("{batch} has no result for recording {}", recording.short()))
+        })
+    }
+
+    /// Returns the divergence that a replay or hunt noticed at the icount `at`, or else its first one.
+    pub async fn finding_page(
+        &self,
+        caller: &Caller,
+        id: &str,
+        at: Option<u64>,
+    ) -> Result<FindingPage, Status> {
+        let missing =
+            || Status::not_found(format!("no job {id:?} has a divergence; its result may have expired"));
+        let job =
+            self.job(id).await?.filter(|job| job.outcome == JobOutcome::Diverged).ok_or_else(missing)?;
+        let recording =
+            self.links(caller, [job.recording].into()).await?.get(job.recording).ok_or_else(missing)?;
+        let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
+        let diverged =
+            result::divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
+        let (mut hunted, mut finding) = (hunt_result(&job).unwrap_or_default(), None);
+        if job.kind == JobKind::Replay {
+            let (from_icount, divergence) = diverged.ok_or_else(missing)?;
+            let hunt = self.job(&hunt_id(id, from_icount)).await?;
+            hunted = hunt.as_ref().and_then(hunt_result).unwrap_or_default();
+            hunted.interval = Some(divergence.into());
+            finding = self.finding_with(caller, &job, divergence.position.icount).await?;
+        }
+        let interval = hunted.interval.clone().or(diverged.map(|(_, divergence)| divergence.into()));
+        // A divergence that looks like an accepted one is not hunted again, but takes over that one's origin.
+        let adopted = finding
+            .as_ref()
+            .and_then(|(_, occurrence)| occurrence.origin())
+            .filter(|_| hunted.finding.is_none());
+        let icount = adopted.map(|origin| origin.icount.saturating_sub(1)).or(debug_icount(&hunted));
+        let icount = icount.or(interval.as_ref().map(noticed_at)).ok_or_else(missing)?;
+        let noticed_pc = interval.as_ref().map(|interval| interval.pc).filter(|_| adopted.is_none());
+        let short_id = job.recording.short();
+        let hunt = match job.against == job.build {
+            true => format!("hunt {short_id}"),
+            false => format!("hunt {short_id} --against {}", shell_quote(&job.against)),
+        };
+        Ok(FindingPage {
+            recording,
+            verdict: Verdict::of(&job),
+            reason: result::judgement(&job).and_then(|judgement| judgement.reason),
+            occurrences: self.occurrences(caller, finding.as_ref().map(|(finding, _)| finding)).await?,
+            finding: finding.map(|(finding, _)| FindingSummary::new(&job.batch, &finding)),
+            noticed: interval.map(Noticed::from),
+            is_reproducible: hunted.repeated.map(|repeated| repeated.same),
+            icount,
+            pc: hunted.finding.as_ref().map(|found| found.pc).or(noticed_pc).map(Hex),
+            debug: format!("debug {short_id} --at {icount}"),
+            hunt: (job.kind == JobKind::Replay && hunted.finding.is_none()).then_some(hunt),
+            origin: hunted.finding.map(Origin::from),
+            job: job.id,
+            batch: job.batch,
+            build: job.build,
+            against: job.against,
+        })
+    }
+
+    /// Names the code at `pc`, and unwinds the stack at `icount`. This needs the role `replayer`.
+    pub async fn locate(
+        &self,
+        caller: &Caller,
+        id: RecordingId,
+        pc: Option<u64>,
+        icount: Option<u64>,
+    ) -> Result<Located, Status> {
+        let located = |answer| match answer {
+            Answer::Located(located) => Some(located),
+            _ => None,
+        };
+        Ok(self
+            .ask(caller, id, Question::Locate { pc, icount })
+            .await?
+            .into_iter()
+            .find_map(located)
+            .unwrap_or_default())
+    }
+
+    /// Returns the finding that has the divergence which `job` noticed at `icount`, if the caller may see its batch.
+    async fn finding_with(
+        &self,
+        caller: &Caller,
+        job: &Job,
+        icount: u64,
+    ) -> Result<Option<(Finding, Occurrence)>, Status> {
+        if job.batch.is_empty() || self.current_batches(caller, &job.batch).await?.is_empty() {
+            return Ok(None);
+        }
+        let (findings, _) = self.marked_findings(caller, &job.batch).await?;
+        Ok(findings.into_iter().find_map(|finding| {
+            let own = finding
+                .occurrences
+                .iter()
+                .find(|other| other.id == job.recording && other.icount == icount)?
+                .clone();
+            Some((finding, own))
+        }))
+    }
+
+    async fn occurrences(
+        &self,
+        caller: &Caller,
+        finding: Option<&Finding>,
+    ) -> Result<Vec<(RecordingLink, u64)>, Status> {
+        let first = || finding.into_iter().flat_map(|finding| &finding.occurrences).take(PAGE_ROWS);
+        let links = self.links(caller, HashSet::from_iter(first().map(|occurrence| occurrence.id))).await?;
+        Ok(first().filter_map(|occurrence| Some((links.get(occurrence.id)?, occurrence.icount))).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn splits_the_values_of_both_emulators() {
+        for (line, name, values) in [
+            ("a0 (0x1 / 0x9)", "a0", Some(("0x1", "0x9"))),
+            ("whose turn it is (hart 0 / hart 1)", "whose turn it is", Some(("hart 0", "hart 1"))),
+            ("RAX 00000001 / 00000009", "RAX", Some(("00000001", "00000009"))),
+            ("serial 0 lsr 0x60 / 0x20", "serial 0 lsr", Some(("0x60", "0x20"))),
+            ("hart 0 (csrs, tlb or reservation)", "hart 0 (csrs, tlb or reservation)", None),
+            ("ram pc.rom 4096 bytes / none", "ram pc.rom 4096 bytes / none", None),
+            ("page 0x80001000", "page 0x80001000", None),
+        ] {
+            let values = values.map(|(expected, actual): (&str, &str)| (expected.into(), actual.into()));
+            assert_eq!(Difference::parse(line), Difference { name: name.into(), values });
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Searches the recordings by selector and console text, newest first.
+
+use super::{PAGE_ROWS, Step, send};
+use crate::selection::{Diagnosis, Severity};
+use crate::service::{Coordinator, store_unavailable};
+use heddle_archive::format::is_current;
+use heddle_coordinator_client::Recording;
+use heddle_coordinator_client::recordings::Listing;
+use heddle_link::caller::Caller;
+use heddle_link::channel::is_transient;
+use heddle_link::clock::unix_ms;
+use heddle_proto::query::{Answer, Hit, Question, Search, Subject};
+use heddle_proto::run::RunFailure;
+use heddle_proto::selector::Selector;
+use heddle_proto::view::{RecordingView, View};
+use heddle_proto::wire::RecordingState;
+use heddle_proto::{RecordingId, v1};
+use serde::Serialize;
+use std::fmt;
+use std::str::FromStr;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tonic::Status;
+
+/// The number of recordings whose consoles are searched at the same time.
+const CONCURRENT_CONSOLES: usize = 16;
+/// The number of recordings with which a selector that matches nothing is compared.
+const COMPARED_MAX: usize = 200;
+/// The factor by which a search deepens each time that it has found too few recordings.
+const DEEPENING: usize = 8;
+/// The store sorts its newest recordings again for each page of its reply, so beyond this depth, listing all is faster.
+const DEPTH_MAX: usize = 8192;
+
+/// A question about recordings.
+pub struct RecordingSearch {
+    /// The selector that the recordings must match.
+    pub selector: Selector,
+    /// Text that their guests must have printed.
+    pub console: Option<String>,
+    /// The last recording of the previous page.
+    pub after: Option<Cursor>,
+}
+
+/// A position in the list of recordings, which is ordered by age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cursor {
+    created_unix_ms: u64,
+    id: RecordingId,
+}
+
+impl Cursor {
+    fn of(view: &RecordingView) -> Cursor {
+        Cursor { created_unix_ms: view.created_unix_ms, id: view.id }
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.created_unix_ms, self.id)
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Cursor, Self::Err> {
+        let parse = |(time, id): (&str, &str)| {
+            Some(Cursor { created_unix_ms: time.parse().ok()?, id: id.parse().ok()? })
+        };
+        text.split_once('-').and_then(parse).ok_or("expected the value of `next` from the previous page")
+    }
+}
+
+/// A recording and the way in which its run ended.
+#[derive(Serialize)]
+pub struct RecordingSummary {
+    #[serde(flatten)]
+    view: RecordingView,
+    /// The reason why the run did not pass, if the recorder noted one.
+    failure: Option<String>,
+    /// The first occurrence of the text that was searched for.
+    console_hit: Option<Hit>,
+}
+
+impl RecordingSummary {
+    fn new(recording: &Recording) -> RecordingSummary {
+        RecordingSummary {
+            view: RecordingView::new(&recording.row, &recording.manifest, is_current(&recording.row)),
+            failure: RunFailure::from_labels(&recording.manifest.labels).map(|failure| failure.reason),
+            console_hit: None,
+        }
+    }
+}
+
+impl Coordinator {
+    /// Returns the newest recording with this name, or else the one whose id starts with `name`.
+    pub async fn recording_page(&self, caller: &Caller, name: &str) -> Result<RecordingSummary, Status> {
+        let listing =
+            self.listing(caller, v1::ListRequest { name: name.into(), ..Default::default() }).await?;
+        let recording = listing
+            .into_named(name)
+            .map_err(|_| Status::not_found(format!("no recording {name:?}; it may have been deleted")))?;
+        caller.touches(recording.id());
+        let mut summaries = [RecordingSummary::new(&recording)];
+        self.add_results(&mut summaries).await?;
+        let [summary] = summaries;
+        Ok(summary)
+    }
+
+    /// Sends one page of the recordings that answer a question. Reads only as far back as it must to fill the page.
+    pub async fn search_recordings(
+        &self,
+        caller: &Caller,
+        search: RecordingSearch,
+        steps: &mpsc::Sender<Step<RecordingSummary>>,
+    ) -> Result<(), Status> {
+        let RecordingSearch { selector, console, mut after } = search;
+        let needs_results = RecordingView::needs_replay_results(&selector);
+        let (mut depth, mut searched, mut found, mut has_match) = (PAGE_ROWS + 1, 0, 0, after.is_some());
+        loop {
+            let newest = if depth > DEPTH_MAX { 0 } else { depth as u32 };
+            let request = v1::ListRequest {
+                labels: selector.labels(&RecordingView::FIELDS),
+                newest,
+                ..Default::default()
+            };
+            let listing = self.listing(caller, request).await?;
+            // A listing that is only a little short may lack recordings that were deleted while it was made.
+            let is_complete = newest == 0 || listing.recordings.len() + listing.unreadable.len() < depth / 2;
+            let mut older = Vec::from_iter(listing.recordings.iter().rev().map(RecordingSummary::new));
+            older.retain(|recording| after.is_none_or(|after| Cursor::of(&recording.view) < after));
+            after = older.last().map(|recording| Cursor::of(&recording.view)).or(after);
+            let listed = older.len();
+            if needs_results {
+                self.add_results(&mut older).await?;
+            }
+            let now = unix_ms();
+            older.retain(|recording| recording.view.matches(&selector, now));
+            has_match |= !older.is_empty();
+            searched += listed - older.len();
+            let mut older = older.into_iter();
+            while older.len() > 0 {
+                let size =
+                    (PAGE_ROWS - found).min(if console.is_some() { CONCURRENT_CONSOLES } else { PAGE_ROWS });
+                let mut group = Vec::from_iter(older.by_ref().take(size));
+                let last = Cursor::of(&group[group.len() - 1].view);
+                searched += group.len();
+                if let Some(text) = &console {
+                    group = self.search_consoles(caller, group, text, steps).await?;
+                }
+                if !needs_results {
+                    self.add_results(&mut group).await?;
+                }
+                found += group.len();
+                for recording in group {
+                    send(steps, Step::Item(recording)).await?;
+                }
+                send(steps, Step::Searched(searched)).await?;
+                if found == PAGE_ROWS && (older.len() > 0 || !is_complete) {
+                    return send(steps, Step::Next(last.to_string())).await;
+                }
+            }
+            send(steps, Step::Searched(searched)).await?;
+            if is_complete {
+                if let Some(first) = listing.unreadable.first().filter(|_| caller.only().is_none()) {
+                    send(steps, Step::Note(format!("{} skipped: {}", listing.unreadable.len(), first.error)))
+                        .await?;
+                }
+                return if has_match {
+                    Ok(())
+                } else {
+                    self.explain_no_match(caller, &selector, steps).await
+                };
+            }
+            depth *= DEEPENING;
+        }
+    }
+
+    /// Lists the recordings in the caller's label scope that match a request.
+    async fn listing(&self, caller: &Caller, mut request: v1::ListRequest) -> Result<Listing, Status> {
+        request
+            .labels
+            .extend(caller.only().into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())));
+        let mut listing = Listing::fetch(&self.store, request).await.map_err(store_unavailable)?;
+        listing.recordings.retain(|recording| caller.may(&recording.manifest.labels).is_ok());
+        Ok(listing)
+    }
+
+    /// Sends the likely mistakes of a selector that matches nothing. Compares it only with the newest recordings.
+    async fn explain_no_match(
+        &self,
+        caller: &Caller,
+        selector: &Selector,
+        steps: &mpsc::Sender<Step<RecordingSummary>>,
+    ) -> Result<(), Status> {
+        let listing = self
+            .listing(caller, v1::ListRequest { newest: COMPARED_MAX as u32, ..Default::default() })
+            .await?;
+        let mut summaries = Vec::from_iter(listing.recordings.iter().map(RecordingSummary::new));
+        if RecordingView::needs_replay_results(selector) {
+            self.add_results(&mut summaries).await?;
+        }
+        let views = Vec::from_iter(summaries.into_iter().map(|summary| summary.view));
+        for problem in Diagnosis::new(selector, &views, unix_ms()).problems {
+            let is_certain = views.len() < COMPARED_MAX || problem.severity == Severity::Malformed;
+            let limit =
+                if is_certain { String::new() } else { format!(" (among the newest {COMPARED_MAX})") };
+            send(steps, Step::Note(problem.text + &limit)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the recordings whose guests printed `text`, and sends a note for each one that cannot be searched.
+    async fn search_consoles(
+        &self,
+        caller: &Caller,
+        recordings: Vec<RecordingSummary>,
+        text: &str,
+        steps: &mpsc::Sender<Step<RecordingSummary>>,
+    ) -> Result<Vec<RecordingSummary>, Status> {
+        let mut searches = JoinSet::new();
+        let has_console =
+            |view: &RecordingView| view.committed_events > 0 || view.state == RecordingState::Recording;
+        for recording in recordings.into_iter().filter(|recording| has_console(&recording.view)) {
+            let search =
+                Search { subject: Subject::Console(text.into()), limit: Some(1), is_backward: false };
+            let (coordinator, caller) = (self.clone(), caller.clone());
+            searches.spawn(async move {
+                (coordinator.ask(&caller, recording.view.id, Question::Search(search)).await, recording)
+            });
+        }
+        let first_hit = |answer| match answer {
+            Answer::Hits(hits) => hits.into_iter().next(),
+            _ => None,
+        };
+        let mut found = vec![];
+        for (answers, recording) in searches.join_all().await {
+            match answers.map(|answers| answers.into_iter().find_map(first_hit)) {
+                Ok(None) => {}
+                Ok(console_hit) => found.push(RecordingSummary { console_hit, ..recording }),
+                Err(status) if is_transient(&status) => return Err(status),
+                Err(status) => {
+                    let note = format!("{} was not searched: {}", recording.view.name, status.message());
+                    send(steps, Step::Note(note)).await?;
+                }
+            }
+        }
+        found.sort_by_key(|recording| std::cmp::Reverse(Cursor::of(&recording.view)));
+        Ok(found)
+    }
+
+    async fn add_results(&self, recordings: &mut [RecordingSummary]) -> Result<(), Status> {
+        self.add_replay_results(recordings.iter_mut().map(|recording| &mut recording.view).collect()).await
+    }
+}

@@ -1,0 +1,177 @@
+//! The routes of the JSON API. They are private to the UI, and may change in any release.
+
+use crate::reply::{self, Failure, Reply};
+use axum::Router;
+use axum::extract::{FromRequestParts, Path};
+use axum::http::request::Parts;
+use axum::routing::{get, post};
+use heddle_coordinator::Coordinator;
+use heddle_coordinator::service::pages::{RecordingSearch, Verdict};
+use heddle_link::access::{Peer, Role, check};
+use heddle_link::caller::Caller;
+use heddle_proto::query::Hex;
+use heddle_proto::v1;
+use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
+use serde::Deserialize;
+use serde_json::json;
+use std::fmt::Display;
+use std::str::FromStr;
+use tonic::Status;
+
+pub(crate) fn router(coordinator: Coordinator) -> Router {
+    Router::new()
+        .route("/api/session", get(session))
+        .route("/api/overview", get(overview))
+        .route("/api/health", get(health))
+        .route("/api/batches", get(batches))
+        .route("/api/batches/{id}", get(batch))
+        .route("/api/batches/{id}/findings", get(batch_findings))
+        .route("/api/batches/{id}/cancel", post(cancel))
+        .route("/api/batches/{id}/retry", post(retry))
+        .route("/api/batches/{id}/accept", post(accept))
+        .route("/api/findings/{name}", get(finding))
+        .route("/api/recordings", get(recordings))
+        .route("/api/recordings/{name}", get(recording))
+        .route("/api/recordings/{id}/history", get(history))
+        .route("/api/recordings/{id}/source", get(source))
+        .with_state(coordinator)
+}
+
+/// The query parameters of all routes.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Parameters {
+    offset: usize,
+    verdict: Option<Verdict>,
+    failed: bool,
+    undo: bool,
+    recording: Option<String>,
+    at: Option<u64>,
+    pc: Option<Hex>,
+    selector: String,
+    console: String,
+    after: Option<String>,
+}
+
+/// One request, with the identity that the authorization layer has found.
+struct Call {
+    coordinator: Coordinator,
+    peer: Peer,
+    caller: Caller,
+    parameters: Parameters,
+}
+
+impl FromRequestParts<Coordinator> for Call {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, coordinator: &Coordinator) -> Result<Call, Failure> {
+        let (Some(peer), Some(caller)) = (parts.extensions.remove(), parts.extensions.remove()) else {
+            return Err(Status::unauthenticated("the server has not identified the caller").into());
+        };
+        let parameters =
+            serde_urlencoded::from_str(parts.uri.query().unwrap_or_default()).map_err(|error| {
+                Status::invalid_argument(format!("the address has an invalid parameter: {error}"))
+            })?;
+        Ok(Call { coordinator: coordinator.clone(), peer, caller, parameters })
+    }
+}
+
+impl Call {
+    /// Fails unless the caller may call this gRPC method of the coordinator.
+    fn authorize(&self, method: &str) -> Result<(), Status> {
+        check(&self.peer, &format!("/{SERVICE_NAME}/{method}"))
+    }
+
+    /// Returns the caller's request for a gRPC method of the coordinator, if the caller may call that method.
+    fn request<T>(&self, method: &str, message: T) -> Result<tonic::Request<T>, Status> {
+        self.authorize(method)?;
+        let mut request = tonic::Request::new(message);
+        request.extensions_mut().insert(self.caller.clone());
+        Ok(request)
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, Status> {
+    text.parse().map_err(|error: T::Err| Status::invalid_argument(error.to_string()))
+}
+
+async fn session(Call { caller, .. }: Call) -> Reply {
+    reply::json(json!({
+        "name": caller.name(),
+        "scope": caller.only(),
+        "is_replayer": caller.has(Role::Replayer),
+        "is_recorder": caller.has(Role::Recorder),
+        "is_operator": caller.has(Role::Operator),
+    }))
+}
+
+async fn overview(call: Call) -> Reply {
+    reply::json(call.coordinator.overview(&call.caller).await?)
+}
+
+async fn health(call: Call) -> Reply {
+    reply::json(call.coordinator.health(&call.caller).await?)
+}
+
+async fn batches(call: Call) -> Reply {
+    reply::json(call.coordinator.batch_list(&call.caller, call.parameters.offset).await?)
+}
+
+async fn batch(call: Call, Path(id): Path<String>) -> Reply {
+    let Parameters { verdict, offset, .. } = call.parameters;
+    reply::json(call.coordinator.batch_page(&call.caller, &id, verdict, offset).await?)
+}
+
+async fn batch_findings(call: Call, Path(id): Path<String>) -> Reply {
+    reply::json(call.coordinator.batch_findings(&call.caller, &id).await?)
+}
+
+async fn cancel(call: Call, Path(batch): Path<String>) -> Reply {
+    let request = call.request("Cancel", v1::CancelRequest { batch, ..Default::default() })?;
+    reply::json(json!({ "cancelled": call.coordinator.cancel(request).await?.into_inner().cancelled }))
+}
+
+async fn retry(call: Call, Path(id): Path<String>) -> Reply {
+    call.authorize("SubmitBatch")?;
+    reply::json(call.coordinator.retry_batch(&call.caller, &id, call.parameters.failed).await?)
+}
+
+async fn accept(call: Call, Path(batch): Path<String>) -> Reply {
+    let undo = call.parameters.undo;
+    call.caller.touches(if undo { format!("undo {batch}") } else { batch.clone() });
+    let request = call.request("AcceptFindings", v1::AcceptFindingsRequest { batch, undo })?;
+    reply::json(json!({ "findings": call.coordinator.accept_findings(request).await?.into_inner().findings }))
+}
+
+/// `name` is a job or, with the parameter `recording`, a batch.
+async fn finding(call: Call, Path(name): Path<String>) -> Reply {
+    let job = match &call.parameters.recording {
+        Some(id) => call.coordinator.job_of_recording(&call.caller, &name, parse(id)?).await?,
+        None => name,
+    };
+    reply::json(call.coordinator.finding_page(&call.caller, &job, call.parameters.at).await?)
+}
+
+async fn recordings(Call { coordinator, caller, parameters, .. }: Call) -> Reply {
+    let selector = Some(parameters.selector.trim()).filter(|text| !text.is_empty());
+    let search = RecordingSearch {
+        selector: selector.map(parse).transpose()?.unwrap_or_default(),
+        console: Some(parameters.console).filter(|text| !text.is_empty()),
+        after: parameters.after.as_deref().map(parse).transpose()?,
+    };
+    reply::lines(async move |steps| coordinator.search_recordings(&caller, search, &steps).await)
+}
+
+async fn recording(call: Call, Path(name): Path<String>) -> Reply {
+    reply::json(call.coordinator.recording_page(&call.caller, &name).await?)
+}
+
+async fn history(Call { coordinator, caller, .. }: Call, Path(id): Path<String>) -> Reply {
+    let id = parse(&id)?;
+    reply::lines(async move |steps| coordinator.replay_history(&caller, id, &steps).await)
+}
+
+async fn source(call: Call, Path(id): Path<String>) -> Reply {
+    let Parameters { pc, at, .. } = call.parameters;
+    reply::json(call.coordinator.locate(&call.caller, parse(&id)?, pc.map(|pc| pc.0), at).await?)
+}

@@ -1,0 +1,79 @@
+// One recording: its properties, and the history of its replays.
+
+/** @import {Child} from "../dom.js" */
+/** @import {Context, Recording, Result} from "../types.js" */
+
+import { address } from "../api.js";
+import { h } from "../dom.js";
+import { counted, grouped, size } from "../format.js";
+import { labels, outcome, resultDetail, verification } from "../results.js";
+import {
+  badge,
+  card,
+  copyable,
+  empty,
+  facts,
+  heading,
+  live,
+  page,
+  properties,
+  searching,
+  table,
+  time,
+} from "../widgets.js";
+
+/** @param {Context} context */
+export function recording(context) {
+  const interval = (/** @type {Recording} */ reply) => (reply.state === "recording" ? 3000 : null);
+  document.title = "Recording · Heddle";
+  return live(address(["recordings", ...context.path]), context.signal, (reply) => render(reply, context), interval);
+}
+
+/** @type {(recording: Recording, context: Context) => Child} */
+function render(recording, { signal, command }) {
+  const { id, archived, proved_by, proved_unix_ms, result } = recording;
+  const top = heading(recording.name, {
+    parents: [["Recordings", page(["recordings"])]],
+    status: [outcome(recording), verification(recording)],
+    below: [facts(h("code", null, id), time(recording.created_unix_ms)), labels(recording)],
+  });
+  const details = properties([
+    ["Failure", recording.failure],
+    ["Unreplayable", recording.unreplayable_reason],
+    ["Damage", recording.archive_damage],
+    ["Emulator", h("code", null, recording.build)],
+    ["Instructions", grouped(recording.committed_icount)],
+    ["Log", `${counted(recording.committed_events, "event")} in ${size(recording.bytes_stored)}`],
+    ["Snapshots", grouped(recording.snapshots)],
+    ["Archive", archived && (archived.is_here ? "Archived, and still on the replicas" : "Only in the archive")],
+    ["Last replay", result && badge(result)],
+    ["Last match", proved_unix_ms !== undefined && [time(proved_unix_ms), " on ", h("code", null, proved_by)]],
+  ]);
+  const history = searching(address(["recordings", id, "history"]), signal, {
+    results: historyTable,
+    none: () => empty("No replay of this recording is stored", "Results expire after the coordinator's --keep-days."),
+    progress: (searched) => `Searched ${grouped(searched)} of the batches`,
+  });
+  const commands = ["replay", "debug"].map((name) => copyable(command(`${name} ${id.slice(0, 8)}`)));
+  const right = [card("Details", null, details), card("Commands", null, h("div.body.stack", null, commands))];
+  return [top, h("div.columns", null, card("Verification history", null, history), h("div.stack", null, right))];
+}
+
+/** @param {Result[]} results */
+function historyTable(results) {
+  const row = (/** @type {Result} */ result) => {
+    const { job, batch, verdict, against, ended_unix_ms } = result;
+    const source = batch
+      ? h("a", { href: page(["batches", batch]) }, batch)
+      : job.startsWith("verify-")
+        ? "verification"
+        : job;
+    return [
+      badge(verdict),
+      [h("div", null, resultDetail(result)), facts(source, h("code", null, against))],
+      time(ended_unix_ms),
+    ];
+  };
+  const newestFirst = results.toSorted((a, b) => b.ended_unix_ms - a.ended_unix_ms);
+  return table(["Verdict.tight", "Replay.wide", "Ended.number"], newestFirst.map(row));
+}

@@ -1,0 +1,130 @@
+// Shows batches, findings, results and recordings in lists.
+
+/** @import {Batch, Finding, Recording, RecordingLink, Result} from "./types.js" */
+
+import { h } from "./dom.js";
+import { capitalized, counted, duration, grouped, withoutColours } from "./format.js";
+import { badge, facts, page, time, toneOf } from "./widgets.js";
+
+/** @param {RecordingLink} recording */
+export const recordingLink = ({ id, name, exists }) =>
+  exists ? h("a", { href: page(["recordings", id]) }, name) : h("span.muted", { title: "Not stored" }, name);
+
+/** @param {Batch} batch */
+export function batchTitle({ name, kind, selector }) {
+  if (name.startsWith("policy_")) return capitalized(selector);
+  return `${kind === "record" ? "Run" : capitalized(kind)} ${selector}`.trim();
+}
+
+/** @param {Batch} batch */
+export const batchFacts = ({ name, user, created_unix_ms: created, ended_unix_ms: ended }) =>
+  facts(h("code", null, name), user && `by ${user}`, time(created), ended > 0 && duration((ended - created) / 1000));
+
+/**
+ * Returns the counts of a batch that are not zero, each with its verdict and its label.
+ * @param {Batch} batch
+ */
+function shares({ kind, state, matched, diverged, failed, left }) {
+  const checksNothing = kind === "index" || kind === "archive";
+  const [good, bad] = kind === "record" ? ["passed", "failed"] : ["matched", "diverged"];
+  /** @type {[number, string, string][]} */
+  const all = [
+    [diverged, "diverged", bad],
+    [failed, "error", checksNothing ? "failed" : "without a verdict"],
+    [matched, "match", checksNothing ? "done" : good],
+    [left, "left", state === "running" ? "left" : "not run"],
+  ];
+  return all.filter(([count]) => count > 0);
+}
+
+/** @param {Batch} batch */
+export function progress(batch) {
+  const segments = shares(batch).map(([count, word]) => {
+    const segment = h(`span.${toneOf(word)}`);
+    segment.style.flexGrow = String(count / batch.jobs);
+    return segment;
+  });
+  const counts = shares(batch).map(([count, word, label]) => badge(word, `${grouped(count)} ${label}`));
+  return h("div.progress", null, h("div.meter", { "aria-hidden": "true" }, segments), h("div.legend", null, counts));
+}
+
+/** @param {Batch[]} batches */
+export function batchList(batches) {
+  const item = (/** @type {Batch} */ batch) => {
+    const link = h("a.name", { href: page(["batches", batch.name]) }, batchTitle(batch));
+    const title = h("div.title", null, link, batch.state !== "done" && badge(batch.state));
+    return h("li.batch", null, h("div", null, title, batchFacts(batch)), progress(batch));
+  };
+  return h("ul.list", null, batches.map(item));
+}
+
+/** @param {Finding} finding */
+export function findingTitle({ kind, instruction, differs, pc }) {
+  if (instruction === null) return pc ? `${capitalized(kind)} divergence at pc ${pc}` : capitalized(kind);
+  return differenceTitle(differs, instruction);
+}
+
+/** @type {(names: string[], instruction: string) => string} */
+export function differenceTitle(names, instruction) {
+  const listed = names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${names.length - 3} more` : "");
+  return `${listed || "The state"} ${names.length > 1 ? "differ" : "differs"}${instruction && ` after ${instruction}`}`;
+}
+
+/**
+ * @param {Finding[]} findings
+ * @param {string} [shownBatch] The batch that the page is about, which needs no link.
+ */
+export function findingList(findings, shownBatch) {
+  const item = (/** @type {Finding} */ finding) => {
+    const { batch, standing, recordings, examples, first } = finding;
+    const href = first && page(["findings", batch], { recording: first[0], at: first[1] });
+    const names = examples.join(", ") + (recordings > examples.length ? ", …" : "");
+    const count = counted(recordings, "recording") + (standing === "fixed" ? " now without it" : "");
+    const source = h("a", { href: page(["batches", batch]) }, batch);
+    const details = facts(count, names, batch !== shownBatch && [standing === "fixed" && "accepted in ", source]);
+    return h(
+      "li.finding",
+      null,
+      badge(standing),
+      h("div", null, h("a.name", { href }, findingTitle(finding)), details),
+    );
+  };
+  return h("ul.list", null, findings.map(item));
+}
+
+/** @param {Result} result */
+export function resultDetail({ job, detail, console, has_divergence }) {
+  if (has_divergence) return h("a", { href: page(["findings", job]) }, detail);
+  if (!console) return detail;
+  return h("details", null, h("summary", null, detail), h("pre", null, withoutColours(console)));
+}
+
+/**
+ * Shows how a recording's run ended. A run without a noted failure is not called a pass, because nothing may have
+ * checked it.
+ * @param {Recording} recording
+ */
+export function outcome({ state, failure, committed_events }) {
+  if (state === "recording") return badge("recording");
+  if (failure !== null) return badge("failed");
+  if (state === "cut") return badge("interrupted");
+  return badge("ended", committed_events > 0 ? "Ended" : "No events");
+}
+
+/** @param {Recording} recording */
+export function verification({ verified, archive_damage }) {
+  if (archive_damage) return badge("damaged", "Damaged in the archive");
+  if (verified === "unreplayable") return badge(verified);
+  return verified === "yes" ? badge("verified") : badge("unverified", "Not verified");
+}
+
+/** @param {Recording} recording */
+export function labels(recording) {
+  const link = (/** @type {[string, string]} */ [key, value]) => {
+    // A selector cannot express every value, so such a label links to all recordings that have its key.
+    const selector = /^[^,\s]([^,]*[^,\s])?$/.test(value) ? `${key}=${value}` : key;
+    return h("a.label", { href: page(["recordings"], { selector }) }, value ? `${key}=${value}` : key);
+  };
+  const all = Object.entries(recording.labels);
+  return all.length > 0 && h("div.labels", null, all.map(link));
+}

@@ -1,0 +1,143 @@
+// The forms of the API's replies, which coordinator/src/service/pages/ defines. Only the type checker reads this file.
+
+/**
+ * @typedef {"diverged" | "failed" | "unreplayable" | "inconclusive" | "error" | "cancelled" | "match" | "passed"
+ *   | "done"} Verdict
+ * @typedef {{id: string, name: string, exists: boolean}} RecordingLink
+ * @typedef {{what: string, role: string | null, icount: number}} Side
+ * @typedef {{pc: string, function: string | null, file: string | null, line: number | null, module?: string,
+ *   inlined?: boolean, guessed?: boolean}} Frame
+ * @typedef {{at: Frame | null, backtrace: Frame[]}} Located
+ */
+
+/**
+ * @typedef {object} Session
+ * @property {string | null} name
+ * @property {Record<string, string> | null} scope
+ * @property {boolean} is_replayer
+ * @property {boolean} is_recorder
+ * @property {boolean} is_operator
+ */
+
+/**
+ * What a page gets from the router.
+ * @typedef {object} Context
+ * @property {string[]} path The parts of the address after the page's name.
+ * @property {URLSearchParams} query
+ * @property {AbortSignal} signal Aborts when the user leaves the page.
+ * @property {Session} session
+ * @property {(words: string) => string} command Returns the `heddle` command line that reaches this cluster.
+ */
+
+/**
+ * @typedef {object} Batch
+ * @property {string} name
+ * @property {string} kind
+ * @property {"running" | "done" | "cancelled"} state
+ * @property {number} jobs
+ * @property {number} left
+ * @property {number} matched
+ * @property {number} diverged
+ * @property {number} failed
+ * @property {string} selector
+ * @property {string} user
+ * @property {number} created_unix_ms
+ * @property {number} ended_unix_ms
+ */
+
+/**
+ * @typedef {object} Result
+ * @property {string} job
+ * @property {string} batch
+ * @property {string} kind
+ * @property {RecordingLink} recording
+ * @property {Verdict} verdict
+ * @property {string | null} detail
+ * @property {string | null} console
+ * @property {boolean} has_divergence
+ * @property {string} against
+ * @property {number} seconds
+ * @property {number} ended_unix_ms
+ */
+
+/**
+ * @typedef {object} Finding
+ * @property {string} batch
+ * @property {"new" | "flaky" | "incompatible" | "known" | "fixed"} standing
+ * @property {string} kind
+ * @property {string | null} instruction
+ * @property {string[]} differs
+ * @property {string | null} pc
+ * @property {number} recordings
+ * @property {string[]} examples
+ * @property {[string, number] | null} first
+ */
+
+/**
+ * @typedef {{batches: Batch[], total: number, page_rows: number}} BatchList
+ * @typedef {{batch: Batch, counts: Partial<Record<Verdict, number>>, results: Result[], selected: number,
+ *   page_rows: number}} BatchPage
+ * @typedef {{findings: Finding[], omitted: number, is_final: boolean, is_accepted: boolean,
+ *   ignores_accepted: boolean}} BatchFindings
+ * @typedef {{name: string, state: string, slots: number, busy: number, done: number}} WorkerNode
+ * @typedef {{node: string, kind: string, phase: string, recording: RecordingLink | null, from_icount: number,
+ *   to_icount: number}} Task
+ * @typedef {{running: Batch[], ended: Batch[], findings: Finding[], nodes: WorkerNode[], tasks: Task[],
+ *   waiting_tasks: number}} Overview
+ * @typedef {{part: string, level: string, summary: string, at_unix_ms: number | null, bytes: number | null,
+ *   problems: string[]}} Health
+ * @typedef {{kind: string, icount: number, last_good_icount: number, pc: string, expected: Side, actual: Side}} Noticed
+ * @typedef {{icount: number, pc: string, hart: number | null, instruction: string, inputs: string[],
+ *   differences: {name: string, values: [string, string] | null}[], masked: {from: number, to: number} | null}} Origin
+ */
+
+/**
+ * @typedef {object} FindingPage
+ * @property {string} job
+ * @property {string} batch
+ * @property {RecordingLink} recording
+ * @property {string} build
+ * @property {string} against
+ * @property {Verdict} verdict
+ * @property {string | null} reason
+ * @property {Finding | null} finding
+ * @property {[RecordingLink, number][]} occurrences
+ * @property {Noticed | null} noticed
+ * @property {Origin | null} origin
+ * @property {boolean | null} is_reproducible
+ * @property {number} icount
+ * @property {string | null} pc
+ * @property {string} debug
+ * @property {string | null} hunt
+ */
+
+/**
+ * @typedef {object} Recording
+ * @property {string} id
+ * @property {string} name
+ * @property {string} state
+ * @property {string} build
+ * @property {number} committed_icount
+ * @property {number} committed_events
+ * @property {number} bytes_stored
+ * @property {number} snapshots
+ * @property {number} created_unix_ms
+ * @property {Record<string, string>} labels
+ * @property {{is_here: boolean} | null} archived
+ * @property {string | null} failure
+ * @property {{icount: number, text: string | null} | null} console_hit
+ * @property {string} [result]
+ * @property {"yes" | "no" | "unreplayable"} [verified]
+ * @property {string} [proved_by]
+ * @property {number} [proved_unix_ms]
+ * @property {string} [unreplayable_reason]
+ * @property {string} [archive_damage]
+ */
+
+/**
+ * One line of a search's reply.
+ * @template T
+ * @typedef {{item?: T, searched?: number, note?: string, next?: string, end?: true, error?: string}} Step
+ */
+
+export {};
