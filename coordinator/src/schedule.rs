@@ -12,6 +12,7 @@ use crate::work::batch::{self, Batch, Hunting, ResultsRow, Stage};
 use crate::work::job::{
     FAULT_NEEDS_BUILTIN, Job, JobKind, JobState, Lease, Task, TaskState, Work, is_faulty_qemu,
 };
+use crate::work::summary::Summary;
 use crate::work::{hunt, plan, replay};
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
 use heddle_proto::report::{CANCELLED, Conclusion, JobResult, Judgement, LastReplay};
@@ -124,6 +125,8 @@ pub struct Changes {
     pub results: Vec<(String, ResultsRow)>,
     /// The final rows of the batches that have ended.
     pub batches: Vec<v1::BatchRow>,
+    /// The same rows, each with the summaries of its jobs.
+    pub summaries: Vec<(v1::BatchRow, Vec<Summary>)>,
     /// The [`Hunting`] record to write for each batch that is investigating its divergences. `None` deletes
     /// the record.
     pub hunting: Vec<(String, Option<Hunting>)>,
@@ -344,6 +347,7 @@ impl Scheduler {
                 }
                 batch.row.ended_unix_ms = self.unix_ms;
                 changes.batches.push(batch.row.clone());
+                changes.summaries.push((batch.row.clone(), std::mem::take(&mut batch.summaries)));
                 changes.templates.extend(batch.template());
                 self.batches.remove(&id);
                 self.held_until.remove(&id);

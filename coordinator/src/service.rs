@@ -324,6 +324,9 @@ impl Coordinator {
         let templates = std::mem::take(&mut changes.templates);
         let to_hunt = std::mem::take(&mut changes.to_hunt);
         let surplus_runs = std::mem::take(&mut changes.surplus_runs);
+        for (row, summaries) in std::mem::take(&mut changes.summaries) {
+            self.pages.indexes.insert(&row.into(), summaries);
+        }
         let group = self.commits.add(changes);
         for run in surplus_runs {
             tokio::spawn(self.clone().delete_surplus_run(run, group));

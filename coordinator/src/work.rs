@@ -11,4 +11,5 @@ pub mod plan;
 pub(crate) mod replay;
 mod snapshot_check;
 pub mod spec;
+pub mod summary;
 pub(crate) mod verification;

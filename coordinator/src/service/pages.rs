@@ -4,20 +4,22 @@
 //! [`Hex`](heddle_proto::query::Hex), because JavaScript's numbers have only 53 bits.
 
 mod batch;
+mod batch_summary;
 mod finding;
 mod findings;
 mod health;
 mod history;
+mod index;
 mod overview;
 mod recordings;
 mod result;
 mod retry;
 
 pub use recordings::{Cursor, RecordingSearch};
-pub use result::Verdict;
 
 use super::Coordinator;
 use heddle_link::caller::Caller;
+use heddle_proto::trash::is_in_trash;
 use heddle_proto::{Manifest, RecordingId};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -31,7 +33,7 @@ const PAGE_ROWS: usize = 50;
 /// The state that the pages keep between requests.
 #[derive(Default)]
 pub(super) struct PageState {
-    indexes: Mutex<batch::IndexCache>,
+    pub(super) indexes: index::IndexCache,
     /// The result of the last probe of the archive.
     pub(super) archive_state: Mutex<Option<String>>,
 }
@@ -54,26 +56,33 @@ async fn send<T>(steps: &mpsc::Sender<Step<T>>, step: Step<T>) -> Result<(), Sta
     steps.send(step).await.map_err(|_| Status::cancelled("the client has closed the search"))
 }
 
+/// Returns the error for an object that does not exist or that the caller may not see. `cause` is a likely reason.
+fn not_found(caller: &Caller, object: String, cause: &str) -> Status {
+    let scope = if caller.only().is_some() { ", or it may be outside your label scope" } else { "" };
+    Status::not_found(format!("cannot find {object}; the address may be incomplete, {cause}{scope}"))
+}
+
 /// A link to a recording.
 #[derive(Clone, Serialize)]
 pub struct RecordingLink {
     id: RecordingId,
     /// The name, or the short id if the recording was deleted.
     name: String,
+    /// False if the recording was deleted or is in the trash.
     exists: bool,
 }
 
 /// The recordings that a page mentions, as one caller may see them.
 struct Links {
-    names: HashMap<RecordingId, String>,
+    stored: HashMap<RecordingId, RecordingLink>,
     is_scoped: bool,
 }
 
 impl Links {
     /// Returns `None` if the recording is outside the caller's label scope. A deleted one is outside every scope.
     fn get(&self, id: RecordingId) -> Option<RecordingLink> {
-        match self.names.get(&id) {
-            Some(name) => Some(RecordingLink { id, name: name.clone(), exists: true }),
+        match self.stored.get(&id) {
+            Some(link) => Some(link.clone()),
             None if self.is_scoped => None,
             None => Some(RecordingLink { id, name: id.short(), exists: false }),
         }
@@ -82,15 +91,18 @@ impl Links {
 
 impl Coordinator {
     async fn links(&self, caller: &Caller, ids: HashSet<RecordingId>) -> Result<Links, Status> {
-        let mut names = HashMap::new();
+        let mut stored = HashMap::new();
         let is_visible = |manifest: &Manifest| caller.may(&manifest.labels).is_ok();
         self.read_recordings(ids.into_iter().map(|id| (id, id)).collect(), |id, recording| {
             if let Some((_, manifest)) = recording.filter(|(_, manifest)| is_visible(manifest)) {
-                names.insert(id, manifest.name);
+                stored.insert(
+                    id,
+                    RecordingLink { id, exists: !is_in_trash(&manifest.labels), name: manifest.name },
+                );
             }
             Ok(())
         })
         .await?;
-        Ok(Links { names, is_scoped: caller.only().is_some() })
+        Ok(Links { stored, is_scoped: caller.only().is_some() })
     }
 }

@@ -13,6 +13,7 @@ use crate::work::job::{Job, Target, Task};
 use crate::work::keep;
 use crate::work::plan::{self, Limits};
 use crate::work::spec::{JobSpec, Submission};
+use crate::work::summary::Summary;
 use heddle_proto::compress::{compress, decompress};
 use heddle_proto::run::{GuestPlan, Keep};
 use heddle_proto::verdict::TaskResult;
@@ -97,6 +98,8 @@ pub struct Batch {
     /// Whether a user has cancelled the batch. Only such a batch skips hunting its divergences. A batch that
     /// stopped at its failure limit still hunts them.
     pub is_cancelled_by_user: bool,
+    /// The jobs that have ended.
+    pub summaries: Vec<Summary>,
     submission: Submission,
     /// The policy that selects the passing runs to keep. It is `Keep::All` unless the batch repeats a guest.
     keep: Keep,
@@ -172,6 +175,7 @@ impl Batch {
             row,
             stage: Stage::Jobs,
             is_cancelled_by_user: false,
+            summaries: vec![],
             submission,
             keep,
             passing_kept: 0,
@@ -287,6 +291,7 @@ impl Batch {
         let instructions = entry.instructions;
         self.count(job, instructions);
         self.ended.push(number);
+        self.summaries.push(Summary::new(number, job));
         let row = self.open.entry(number / ROW_JOBS).or_insert_with(|| vec![None; ROW_JOBS as usize]);
         row[(number % ROW_JOBS) as usize] =
             Some(serde_json::to_vec(job).expect("cannot encode a job as JSON"));

@@ -6,8 +6,9 @@ use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use heddle_coordinator::Coordinator;
-use heddle_coordinator::service::pages::{RecordingSearch, Verdict};
-use heddle_link::access::{Peer, Role, check};
+use heddle_coordinator::service::pages::RecordingSearch;
+use heddle_coordinator::work::summary::Verdict;
+use heddle_link::access::{Peer, check};
 use heddle_link::caller::Caller;
 use heddle_proto::query::Hex;
 use heddle_proto::v1;
@@ -20,7 +21,6 @@ use tonic::Status;
 
 pub(crate) fn router(coordinator: Coordinator) -> Router {
     Router::new()
-        .route("/api/session", get(session))
         .route("/api/overview", get(overview))
         .route("/api/health", get(health))
         .route("/api/batches", get(batches))
@@ -95,16 +95,6 @@ fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, Status> {
     text.parse().map_err(|error: T::Err| Status::invalid_argument(error.to_string()))
 }
 
-async fn session(Call { caller, .. }: Call) -> Reply {
-    reply::json(json!({
-        "name": caller.name(),
-        "scope": caller.only(),
-        "is_replayer": caller.has(Role::Replayer),
-        "is_recorder": caller.has(Role::Recorder),
-        "is_operator": caller.has(Role::Operator),
-    }))
-}
-
 async fn overview(call: Call) -> Reply {
     reply::json(call.coordinator.overview(&call.caller).await?)
 }
@@ -137,9 +127,8 @@ async fn retry(call: Call, Path(id): Path<String>) -> Reply {
 }
 
 async fn accept(call: Call, Path(batch): Path<String>) -> Reply {
-    let undo = call.parameters.undo;
-    call.caller.touches(if undo { format!("undo {batch}") } else { batch.clone() });
-    let request = call.request("AcceptFindings", v1::AcceptFindingsRequest { batch, undo })?;
+    let request =
+        call.request("AcceptFindings", v1::AcceptFindingsRequest { batch, undo: call.parameters.undo })?;
     reply::json(json!({ "findings": call.coordinator.accept_findings(request).await?.into_inner().findings }))
 }
 
@@ -167,6 +156,8 @@ async fn recording(call: Call, Path(name): Path<String>) -> Reply {
 }
 
 async fn history(Call { coordinator, caller, .. }: Call, Path(id): Path<String>) -> Reply {
+    // Refuse a recording outside the caller's label scope before the reply starts.
+    coordinator.recording_page(&caller, &id).await?;
     let id = parse(&id)?;
     reply::lines(async move |steps| coordinator.replay_history(&caller, id, &steps).await)
 }

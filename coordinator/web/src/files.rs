@@ -1,8 +1,13 @@
-//! Serves the files of the UI, which are embedded in the binary.
+//! Serves the paths that need no role: the files of the UI, which are embedded in the binary, and the user's identity.
 
-use axum::Router;
+use crate::reply::{self, Reply};
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
+use axum::{Extension, Router};
+use heddle_link::access::{Peer, Role, check};
+use heddle_link::caller::Caller;
+use heddle_link::web::API;
+use serde_json::json;
 
 /// The path at which `heddle ui` tells the page its `--cluster` option. A coordinator answers `null`.
 pub(crate) const PROXY_SETTINGS: &str = "/ui/proxy.json";
@@ -33,14 +38,32 @@ const FILES: &[(&str, &str)] = &files![
 
 pub(crate) fn router() -> Router {
     let pages = [("/", include_str!("../ui/index.html")), (PROXY_SETTINGS, "null")];
-    FILES.iter().copied().chain(pages).fold(Router::new(), |router, (path, text)| {
-        let content_type = match path.rsplit('.').next() {
-            Some("js") => "text/javascript; charset=utf-8",
-            Some("css") => "text/css; charset=utf-8",
-            Some("svg") => "image/svg+xml",
-            Some("json") => "application/json",
-            _ => "text/html; charset=utf-8",
-        };
-        router.route(path, get(async move || ([(CONTENT_TYPE, content_type)], text)))
-    })
+    FILES.iter().copied().chain(pages).fold(
+        Router::new().route("/ui/session.json", get(session)),
+        |router, (path, text)| {
+            let content_type = match path.rsplit('.').next() {
+                Some("js") => "text/javascript; charset=utf-8",
+                Some("css") => "text/css; charset=utf-8",
+                Some("svg") => "image/svg+xml",
+                Some("json") => "application/json",
+                _ => "text/html; charset=utf-8",
+            };
+            router.route(path, get(async move || ([(CONTENT_TYPE, content_type)], text)))
+        },
+    )
+}
+
+/// Describes the user, or answers `null` if the page must ask for a token.
+async fn session(Extension(peer): Extension<Peer>, Extension(caller): Extension<Caller>) -> Reply {
+    if peer == Peer::Nobody {
+        return reply::json(());
+    }
+    check(&peer, API)?;
+    reply::json(json!({
+        "name": caller.name(),
+        "scope": caller.only(),
+        "is_replayer": caller.has(Role::Replayer),
+        "is_recorder": caller.has(Role::Recorder),
+        "is_operator": caller.has(Role::Operator),
+    }))
 }

@@ -60,7 +60,7 @@ async function send(method, path, signal) {
   for (let attempt = 0; ; attempt++) {
     const bearer = token.get();
     const headers = new Headers(bearer ? { authorization: `Bearer ${bearer}` } : {});
-    const response = await fetch(`api/${path}`, { method, headers, signal }).catch(() => {
+    const response = await fetch(path, { method, headers, signal }).catch(() => {
       signal?.throwIfAborted();
       throw new ApiError(0, "the server does not answer");
     });
@@ -78,12 +78,17 @@ async function send(method, path, signal) {
  * @param {AbortSignal} [signal]
  */
 export async function get(path, signal) {
-  return (await send("GET", path, signal)).json();
+  return (await send("GET", `api/${path}`, signal)).json();
+}
+
+/** @param {"proxy" | "session"} name */
+export async function settings(name) {
+  return (await send("GET", `ui/${name}.json`)).json();
 }
 
 /** @param {string} path */
 export async function post(path) {
-  return (await send("POST", path)).json();
+  return (await send("POST", `api/${path}`)).json();
 }
 
 /**
@@ -94,7 +99,7 @@ export async function post(path) {
  * @param {(step: Step<T>) => void} onStep
  */
 export async function search(path, signal, onStep) {
-  const reader = (await send("GET", path, signal)).body?.pipeThrough(new TextDecoderStream()).getReader();
+  const reader = (await send("GET", `api/${path}`, signal)).body?.pipeThrough(new TextDecoderStream()).getReader();
   let [partial, hasEnded] = ["", false];
   for (let piece = await reader?.read(); piece && !piece.done; piece = await reader?.read()) {
     const lines = (partial + piece.value).split("\n");

@@ -3,7 +3,7 @@
 /** @import {Child} from "./dom.js" */
 /** @import {Context, Session} from "./types.js" */
 
-import { ApiError, get, token } from "./api.js";
+import { ApiError, settings, token } from "./api.js";
 import { fill, h, icon } from "./dom.js";
 import { age } from "./format.js";
 import { batch } from "./pages/batch.js";
@@ -107,28 +107,29 @@ async function start() {
   session = null;
   show(() => loading());
   try {
-    proxy = await (await fetch("ui/proxy.json")).json();
-    session = await get("session");
-    showPage();
+    proxy = await settings("proxy");
+    session = await settings("session");
+    if (session) showPage();
+    else askForToken("the request has no certificate or token");
   } catch (error) {
-    const needsSignIn = error instanceof ApiError && error.status === 401;
-    if (!needsSignIn) show(() => [heading("Cannot open the cluster"), failure(error, start)]);
-    // A token without a role must not lock the user out of the form.
-    if (error instanceof ApiError && error.status === 403) token.clear();
+    if (error instanceof ApiError && error.status === 403 && token.get() !== null) askForToken(error.message);
+    else show(() => [heading("Cannot open the cluster"), failure(error, start)]);
   }
   showAccount();
 }
 
-addEventListener("unauthenticated", (event) => {
-  const reason = /** @type {CustomEvent<string>} */ (event).detail;
+/** @param {string} refusal */
+function askForToken(refusal) {
   const hadToken = token.get() !== null;
   token.clear();
   session = null;
   showAccount();
   // `heddle ui` sends its own credentials, so a token that is typed here would not be used.
-  if (proxy) show(() => [heading("The cluster refuses your credentials"), failure(reason, start)]);
-  else show(() => signIn(hadToken ? reason : null, start));
-});
+  if (proxy) show(() => [heading("The cluster refuses your credentials"), failure(refusal, start)]);
+  else show(() => signIn(hadToken ? refusal : null, start));
+}
+
+addEventListener("unauthenticated", (event) => session && askForToken(/** @type {CustomEvent} */ (event).detail));
 
 addEventListener("hashchange", (event) => {
   const isSamePage = event.oldURL.split("?")[0] === event.newURL.split("?")[0];

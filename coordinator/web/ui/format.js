@@ -9,8 +9,11 @@ export const compact = (number) => number.toLocaleString("en-US", { notation: "c
 /** @type {(count: number, noun: string) => string} */
 export const counted = (count, noun) => `${grouped(count)} ${noun}${count === 1 ? "" : "s"}`;
 
-/** @param {string} text */
-export const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+/**
+ * Capitalizes the first word, unless it looks like a name or an id.
+ * @param {string} text
+ */
+export const capitalized = (text) => text.replace(/^[a-z](?=[a-z]*([ ,;]|$))/, (letter) => letter.toUpperCase());
 
 /** @param {number} bytes */
 export function size(bytes) {

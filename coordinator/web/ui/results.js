@@ -8,7 +8,9 @@ import { badge, facts, page, time, toneOf } from "./widgets.js";
 
 /** @param {RecordingLink} recording */
 export const recordingLink = ({ id, name, exists }) =>
-  exists ? h("a", { href: page(["recordings", id]) }, name) : h("span.muted", { title: "Not stored" }, name);
+  exists
+    ? h("a", { href: page(["recordings", id]) }, name)
+    : h("span.muted", { title: "Deleted, or in the trash" }, name);
 
 /** @param {Batch} batch */
 export function batchTitle({ name, kind, selector }) {
@@ -17,20 +19,24 @@ export function batchTitle({ name, kind, selector }) {
 }
 
 /** @param {Batch} batch */
-export const batchFacts = ({ name, user, created_unix_ms: created, ended_unix_ms: ended }) =>
-  facts(h("code", null, name), user && `by ${user}`, time(created), ended > 0 && duration((ended - created) / 1000));
+export function batchFacts({ name, user, against, created_unix_ms: created, ended_unix_ms: ended }) {
+  const candidate = against !== null && ["against ", h("code", null, against)];
+  const took = ended > 0 && duration((ended - created) / 1000);
+  return facts(candidate, h("code", null, name), user && `by ${user}`, time(created), took);
+}
 
 /**
  * Returns the counts of a batch that are not zero, each with its verdict and its label.
  * @param {Batch} batch
  */
-function shares({ kind, state, matched, diverged, failed, left }) {
+function shares({ kind, state, matched, diverged, known, failed, left }) {
   const checksNothing = kind === "index" || kind === "archive";
   const [good, bad] = kind === "record" ? ["passed", "failed"] : ["matched", "diverged"];
   /** @type {[number, string, string][]} */
   const all = [
-    [diverged, "diverged", bad],
+    [diverged - known, "diverged", bad],
     [failed, "error", checksNothing ? "failed" : "without a verdict"],
+    [known, "known", "with known findings"],
     [matched, "match", checksNothing ? "done" : good],
     [left, "left", state === "running" ? "left" : "not run"],
   ];
@@ -40,7 +46,7 @@ function shares({ kind, state, matched, diverged, failed, left }) {
 /** @param {Batch} batch */
 export function progress(batch) {
   const segments = shares(batch).map(([count, word]) => {
-    const segment = h(`span.${toneOf(word)}`);
+    const segment = h(`span.${word === "left" ? "left" : toneOf(word)}`);
     segment.style.flexGrow = String(count / batch.jobs);
     return segment;
   });
@@ -61,11 +67,12 @@ export function batchList(batches) {
 /** @param {Finding} finding */
 export function findingTitle({ kind, instruction, differs, pc }) {
   if (instruction === null) return pc ? `${capitalized(kind)} divergence at pc ${pc}` : capitalized(kind);
-  return differenceTitle(differs, instruction);
+  return differenceTitle(kind, differs, instruction);
 }
 
-/** @type {(names: string[], instruction: string) => string} */
-export function differenceTitle(names, instruction) {
+/** @type {(kind: string, names: string[], instruction: string) => string} */
+export function differenceTitle(kind, names, instruction) {
+  if (kind !== "state") return `${capitalized(kind)} divergence${instruction && ` at ${instruction}`}`;
   const listed = names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${names.length - 3} more` : "");
   return `${listed || "The state"} ${names.length > 1 ? "differ" : "differs"}${instruction && ` after ${instruction}`}`;
 }
@@ -79,9 +86,13 @@ export function findingList(findings, shownBatch) {
     const { batch, standing, recordings, examples, first } = finding;
     const href = first && page(["findings", batch], { recording: first[0], at: first[1] });
     const names = examples.join(", ") + (recordings > examples.length ? ", …" : "");
-    const count = counted(recordings, "recording") + (standing === "fixed" ? " now without it" : "");
+    const isGone = standing === "fixed" || standing === "absent";
+    const count = counted(recordings, "recording") + (isGone ? " matched" : "");
     const source = h("a", { href: page(["batches", batch]) }, batch);
-    const details = facts(count, names, batch !== shownBatch && [standing === "fixed" && "accepted in ", source]);
+    const details = [
+      facts(count, names, batch !== shownBatch && [isGone && "accepted in ", source]),
+      standing === "absent" && facts("This does not show a fix, because the fault was in another emulator."),
+    ];
     return h(
       "li.finding",
       null,

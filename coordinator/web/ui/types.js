@@ -39,6 +39,8 @@
  * @property {number} matched
  * @property {number} diverged
  * @property {number} failed
+ * @property {number} known
+ * @property {string | null} against
  * @property {string} selector
  * @property {string} user
  * @property {number} created_unix_ms
@@ -63,7 +65,7 @@
 /**
  * @typedef {object} Finding
  * @property {string} batch
- * @property {"new" | "flaky" | "incompatible" | "known" | "fixed"} standing
+ * @property {"new" | "flaky" | "incompatible" | "known" | "fixed" | "absent"} standing
  * @property {string} kind
  * @property {string | null} instruction
  * @property {string[]} differs
@@ -83,11 +85,12 @@
  * @typedef {{node: string, kind: string, phase: string, recording: RecordingLink | null, from_icount: number,
  *   to_icount: number}} Task
  * @typedef {{running: Batch[], ended: Batch[], findings: Finding[], nodes: WorkerNode[], tasks: Task[],
- *   waiting_tasks: number}} Overview
+ *   waiting_tasks: number, has_more_findings: boolean}} Overview
  * @typedef {{part: string, level: string, summary: string, at_unix_ms: number | null, bytes: number | null,
  *   problems: string[]}} Health
  * @typedef {{kind: string, icount: number, last_good_icount: number, pc: string, expected: Side, actual: Side}} Noticed
- * @typedef {{icount: number, pc: string, hart: number | null, instruction: string, inputs: string[],
+ * @typedef {{kind: string, icount: number, pc: string, hart: number | null, instruction: string, inputs: string[],
+ *   remarks: string[],
  *   differences: {name: string, values: [string, string] | null}[], masked: {from: number, to: number} | null}} Origin
  */
 

@@ -6,6 +6,9 @@ import { ApiError, address, get, search, sleep } from "./api.js";
 import { fill, h, icon } from "./dom.js";
 import { age, capitalized, grouped } from "./format.js";
 
+/** How long an update may take before the page warns that it is out of date. */
+const SILENCE_MS = 8000;
+
 /** Each tone has its own shape, so that colour is never the only signal. */
 const TONES = {
   good: "M3 8.5l3.5 3.5L13 4.5",
@@ -132,6 +135,10 @@ export function copyable(command) {
   return h("div.command", null, code, button);
 }
 
+/** Only a coordinator serves the page with TLS, and it does not know where the user keeps the credentials. */
+export const tlsHint = () =>
+  location.protocol === "https:" && facts("Set HEDDLE_TLS to the directory of your credentials first.");
+
 /**
  * Returns an element that shows the reply to `path`, and keeps it current.
  * @template T
@@ -150,8 +157,10 @@ export function live(path, signal, render, interval = () => null) {
     let delay = 0;
     while (delay !== null && own === newest && !signal.aborted) {
       const started = performance.now();
+      const silence = "the coordinator has not answered for several seconds; this is the last known state";
+      const warning = setTimeout(() => shown && own === newest && fill(problem, failure(silence)), SILENCE_MS);
       try {
-        const reply = await get(path, signal);
+        const reply = await get(path, signal).finally(() => clearTimeout(warning));
         if (own !== newest) return;
         if (JSON.stringify(reply) !== shown) fill(content, render(reply));
         shown = JSON.stringify(reply);

@@ -82,8 +82,8 @@ pub(crate) fn is_repeated(caller: &Caller, uri: &Uri) -> bool {
     is_repeated
 }
 
-/// Appends a record of a call and its outcome to the audit log.
-pub(crate) fn log_call(peer: &Peer, caller: &Caller, path: &str, response: &Response) {
+/// Appends a record of a call and its outcome to the audit log. `sender` made the call if it acted for `peer`.
+pub(crate) fn log_call(peer: &Peer, sender: Option<&Peer>, caller: &Caller, path: &str, response: &Response) {
     let Some(log) = LOG.get() else { return };
     let user = match peer {
         Peer::Known { name, .. } => name,
@@ -106,6 +106,9 @@ pub(crate) fn log_call(peer: &Peer, caller: &Caller, path: &str, response: &Resp
     let subject = caller.touched();
     let mut line =
         json!({ "unix_ms": now, "who": user, "method": method, "what": subject, "outcome": outcome });
+    if let Some(Peer::Known { name, .. }) = sender {
+        line["via"] = name.clone().into();
+    }
     if let Some(changes) = caller.label_changes() {
         line["labels"] = changes.clone();
     }

@@ -244,8 +244,9 @@ async fn admit(mut request: Request, next: Next) -> Response {
     let is_api = path.starts_with(web::API);
     let is_page_read = is_api && request.method() == Method::GET;
     let mut peer = identify(request.extensions().get(), request.headers()).await;
-    if is_api {
-        peer = peer.and_then(|sender| web::resolve_user(sender, request.headers()));
+    let sender = peer.clone().ok().filter(|_| is_api && web::acts_for_another(request.headers()));
+    if let Some(sender) = &sender {
+        peer = web::resolve_user(sender, request.headers());
     }
     let caller = peer.as_ref().map_or_else(|_| Caller::default(), Caller::new);
     let checked = check_certificate(&request).and_then(|()| web::refuse_grpc_from_pages(&request));
@@ -270,8 +271,9 @@ async fn admit(mut request: Request, next: Next) -> Response {
     };
     let peer = peer.unwrap_or(Peer::Nobody);
     let is_refresh = || is_page_read && answer.status().is_success() && audit::is_repeated(&caller, &uri);
-    if audit::should_log(&peer, path, is_admitted) && !is_refresh() {
-        audit::log_call(&peer, &caller, path, &answer);
+    let is_logged = sender.iter().chain([&peer]).any(|peer| audit::should_log(peer, path, is_admitted));
+    if is_logged && !is_refresh() {
+        audit::log_call(&peer, sender.as_ref(), &caller, path, &answer);
     }
     crate::tunnel::with_instance_id(answer)
 }

@@ -46,12 +46,16 @@ pub fn act_for(peer: &Peer, headers: &mut HeaderMap) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns the user for whom `sender` acts, or `sender` itself if the request names nobody else.
-pub(crate) fn resolve_user(sender: Peer, headers: &HeaderMap) -> Result<Peer, String> {
-    let Some(json) = headers.get(ACTING_FOR) else { return Ok(sender) };
-    check(&sender, COMPONENT_METHOD).map_err(|_| format!("only a coordinator may send {ACTING_FOR}"))?;
+pub(crate) fn acts_for_another(headers: &HeaderMap) -> bool {
+    headers.contains_key(ACTING_FOR)
+}
+
+/// Returns the user for whom `sender` acts.
+pub(crate) fn resolve_user(sender: &Peer, headers: &HeaderMap) -> Result<Peer, String> {
+    let json = headers.get(ACTING_FOR).map_or(&[][..], HeaderValue::as_bytes);
+    check(sender, COMPONENT_METHOD).map_err(|_| format!("only a coordinator may send {ACTING_FOR}"))?;
     let User { name, roles, only } =
-        serde_json::from_slice(json.as_bytes()).map_err(|error| format!("invalid {ACTING_FOR}: {error}"))?;
+        serde_json::from_slice(json).map_err(|error| format!("invalid {ACTING_FOR}: {error}"))?;
     // Skipping an unknown role could leave no role, which grants full access.
     let roles = roles.iter().map(|role| role.parse()).collect::<Result<_, _>>()?;
     Ok(Peer::Known { name, roles, only })
@@ -97,11 +101,11 @@ mod tests {
     fn only_a_component_acts_for_a_user() {
         let (ann, mut headers) = (user("Ann \"é\"\n", Role::Reader, &[("team", "a")]), HeaderMap::new());
         act_for(&ann, &mut headers).unwrap();
-        assert_eq!(resolve_user(user("standby", Role::Part, &[]), &headers), Ok(ann));
+        assert_eq!(resolve_user(&user("standby", Role::Part, &[]), &headers), Ok(ann));
         for sender in [user("bob", Role::Admin, &[]), user("c", Role::Part, &[("team", "b")]), Peer::Nobody] {
-            assert!(resolve_user(sender, &headers).is_err());
+            assert!(resolve_user(&sender, &headers).is_err());
         }
         headers.insert(ACTING_FOR, r#"{"name":"x","roles":["newer"],"only":{}}"#.parse().unwrap());
-        assert!(resolve_user(user("standby", Role::Part, &[]), &headers).is_err());
+        assert!(resolve_user(&user("standby", Role::Part, &[]), &headers).is_err());
     }
 }

@@ -25,7 +25,9 @@ impl Coordinator {
                 continue;
             }
             let mut points = vec![];
-            *self.pages.archive_state.lock() = None;
+            if last.as_ref().is_some_and(|(known, _)| *known != settings) {
+                *self.pages.archive_state.lock() = None;
+            }
             if settings.is_some() {
                 let current = self.probe_archive_state().await;
                 points.extend(STATES.map(|state| {

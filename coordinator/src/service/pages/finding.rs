@@ -1,13 +1,14 @@
 //! The page of one divergence, with the finding that it belongs to.
 
-use super::findings::FindingSummary;
-use super::result::{self, Verdict};
-use super::{PAGE_ROWS, RecordingLink};
+use super::findings::{FindingSummary, is_remark};
+use super::result;
+use super::{PAGE_ROWS, RecordingLink, not_found};
 use crate::findings::{debug_icount, noticed_at};
 use crate::service::Coordinator;
 use crate::service::findings::hunt_id;
 use crate::work::batch;
 use crate::work::job::Job;
+use crate::work::summary::{Verdict, judgement};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::{Finding, Occurrence, shell_quote};
@@ -60,11 +61,14 @@ struct Noticed {
 /// The first instruction whose result differs.
 #[derive(Serialize)]
 struct Origin {
+    kind: String,
     icount: u64,
     pc: Hex,
     hart: Option<u32>,
     instruction: String,
     differences: Vec<Difference>,
+    /// The lines of the hunt's report that are sentences. They call the recorded execution side A, and the replay side B.
+    remarks: Vec<String>,
     masked: Option<Masked>,
     /// The inputs that the user replaced.
     inputs: Vec<String>,
@@ -86,9 +90,12 @@ impl Difference {
             match actual.strip_suffix(')') {
                 Some(actual) => Some((left.rsplit_once(" (")?, actual)),
                 None => {
+                    // A value may have several words, as an x86 segment register has.
+                    let (at, _) = left.rmatch_indices(' ').nth(actual.matches(' ').count())?;
                     let is_number =
                         |word: &str| word.trim_start_matches("0x").bytes().all(|b| b.is_ascii_hexdigit());
-                    Some((left.rsplit_once(' ').filter(|(_, value)| is_number(value))?, actual))
+                    let (name, expected) = (&left[..at], &left[at + 1..]);
+                    expected.split(' ').next().is_some_and(is_number).then_some(((name, expected), actual))
                 }
             }
         };
@@ -116,12 +123,16 @@ impl From<Interval> for Noticed {
 
 impl From<verdict::Finding> for Origin {
     fn from(found: verdict::Finding) -> Origin {
+        let (remarks, differences): (Vec<_>, Vec<_>) =
+            found.differs.into_iter().partition(|line| is_remark(line));
         Origin {
+            kind: found.kind,
+            remarks,
             icount: found.icount,
             pc: Hex(found.pc),
             hart: found.hart,
             instruction: found.instruction,
-            differences: found.differs.iter().map(|line| Difference::parse(line)).collect(),
+            differences: differences.iter().map(|line| Difference::parse(line)).collect(),
             masked: found.masked,
             inputs: found.inputs,
         }
@@ -143,7 +154,7 @@ impl Coordinator {
         batch: &str,
         recording: RecordingId,
     ) -> Result<String, Status> {
-        let index = self.index(&self.visible_batch(caller, batch).await?).await?;
+        let index = self.index(&self.visible_batch(caller, batch).await?.into()).await?;
         let job = index.iter().find(|job| job.recording == recording);
         job.map(|job| batch::job_id(batch, job.number)).ok_or_else(|| {
             Status::not_found(format!("{batch} has no result for recording {}", recording.short()))
@@ -158,7 +169,7 @@ impl Coordinator {
         at: Option<u64>,
     ) -> Result<FindingPage, Status> {
         let missing =
-            || Status::not_found(format!("no job {id:?} has a divergence; its result may have expired"));
+            || not_found(caller, format!("this divergence of the job {id:?}"), "its result may have expired");
         let job =
             self.job(id).await?.filter(|job| job.outcome == JobOutcome::Diverged).ok_or_else(missing)?;
         let recording =
@@ -184,14 +195,14 @@ impl Coordinator {
         let icount = icount.or(interval.as_ref().map(noticed_at)).ok_or_else(missing)?;
         let noticed_pc = interval.as_ref().map(|interval| interval.pc).filter(|_| adopted.is_none());
         let short_id = job.recording.short();
-        let hunt = match job.against == job.build {
+        let hunt = match job.against == job.recorded_build() {
             true => format!("hunt {short_id}"),
             false => format!("hunt {short_id} --against {}", shell_quote(&job.against)),
         };
         Ok(FindingPage {
             recording,
             verdict: Verdict::of(&job),
-            reason: result::judgement(&job).and_then(|judgement| judgement.reason),
+            reason: judgement(&job).and_then(|judgement| judgement.reason),
             occurrences: self.occurrences(caller, finding.as_ref().map(|(finding, _)| finding)).await?,
             finding: finding.map(|(finding, _)| FindingSummary::new(&job.batch, &finding)),
             noticed: interval.map(Noticed::from),
@@ -201,9 +212,9 @@ impl Coordinator {
             debug: format!("debug {short_id} --at {icount}"),
             hunt: (job.kind == JobKind::Replay && hunted.finding.is_none()).then_some(hunt),
             origin: hunted.finding.map(Origin::from),
+            build: job.recorded_build().into(),
             job: job.id,
             batch: job.batch,
-            build: job.build,
             against: job.against,
         })
     }
@@ -273,6 +284,11 @@ mod tests {
             ("serial 0 lsr 0x60 / 0x20", "serial 0 lsr", Some(("0x60", "0x20"))),
             ("hart 0 (csrs, tlb or reservation)", "hart 0 (csrs, tlb or reservation)", None),
             ("ram pc.rom 4096 bytes / none", "ram pc.rom 4096 bytes / none", None),
+            (
+                "CS f000 000f0000 9b00 / f000 ffff0000 9b00",
+                "CS",
+                Some(("f000 000f0000 9b00", "f000 ffff0000 9b00")),
+            ),
             ("page 0x80001000", "page 0x80001000", None),
         ] {
             let values = values.map(|(expected, actual): (&str, &str)| (expected.into(), actual.into()));

@@ -1,9 +1,8 @@
 //! Lists the findings of a batch, and compares them with the accepted ones.
 
-use super::batch::Indexed;
-use super::result::Verdict;
 use crate::findings::Baseline;
 use crate::service::Coordinator;
+use crate::work::summary::{Summary, Verdict};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::{Classification, Finding};
@@ -22,13 +21,16 @@ const EXAMPLES: usize = 3;
 /// How a finding relates to the accepted findings, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Standing {
+pub(super) enum Standing {
     New,
     Flaky,
     Incompatible,
     Known,
     /// The finding was accepted, and its recordings match in this batch.
     Fixed,
+    /// Like `Fixed`, but this batch does not test the kind of emulator that had the fault. For example, a candidate had it,
+    /// and this batch replays on the recordings' own emulator.
+    Absent,
 }
 
 /// A [`Finding`] without its long lists.
@@ -36,7 +38,7 @@ enum Standing {
 pub struct FindingSummary {
     /// The batch that has the finding. For a fixed finding, this is the batch that was accepted.
     batch: String,
-    standing: Standing,
+    pub(super) standing: Standing,
     kind: String,
     instruction: Option<String>,
     differs: Vec<String>,
@@ -60,13 +62,18 @@ impl FindingSummary {
             },
             kind: finding.cause.kind.clone(),
             instruction: finding.cause.instruction.clone(),
-            differs: finding.cause.differs.clone(),
+            differs: finding.cause.differs.iter().filter(|name| !is_remark(name)).cloned().collect(),
             pc: finding.cause.pc.map(Hex),
             recordings: finding.recordings.len(),
             examples: finding.recordings.iter().take(EXAMPLES).cloned().collect(),
             first: finding.occurrences.first().map(|first| (first.id, first.icount)),
         }
     }
+}
+
+/// Returns whether a hunt's difference is a sentence such as "side B ended" or "and 3 more", or the first word of one.
+pub(super) fn is_remark(difference: &str) -> bool {
+    matches!(difference.split(' ').next(), Some("side" | "and"))
 }
 
 /// The findings of one batch.
@@ -86,8 +93,7 @@ pub struct BatchFindings {
 impl Coordinator {
     /// Returns the new, known and fixed findings of a batch.
     pub async fn batch_findings(&self, caller: &Caller, id: &str) -> Result<BatchFindings, Status> {
-        let row = self.visible_batch(caller, id).await?;
-        let batch = BatchView::from(row.clone());
+        let batch = BatchView::from(self.visible_batch(caller, id).await?);
         let is_final = batch.state != BatchState::Running;
         if batch.kind != JobKind::Replay {
             return Ok(BatchFindings { is_final, ..BatchFindings::default() });
@@ -97,44 +103,51 @@ impl Coordinator {
         let mut found = if batch.diverged > 0 { self.findings_for(caller, id).await?.0 } else { vec![] };
         Baseline::new(accepted.iter().flat_map(|(_, findings)| findings.clone())).mark_known(&mut found);
         let mut findings: Vec<_> = found.iter().map(|finding| FindingSummary::new(id, finding)).collect();
-        if is_final && !accepted.is_empty() {
-            findings.extend(fixed(&accepted, &found, &self.index(&row).await?));
+        let (is_accepted, mut earlier) = (accepted.iter().any(|(batch, _)| batch == id), vec![]);
+        for (name, findings) in accepted.into_iter().filter(|_| is_final) {
+            if self.batch_row(&name).await?.is_none_or(|other| other.created_unix_ms < batch.created_unix_ms)
+            {
+                earlier.push((name, findings));
+            }
+        }
+        if !earlier.is_empty() {
+            findings.extend(fixed(&earlier, &found, &self.index(&batch).await?));
         }
         findings.sort_by_key(|finding| finding.standing);
         let omitted = findings.len().saturating_sub(FINDINGS_MAX);
         findings.truncate(FINDINGS_MAX);
-        let is_accepted = accepted.iter().any(|(batch, _)| batch == id);
         Ok(BatchFindings { findings, omitted, is_final, is_accepted, ignores_accepted })
     }
 }
 
-/// Returns the accepted findings that a batch shows to be fixed: it has `found` no such fault, and it has replayed some
-/// of the finding's recordings, all of which matched. A recording without a verdict is no evidence of a fix.
-fn fixed(accepted: &[(String, Vec<Finding>)], found: &[Finding], jobs: &[Indexed]) -> Vec<FindingSummary> {
+/// Returns the accepted findings that a batch no longer has: it has `found` no such fault, and it has replayed some of the
+/// finding's recordings, all of which matched. A recording without a verdict is no evidence of a fix, and neither is one
+/// match after a flaky divergence.
+fn fixed(accepted: &[(String, Vec<Finding>)], found: &[Finding], jobs: &[Summary]) -> Vec<FindingSummary> {
     // The jobs are ordered by urgency, so a recording with several jobs gets its worst verdict.
-    let verdicts: HashMap<RecordingId, Verdict> =
-        jobs.iter().rev().map(|job| (job.recording, job.verdict)).collect();
+    let jobs: HashMap<RecordingId, &Summary> = jobs.iter().rev().map(|job| (job.recording, job)).collect();
     let (mut summaries, mut listed) = (vec![], Vec::<&Finding>::new());
     for (batch, finding) in accepted.iter().flat_map(|(batch, all)| all.iter().map(move |one| (batch, one))) {
         let mut seen = HashSet::new();
         let affected =
             finding.occurrences.iter().map(|occurrence| occurrence.id).filter(|id| seen.insert(*id));
-        let replayed: Vec<(&String, &Verdict)> = affected
-            .zip(&finding.recordings)
-            .filter_map(|(id, name)| Some((name, verdicts.get(&id)?)))
-            .collect();
-        let all_match =
-            !replayed.is_empty() && replayed.iter().all(|(_, verdict)| **verdict == Verdict::Match);
-        if all_match && !found.iter().chain(listed.iter().copied()).any(|other| other.is_same_fault(finding))
-        {
-            listed.push(finding);
-            summaries.push(FindingSummary {
-                standing: Standing::Fixed,
-                recordings: replayed.len(),
-                examples: replayed.iter().take(EXAMPLES).map(|(name, _)| name.to_string()).collect(),
-                ..FindingSummary::new(batch, finding)
-            });
+        let replayed: Vec<(&String, &&Summary)> =
+            affected.zip(&finding.recordings).filter_map(|(id, name)| Some((name, jobs.get(&id)?))).collect();
+        let all_match = !replayed.is_empty() && replayed.iter().all(|(_, job)| job.verdict == Verdict::Match);
+        let is_listed = found.iter().chain(listed.iter().copied()).any(|other| other.is_same_fault(finding));
+        if !all_match || is_listed || finding.classification == Classification::Flaky {
+            continue;
         }
+        // A stored finding names its candidate only in this command.
+        let was_on_candidate = finding.next_step().contains(" --against ");
+        let is_tested = replayed.iter().any(|(_, job)| job.is_on_candidate == was_on_candidate);
+        listed.push(finding);
+        summaries.push(FindingSummary {
+            standing: if is_tested { Standing::Fixed } else { Standing::Absent },
+            recordings: replayed.len(),
+            examples: replayed.iter().take(EXAMPLES).map(|(name, _)| name.to_string()).collect(),
+            ..FindingSummary::new(batch, finding)
+        });
     }
     summaries
 }
@@ -159,10 +172,11 @@ mod tests {
         use Verdict::{Diverged, Inconclusive, Match};
         let accepted = ["monday", "tuesday"].map(|batch| (batch.to_string(), vec![finding(7, &[1, 2])]));
         let names = |jobs: &[(u8, Verdict)], found: &[Finding]| {
-            let job = |(n, verdict): &(u8, Verdict)| Indexed {
+            let job = |(n, verdict): &(u8, Verdict)| Summary {
                 verdict: *verdict,
                 number: 0,
                 recording: RecordingId([*n; 16]),
+                is_on_candidate: false,
             };
             let fixed = fixed(&accepted, found, &Vec::from_iter(jobs.iter().map(job)));
             Vec::from_iter(fixed.into_iter().map(|summary| summary.examples.join(",")))

@@ -54,8 +54,15 @@ impl Coordinator {
     /// Returns the health of each part. A label-scoped caller gets only that of the store.
     pub async fn health(&self, caller: &Caller) -> Result<Vec<Health>, Status> {
         let mut parts = vec![store(&self.store.replicas().await)];
-        // The other parts are described by rows of the store, which a failing store may not return.
-        if caller.only().is_none() && !parts[0].problems.iter().any(|problem| problem.ends_with(NO_LEADER)) {
+        if caller.only().is_some() {
+            return Ok(parts);
+        }
+        if parts[0].problems.iter().any(|problem| problem.ends_with(NO_LEADER)) {
+            parts.extend(
+                ["Archive", "Policies", "Backups"]
+                    .map(|part| Health::new(part, Level::Unknown, "The store must answer first")),
+            );
+        } else {
             let (views, now) = (self.policy_views(), unix_ms());
             let last_backup = self.read_number(LAST_BACKUP_NOTE).await?;
             parts.extend([self.archive_health().await?, policies(&views), backups(&views, last_backup, now)]);
@@ -138,6 +145,9 @@ fn policies(views: &[PolicyDetails]) -> Health {
                 );
             }
             _ if view.state == "paused" => health.add_problem(Level::Warning, format!("{name} is paused")),
+            Some(RunResult::Cancelled) => {
+                health.add_problem(Level::Warning, format!("{name}: its last run was cancelled"))
+            }
             _ => {}
         }
         if let Some(reason) = view.current_run.as_ref().and_then(|run| run.waiting_reason.as_ref()) {

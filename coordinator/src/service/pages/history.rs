@@ -20,9 +20,6 @@ impl Coordinator {
         steps: &mpsc::Sender<Step<ResultView>>,
     ) -> Result<(), Status> {
         let links = self.links(caller, [id].into()).await?;
-        if !links.get(id).is_some_and(|link| link.exists) {
-            return Err(Status::not_found(format!("no recording {}", id.short())));
-        }
         let mut single = self.single_jobs_of(id).await?;
         single.sort_by_key(|job| std::cmp::Reverse(job.ended_unix_ms));
         let mut is_cut = single.len() > PAGE_ROWS;
@@ -40,10 +37,7 @@ impl Coordinator {
                 is_cut = true;
                 break;
             }
-            let submission = self.stored_submission(&batch.name, &None).await?;
-            let entries = (0..).zip(submission.iter().flat_map(|part| &part.entries));
-            let own = entries.filter(|(_, entry)| entry.recording[..] == id.0);
-            let numbers: Vec<u32> = own.map(|(number, _)| number).take(PAGE_ROWS).collect();
+            let numbers = self.job_numbers(&batch, id).await?;
             for result in self
                 .batch_jobs(&batch.name, &numbers)
                 .await?
@@ -55,10 +49,33 @@ impl Coordinator {
             }
             send(steps, Step::Searched(searched)).await?;
         }
+        if caller.only().is_some() {
+            let note = "This lists only the batches of users with your label scope, and none of policies.";
+            send(steps, Step::Note(note.into())).await?;
+        }
         if is_cut {
             send(steps, Step::Note("Older replays are not listed.".into())).await?;
         }
         Ok(())
+    }
+
+    /// Returns the numbers of a batch's first jobs on a recording. A submission is cheaper to read than its results.
+    async fn job_numbers(&self, batch: &BatchView, id: RecordingId) -> Result<Vec<u32>, Status> {
+        if let Some(index) = self.pages.indexes.get(batch) {
+            return Ok(index
+                .iter()
+                .filter(|job| job.recording == id)
+                .map(|job| job.number)
+                .take(PAGE_ROWS)
+                .collect());
+        }
+        let submission = self.stored_submission(&batch.name, &None).await?;
+        let entries = (0..).zip(submission.iter().flat_map(|part| &part.entries));
+        Ok(entries
+            .filter(|(_, entry)| entry.recording[..] == id.0)
+            .map(|(number, _)| number)
+            .take(PAGE_ROWS)
+            .collect())
     }
 
     /// Returns the replays and hunts of a recording that have ended and belong to no batch.

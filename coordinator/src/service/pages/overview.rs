@@ -1,5 +1,6 @@
 //! The overview: batches, the work of each node, and recent findings.
 
+use super::batch_summary::BatchSummary;
 use super::findings::FindingSummary;
 use super::{PAGE_ROWS, RecordingLink};
 use crate::findings::Baseline;
@@ -21,11 +22,12 @@ const TASKS_MAX: usize = 64;
 /// The current work of the cluster.
 #[derive(Serialize)]
 pub struct Overview {
-    running: Vec<BatchView>,
+    running: Vec<BatchSummary>,
     /// The last batches that have ended, newest first, without those of policies that succeeded.
-    ended: Vec<BatchView>,
-    /// The findings of the batches in `ended`. A fault that several of them have is listed once.
+    ended: Vec<BatchSummary>,
+    /// The most urgent findings of the batches in `ended`. A fault that several of them have is listed once.
     findings: Vec<FindingSummary>,
+    has_more_findings: bool,
     nodes: Vec<NodeView>,
     tasks: Vec<RunningTask>,
     waiting_tasks: u64,
@@ -48,7 +50,7 @@ struct RunningTask {
 /// One page of the list of batches.
 #[derive(Serialize)]
 pub struct BatchList {
-    batches: Vec<BatchView>,
+    batches: Vec<BatchSummary>,
     total: usize,
     page_rows: usize,
 }
@@ -63,42 +65,56 @@ impl Coordinator {
         ended.retain(|batch| policy_of_batch(&batch.name).is_none() || batch.matched < batch.jobs);
         ended.sort_by_key(|batch| std::cmp::Reverse(batch.ended_unix_ms));
         ended.truncate(RECENT);
-        let findings = self.recent_findings(caller, &ended).await?;
+        let baseline = self.baseline_for(caller, &ended).await?;
+        let mut findings = self.recent_findings(caller, &ended, &baseline).await?;
+        let running = self.summarize(running, &baseline).await?;
+        let ended = self.summarize(ended, &baseline).await?;
+        let has_more_findings = findings.len() > RECENT;
+        findings.truncate(RECENT);
         let tasks = self.running_tasks(caller).await?;
         let nodes = self.node_rows().into_iter().map(NodeView::from).collect();
-        Ok(Overview { running, ended, findings, nodes, tasks, waiting_tasks: self.scheduler().tasks().0 })
+        Ok(Overview {
+            running,
+            ended,
+            findings,
+            has_more_findings,
+            nodes,
+            tasks,
+            waiting_tasks: self.scheduler().tasks().0,
+        })
     }
 
     /// Returns the batches from position `offset` on, newest first.
     pub async fn batch_list(&self, caller: &Caller, offset: usize) -> Result<BatchList, Status> {
         let rows = self.current_batches(caller, "").await?;
         let total = rows.len();
-        let batches = rows.into_iter().rev().skip(offset).take(PAGE_ROWS).map(BatchView::from).collect();
+        let batches =
+            Vec::from_iter(rows.into_iter().rev().skip(offset).take(PAGE_ROWS).map(BatchView::from));
+        let baseline = self.baseline_for(caller, &batches).await?;
+        let batches = self.summarize(batches, &baseline).await?;
         Ok(BatchList { batches, total, page_rows: PAGE_ROWS })
     }
 
+    /// Returns the most urgent findings of these batches: one more than the overview lists, if there are that many.
     async fn recent_findings(
         &self,
         caller: &Caller,
         batches: &[BatchView],
+        baseline: &Baseline,
     ) -> Result<Vec<FindingSummary>, Status> {
-        let mut recent: Vec<(&str, Finding)> = vec![];
+        let mut recent: Vec<(FindingSummary, Finding)> = vec![];
         for batch in batches.iter().filter(|batch| batch.kind == JobKind::Replay && batch.diverged > 0) {
-            if recent.len() == RECENT {
-                break;
-            }
             let (mut findings, _) = self.findings_for(caller, &batch.name).await?;
-            findings.retain(|finding| !recent.iter().any(|(_, newer)| newer.is_same_fault(finding)));
-            let room = RECENT - recent.len();
-            recent.extend(findings.into_iter().take(room).map(|finding| (&*batch.name, finding)));
+            baseline.mark_known(&mut findings);
+            let is_same = |a: &Finding, b: &Finding| a.is_known == b.is_known && a.is_same_fault(b);
+            findings.retain(|finding| !recent.iter().any(|(_, newer)| is_same(newer, finding)));
+            recent.extend(
+                findings.into_iter().map(|finding| (FindingSummary::new(&batch.name, &finding), finding)),
+            );
+            recent.sort_by_key(|(summary, _)| summary.standing);
+            recent.truncate(RECENT + 1);
         }
-        let applies_accepted = caller.only().is_none() && !recent.is_empty();
-        let baseline = if applies_accepted { self.baseline().await? } else { Baseline::default() };
-        let summarize = |(batch, mut finding): (&str, Finding)| {
-            baseline.mark_known(std::slice::from_mut(&mut finding));
-            FindingSummary::new(batch, &finding)
-        };
-        Ok(recent.into_iter().map(summarize).collect())
+        Ok(recent.into_iter().map(|(summary, _)| summary).collect())
     }
 
     async fn running_tasks(&self, caller: &Caller) -> Result<Vec<RunningTask>, Status> {

@@ -1,7 +1,7 @@
 //! Searches the recordings by selector and console text, newest first.
 
-use super::{PAGE_ROWS, Step, send};
-use crate::selection::{Diagnosis, Severity};
+use super::{PAGE_ROWS, Step, not_found, send};
+use crate::selection::{Diagnosis, Problem, Severity};
 use crate::service::{Coordinator, store_unavailable};
 use heddle_archive::format::is_current;
 use heddle_coordinator_client::Recording;
@@ -11,7 +11,7 @@ use heddle_link::channel::is_transient;
 use heddle_link::clock::unix_ms;
 use heddle_proto::query::{Answer, Hit, Question, Search, Subject};
 use heddle_proto::run::RunFailure;
-use heddle_proto::selector::Selector;
+use heddle_proto::selector::{Selector, Term};
 use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{RecordingId, v1};
@@ -24,8 +24,10 @@ use tonic::Status;
 
 /// The number of recordings whose consoles are searched at the same time.
 const CONCURRENT_CONSOLES: usize = 16;
-/// The number of recordings with which a selector that matches nothing is compared.
+/// The number of recordings with which a selector is compared to find its mistakes.
 const COMPARED_MAX: usize = 200;
+/// The number of recordings that a search reads first.
+const DEPTH_MIN: usize = 2 * PAGE_ROWS + 2;
 /// The factor by which a search deepens each time that it has found too few recordings.
 const DEEPENING: usize = 8;
 /// The store sorts its newest recordings again for each page of its reply, so beyond this depth, listing all is faster.
@@ -97,9 +99,10 @@ impl Coordinator {
     pub async fn recording_page(&self, caller: &Caller, name: &str) -> Result<RecordingSummary, Status> {
         let listing =
             self.listing(caller, v1::ListRequest { name: name.into(), ..Default::default() }).await?;
+        let cause = "it may have been deleted or moved to the trash (see `heddle undelete`)";
         let recording = listing
             .into_named(name)
-            .map_err(|_| Status::not_found(format!("no recording {name:?}; it may have been deleted")))?;
+            .map_err(|_| not_found(caller, format!("the recording {name:?}"), cause))?;
         caller.touches(recording.id());
         let mut summaries = [RecordingSummary::new(&recording)];
         self.add_results(&mut summaries).await?;
@@ -116,17 +119,18 @@ impl Coordinator {
     ) -> Result<(), Status> {
         let RecordingSearch { selector, console, mut after } = search;
         let needs_results = RecordingView::needs_replay_results(&selector);
-        let (mut depth, mut searched, mut found, mut has_match) = (PAGE_ROWS + 1, 0, 0, after.is_some());
+        if after.is_none() && selector.terms().iter().any(Term::is_negative) {
+            self.diagnose(
+                caller,
+                &selector,
+                |problem| problem.is_negative && problem.severity != Severity::Doubtful,
+                steps,
+            )
+            .await?;
+        }
+        let (mut depth, mut searched, mut found, mut has_match) = (DEPTH_MIN, 0, 0, after.is_some());
         loop {
-            let newest = if depth > DEPTH_MAX { 0 } else { depth as u32 };
-            let request = v1::ListRequest {
-                labels: selector.labels(&RecordingView::FIELDS),
-                newest,
-                ..Default::default()
-            };
-            let listing = self.listing(caller, request).await?;
-            // A listing that is only a little short may lack recordings that were deleted while it was made.
-            let is_complete = newest == 0 || listing.recordings.len() + listing.unreadable.len() < depth / 2;
+            let (listing, is_complete) = self.candidates(caller, &selector, depth).await?;
             let mut older = Vec::from_iter(listing.recordings.iter().rev().map(RecordingSummary::new));
             older.retain(|recording| after.is_none_or(|after| Cursor::of(&recording.view) < after));
             after = older.last().map(|recording| Cursor::of(&recording.view)).or(after);
@@ -169,11 +173,48 @@ impl Coordinator {
                 return if has_match {
                     Ok(())
                 } else {
-                    self.explain_no_match(caller, &selector, steps).await
+                    self.diagnose(
+                        caller,
+                        &selector,
+                        |problem| !problem.is_negative || problem.severity == Severity::Doubtful,
+                        steps,
+                    )
+                    .await
                 };
             }
             depth *= DEEPENING;
         }
+    }
+
+    /// Lists most of the `depth` newest recordings that may match a selector, without gaps. Also returns whether the
+    /// listing has all of them.
+    async fn candidates(
+        &self,
+        caller: &Caller,
+        selector: &Selector,
+        depth: usize,
+    ) -> Result<(Listing, bool), Status> {
+        let mut request =
+            v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
+        if let Some(name) = selector.labels(&[]).remove("name").filter(|name| !name.is_empty()) {
+            // A label `name` takes the place of the recording's name, so search both indexes.
+            let mut listing =
+                self.listing(caller, v1::ListRequest { name: name.clone(), ..request.clone() }).await?;
+            listing.recordings.retain(|recording| !recording.manifest.labels.contains_key("name"));
+            request.labels.insert("name".into(), name);
+            listing.recordings.extend(self.listing(caller, request).await?.recordings);
+            listing.recordings.sort_by_key(|recording| (recording.manifest.created_unix_ms, recording.id()));
+            return Ok((listing, true));
+        }
+        request.newest = if depth > DEPTH_MAX { 0 } else { depth as u32 };
+        let mut listing = self.listing(caller, request).await?;
+        // Recordings that are made or deleted during a listing can shorten it, or leave gaps among its oldest entries.
+        let is_complete =
+            depth > DEPTH_MAX || listing.recordings.len() + listing.unreadable.len() < depth / 2;
+        if !is_complete {
+            listing.recordings.drain(..listing.recordings.len() / 4);
+        }
+        Ok((listing, is_complete))
     }
 
     /// Lists the recordings in the caller's label scope that match a request.
@@ -186,11 +227,12 @@ impl Coordinator {
         Ok(listing)
     }
 
-    /// Sends the likely mistakes of a selector that matches nothing. Compares it only with the newest recordings.
-    async fn explain_no_match(
+    /// Sends those likely mistakes of a selector that `is_wanted` accepts. Compares it only with the newest recordings.
+    async fn diagnose(
         &self,
         caller: &Caller,
         selector: &Selector,
+        is_wanted: fn(&Problem) -> bool,
         steps: &mpsc::Sender<Step<RecordingSummary>>,
     ) -> Result<(), Status> {
         let listing = self
@@ -201,7 +243,7 @@ impl Coordinator {
             self.add_results(&mut summaries).await?;
         }
         let views = Vec::from_iter(summaries.into_iter().map(|summary| summary.view));
-        for problem in Diagnosis::new(selector, &views, unix_ms()).problems {
+        for problem in Diagnosis::new(selector, &views, unix_ms()).problems.into_iter().filter(is_wanted) {
             let is_certain = views.len() < COMPARED_MAX || problem.severity == Severity::Malformed;
             let limit =
                 if is_certain { String::new() } else { format!(" (among the newest {COMPARED_MAX})") };

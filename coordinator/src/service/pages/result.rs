@@ -2,59 +2,14 @@
 
 use super::{Links, RecordingLink};
 use crate::work::job::Job;
+use crate::work::summary::{Verdict, error, judgement, run};
 use heddle_proto::Divergence;
-use heddle_proto::report::{CANCELLED, Conclusion, JobResult, Judgement};
-use heddle_proto::run::{ConsoleComparison, Recorded, RunDetails};
+use heddle_proto::report::JobResult;
+use heddle_proto::run::{ConsoleComparison, RunDetails};
 use heddle_proto::units::grouped;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::wire::{JobKind, JobOutcome, JobState};
-use serde::{Deserialize, Serialize};
-
-/// How a job ended, most urgent first. It refines the job's [`JobOutcome`] with its [`Conclusion`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    /// A replay differed from its recording.
-    Diverged,
-    /// A guest's run failed.
-    Failed,
-    /// The recording's own emulator cannot replay it.
-    Unreplayable,
-    /// A timeout or a missing emulator prevented a verdict.
-    Inconclusive,
-    /// The job ended with another error.
-    Error,
-    /// The job was stopped.
-    Cancelled,
-    /// A replay agreed with its recording.
-    Match,
-    /// A guest's run passed.
-    Passed,
-    /// A job that checks nothing, such as indexing, succeeded.
-    Done,
-}
-
-impl Verdict {
-    /// Returns the verdict of a job that has ended.
-    pub(super) fn of(job: &Job) -> Verdict {
-        match (judgement(job).map(|judgement| judgement.conclusion), job.outcome.parse()) {
-            _ if error(job).is_some_and(|error| error.ends_with(CANCELLED)) => Verdict::Cancelled,
-            (Some(Conclusion::Unreplayable), _) => Verdict::Unreplayable,
-            (Some(Conclusion::Inconclusive), _) => Verdict::Inconclusive,
-            _ if job.state == JobState::Failed => Verdict::Error,
-            _ if matches!(job.kind, JobKind::Index | JobKind::Archive) => Verdict::Done,
-            (_, Ok(JobOutcome::Match)) => Verdict::Match,
-            (_, Ok(JobOutcome::Diverged)) => Verdict::Diverged,
-            (_, Ok(JobOutcome::Passed)) => Verdict::Passed,
-            (_, Ok(JobOutcome::Failed)) => Verdict::Failed,
-            (_, Ok(JobOutcome::Error) | Err(_)) => Verdict::Error,
-        }
-    }
-
-    pub(super) fn is_success(self) -> bool {
-        self >= Verdict::Match
-    }
-}
+use heddle_proto::wire::{JobKind, JobOutcome};
+use serde::Serialize;
 
 /// The result of a job that has ended.
 #[derive(Serialize)]
@@ -94,6 +49,7 @@ impl ResultView {
             }
             _ => None,
         });
+        details.extend((!job.side_b.is_empty()).then(|| "with replaced inputs".into()));
         if let Some(mut run) = run(job).cloned() {
             let comparison = RunDetails::take_from(&mut run).and_then(|details| details.console_comparison);
             let has_changed = matches!(comparison, Some(ConsoleComparison::Changed(_)));
@@ -125,30 +81,6 @@ impl ResultView {
 pub(super) fn divergences(job: &Job) -> impl Iterator<Item = (u64, &Divergence)> {
     job.tasks.iter().filter_map(|task| match &task.result {
         Some(TaskResult::Replay(verdict)) => Some((verdict.from.icount, verdict.divergence()?)),
-        _ => None,
-    })
-}
-
-pub(super) fn judgement(job: &Job) -> Option<Judgement> {
-    match (&job.result, job.kind) {
-        (JobResult::Failed { error, incompatible }, JobKind::Replay | JobKind::Hunt) => {
-            Judgement::from_error(error, *incompatible)
-        }
-        (_, JobKind::Record) => Judgement::from_error(run(job)?.failure.as_ref()?, false),
-        _ => job.judgement.clone(),
-    }
-}
-
-fn error(job: &Job) -> Option<&str> {
-    match &job.result {
-        JobResult::Failed { error, .. } => Some(error),
-        _ => None,
-    }
-}
-
-fn run(job: &Job) -> Option<&Recorded> {
-    job.tasks.iter().find_map(|task| match &task.result {
-        Some(TaskResult::Recorded(run)) => Some(run),
         _ => None,
     })
 }

@@ -25,7 +25,7 @@ impl Coordinator {
         let work =
             Work { user: caller.name().unwrap_or("web").into(), ..Work::new(JobSpec::Replay { spans: 0 }) };
         let plan = retry_plan(&row, &work).map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let index = self.index(&row).await?;
+        let index = self.index(&row.into()).await?;
         let succeeded: HashSet<u32> =
             index.iter().filter(|job| job.verdict.is_success()).map(|job| job.number).collect();
         let submission = self.stored_submission(id, &self.scope(caller).await?).await?;

@@ -87,7 +87,7 @@ function batchActions({ name, kind, state, jobs, matched }, session, action) {
 function findingsCard(id, { findings, omitted, is_final, is_accepted, ignores_accepted }, action) {
   const count = (/** @type {string} */ standing) => findings.filter((one) => one.standing === standing).length;
   const standings = [...new Set(findings.map((finding) => finding.standing))];
-  const unaccepted = findings.length - count("known") - count("fixed");
+  const unaccepted = findings.length - count("known") - count("fixed") - count("absent");
   const question = `Accept the findings of ${id}? They will no longer fail any batch.`;
   const button = is_accepted
     ? action?.("Withdraw acceptance", "accept?undo=true", null)
@@ -102,7 +102,7 @@ function findingsCard(id, { findings, omitted, is_final, is_accepted, ignores_ac
       note("Accepted findings are not applied, because you have a label scope."),
     findings.length > 0
       ? findingList(findings, id)
-      : h("p.body.muted", null, `No replay has diverged${is_final ? "" : " so far"}.`),
+      : h("p.body.muted", null, is_final ? "This batch has no findings." : "There are none so far."),
     omitted > 0 && note(`The list omits ${counted(omitted, "more finding")}. The results below link to them.`),
   );
 }

@@ -7,7 +7,20 @@ import { address } from "../api.js";
 import { h } from "../dom.js";
 import { capitalized, counted, grouped } from "../format.js";
 import { differenceTitle, findingTitle, recordingLink } from "../results.js";
-import { badge, card, copyable, empty, facts, heading, live, note, page, properties, table } from "../widgets.js";
+import {
+  badge,
+  card,
+  copyable,
+  empty,
+  facts,
+  heading,
+  live,
+  note,
+  page,
+  properties,
+  table,
+  tlsHint,
+} from "../widgets.js";
 
 /** @param {Context} context */
 export function finding(context) {
@@ -23,7 +36,7 @@ function render(reply, context) {
   const names = origin?.differences.map((difference) => difference.name) ?? [];
   let title = `${capitalized(noticed?.kind ?? "unknown")} divergence`;
   if (finding) title = findingTitle(finding);
-  else if (origin) title = differenceTitle(names, origin.instruction);
+  else if (origin) title = differenceTitle(origin.kind, names, origin.instruction);
   const top = heading(title, {
     parents: batch
       ? [
@@ -76,10 +89,10 @@ function marked(pieces, other) {
 }
 
 /** @param {Origin} origin */
-function originCard({ icount, pc, hart, instruction, differences, masked, inputs }) {
+function originCard({ icount, pc, hart, instruction, differences, masked, inputs, remarks }) {
   const rows = differences.map(({ name, values }) => [
     h("code", null, name),
-    ...(values ? compared(...values) : [h("span.muted", null, "contents differ"), null]),
+    ...(values ? compared(...values) : [h("span.muted", null, "not shown"), h("span.muted", null, "not shown")]),
   ]);
   return card(
     "First difference",
@@ -87,6 +100,9 @@ function originCard({ icount, pc, hart, instruction, differences, masked, inputs
     h("p.instruction", null, h("code.muted", null, pc), h("code", null, instruction)),
     rows.length > 0 && table(["State", "Expected.side", "Actual.side"], rows),
     masked && note(`The states are equal again after ${counted(masked.to - masked.from, "instruction")}.`),
+    remarks.map((remark) =>
+      note(capitalized(remark.replace(/side A/g, "the recorded execution").replace(/side B/g, "the replay"))),
+    ),
     inputs.map((input) => note(`Replaced input: ${input}`)),
   );
 }
@@ -120,7 +136,12 @@ const functionName = (frame) =>
 
 /** @type {(reply: FindingPage, context: Context) => HTMLElement} */
 function sourceCard({ recording, pc, icount }, { session, signal, command }) {
-  if (!recording.exists) return card("Source", null, empty("The recording has been deleted"));
+  if (!recording.exists)
+    return card(
+      "Source",
+      null,
+      empty("The recording has been deleted", "If it is in the trash, the command heddle undelete restores it."),
+    );
   if (!session.is_replayer) {
     return card("Source", null, empty("This needs the role replayer", "A backtrace needs a replay on a node."));
   }
@@ -157,7 +178,7 @@ function commandsCard({ debug, hunt }, { command }) {
     copyable(command(hunt)),
   ];
   const pause = [h("p", null, "Pause the recording here, and attach gdb:"), copyable(command(debug))];
-  return card("Debug it", null, h("div.body.stack", null, pause, locate));
+  return card("Debug it", null, h("div.body.stack", null, pause, locate, tlsHint()));
 }
 
 /** @param {FindingPage} reply */

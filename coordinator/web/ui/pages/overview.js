@@ -38,7 +38,7 @@ function tiles(parts) {
 }
 
 /** @type {(overview: Overview, command: Context["command"]) => HTMLElement} */
-function columns({ running, ended, findings, nodes, tasks, waiting_tasks }, command) {
+function columns({ running, ended, findings, has_more_findings, nodes, tasks, waiting_tasks }, command) {
   const start = ["Start one with ", h("code", null, command("replay -l KEY=VALUE")), "."];
   const hasDiverged = ended.some((batch) => batch.diverged > 0);
   const noFindings = hasDiverged
@@ -50,7 +50,7 @@ function columns({ running, ended, findings, nodes, tasks, waiting_tasks }, comm
   const left = [
     card(
       "Recent findings",
-      null,
+      has_more_findings && "The batches below have more",
       findings.length > 0 ? findingList(findings) : empty("No recent findings", noFindings),
     ),
     running.length > 0 && card("Running batches", null, batchList(running)),
@@ -80,7 +80,10 @@ function nodeItem({ name, state, slots, busy, done }, tasks) {
     "li",
     null,
     h("div.title.spread", null, h("span.name", null, name), badge(state)),
-    facts(busy > 0 ? `${busy} of ${counted(slots, "slot")} busy` : "Idle", `${counted(done, "task")} done`),
+    facts(
+      busy > 0 ? `${busy} of ${counted(slots, "slot")} busy` : state === "ready" && "Idle",
+      `${counted(done, "task")} done`,
+    ),
     own.map(line),
   );
 }

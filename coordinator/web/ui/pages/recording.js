@@ -20,17 +20,29 @@ import {
   searching,
   table,
   time,
+  tlsHint,
 } from "../widgets.js";
 
 /** @param {Context} context */
 export function recording(context) {
   const interval = (/** @type {Recording} */ reply) => (reply.state === "recording" ? 3000 : null);
+  /** @type {HTMLElement | undefined} */
+  let history;
+  /** @param {Recording} reply */
+  function show(reply) {
+    history ??= searching(address(["recordings", reply.id, "history"]), context.signal, {
+      results: historyTable,
+      none: () => empty("No replay is listed", "Results expire after the coordinator's --keep-days."),
+      progress: (searched) => `Searched ${grouped(searched)} of the batches`,
+    });
+    return render(reply, history, context);
+  }
   document.title = "Recording · Heddle";
-  return live(address(["recordings", ...context.path]), context.signal, (reply) => render(reply, context), interval);
+  return live(address(["recordings", ...context.path]), context.signal, show, interval);
 }
 
-/** @type {(recording: Recording, context: Context) => Child} */
-function render(recording, { signal, command }) {
+/** @type {(recording: Recording, history: HTMLElement, context: Context) => Child} */
+function render(recording, history, { command }) {
   const { id, archived, proved_by, proved_unix_ms, result } = recording;
   const top = heading(recording.name, {
     parents: [["Recordings", page(["recordings"])]],
@@ -49,13 +61,13 @@ function render(recording, { signal, command }) {
     ["Last replay", result && badge(result)],
     ["Last match", proved_unix_ms !== undefined && [time(proved_unix_ms), " on ", h("code", null, proved_by)]],
   ]);
-  const history = searching(address(["recordings", id, "history"]), signal, {
-    results: historyTable,
-    none: () => empty("No replay of this recording is stored", "Results expire after the coordinator's --keep-days."),
-    progress: (searched) => `Searched ${grouped(searched)} of the batches`,
-  });
-  const commands = ["replay", "debug"].map((name) => copyable(command(`${name} ${id.slice(0, 8)}`)));
-  const right = [card("Details", null, details), card("Commands", null, h("div.body.stack", null, commands))];
+  const commands = [`replay ${id.slice(0, 8)}`, `debug ${id.slice(0, 8)} --at end`].map((words) =>
+    copyable(command(words)),
+  );
+  const right = [
+    card("Details", null, details),
+    card("Commands", null, h("div.body.stack", null, commands, tlsHint())),
+  ];
   return [top, h("div.columns", null, card("Verification history", null, history), h("div.stack", null, right))];
 }
 

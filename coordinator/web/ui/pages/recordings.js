@@ -14,7 +14,10 @@ export function recordings({ query, signal, command }) {
   const isFiltered = asked.selector !== "" || asked.console !== "" || query.has("after");
   const none = () =>
     isFiltered
-      ? empty("No recording matches", "Selectors and console text are case-sensitive. For a name, type name=NAME.")
+      ? empty(
+          `No ${query.has("after") ? "older " : ""}recording matches`,
+          "Selectors and console text are case-sensitive. For a name, type name=NAME.",
+        )
       : empty("No recordings yet", "Make one with ", h("code", null, command("record builtin --name first")), ".");
   const list = searching(address(["recordings"], { ...asked, after: query.get("after") }), signal, {
     results: (/** @type {Recording[]} */ found) => results(found, asked.console),

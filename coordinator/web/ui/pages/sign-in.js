@@ -24,6 +24,8 @@ export function signIn(refusal, onSignIn) {
   const form = h(
     "form.body.stack",
     { submit },
+    // Password managers store a password only under a user name.
+    h("input", { hidden: true, autocomplete: "username", value: "token" }),
     h("label.field", null, "Token", input),
     h("label", null, stays, " Stay signed in on this browser"),
     h("button.primary", null, "Sign in"),

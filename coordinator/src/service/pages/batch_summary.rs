@@ -1,0 +1,70 @@
+//! Adds to the view of a batch what a reader of a list wants to know: what it tested, and whether it passed.
+
+use crate::findings::Baseline;
+use crate::service::Coordinator;
+use crate::service::notes::row_key;
+use heddle_link::caller::Caller;
+use heddle_proto::RecordingId;
+use heddle_proto::finding::Finding;
+use heddle_proto::view::BatchView;
+use heddle_proto::wire::{JobKind, notes};
+use serde::Serialize;
+use std::collections::HashSet;
+use tonic::Status;
+
+/// The number of a batch's first jobs that are searched for a candidate emulator.
+const SAMPLED_JOBS: u32 = 50;
+
+/// A batch in a list.
+#[derive(Serialize)]
+pub struct BatchSummary {
+    #[serde(flatten)]
+    view: BatchView,
+    /// The number of recordings that diverged, but only with accepted findings.
+    known: usize,
+    /// The emulator of the first job that has ended on another one than its recording's own.
+    against: Option<String>,
+}
+
+impl Coordinator {
+    /// Returns the accepted findings that apply to the caller, if any of these batches can have findings.
+    pub(super) async fn baseline_for(
+        &self,
+        caller: &Caller,
+        batches: &[BatchView],
+    ) -> Result<Baseline, Status> {
+        match caller.only().is_none() && batches.iter().any(|batch| batch.diverged > 0) {
+            true => self.baseline().await,
+            false => Ok(Baseline::default()),
+        }
+    }
+
+    pub(super) async fn summarize(
+        &self,
+        batches: Vec<BatchView>,
+        baseline: &Baseline,
+    ) -> Result<Vec<BatchSummary>, Status> {
+        let (mut summaries, first_jobs) = (vec![], Vec::from_iter(0..SAMPLED_JOBS));
+        for view in batches {
+            let (mut known, mut against) = (0, None);
+            if view.kind == JobKind::Replay || view.kind == JobKind::Hunt {
+                let jobs = self.batch_jobs(&view.name, &first_jobs).await?;
+                against = jobs.into_iter().find(|job| !job.is_unchanged()).map(|job| job.against);
+            }
+            if view.diverged > 0 && !baseline.is_empty() {
+                let note = self.read_row(&row_key(&notes::findings(&view.name))).await?.unwrap_or_default();
+                let mut findings: Vec<Finding> = serde_json::from_slice(&note).unwrap_or_default();
+                baseline.mark_known(&mut findings);
+                known = affected(&findings, true).difference(&affected(&findings, false)).count();
+            }
+            summaries.push(BatchSummary { view, known, against });
+        }
+        Ok(summaries)
+    }
+}
+
+/// Returns the recordings of the known findings, or of the others.
+fn affected(findings: &[Finding], is_known: bool) -> HashSet<RecordingId> {
+    let findings = findings.iter().filter(|finding| finding.is_known == is_known);
+    findings.flat_map(|finding| &finding.occurrences).map(|occurrence| occurrence.id).collect()
+}
