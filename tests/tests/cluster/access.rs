@@ -40,6 +40,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("events guest", EVERYONE, 0),
     ("state guest --at 1000", EVERYONE, 0),
     ("debug guest --at 1000", EVERYONE, 0),
+    ("ui --port 0", EVERYONE, 0),
     ("symbols guest", EVERYONE, 0),
     ("query guest console round", EVERYONE, 0),
     ("query guest writes 0x80000000:0x1000000 --physical --first", REPLAYERS, 0),
@@ -122,15 +123,23 @@ impl Users<'_> {
 
     fn run(&self, user: &str, line: &str) -> CommandOutput {
         let mut command = self.command(user, line);
-        if !line.starts_with("debug") {
+        if !line.starts_with("debug") && !line.starts_with("ui") {
             return run(&mut command, b"");
         }
-        // A debug session that has started prints its position, and then waits for gdb.
+        // A debug session that has started prints its position, and then waits for gdb. `ui` prints its address.
         let mut child = Child::spawn(command.stdout(Stdio::piped()));
         let mut out = String::new();
         BufReader::new(child.stdout()).read_line(&mut out).unwrap();
+        let has_started = match line.starts_with("ui") {
+            true => {
+                let session =
+                    run(Command::new("curl").args(["-s", &format!("{}ui/session.json", out.trim())]), b"");
+                session.json()["name"] == user
+            }
+            false => out.contains("icount"),
+        };
         child.kill();
-        CommandOutput { code: i32::from(!out.contains("icount")), out, err: String::new() }
+        CommandOutput { code: i32::from(!has_started), out, err: String::new() }
     }
 
     /// Runs a batch, and returns its name.

@@ -112,8 +112,16 @@ async fn standby_forwards_tls_and_takes_over_from_a_stopped_leader() {
     let refused = site.heddle(&format!("--tls ann {cluster} cancel job-1")).await;
     assert!(refused.err.contains(r#""ann" has the role reader"#), "{}", refused.err);
 
+    // A browser stays on the standby, which asks the leader with the user's role instead of its own.
+    let source = format!("{}/api/recordings/{}/source?pc=0x0", standby.url, new_id());
+    let (overview, ann) = (format!("{}/api/overview", standby.url), site.dir.path().join("ann"));
+    assert!(page(&overview, Some(&ann)).await.1.contains(r#""nodes":[{"name":"n""#));
+    assert_eq!(page(&source, Some(&ann)).await, (403, "this query needs the role replayer\n".into()));
+    assert_eq!((page(&overview, None).await.0, page(&standby.url, None).await.0), (401, 200));
+
     leader.child.signal(Signal::TERM);
     wait_for(&standby.url, "/readyz", 200, "ready").await;
+    assert_eq!(page(&overview, Some(&ann)).await.0, 200);
     assert!(!site.log(&standby).contains("heartbeat has stopped"), "the leader did not resign");
     site.heddle(&format!("{cluster} get nodes")).await.expect(0);
 }

@@ -1,7 +1,10 @@
 //! Runs `heddle demo` as a new user would.
 
-use heddle_tests::{Child, count, program, run, surface};
+use heddle_proto::units::grouped;
+use heddle_tests::{Child, count, page, program, run, surface};
 use rustix::process::Signal;
+use serde_json::Value;
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 fn processes_named(word: &str) -> usize {
@@ -16,7 +19,7 @@ fn processes_named(word: &str) -> usize {
 
 #[test]
 fn demo_completes_every_step() {
-    for seed in 1..=count(2, 10) {
+    for seed in 1..=count(1, 10) {
         let dir = tempfile::tempdir().unwrap();
         let keep = dir.path().join("kept");
         let mut demo = Command::new(program());
@@ -54,6 +57,31 @@ fn demo_completes_every_step() {
     }
 }
 
+#[tokio::test]
+async fn demo_serves_its_finding_until_it_is_interrupted() {
+    let dir = tempfile::tempdir().unwrap();
+    let keep = dir.path().join("kept");
+    let mut demo = Command::new(program());
+    let mut child =
+        Child::spawn(demo.args(["demo", "--ui", "--seed", "2", "--keep"]).arg(&keep).stdout(Stdio::piped()));
+    let mut story = String::new();
+    let mut lines = BufReader::new(child.stdout());
+    while !story.contains("Ctrl-C") {
+        assert!(lines.read_line(&mut story).unwrap() > 0, "{story}");
+    }
+    drop(lines);
+    let link = story.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
+    let (status, body) = page(&link.replace("/#/", "/api/"), None).await;
+    let icount = serde_json::from_str::<Value>(&body).unwrap()["origin"]["icount"].as_u64().unwrap();
+    assert!(
+        status == 200 && story.contains(&format!("flips after {} instructions", grouped(icount))),
+        "{story}{body}"
+    );
+    child.signal(Signal::INT);
+    assert_eq!(child.wait().code(), Some(0));
+    assert_eq!(processes_named(keep.to_str().unwrap()), 0, "the demo left a process running");
+}
+
 #[test]
 fn interrupted_demo_leaves_no_processes() {
     let dir = tempfile::tempdir().unwrap();
@@ -62,7 +90,7 @@ fn interrupted_demo_leaves_no_processes() {
     demo.args(["demo", "--keep"]).arg(&keep).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = Child::spawn(&mut demo);
     let mut line = String::new();
-    std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout()), &mut line).unwrap();
+    BufReader::new(child.stdout()).read_line(&mut line).unwrap();
     assert!(line.contains("cluster"), "{line}");
     child.signal(Signal::INT);
     assert_eq!(child.wait().code(), Some(130));

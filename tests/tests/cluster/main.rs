@@ -1,4 +1,4 @@
-//! Tests of whole clusters: jobs, batches, access control, telemetry, the demo and the benchmarks.
+//! Tests of whole clusters: jobs, batches, access control, telemetry, the web UI, the demo and the benchmarks.
 #![allow(clippy::unwrap_used)]
 
 mod access;
@@ -22,3 +22,4 @@ mod queries;
 mod regression;
 mod remote_access;
 mod verdicts;
+mod web;

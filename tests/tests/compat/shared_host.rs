@@ -72,6 +72,33 @@ async fn other_local_users_are_refused() {
     p.cluster.stop().await;
 }
 
+#[test]
+fn ui_of_the_embedded_cluster_answers_only_its_own_user_and_host() {
+    let heddle = Embedded::default();
+    let mut ui = Child::spawn(heddle.command().args(["ui", "--port", "0"]).stdout(Stdio::piped()));
+    let mut url = String::new();
+    std::io::BufRead::read_line(&mut std::io::BufReader::new(ui.stdout()), &mut url).unwrap();
+    heddle.heddle(&["record", "builtin", "--name", "mine", "--until", "round 1"]).expect(0);
+    let get = |mut curl: Command, header: &str| {
+        run(curl.args(["-si", "-H", header, &format!("{}api/recordings", url.trim())]), b"").out
+    };
+    let own = get(Command::new("curl"), "accept: */*");
+    assert!(
+        own.contains(r#""name":"mine""#) && own.contains("content-security-policy: default-src 'none'"),
+        "{own}"
+    );
+    let mut refused = vec![
+        get(Command::new("curl"), "host: other.example"),
+        get(Command::new("curl"), "origin: http://localhost:1"),
+    ];
+    refused.extend(geteuid().is_root().then(|| get(as_nobody("curl"), "accept: */*")));
+    for reply in refused {
+        assert!(reply.starts_with("HTTP/1.1 403") && !reply.contains(r#""mine""#), "{reply}");
+    }
+    ui.signal(rustix::process::Signal::INT);
+    assert!(ui.wait().success());
+}
+
 async fn wait_until_listening(port: u16) {
     drop(
         until("the replica to listen", async || std::net::TcpStream::connect(("127.0.0.1", port)).ok()).await,

@@ -1,0 +1,97 @@
+//! Prepares findings on both emulators, and lets `tests/web/walk.mjs` look at them in Chromium.
+
+use super::{Site, text};
+use heddle_tests::assembler::Assembler;
+use heddle_tests::{root, run, skip};
+use serde_json::json;
+use std::path::Path;
+use std::process::Command;
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+/// Returns a guest that prints [`MARKUP`], and then loads `value` into `s1` in the function `compute`.
+fn guest(value: u32) -> String {
+    format!(
+        r#".text
+        .globl _start
+        .type _start, @function
+        _start: .cfi_startproc
+            .cfi_undefined ra
+            jal compute
+            la t0, line
+            li t1, 0x10000000
+        1:  lbu t2, 0(t0)
+            sb t2, 0(t1)
+            addi t0, t0, 1
+            addi t2, t2, -10
+            bnez t2, 1b
+            li t0, 0x100000
+            li t1, 0x5555
+            sw t1, 0(t0)
+        2:  j 2b
+            .cfi_endproc
+        .size _start, . - _start
+        .type compute, @function
+        compute: .cfi_startproc
+            lla t0, value
+        load: lw s1, 0(t0)
+            ret
+            .cfi_endproc
+        .size compute, . - compute
+        .data
+        value: .word {value}
+        line: .ascii "says {MARKUP}\n"
+        "#
+    )
+}
+
+/// Returns the source line of the guest's load according to `addr2line`.
+fn place_of_load(elf: &Path) -> String {
+    let tool = |name: &str| Command::new(format!("riscv64-unknown-elf-{name}"));
+    let symbols = run(tool("nm").arg(elf), b"").expect(0).out;
+    let address = symbols.lines().find_map(|line| line.strip_suffix(" t load")).unwrap();
+    run(tool("addr2line").arg("-e").arg(elf).arg(address), b"").expect(0).out.trim().into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn browser_walks_from_the_overview_to_findings_and_recordings() {
+    let path = std::env::var_os("PATH").unwrap();
+    let chromium = std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.exists());
+    let Some(chromium) = chromium.filter(|_| root().join("target/web/installed").exists()) else {
+        return skip("chromium or playwright-core is not installed");
+    };
+    let Some(assembler) = Assembler::new() else { return };
+    let options = ["-g", "-Wl,-n,-Ttext=0x80000000,--no-relax,--build-id=none,--no-warn-rwx-segments"];
+    let [old, new] = [("old.elf", 0x11), ("new.elf", 0x15)]
+        .map(|(name, value)| assembler.link(name, &options, &guest(value)));
+    let place = place_of_load(&old);
+    let (old, new) = (old.display(), new.display());
+
+    let site = Site::start().await;
+    let mut record = site.command(&format!("record builtin --bios {old} --memory 4M --label suite=night"));
+    run(record.args(["--name", MARKUP, "--label", &format!("note={MARKUP}")]), b"").expect(0);
+    let qemu = format!("qemu-system-riscv64 -M virt -m 16 -nographic -bios none -kernel {old}");
+    site.heddle(&format!("record qemu --name on-qemu -- {qemu}")).expect(0);
+    // The load is the tenth instruction, counting the boot ROM, so this recording ends before the fault.
+    let short = "--name short --label suite=night --max-instructions 2";
+    site.heddle(&format!("record builtin --bios {old} --memory 4M {short}")).expect(8);
+    let batch = site.batch("replay -l suite=night --against +flip:10:x9:3", 3);
+    let hunt = site.heddle(&format!("hunt on-qemu --with kernel={new} -o json")).expect(3).json();
+
+    let debug = format!("heddle debug {} --at 9", &text(&batch["findings"][0]["places"][0]["id"])[..8]);
+    let given = json!({
+        "chromium": chromium,
+        "url": site.url,
+        "tokens": { "reader": site.token("reader"), "replayer": site.token("replayer") },
+        "node": site.cluster.pid("node-1"),
+        "markup": MARKUP,
+        "batch": batch["batch"],
+        "builtin": { "values": [0x11, 0x19], "instruction": "lw s1, 0(t0)", "place": place, "debug": debug },
+        "qemu": { "values": [0x11, 0x15], "instruction": "lw s1,0(t0)", "place": place, "debug": hunt["next"] },
+    });
+    let mut node = Command::new("node");
+    // Chromium leaves files in its home directory.
+    node.env("HOME", site.dir.path()).arg(root().join("tests/web/walk.mjs")).arg(given.to_string());
+    run(&mut node, b"").expect(0);
+    site.cluster.stop().await;
+}

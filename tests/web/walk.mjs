@@ -1,0 +1,135 @@
+// Walks through the web UI as a user would. tests/tests/cluster/web/browser.rs prepares the cluster, and passes the
+// expected values as JSON.
+
+import assert from "node:assert/strict";
+import { withPage } from "./browser.mjs";
+
+const given = JSON.parse(process.argv[2]);
+
+await withPage(given.chromium, given.url, async (page) => {
+  const link = (name) => page.getByRole("link", { name, exact: true }).first();
+  const button = (name) => page.getByRole("button", { name, exact: true }).first();
+  const card = (title) => page.locator(".card", { has: page.getByRole("heading", { name: title, exact: true }) });
+  const sees = (where, text) => where.getByText(text, { exact: true }).first().waitFor();
+
+  async function rows(where) {
+    await where.locator("tbody").waitFor();
+    return where.locator("tbody tr").evaluateAll((all) => all.map((row) => [...row.cells].map((td) => td.textContent)));
+  }
+
+  async function assertFitsPhone() {
+    await page.locator(".loading").first().waitFor({ state: "detached" });
+    await page.setViewportSize({ width: 360, height: 700 });
+    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 360, page.url());
+    await page.setViewportSize({ width: 1280, height: 700 });
+  }
+
+  async function signIn(token) {
+    await page.getByLabel("Token").fill(` ${token} `);
+    await page.keyboard.press("Enter");
+    await button("Sign out").waitFor();
+  }
+
+  async function search(selector, text) {
+    await link("Recordings").click();
+    await page.getByLabel("Selector").waitFor();
+    await page.keyboard.press("/");
+    await page.keyboard.type(selector);
+    await page.keyboard.press("Tab");
+    await page.keyboard.type(text);
+    await page.keyboard.press("Enter");
+    await page.waitForURL(/\?/);
+    await page.locator(".search footer").waitFor({ state: "detached" });
+  }
+
+  async function assertFinding({ values, instruction, place, debug }) {
+    const [[, ...shown]] = await rows(card("First difference"));
+    assert.deepEqual(
+      shown.map((value) => Number.parseInt(value, 16)),
+      values,
+    );
+    await sees(card("First difference"), instruction);
+    const [innermost, caller] = await rows(card("Source and backtrace"));
+    assert.deepEqual([innermost[1], innermost[2], caller[1]], ["compute", place, "_start"]);
+    await button("Copy").click();
+    await button("Copied").waitFor();
+    const copied = await page.evaluate(() => navigator.clipboard.readText());
+    assert.equal(copied, debug.replace("heddle", `heddle --cluster ${given.url}`));
+    await assertFitsPhone();
+  }
+
+  // From the overview to a finding on the built-in machine, and on to its recording.
+  await signIn(given.tokens.replayer);
+  await sees(page, "1 of 1 replicas up");
+  await assertFitsPhone();
+  await card("Recent findings").getByText("s1 differs after").click();
+  await assertFinding(given.builtin);
+  const findingUrl = page.url();
+  await link(given.markup).click();
+  await sees(page.locator("h1"), given.markup);
+  await sees(page, `note=${given.markup}`);
+  assert.deepEqual(
+    (await rows(card("Verification history"))).map(([verdict]) => verdict),
+    ["Diverged"],
+  );
+  await assertFitsPhone();
+
+  // From a search for console text to a finding on QEMU.
+  await search("", given.markup);
+  assert.deepEqual(await page.locator("td pre").allInnerTexts(), Array(2).fill(`says ${given.markup}`));
+  assert.equal(await page.locator("main img").count(), 0);
+  await assertFitsPhone();
+  await link("on-qemu").click();
+  await card("Verification history").getByText("at instruction").click();
+  await assertFinding(given.qemu);
+  await search("suite=night emulator=qemu", "");
+  await page.getByText("write suite=night,emulator=qemu").waitFor();
+
+  // The batch, its filters, and the acceptance of its finding.
+  await link("Batches").click();
+  await link("Replay suite=night").click();
+  assert.deepEqual(
+    (await rows(card("Results"))).map(([verdict]) => verdict),
+    ["Diverged", "Match"],
+  );
+  await assertFitsPhone();
+  await card("Results").getByRole("link", { name: "Match" }).click();
+  await page.locator(".filters [aria-current]", { hasText: "Match" }).waitFor();
+  assert.deepEqual(
+    (await rows(card("Results"))).map(([, name]) => name),
+    ["short"],
+  );
+  await sees(card("Findings"), "New");
+  await button("Accept findings").click();
+  await sees(card("Findings"), "Known");
+  await button("Withdraw acceptance").click();
+  await sees(card("Findings"), "New");
+
+  // A retry keeps running while the only node is stopped. The overview follows it without a reload.
+  process.kill(given.node, "SIGSTOP");
+  await button("Retry all").click();
+  await button("Cancel").click();
+  await sees(page.locator(".heading"), "Cancelled");
+  await button("Retry all").click();
+  await button("Cancel").waitFor();
+  await link("Overview").click();
+  await sees(card("Running batches"), "2 left");
+  process.kill(given.node, "SIGCONT");
+  await card("Running batches").waitFor({ state: "detached" });
+
+  // A colleague who may only read opens the link to the finding.
+  await button("Sign out").click();
+  await page.goto(findingUrl);
+  await signIn(given.tokens.reader);
+  await sees(page, "This needs the role replayer");
+  await link(given.batch).click();
+  await sees(card("Findings"), "New");
+  assert.equal(await page.locator("main button").count(), 0);
+
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await page.getByRole("button", { name: "dark theme" }).click();
+  await page.reload();
+  await sees(card("Findings"), "New");
+  assert.notEqual(await background(), light);
+});
