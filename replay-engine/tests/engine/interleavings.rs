@@ -77,8 +77,9 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 fn replays_under_any_interleaving() {
     let mut digests = std::collections::HashSet::new();
     let mut roles = std::collections::HashSet::new();
-    let count = seeds(2000).count();
-    for seed in seeds(2000) {
+    let seeds = seeds(if is_full() { 2000 } else { 500 });
+    let count = seeds.clone().count();
+    for seed in seeds {
         let recorded = record(seed, 2);
         let mut checkpoint_role = Role::Vcpu;
         for event in &recorded.events {

@@ -107,7 +107,7 @@ fn check_cases(first: u64) {
     std::fs::write(guest.path().join("guest.c"), include_str!("differential/guest.c")).unwrap();
     shell(guest.path(), BUILD);
     let start = seed();
-    for seed in (first..count(40, 500)).step_by(2).map(|number| start.wrapping_add(number)) {
+    for seed in (first..count(24, 500)).step_by(2).map(|number| start.wrapping_add(number)) {
         let case = Case::generate(seed);
         println!("HEDDLE_SEED={seed}: {case:?}");
         check(&case, guest.path());

@@ -143,7 +143,7 @@ impl Boot {
     /// Compares the last write before random icounts with the position at which `reverse-continue` stops.
     fn check_writes_against_gdb(&self, jiffies: u64, icounts: Range<u64>) {
         let mut random = ChaCha8Rng::seed_from_u64(seed());
-        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(count(2, 5) as usize) {
+        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(count(1, 5) as usize) {
             let write = self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"));
             let (watch, print) = (
                 format!("watch *(unsigned long *){jiffies:#x}"),
