@@ -247,19 +247,26 @@ async fn empty_batch(
     name: &str,
     count: u32,
 ) -> Result<f64> {
+    simulated_batch(client, name, (0..count).map(|_| rand::random::<[u8; 16]>().to_vec().into()).collect())
+        .await
+}
+
+/// Like [`empty_batch`], with one task for each of these recordings.
+pub(crate) async fn simulated_batch(
+    client: impl Fn() -> Result<CoordinatorClient<Channel>>,
+    name: &str,
+    recordings: Vec<bytes::Bytes>,
+) -> Result<f64> {
+    let count = recordings.len() as u32;
     for number in 0..SIMULATED_NODES {
         send_heartbeat(&mut client()?, &format!("hand-{number}"), NO_BUILD).await?;
     }
-    let entry = |_| v1::BatchEntry {
-        recording: rand::random::<[u8; 16]>().to_vec().into(),
-        instructions: 1,
-        ..Default::default()
-    };
+    let entry = |recording| v1::BatchEntry { recording, instructions: 1, ..Default::default() };
     let plan =
         v1::BatchPlan { id: name.into(), kind: JobKind::Replay.into(), spans: 1, ..Default::default() };
     let mut parts =
         vec![v1::BatchRequest { plan: Some(plan), builds: vec![NO_BUILD.into()], entries: vec![] }];
-    let entries: Vec<v1::BatchEntry> = (0..count).map(entry).collect();
+    let entries: Vec<v1::BatchEntry> = recordings.into_iter().map(entry).collect();
     parts.extend(
         entries.chunks(8192).map(|part| v1::BatchRequest { entries: part.to_vec(), ..Default::default() }),
     );

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The number of recordings in the small store.
-const FEW: u64 = 100;
+pub(crate) const FEW: u64 = 100;
 /// The number of recordings to create concurrently.
 const CONCURRENCY: usize = 128;
 /// The commands to time.
@@ -60,7 +60,7 @@ async fn recordings(rows: &mut Rows, dir: &Path, many: u64) -> Result<()> {
 }
 
 /// Runs a `heddle` command, and returns the elapsed milliseconds.
-async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
+pub(crate) async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
     let (mut heddle, started_at) = (tokio::process::Command::new(crate::heddle()), Instant::now());
     let output = heddle.arg("--cluster").arg(cluster).args(arguments).stdin(Stdio::null()).output().await?;
     ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -68,7 +68,7 @@ async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
 }
 
 /// Creates empty, sealed recordings whose manifests are copies of `like`.
-async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops::Range<u64>) -> Result<()> {
+pub(crate) async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops::Range<u64>) -> Result<()> {
     let mut running = JoinSet::new();
     for number in numbers {
         if running.len() >= CONCURRENCY {

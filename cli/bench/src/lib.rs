@@ -19,6 +19,7 @@ mod query;
 pub mod soak;
 pub mod store;
 pub mod verify;
+mod web;
 
 use anyhow::Result;
 use cost::{median, quartiles};

@@ -245,6 +245,9 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
     if is_wanted("grown") {
         growth::run(&mut rows, &dir.path().join("grown"), &command).await?;
     }
+    if is_wanted("web") {
+        crate::web::run(&mut rows, &dir.path().join("web"), command.listed).await?;
+    }
     if is_wanted("night") {
         night::run(&mut rows, &dir.path().join("night"), command.boots).await?;
     }

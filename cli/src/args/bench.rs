@@ -123,6 +123,7 @@ pub struct BenchStore {
         PossibleValue::new("many").help("Many recordings that are written at the same time"),
         PossibleValue::new("open").help("Time to restart a replica of a large store, and to seek in it"),
         PossibleValue::new("grown").help("A large store, compared with a small one"),
+        PossibleValue::new("web").help("Pages of the web UI in a large cluster, compared with a small one"),
         PossibleValue::new("night").help("Cost of storing memory pages as the Linux boots of a nightly test run accumulate"),
     ])]
     pub part: Vec<String>,
@@ -141,7 +142,7 @@ pub struct BenchStore {
     /// Number of log chunks in the store that the `open` benchmark restarts.
     #[arg(long, default_value_t = 1_000_000, value_name = "COUNT")]
     pub chunks: u64,
-    /// Number of recordings in the large store of the `grown` benchmark.
+    /// Number of recordings in the large store of the `grown` and `web` benchmarks.
     #[arg(long = "stored-recordings", alias = "listed", default_value_t = 20_000, value_name = "COUNT")]
     #[arg(value_parser = clap::value_parser!(u64).range(200..))]
     pub listed: u64,

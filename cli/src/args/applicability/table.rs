@@ -555,7 +555,12 @@ pub(super) const TABLE: &[Entry] = &[
                 "it applies only to the part open",
             ),
             warn(
-                "--stored-recordings --stored-gib",
+                "--stored-recordings",
+                mode("with this --part", "--part !--part=grown !--part=web"),
+                "it applies only to the part grown or web",
+            ),
+            warn(
+                "--stored-gib",
                 mode("with this --part", "--part !--part=grown"),
                 "it applies only to the part grown",
             ),
