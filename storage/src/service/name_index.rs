@@ -15,13 +15,18 @@ use heddle_proto::{RecordingId, v1, wire};
 use heddle_store::wire::TrashScope;
 use parking_lot::Mutex;
 use serde::Deserialize;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 /// The minimum number of hex digits for a name to be treated as a prefix of a recording id.
 const ID_DIGITS_MIN: usize = 4;
 /// The maximum number of results of an unfiltered search. This is more than fits in one reply.
 const LISTED_MAX: usize = 64 << 10;
+/// The largest number of recordings for which a label counts as rare. A search for common labels visits all recordings
+/// until it has found enough.
+const RARE_MAX: usize = 256;
 
 /// A shared handle to the index of recordings.
 #[derive(Clone, Default)]
@@ -33,6 +38,8 @@ struct Index {
     all: BTreeMap<RecordingId, Entry>,
     by_name: BTreeMap<String, BTreeSet<RecordingId>>,
     by_age: BTreeSet<(u64, RecordingId)>,
+    /// An element for each label of each recording, with the label's hash.
+    by_label: BTreeSet<(u64, RecordingId)>,
     open: BTreeSet<RecordingId>,
     trash: BTreeSet<RecordingId>,
     /// The recordings whose manifests cannot be read. They match any name and any labels.
@@ -139,6 +146,13 @@ impl Index {
             self.named(&request.name).iter().filter_map(is_wanted).collect()
         } else if request.state == wire::RecordingState::Recording.as_str() {
             self.open.iter().filter_map(is_wanted).collect()
+        } else if let Some(candidates) = self.with_rare_label(&request.labels) {
+            let mut found = Vec::from_iter(candidates.iter().filter_map(is_wanted));
+            if request.newest > 0 {
+                found.sort_by_key(|(id, _)| Reverse((self.all[id].fields.created_unix_ms, *id)));
+                found.truncate(request.newest as usize);
+            }
+            found
         } else if request.newest > 0 {
             let newest_first = self.by_age.iter().rev().map(|(_, id)| id);
             newest_first.filter_map(is_wanted).take(request.newest as usize).collect()
@@ -193,6 +207,7 @@ impl Index {
         }
         let fields = fields.unwrap_or_default();
         self.by_age.insert((fields.created_unix_ms, id));
+        self.by_label.extend(fields.labels.iter().map(|label| (label_hash(label), id)));
         if row.state == RecordingState::Recording {
             self.open.insert(id);
         }
@@ -211,9 +226,25 @@ impl Index {
             }
         }
         self.by_age.remove(&(fields.created_unix_ms, id));
+        for label in &fields.labels {
+            self.by_label.remove(&(label_hash(label), id));
+        }
         self.open.remove(&id);
         self.trash.remove(&id);
         self.unreadable.remove(&id);
+    }
+
+    /// Returns the recordings that may have all of these labels, or `None` unless one of the labels is rare.
+    fn with_rare_label<'a>(
+        &self,
+        labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+    ) -> Option<BTreeSet<RecordingId>> {
+        labels.into_iter().map(label_hash).find_map(|hash| {
+            let labelled =
+                self.by_label.range((hash, RecordingId::default())..).take_while(|(other, _)| *other == hash);
+            let is_rare = labelled.clone().nth(RARE_MAX).is_none();
+            is_rare.then(|| labelled.map(|(_, id)| id).chain(&self.unreadable).copied().collect())
+        })
     }
 
     /// Returns the recordings that have this name, have an id that starts with it, or are unreadable.
@@ -232,6 +263,10 @@ impl Index {
         }
         found
     }
+}
+
+fn label_hash(label: (&String, &String)) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(label)
 }
 
 /// Returns the name of a recording state in the gRPC API.

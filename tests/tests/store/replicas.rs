@@ -21,7 +21,8 @@ const SHARDS: usize = DEFAULT_SHARDS as usize + 1;
 /// Stores a sealed recording with `count` events.
 async fn store(client: &StoreClient, name: &str, count: u64) -> RecordingId {
     let id = new_id();
-    let manifest = format!(r#"{{"name":"{name}","created_unix_ms":{count},"labels":{{"night":"{count}"}}}}"#);
+    let labels = format!(r#"{{"night":"{count}","kind":"{name}"}}"#);
+    let manifest = format!(r#"{{"name":"{name}","created_unix_ms":{count},"labels":{labels}}}"#);
     let epoch = client.open(id, b"writer", manifest.as_bytes(), false).await.unwrap().epoch;
     let event = |i| Event { icount: i * 10, role: Role::Vcpu, body: Body::Check { value: i, output: i } };
     let all = chunks(id, &(0..count).map(event).collect::<Vec<_>>(), 100);
@@ -321,11 +322,18 @@ async fn recordings_are_filtered_on_the_server() {
     assert_eq!(find(v1::ListRequest { labels, ..Default::default() }).await, [ids[6]]);
     let newest = v1::ListRequest { newest: 3, ..Default::default() };
     assert_eq!(find(newest).await, sorted(ids[17..].to_vec()));
+    let odd = |newest| v1::ListRequest {
+        labels: [("kind".into(), "odd".into())].into(),
+        newest,
+        ..Default::default()
+    };
+    assert_eq!(find(odd(2)).await, sorted(vec![ids[16], ids[18]]));
     assert_eq!(client.list().await.unwrap().len(), 21);
     // The results reflect deletions and state changes.
     client.delete(ids[0]).await.unwrap();
     client.seal(open, 1, 0, heddle_proto::Hash::ZERO, false).await.unwrap();
     assert_eq!(find(named("odd".into())).await, sorted(every_second(0).skip(1).collect()));
+    assert_eq!(find(odd(0)).await, sorted(every_second(0).skip(1).collect()));
     assert_eq!(find(state).await, []);
 }
 

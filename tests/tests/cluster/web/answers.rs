@@ -97,7 +97,9 @@ async fn searches_list_every_recording_once(site: &Site) {
         });
     }
     making.join_all().await;
-    for selector in ["name", "name=one", "third=1", "third!=1,n", "n<3", "n<50", "result=match,suite"] {
+    for selector in
+        ["name", "name=one", "third=1", "third=1,n=7", "third!=1,n", "n<3", "n<50", "result=match,suite"]
+    {
         let (mut found, mut after) = (vec![], Some(String::new()));
         while let Some(parameter) = after {
             let lines =
