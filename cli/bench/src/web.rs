@@ -13,10 +13,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The requests of each page. `{id}` is the only recording that has events, and `night` is a batch of all recordings.
-const PAGES: [(&str, &[&str]); 6] = [
+const PAGES: [(&str, &[&str]); 7] = [
     ("overview", &["health", "overview"]),
     ("batch", &["batches/night", "batches/night/findings"]),
     ("recordings", &["recordings"]),
+    ("search by label", &["recordings?selector=job%3D7"]),
     ("search by name and console text", &["recordings?selector=name%3Done&console=round"]),
     ("search that reads all recordings", &["recordings?selector=instructions%3E0"]),
     ("recording", &["recordings/{id}", "recordings/{id}/history"]),
@@ -59,11 +60,13 @@ impl Site {
     async fn start(dir: &Path, recordings: u64) -> Result<Site> {
         let cluster = LocalCluster::start(cluster_config(dir, 1)).await?;
         let client = Cluster::in_dir(dir)?;
-        command(dir, &["record", "builtin", "--name", "one", "--until", "round 1", "--verify"]).await?;
+        let record =
+            ["record", "builtin", "--name", "one", "--label", "job=7", "--until", "round 1", "--verify"];
+        command(dir, &record).await?;
         let one = Manifest::decode(
             &client.store.list().await?.first().context("the new recording is missing")?.manifest,
         )?;
-        fill(&client.store, &one, 1..recordings).await?;
+        fill(&client.store, &Manifest { labels: Default::default(), ..one.clone() }, 1..recordings).await?;
         let ids = client.store.list().await?.into_iter().map(|row| row.recording);
         simulated_batch(|| Ok(client.coordinator.clone()), "night", ids.collect()).await?;
         Ok(Site { cluster, id: one.id })
