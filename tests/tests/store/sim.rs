@@ -41,7 +41,7 @@ fn seeds(
 
 #[test]
 fn no_seed_violates_an_invariant() {
-    let count = count(200, 4000);
+    let count = count(100, 4000);
     let (found, seen) = seeds(count, InjectedFault::None, false);
     let shown: Vec<String> =
         found.iter().take(5).map(|(seed, violation)| format!("seed {seed}: {violation}")).collect();

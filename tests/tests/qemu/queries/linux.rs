@@ -61,7 +61,9 @@ impl Boot {
     /// Runs the checks that apply to every architecture. They share the recording, because a boot is expensive.
     /// `jiffies` is the address of `jiffies_64`.
     fn check(&self, jiffies: u64) {
-        self.check_profile();
+        if std::env::var_os("HEDDLE_FULL").is_some() {
+            self.check_profile();
+        }
         let start = self.check_names();
         // From the first tick until the kernel starts init. Later, a user program's page table may hide the variable.
         let tick = number(&self.hit(&format!("writes {jiffies:#x}:8 --first --after {start}"))["icount"]);
