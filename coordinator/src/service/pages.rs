@@ -59,7 +59,7 @@ async fn send<T>(steps: &mpsc::Sender<Step<T>>, step: Step<T>) -> Result<(), Sta
 /// Returns the error for an object that does not exist or that the caller may not see. `cause` is a likely reason.
 fn not_found(caller: &Caller, object: String, cause: &str) -> Status {
     let scope = if caller.only().is_some() { ", or it may be outside your label scope" } else { "" };
-    Status::not_found(format!("cannot find {object}; the address may be incomplete, {cause}{scope}"))
+    Status::not_found(format!("cannot find {object}; the address may be incomplete, or {cause}{scope}"))
 }
 
 /// A link to a recording.

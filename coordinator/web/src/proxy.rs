@@ -26,7 +26,7 @@ use tower::ServiceExt;
 const API_ROUTES: &str = "/api/{*rest}";
 
 /// Returns the routes of `heddle ui`, which reaches the coordinator through `channel` with the user's own credentials.
-/// `cluster_option` is what the commands that the page shows need to reach the same cluster.
+/// The page adds `cluster_option` to the commands that it shows.
 pub fn local_proxy(channel: Channel, cluster_option: String) -> Router {
     let pass = any(async move |request: Request| -> Reply {
         Ok(forward(channel, &request.into_parts().0, HeaderMap::new()).await?)

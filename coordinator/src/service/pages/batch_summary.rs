@@ -1,4 +1,4 @@
-//! Adds to the view of a batch what a reader of a list wants to know: what it tested, and whether it passed.
+//! Summarizes a batch for a list, with the emulator that it tested and the number of its known divergences.
 
 use crate::findings::Baseline;
 use crate::service::Coordinator;

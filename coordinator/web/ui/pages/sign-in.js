@@ -2,7 +2,7 @@
 
 import { token } from "../api.js";
 import { fill, h } from "../dom.js";
-import { card, failure, heading } from "../widgets.js";
+import { card, copyable, failure, heading } from "../widgets.js";
 
 /**
  * @param {string | null} refusal The reason why the last token was refused.
@@ -31,11 +31,10 @@ export function signIn(refusal, onSignIn) {
     h("button.primary", null, "Sign in"),
   );
   const withCertificate = h(
-    "p.body",
+    "div.body.stack",
     null,
-    "Import the certificate into this browser and restart the browser, or run ",
-    h("code", null, `heddle --cluster ${location.origin} --tls DIR ui`),
-    ".",
+    h("p", null, "Import the certificate into this browser and restart the browser, or run:"),
+    copyable(`heddle --cluster ${location.origin} --tls DIR ui`),
   );
   requestAnimationFrame(() => input.focus());
   const cards = [card("With a token", null, problem, form), card("With a certificate", null, withCertificate)];
