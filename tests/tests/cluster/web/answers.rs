@@ -86,6 +86,10 @@ async fn searches_list_every_recording_once(site: &Site) {
     let like = Manifest::decode(&store.list().await.unwrap()[0].manifest).unwrap();
     let mut making = tokio::task::JoinSet::new();
     for number in 0..900 {
+        // Each call that waits long opens a connection to check the replica, and hundreds of those overload a busy host.
+        if making.len() == 32 {
+            making.join_next().await.unwrap().unwrap();
+        }
         // Many recordings have the same age, so that pages end between them.
         let labels =
             [("third".to_string(), (number % 3).to_string()), ("n".into(), number.to_string())].into();
