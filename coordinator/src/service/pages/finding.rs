@@ -1,7 +1,7 @@
 //! The page of one divergence, with the finding that it belongs to.
 
 use super::findings::{FindingSummary, is_remark};
-use super::result;
+use super::result::{divergences, hunt_result};
 use super::{PAGE_ROWS, RecordingLink, not_found};
 use crate::findings::{debug_icount, noticed_at};
 use crate::service::Coordinator;
@@ -13,7 +13,7 @@ use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::{Finding, Occurrence, shell_quote};
 use heddle_proto::query::{Answer, Hex, Located, Question};
-use heddle_proto::report::{HuntResult, Interval, JobResult};
+use heddle_proto::report::Interval;
 use heddle_proto::verdict::{self, Masked, Side};
 use heddle_proto::wire::{JobKind, JobOutcome};
 use serde::Serialize;
@@ -139,13 +139,6 @@ impl From<verdict::Finding> for Origin {
     }
 }
 
-fn hunt_result(job: &Job) -> Option<HuntResult> {
-    match &job.result {
-        JobResult::Hunt { hunted, .. } => Some((**hunted).clone()),
-        _ => None,
-    }
-}
-
 impl Coordinator {
     /// Returns the id of the job in which a batch replayed a recording.
     pub async fn job_of_recording(
@@ -175,13 +168,12 @@ impl Coordinator {
         let recording =
             self.links(caller, [job.recording].into()).await?.get(job.recording).ok_or_else(missing)?;
         let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
-        let diverged =
-            result::divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
-        let (mut hunted, mut finding) = (hunt_result(&job).unwrap_or_default(), None);
+        let diverged = divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
+        let (mut hunted, mut finding) = (hunt_result(&job).cloned().unwrap_or_default(), None);
         if job.kind == JobKind::Replay {
             let (from_icount, divergence) = diverged.ok_or_else(missing)?;
             let hunt = self.job(&hunt_id(id, from_icount)).await?;
-            hunted = hunt.as_ref().and_then(hunt_result).unwrap_or_default();
+            hunted = hunt.as_ref().and_then(hunt_result).cloned().unwrap_or_default();
             hunted.interval = Some(divergence.into());
             finding = self.finding_with(caller, &job, divergence.position.icount).await?;
         }

@@ -53,11 +53,12 @@ impl Health {
 impl Coordinator {
     /// Returns the health of each part. A label-scoped caller gets only that of the store.
     pub async fn health(&self, caller: &Caller) -> Result<Vec<Health>, Status> {
-        let mut parts = vec![store(&self.store.replicas().await)];
+        let (store, has_leaders) = store(&self.store.replicas().await);
+        let mut parts = vec![store];
         if caller.only().is_some() {
             return Ok(parts);
         }
-        if parts[0].problems.iter().any(|problem| problem.ends_with(NO_LEADER)) {
+        if !has_leaders {
             parts.extend(
                 ["Archive", "Policies", "Backups"]
                     .map(|part| Health::new(part, Level::Unknown, "The store must answer first")),
@@ -95,9 +96,8 @@ impl Coordinator {
     }
 }
 
-const NO_LEADER: &str = "no leader";
-
-fn store(rows: &[v1::ReplicaRow]) -> Health {
+/// Returns the health of the store, and whether every shard has a leader.
+fn store(rows: &[v1::ReplicaRow]) -> (Health, bool) {
     let members = rows.iter().filter(|row| row.wish != DesiredState::Removed);
     let members =
         Vec::from_iter(members.map(|row| ReplicaView::new(row.clone(), replica_id::number(row.id))));
@@ -113,13 +113,13 @@ fn store(rows: &[v1::ReplicaRow]) -> Health {
     }
     let shards = ShardView::from_replicas(rows, replica_id::number);
     let leaderless = shards.iter().filter(|shard| shard.leader.is_none()).count();
-    if up <= members.len() / 2 {
-        health.add_problem(Level::Failing, format!("Without a majority, the store has {NO_LEADER}"));
+    let has_majority = up > members.len() / 2;
+    if !has_majority {
+        health.add_problem(Level::Failing, "Without a majority, the store has no leader".into());
     } else if leaderless > 0 {
-        health
-            .add_problem(Level::Failing, format!("{leaderless} of {} shards have {NO_LEADER}", shards.len()));
+        health.add_problem(Level::Failing, format!("{leaderless} of {} shards have no leader", shards.len()));
     }
-    health
+    (health, has_majority && leaderless == 0)
 }
 
 fn policies(views: &[PolicyDetails]) -> Health {
@@ -201,7 +201,7 @@ mod tests {
                     ..Default::default()
                 }
             };
-            store(&roles.map(row)).level
+            store(&roles.map(row)).0.level
         };
         assert_eq!(level([Leader, Follower, Follower]), Level::Ok);
         assert_eq!(level([Leader, Follower, Unreachable]), Level::Warning);

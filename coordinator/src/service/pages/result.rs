@@ -1,13 +1,12 @@
 //! Summarizes the result of one job in one row of a table.
 
 use super::{Links, RecordingLink};
-use crate::work::job::Job;
+use crate::work::job::{Job, Task};
 use crate::work::summary::{Verdict, error, judgement, run};
 use heddle_proto::Divergence;
-use heddle_proto::report::JobResult;
+use heddle_proto::report::{HuntResult, JobResult};
 use heddle_proto::run::{ConsoleComparison, RunDetails};
 use heddle_proto::units::grouped;
-use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobKind, JobOutcome};
 use serde::Serialize;
 
@@ -37,10 +36,7 @@ impl ResultView {
     pub(super) fn new(job: &Job, links: &Links) -> Option<ResultView> {
         let (mut recording, mut console) = (links.get(job.recording)?, None);
         let first = divergences(job).next().map(|(_, divergence)| divergence);
-        let located = match &job.result {
-            JobResult::Hunt { hunted, .. } => hunted.finding.as_ref(),
-            _ => None,
-        };
+        let located = hunt_result(job).and_then(|hunted| hunted.finding.as_ref());
         let mut details = vec![];
         details.extend(match (located, first) {
             (Some(found), _) => Some(format!("{} at instruction {}", found.kind, grouped(found.icount))),
@@ -79,8 +75,14 @@ impl ResultView {
 
 /// Returns each divergence that a job's replays found, with the icount at which that replay started.
 pub(super) fn divergences(job: &Job) -> impl Iterator<Item = (u64, &Divergence)> {
-    job.tasks.iter().filter_map(|task| match &task.result {
-        Some(TaskResult::Replay(verdict)) => Some((verdict.from.icount, verdict.divergence()?)),
+    let verdicts = job.tasks.iter().filter_map(Task::verdict);
+    verdicts.filter_map(|verdict| Some((verdict.from.icount, verdict.divergence()?)))
+}
+
+/// Returns the result of a hunt that has ended without an error.
+pub(super) fn hunt_result(job: &Job) -> Option<&HuntResult> {
+    match &job.result {
+        JobResult::Hunt { hunted, .. } => Some(hunted),
         _ => None,
-    })
+    }
 }
