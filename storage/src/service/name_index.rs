@@ -146,7 +146,7 @@ impl Index {
             self.named(&request.name).iter().filter_map(is_wanted).collect()
         } else if request.state == wire::RecordingState::Recording.as_str() {
             self.open.iter().filter_map(is_wanted).collect()
-        } else if let Some(candidates) = self.with_rare_label(&request.labels) {
+        } else if let Some(candidates) = self.with_rare_label(request) {
             let mut found = Vec::from_iter(candidates.iter().filter_map(is_wanted));
             if request.newest > 0 {
                 found.sort_by_key(|(id, _)| Reverse((self.all[id].fields.created_unix_ms, *id)));
@@ -234,12 +234,9 @@ impl Index {
         self.unreadable.remove(&id);
     }
 
-    /// Returns the recordings that may have all of these labels, or `None` unless one of the labels is rare.
-    fn with_rare_label<'a>(
-        &self,
-        labels: impl IntoIterator<Item = (&'a String, &'a String)>,
-    ) -> Option<BTreeSet<RecordingId>> {
-        labels.into_iter().map(label_hash).find_map(|hash| {
+    /// Returns the recordings that may have all labels of a request, or `None` unless one of the labels is rare.
+    fn with_rare_label(&self, request: &v1::ListRequest) -> Option<BTreeSet<RecordingId>> {
+        request.labels.iter().map(label_hash).find_map(|hash| {
             let labelled =
                 self.by_label.range((hash, RecordingId::default())..).take_while(|(other, _)| *other == hash);
             let is_rare = labelled.clone().nth(RARE_MAX).is_none();
