@@ -7,6 +7,7 @@
 pub mod archive;
 mod block;
 pub mod chunk;
+pub mod clock;
 pub mod compress;
 pub mod event;
 pub mod finding;

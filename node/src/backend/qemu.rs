@@ -21,6 +21,7 @@ use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::qemu::QemuSpec;
+use heddle_proto::clock::GuestClock;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_store::log::LogReader;
@@ -183,8 +184,8 @@ impl Backend for QemuBackend {
     }
 
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
-        let is_tail = recording.first_icount() > 0;
-        timeline::icount_at_time(open_log(recording).await?, spec(recording)?, is_tail, time).await
+        let clock = GuestClock::new(&recording.manifest, &recording.row.snapshots);
+        timeline::icount_at_time(open_log(recording).await?, clock, time).await
     }
 
     async fn console_icounts(&self, recording: &Recording, replayed: &Replayed) -> Result<Vec<u64>> {

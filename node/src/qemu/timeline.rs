@@ -2,31 +2,38 @@
 
 use crate::error::QueryError;
 use anyhow::{Result, bail};
-use heddle_proto::{Body, Event, QemuEvent, QemuSpec};
-use heddle_qemu::clock::GuestClock;
+use heddle_proto::clock::GuestClock;
+use heddle_proto::{Body, ClockKind, Event, QemuEvent, QemuSpec};
 use heddle_qemu::command::has_several_ports;
 use heddle_qemu::semihosting::HostCall;
 use heddle_store::log::LogReader;
 use std::time::Duration;
 
 /// Returns the first icount at which the guest's clock has reached `time`, or `None` if it never does.
-///
-/// `is_tail` states that the start of the recording was discarded.
 pub(crate) async fn icount_at_time(
     mut log: LogReader,
-    spec: &QemuSpec,
-    is_tail: bool,
+    mut clock: GuestClock,
     time: Duration,
 ) -> Result<Option<u64>> {
-    let mut clock = GuestClock::new(&spec.icount);
-    if clock.needs_whole_log() && (is_tail || spec.state.is_some()) {
+    if clock.has_fixed_shift() && !clock.starts_at_power_on() {
         let message = "cannot find a time in this recording: with a fixed -icount shift, the guest's clock is counted \
                        from power-on, but the recording starts later; give an icount or text:TEXT instead";
         bail!(QueryError::NotFound(message.into()));
     }
-    let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
+    let time_ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    let mut reaches = |event: &Event| {
+        // With `shift=auto`, QEMU keeps the guest's clock close to VirtualRt.
+        if !clock.starts_at_power_on() {
+            let Body::Clock { clock: ClockKind::VirtualRt, value } = event.body else { return None };
+            return (value.max(0) as u64 >= time_ns).then_some(event.icount);
+        }
+        let [start, end] = clock.advance(event);
+        let step_ns = (end.ns - start.ns).checked_div(end.icount - start.icount).unwrap_or(0).max(1);
+        let instructions = time_ns.saturating_sub(start.ns).div_ceil(step_ns);
+        (end.ns >= time_ns).then(|| end.icount.min(start.icount.saturating_add(instructions)))
+    };
     while let Some((_, events)) = log.next().await? {
-        if let Some(icount) = events.iter().find_map(|event| clock.reaches(event, time_ns)) {
+        if let Some(icount) = events.iter().find_map(&mut reaches) {
             return Ok(Some(icount));
         }
     }

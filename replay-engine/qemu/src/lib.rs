@@ -3,7 +3,6 @@
 //! This crate does no I/O. The node crate manages QEMU's processes and files.
 
 pub mod allowlist;
-pub mod clock;
 pub mod command;
 pub mod feed;
 pub mod log;
