@@ -401,6 +401,7 @@ impl<'a> Reader<'a> {
     fn have(&self) -> usize {
         self.bytes.len()
     }
+    #[inline]
     fn take(&mut self, need: usize) -> Result<&'a [u8], ChunkError> {
         if need > self.bytes.len() {
             return Err(ChunkError::Truncated { what: self.what, need, have: self.bytes.len() });
@@ -409,9 +410,11 @@ impl<'a> Reader<'a> {
         self.bytes = tail;
         Ok(head)
     }
+    #[inline]
     fn array<const N: usize>(&mut self) -> Result<[u8; N], ChunkError> {
         Ok(self.take(N)?.try_into().expect("take returns N bytes"))
     }
+    #[inline]
     fn varint(&mut self) -> Result<u64, ChunkError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {

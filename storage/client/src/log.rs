@@ -2,6 +2,7 @@
 
 use crate::{StoreClient, StoreError};
 use heddle_proto::{ChunkHeader, Event, Hash, RecordingId};
+use std::ops::Range;
 
 /// The number of events to request at once. The store rounds the range up to whole chunks.
 const EVENTS_PER_READ: u64 = 1 << 16;
@@ -25,6 +26,16 @@ impl LogReader {
         let anchor = Hash::from_slice(&row.rewritten_from).unwrap_or(Hash::ZERO);
         let end = row.committed_events;
         Ok(LogReader { store: store.clone(), id, anchor, previous_chunk: None, next_event: 0, end })
+    }
+
+    /// Opens a range of a recording's log. The first chunk's link to its predecessor is not verified.
+    pub async fn open_range(
+        store: &StoreClient,
+        id: RecordingId,
+        events: Range<u64>,
+    ) -> Result<LogReader, StoreError> {
+        let whole = LogReader::open(store, id).await?;
+        Ok(LogReader { next_event: events.start, end: events.end.min(whole.end), ..whole })
     }
 
     /// Returns the index of the next event and the events that start there, or `None` at the end of the log.
@@ -51,7 +62,10 @@ impl LogReader {
             let corrupt = |error| {
                 StoreError::Corrupt(format!("chunk at event {chunk_start} of recording {id}: {error}"))
             };
-            if let Err(error) = chunk.check_follows(self.previous_chunk.as_ref(), self.anchor) {
+            let starts_range = self.previous_chunk.is_none() && (1..=first).contains(&chunk_start);
+            if !starts_range
+                && let Err(error) = chunk.check_follows(self.previous_chunk.as_ref(), self.anchor)
+            {
                 // The log may have been rewritten since the last read. The new chunks then have different
                 // boundaries, and form a new hash chain with a new anchor.
                 let anchor =
@@ -65,7 +79,14 @@ impl LogReader {
                 }
             }
             let already_read = self.next_event.saturating_sub(chunk_start) as usize;
-            events.extend(chunk.events().map_err(corrupt)?.into_iter().skip(already_read));
+            let mut decoded = chunk.events().map_err(corrupt)?;
+            decoded.drain(..already_read.min(decoded.len()));
+            // A compacted chunk decodes to tens of megabytes, which are not worth copying.
+            if events.is_empty() {
+                events = decoded;
+            } else {
+                events.append(&mut decoded);
+            }
             self.next_event = self.next_event.max(chunk.header.end_event());
             self.previous_chunk = Some(chunk.header.clone());
         }
