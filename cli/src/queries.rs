@@ -1,8 +1,9 @@
 //! Sends questions about executions to the cluster. The commands that query, profile and locate share this code.
 
-use crate::args::{ExtraSymbols, Format, Scheduling};
+use crate::args::{ExtraSymbols, Format, PositionArg, Scheduling};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{DIVERGED, coded, server_error};
+use crate::exit::{DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
+use crate::local_replay;
 use crate::output::{self, grouped, plain};
 use crate::progress::Progress;
 use crate::recordings::Recording;
@@ -12,7 +13,7 @@ use heddle_coordinator_client::queries::RunningQuery;
 use heddle_link::channel::connect;
 use heddle_node::symbol_files::{self, LocalSymbolFile};
 use heddle_proto::query::profile::Profile;
-use heddle_proto::query::{Answer, Coverage, Query, Question, SymbolFile};
+use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile};
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashSet;
 use tonic::{Code, Status};
@@ -108,16 +109,16 @@ pub async fn index_on_first_use(
     }
 }
 
-/// Profiles a recording on the cluster.
+/// Profiles a range of a recording on the cluster.
 pub async fn profile(
     cluster: &Cluster,
-    recording: &Recording,
+    (recording, target): (&Recording, v1::QueryTarget),
     (coverage, symbol_files): (Coverage, Vec<SymbolFile>),
     spans: Option<u32>,
     format: Format,
 ) -> Result<Profile> {
     let query = Query { question: Question::Profile(coverage), symbol_files };
-    let mut answers = start(cluster, query, vec![whole(recording.id())], spans)?;
+    let mut answers = start(cluster, query, vec![target.clone()], spans)?;
     let end = recording.row.committed_icount;
     let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
     let (mut notes, mut profile) = (Notes::default(), None);
@@ -132,5 +133,82 @@ pub async fn profile(
             _ => {}
         }
     }
-    profile.context("the coordinator sent no profile")
+    let profile = profile.context("the coordinator sent no profile")?;
+    let first = recording.manifest.beginning(&recording.row.snapshots).map_or(0, |snapshot| snapshot.icount);
+    match profile.fits(&target, first..end) {
+        true => Ok(profile),
+        false => Err(coded(
+            INCOMPATIBLE,
+            "--after and --before need a cluster of release 0.7.0 or later; upgrade it",
+        )),
+    }
+}
+
+/// Resolves `--after` and `--before` in one recording.
+pub async fn target(
+    cluster: &Cluster,
+    recording: &Recording,
+    positions: [&Option<PositionArg>; 2],
+    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+) -> Result<v1::QueryTarget> {
+    let mut icounts = [None; 2];
+    for (icount, position) in icounts.iter_mut().zip(positions) {
+        if let Some(position) = position {
+            *icount = Some(resolve(cluster, recording, position, (symbol_files, spans)).await?);
+        }
+    }
+    if let [Some(after), Some(before)] = icounts
+        && after > before
+    {
+        let (after, before) = (grouped(after), grouped(before));
+        return Err(coded(
+            USAGE,
+            format!("--after (icount {after}) is later than --before (icount {before})"),
+        ));
+    }
+    Ok(v1::QueryTarget {
+        from_icount: icounts[0].unwrap_or(0),
+        before_icount: icounts[1],
+        ..whole(recording.id())
+    })
+}
+
+/// Returns the icount of a position. The cluster finds those that need a replay.
+async fn resolve(
+    cluster: &Cluster,
+    recording: &Recording,
+    position: &PositionArg,
+    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+) -> Result<u64> {
+    let (subject, missing) = match position {
+        PositionArg::Text(text) => {
+            (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
+        }
+        PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
+        _ => return local_replay::icount(cluster, recording, position).await,
+    };
+    let question = Question::Search(Search { subject, limit: Some(1), is_backward: false });
+    let query = Query { question, symbol_files: symbol_files.to_vec() };
+    // A search with a range fails if the icounts of the console output are unknown.
+    let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..whole(recording.id()) };
+    let icount = first_hit(cluster, query, target, spans).await?;
+    icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
+}
+
+/// Returns the icount of the first hit of a search.
+pub async fn first_hit(
+    cluster: &Cluster,
+    query: Query,
+    target: v1::QueryTarget,
+    spans: Option<u32>,
+) -> Result<Option<u64>> {
+    let (mut answers, mut first) = (start(cluster, query, vec![target], spans)?, None);
+    while let Some((id, answer)) = answers.next().await? {
+        match answer {
+            Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),
+            Answer::Failed { code, message } => return Err(failure(id, code, &message)),
+            _ => {}
+        }
+    }
+    Ok(first)
 }

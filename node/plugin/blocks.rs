@@ -54,6 +54,14 @@ impl Segment {
     }
 }
 
+/// The guest's clock before an instruction, and the time per instruction from there on.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    icount: u64,
+    ns: u64,
+    step_ns: i64,
+}
+
 pub struct Blocks {
     /// The segment that is executing, and the icount at its start.
     current: &'static Segment,
@@ -75,10 +83,11 @@ pub struct Blocks {
     segments: Vec<&'static Segment>,
     /// The count and first icount of the segments' parts that ran before QEMU left them early.
     partial: BTreeMap<(u64, u64), (u64, u64)>,
-    first_clock: Option<u64>,
-    /// The clock after the instruction that is waiting for an interrupt.
-    halted_at: Option<u64>,
-    idle_ns: u64,
+    /// The last reading of the guest's clock.
+    clock: Option<ClockReading>,
+    /// The guest's time within the job's window, and the idle part of it. Corrections may be negative.
+    guest_ns: i64,
+    idle_ns: i64,
 }
 
 pub fn start(blocks: &'static mut Blocks) {
@@ -100,7 +109,7 @@ impl Blocks {
             log_offset: None,
             cursor: Cursor::new(0, span.from == 0),
             qemu,
-            tree: CallTree::default(),
+            tree: CallTree::new(job.window),
             next_trap: 0,
             trap_log: GrowingFile::open(c"observer-traps"),
             lists_call: job.goal == Goal::Handlers,
@@ -109,8 +118,8 @@ impl Blocks {
             hits,
             segments: Vec::new(),
             partial: BTreeMap::new(),
-            first_clock: None,
-            halted_at: None,
+            clock: None,
+            guest_ns: 0,
             idle_ns: 0,
         }
     }
@@ -157,7 +166,7 @@ impl Blocks {
         if self.job.goal != Goal::Profile {
             return SpanCounts::default();
         }
-        let now = self.qemu.paused_clock();
+        self.count_time(self.span.to, self.qemu.paused_clock());
         let whole = self.segments.iter().map(|s| (s.pc, s.end, s.count.get(), s.first_icount.get()));
         let partial = self.partial.iter().map(|(&(start, end), &(count, first))| (start, end, count, first));
         let executed = whole.chain(partial).map(|(start, end, count, first_icount)| Executed {
@@ -167,11 +176,11 @@ impl Blocks {
             first_icount,
         });
         SpanCounts {
-            nodes: core::mem::take(&mut self.tree).into_nodes(),
+            nodes: core::mem::replace(&mut self.tree, CallTree::new(self.job.window)).into_nodes(),
             ends: Vec::from_iter(self.cursor.end()),
             executed: executed.filter(|code| code.count > 0).collect(),
-            guest_ns: now.saturating_sub(self.first_clock.unwrap_or(now)),
-            idle_ns: self.idle_ns + now.saturating_sub(self.halted_at.unwrap_or(now)),
+            guest_ns: self.guest_ns.max(0) as u64,
+            idle_ns: self.idle_ns.max(0) as u64,
         }
     }
 
@@ -191,7 +200,7 @@ impl Blocks {
             next.first_icount.set(self.icount);
         }
         if next.exit == Exit::Halt {
-            (self.halted_at, self.log_offset) = (Some(self.qemu.clock_after_block()), None);
+            self.log_offset = None;
         }
         self.current = next;
     }
@@ -200,8 +209,8 @@ impl Blocks {
     #[inline(always)]
     fn leave(&mut self, next_pc: u64) {
         let current = self.current;
+        self.tree.add(&self.cursor, self.icount, self.icount + current.sizes.len() as u64);
         self.icount += current.sizes.len() as u64;
-        self.tree.add(&self.cursor, current.sizes.len() as i64);
         // A conditional call or return that was not taken continues with the next instruction.
         if next_pc != current.end || current.exit == Exit::Call && self.job.function_at(next_pc).0 == next_pc
         {
@@ -229,7 +238,7 @@ impl Blocks {
     #[inline(never)]
     fn enter(&mut self, pc: u64, function: u64) {
         let related = self.cursor.call_site(self.current.end);
-        if self.tree.enter(&mut self.cursor, pc, function)
+        if self.tree.enter(&mut self.cursor, pc, function, self.icount)
             && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
         {
             self.hits.push(RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) });
@@ -248,12 +257,25 @@ impl Blocks {
             && due(end).checked_sub(1).is_some_and(|last| traps[last] == [end, 0]);
         let icount = if is_faulting { end } else { end.saturating_sub(next.left()) };
         let traps_end = self.next_trap + due(icount) - usize::from(is_faulting);
-        if self.halted_at.is_some() || self.first_clock.is_none() {
+        if self.job.goal == Goal::Profile {
             let now = self.qemu.clock_after_block().saturating_sub((self.qemu.icount_to_ns)(end - icount));
-            self.idle_ns += now.saturating_sub(self.halted_at.take().unwrap_or(now));
-            self.first_clock.get_or_insert(now);
+            self.count_time(icount, now);
         }
         self.leave_at(icount, next.pc, traps_end);
+    }
+
+    /// Counts the guest's time since the last reading. QEMU logs an event whenever it warps the clock or changes the
+    /// time per instruction, so any jump of the clock belongs to `icount`.
+    fn count_time(&mut self, icount: u64, ns: u64) {
+        let (window, step_ns) = (self.job.window, (self.qemu.icount_to_ns)(1) as i64);
+        let Some(last) = self.clock.replace(ClockReading { icount, ns, step_ns }) else { return };
+        self.guest_ns += window.overlap(last.icount, icount) * last.step_ns;
+        if window.contains(icount) {
+            let warp_ns =
+                ns.wrapping_sub(last.ns) as i64 - icount.wrapping_sub(last.icount) as i64 * last.step_ns;
+            self.guest_ns += warp_ns;
+            self.idle_ns += warp_ns;
+        }
     }
 
     /// Counts the instructions of the current segment up to `icount`, and handles the traps before index `traps_end`.
@@ -269,7 +291,7 @@ impl Blocks {
                 self.partial.entry((current.pc, stopped_at)).or_insert((0, self.icount)).0 += 1;
             }
         }
-        self.tree.add(&self.cursor, icount.wrapping_sub(self.icount) as i64);
+        self.tree.add(&self.cursor, self.icount, icount);
         self.icount = icount;
         let last_pc =
             current.address_after((executed.max(1) as usize - 1).min(current.sizes.len().saturating_sub(1)));

@@ -5,6 +5,7 @@ pub mod console;
 pub mod gdb_symbols;
 pub mod location;
 pub mod log_diff;
+mod moment;
 pub mod profile;
 pub mod qemu_state;
 pub mod range;

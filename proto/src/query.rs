@@ -3,6 +3,7 @@
 pub mod console;
 mod frame;
 mod memory;
+pub mod moment;
 pub mod profile;
 mod stitch;
 mod symbol_file;
@@ -37,23 +38,27 @@ pub struct Query {
 }
 
 /// The further keys of an encoded [`Query`]. Release 0.6.0 ignores them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct QueryOptions {
     /// Whether [`Subject::Traps`] leaves out interrupts, and the calls that QEMU answers itself.
     pub only_exceptions: bool,
+    /// Makes [`Question::Locate`] answer with the [`moment::MachineMoment`] at its icount, as JSON in [`Answer::Output`].
+    pub moment: Option<moment::MomentRequest>,
+    /// Makes a console search answer with these [`console::ConsoleLines`] instead of hits, as JSON in [`Answer::Output`].
+    pub lines: Option<console::LineWindow>,
 }
 
 impl Query {
     /// Encodes the query and its options as one JSON object.
-    pub fn encode(&self, options: QueryOptions) -> Vec<u8> {
+    pub fn encode(&self, options: &QueryOptions) -> Vec<u8> {
         #[derive(Serialize)]
         struct Encoded<'a> {
             #[serde(flatten)]
             query: &'a Query,
             #[serde(flatten)]
-            options: QueryOptions,
+            options: &'a QueryOptions,
         }
         serde_json::to_vec(&Encoded { query: self, options }).expect("a query has only string keys")
     }
@@ -65,7 +70,7 @@ impl Query {
 pub enum Question {
     /// Lists the moments at which something happened.
     Search(Search),
-    /// Counts the instructions of every call stack.
+    /// Counts the instructions of every call stack. A target with a range allows only [`Coverage::None`].
     Profile(Coverage),
     /// Names the code at `pc`, and unwinds the stack at `icount`. Either may be absent.
     Locate {
@@ -204,7 +209,7 @@ pub enum Answer {
     SpanProfile(Box<SpanProfile>),
     /// The answer to [`Question::Locate`].
     Located(Located),
-    /// The next bytes that a plugin has printed.
+    /// The next bytes that a plugin has printed, or the JSON that the [`QueryOptions`] ask for.
     Output(Vec<u8>),
     /// The verdict on a span that has been replayed. It precedes the span's other answers.
     Replayed(Box<Verdict>),
@@ -222,6 +227,11 @@ pub enum Answer {
 }
 
 impl Answer {
+    /// Creates an [`Answer::Output`] that holds `value` as JSON.
+    pub fn json(value: &impl Serialize) -> Answer {
+        Answer::Output(serde_json::to_vec(value).expect("an answer has only string keys"))
+    }
+
     /// Encodes the answer as one or more replies.
     pub fn to_replies(&self, recording: RecordingId) -> Vec<v1::QueryReply> {
         let json = Bytes::from(serde_json::to_vec(self).expect("an answer has only string keys"));

@@ -66,6 +66,12 @@ pub struct Profile {
     /// Show how the recording differs from this one, which is the baseline.
     #[arg(long, value_name = "RECORDING")]
     pub against: Option<String>,
+    /// Count only before this position, such as 400M, end-1M, panic or 'text:Oops'.
+    #[arg(long, value_name = "POSITION", conflicts_with = "lcov", long_help = position_help!("Count only before this position"))]
+    pub before: Option<PositionArg>,
+    /// Count only from this position on.
+    #[arg(long, value_name = "POSITION", conflicts_with = "lcov")]
+    pub after: Option<PositionArg>,
     /// Number of functions to print. The default is 20 in a table, and all in other formats.
     #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
     pub limit: Option<u64>,

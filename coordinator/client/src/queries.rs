@@ -112,7 +112,7 @@ impl RunningQuery {
         let (mut stream, mut unanswered) = match self.stream.take() {
             Some(connected) => connected,
             None => {
-                let query = self.query.encode(self.options).into();
+                let query = self.query.encode(&self.options).into();
                 let targets = Vec::from_iter(self.targets.iter().take(TARGETS_PER_REQUEST).cloned());
                 let count = targets.len();
                 self.repeated_hits = self.returned_hits;

@@ -13,16 +13,19 @@ use console_index::IndexedPieces;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::channel::is_transient;
-use heddle_proto::query::{Answer, LAST_HITS_MAX, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::query::{
+    Answer, Coverage, LAST_HITS_MAX, Query, QueryOptions, Question, Search, Subject, SymbolFile,
+};
 use heddle_proto::v1::queries_server::Queries;
 use heddle_proto::{RecordingId, v1};
 use node_slots::NodeSlots;
 use ordered::Task;
 use spans::RecordingQuery;
+use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 /// The minimum number of recordings on which a query works at the same time.
@@ -40,6 +43,7 @@ pub(super) struct QueryState {
 /// The part of a request that is the same for all recordings.
 struct Asked {
     query: Query,
+    options: QueryOptions,
     encoded: prost::bytes::Bytes,
     spans: u32,
     caller: Caller,
@@ -85,12 +89,14 @@ impl Queries for Coordinator {
     async fn query(&self, request: Request<v1::QueryRequest>) -> Result<Response<Self::QueryStream>, Status> {
         let caller = Caller::of(&request);
         let v1::QueryRequest { query: encoded, targets, spans } = request.into_inner();
-        let query = serde_json::from_slice(&encoded).map_err(|error| {
+        let invalid = |error: serde_json::Error| {
             Status::invalid_argument(format!(
                 "cannot parse the query: {error}; the client may be newer than the coordinator"
             ))
-        })?;
-        let asked = Asked { query, encoded, spans, caller };
+        };
+        let query = serde_json::from_slice(&encoded).map_err(invalid)?;
+        let options = serde_json::from_slice(&encoded).map_err(invalid)?;
+        let asked = Asked { query, options, encoded, spans, caller };
         asked.validate()?;
         let with_id =
             |target: v1::QueryTarget| RecordingId::from_slice(&target.recording).map(|id| (id, target));
@@ -130,15 +136,32 @@ impl Coordinator {
         id: RecordingId,
         question: Question,
     ) -> Result<Vec<Answer>, Status> {
+        let answers = self.ask_within(caller, id, (question, QueryOptions::default()), 0..u64::MAX)?;
+        answers.collect().await
+    }
+
+    /// Starts to answer a question about a range of icounts. The stream ends with an error if the answer is incomplete.
+    /// Dropping it cancels the work.
+    pub(super) fn ask_within(
+        &self,
+        caller: &Caller,
+        id: RecordingId,
+        (question, options): (Question, QueryOptions),
+        icounts: Range<u64>,
+    ) -> Result<impl Stream<Item = Result<Answer, Status>> + Unpin + use<>, Status> {
         let query = Query { question, symbol_files: vec![] };
-        let encoded = query.encode(Default::default()).into();
-        let asked = Asked { query, encoded, spans: 0, caller: caller.clone() };
+        let encoded = query.encode(&options).into();
+        let asked = Asked { query, options, encoded, spans: 0, caller: caller.clone() };
         asked.validate()?;
-        let target = v1::QueryTarget { recording: id.to_vec().into(), ..Default::default() };
+        let target = v1::QueryTarget {
+            recording: id.to_vec().into(),
+            from_icount: icounts.start,
+            before_icount: Some(icounts.end).filter(|end| *end < u64::MAX),
+        };
         let (sender, answers) = mpsc::channel(1);
-        let answering = self.clone().answer(Arc::new(asked), id, target, sender);
-        let (result, answers) = tokio::join!(answering, ReceiverStream::new(answers).collect());
-        result.map(|()| answers)
+        let task = Task::spawn(self.clone().answer(Arc::new(asked), id, target, sender));
+        let last = tokio_stream::once(task).then(async |task| task.join().await?.map(|()| Answer::Finished));
+        Ok(Box::pin(ReceiverStream::new(answers).map(Ok).chain(last)))
     }
 
     /// Sends the answers for each target. Only a transient error ends the whole stream.
@@ -187,9 +210,17 @@ impl Coordinator {
         if let Question::Plugin { stored, .. } = &asked.query.question {
             asked.caller.may(&self.recording_row(*stored).await?.1.labels)?;
         }
+        if matches!(asked.query.question, Question::Profile(Coverage::Executed | Coverage::All))
+            && (target.from_icount > 0 || target.before_icount.is_some())
+        {
+            return Err(Status::invalid_argument("line coverage needs the whole recording, not a range"));
+        }
         if let Some((search, text)) = asked.console_search()
             && let Some(console) = self.indexed_console(&row, &manifest).await?
         {
+            if let Some(window) = asked.options.lines {
+                return answers.send(Answer::json(&console.lines(window))).await.map_err(|_| client_gone());
+            }
             console.check_range(&target).map_err(Status::invalid_argument)?;
             for answer in console.into_answers(text, search, &target) {
                 answers.send(answer).await.map_err(|_| client_gone())?;

@@ -113,7 +113,8 @@ impl Backend for BuiltinBackend {
     ) -> Result<(Vec<Backtrace>, u32)> {
         let origin = origin(recording).await?;
         let _slot = control.acquire_slot().await;
-        tokio::task::spawn_blocking(move || paused::unwind_at(origin, &moments, &symbols.table)).await?
+        tokio::task::spawn_blocking(move || paused::unwind_at(origin, &moments, &symbols.table, &control))
+            .await?
     }
 
     async fn kernel_symbols(

@@ -16,12 +16,12 @@ use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::paused::{self, Paused};
 use crate::qemu::snapshot::read_root;
-use crate::qemu::span::{Overlay, QemuSpan, or_from_power_on};
+use crate::qemu::span::{BrokenSnapshot, Overlay, QemuSpan, or_from_power_on};
 use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use heddle_link::telemetry::part_of_trace;
-use heddle_proto::qemu::QemuSpec;
 use heddle_proto::clock::GuestClock;
+use heddle_proto::qemu::QemuSpec;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_store::log::LogReader;
@@ -132,7 +132,7 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Observed> {
         in_slot(control.clone(), async {
-            let (span, build) = fetch(recording, &SpanRequest::default(), bounds).await?;
+            let (span, build) = fetch_to_inspect(recording, bounds).await?;
             spawn_blocking(move || observe::observe(span, &build, &job, &control)).await?
         })
         .await
@@ -152,7 +152,7 @@ impl Backend for QemuBackend {
             let at = |moment: &Moment| paused.move_to(*moment).map(|()| paused.backtrace(&symbols.table));
             Ok((moments.iter().map(at).collect::<Result<_>>()?, 0))
         };
-        in_slot(control, with_paused_qemu(recording, icount.max(recording.first_icount()), unwind)).await
+        with_paused_qemu(recording, icount.max(recording.first_icount()), control, unwind).await
     }
 
     async fn kernel_symbols(
@@ -180,7 +180,7 @@ impl Backend for QemuBackend {
             let mut source = Overlay { blocks: captured.blocks.into_iter().collect(), below: blocks.clone() };
             paused::kernel_symbols(&captured.root, &mut source, &spec, layout)
         };
-        in_slot(control, with_paused_qemu(recording, instructions_max, search)).await
+        with_paused_qemu(recording, instructions_max, control, search).await
     }
 
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
@@ -197,15 +197,18 @@ impl Backend for QemuBackend {
 pub(crate) async fn with_paused_qemu<T: Send + 'static>(
     recording: &Recording,
     icount: u64,
+    control: Control,
     inspect: impl Fn(&mut Paused) -> Result<T> + Send + Sync + 'static,
 ) -> Result<T> {
-    let inspect = &Arc::new(inspect);
+    let (inspect, cancel) = (&Arc::new(inspect), &control.cancel.clone());
     let run = |bounds| async move {
-        let ((span, build), inspect) =
-            (fetch(recording, &SpanRequest::default(), bounds).await?, inspect.clone());
-        spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount)?)).await?
+        // The user may have moved on while this waited for a slot.
+        ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
+        let ((span, build), inspect) = (fetch_to_inspect(recording, bounds).await?, inspect.clone());
+        let cancel = cancel.clone();
+        spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount, cancel)?)).await?
     };
-    or_from_power_on(&bounds_before(&recording.row, icount), run).await
+    in_slot(control, or_from_power_on(&bounds_before(&recording.row, icount), run)).await
 }
 
 /// Replays a span with the plugin that the recording `stored` holds. Returns the verdict and the plugin's output.
@@ -248,6 +251,19 @@ async fn fetch(
     let span = QemuSpan::fetch(&context.store, &context.blocks, recording.manifest.id, bounds).await?;
     tracing::debug!(fetched_ms = started.elapsed().as_millis() as u64, "fetched a span");
     Ok((span, build))
+}
+
+/// Fetches a span for the recorded build. A build that cannot restore snapshots fails with [`BrokenSnapshot`], so that a
+/// question is answered from power-on instead.
+async fn fetch_to_inspect(recording: &Recording, bounds: SpanBounds) -> Result<(QemuSpan, QemuBuild)> {
+    if !bounds.snapshot_root.is_empty() {
+        let build = recording.context.qemu_build(&recording.manifest.build).await?;
+        recording
+            .context
+            .require_check(&build, "restore")
+            .map_err(|error| BrokenSnapshot(error.to_string()))?;
+    }
+    fetch(recording, &SpanRequest::default(), bounds).await
 }
 
 async fn open_log(recording: &Recording) -> Result<LogReader> {

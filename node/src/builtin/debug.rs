@@ -4,9 +4,10 @@ use crate::blocks::BlockCache;
 use crate::bounds::usable_snapshots;
 use crate::builtin::gdb::{self, Listener};
 use crate::builtin::replay::Span;
+use crate::control::Control;
 use crate::error::QueryError;
 use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;
 use heddle_proto::{Hash, Position, RecordingId, v1};
@@ -17,6 +18,10 @@ use heddle_store::StoreClient;
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::sync::atomic::Ordering;
+
+/// The number of instructions after which a session checks whether its task was cancelled.
+const CANCEL_CHECK_INSTRUCTIONS: u64 = 50_000_000;
 
 /// A whole recording of the built-in machine, from which a debugger session can start a replay at any snapshot.
 pub struct RecordingOrigin {
@@ -44,9 +49,16 @@ impl RecordingOrigin {
         Ok(session)
     }
 
-    /// Like [`RecordingOrigin::session_at`], but fails if the replay ends before `icount`.
-    pub(crate) fn session_exactly_at(self, icount: u64) -> Result<Session> {
-        let mut session = self.session_at(icount)?;
+    /// Like [`RecordingOrigin::session_at`], but fails if the replay ends before `icount` or is cancelled.
+    pub(crate) fn session_exactly_at(self, icount: u64, control: &Control) -> Result<Session> {
+        let starts = self.snapshots.iter().map(|(position, _)| position.icount);
+        let mut next = starts.filter(|start| *start <= icount).max().unwrap_or(0);
+        let mut session = self.session_at(next)?;
+        while (next..icount).contains(&session.icount()) {
+            ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
+            next = icount.min(session.icount().saturating_add(CANCEL_CHECK_INSTRUCTIONS));
+            session.goto(next).map_err(|error| anyhow!(error))?;
+        }
         if session.icount() == icount {
             return Ok(session);
         }

@@ -7,7 +7,7 @@ use super::range::run_to;
 use super::replay::{INCONSISTENT, Span};
 use crate::control::Control;
 use crate::observe::call_tree::SpanCounts;
-use crate::observe::hits::{HitLog, Kind, RawHit};
+use crate::observe::hits::{HitLog, Kind, RawHit, Window};
 use crate::observe::job::Goal;
 use crate::observe::{Job, Observed};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -54,8 +54,8 @@ fn run(
     };
     let hits: Hits = HitLog::new(job.window, Box::new(write));
     let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
+    let window = if job.goal == Goal::Profile { job.window } else { Window::ALL };
     let machine = emulator.machine_mut();
-    let (start_icount, start_ns) = (machine.icount(), machine.virtual_now());
     match job.goal {
         Goal::Accesses(filter) => machine.attach(AccessFinder::new(filter, job, machine, hits)),
         Goal::Traps | Goal::Exceptions | Goal::Handlers => {
@@ -63,6 +63,12 @@ fn run(
         }
         Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job, machine, hits)),
     }
+    let mut clocks_at = |icount: u64| {
+        run_to(&mut emulator, icount, control).map_err(|error| anyhow!(error))?;
+        anyhow::Ok(clocks(emulator.machine()))
+    };
+    let first = clocks_at(window.from)?;
+    let last = (window.before < u64::MAX).then(|| clocks_at(window.before)).transpose()?;
     loop {
         let next = emulator.machine_mut().update_observer(AccessFinder::compare);
         if emulator.has_ended() {
@@ -83,9 +89,9 @@ fn run(
     let mut counts =
         machine.detach::<Profiler>().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
     let shift = span.manifest().builtin().map_or(0, |(spec, _)| spec.shift);
-    counts.guest_ns = machine.virtual_now().abs_diff(start_ns);
-    counts.idle_ns =
-        counts.guest_ns.saturating_sub((machine.icount() - start_icount - machine.faults()) << shift);
+    let last = last.unwrap_or_else(|| clocks(machine));
+    counts.guest_ns = last.0.abs_diff(first.0);
+    counts.idle_ns = counts.guest_ns.saturating_sub((last.1 - first.1) << shift);
     std::mem::replace(&mut *written.lock(), Ok(())).context("cannot write the hits to a temporary file")?;
 
     let expected = &span.bounds.to_digest[..];
@@ -100,6 +106,11 @@ fn run(
         is_match,
         native_instructions: Some(machine.native_instructions()),
     })
+}
+
+/// Returns the guest's clock, and the number of instructions that have advanced it.
+fn clocks(machine: &Machine) -> (i64, u64) {
+    (machine.virtual_now(), machine.icount() - machine.faults())
 }
 
 /// Returns a hit at the machine's next instruction.

@@ -1,6 +1,7 @@
 //! Reads the stack and the kernel's symbols of a paused built-in machine.
 
 use super::debug::RecordingOrigin;
+use crate::control::Control;
 use crate::observe::{self, Moment};
 use anyhow::{Context, Result, anyhow};
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
@@ -18,8 +19,9 @@ pub(crate) fn unwind_at(
     origin: RecordingOrigin,
     moments: &[Moment],
     symbols: &Symbols,
+    control: &Control,
 ) -> Result<(Vec<Backtrace>, u32)> {
-    let mut session = origin.session_exactly_at(moments.first().map_or(0, Moment::icount))?;
+    let mut session = origin.session_exactly_at(moments.first().map_or(0, Moment::icount), control)?;
     let (mut backtraces, mut hart) = (vec![], 0);
     for moment in moments {
         session.goto(moment.icount()).map_err(|error| anyhow!(error))?;

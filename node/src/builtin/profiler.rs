@@ -41,12 +41,12 @@ pub(super) struct Profiler {
 impl Profiler {
     pub(super) fn new(job: Arc<Job>, machine: &Machine, hits: Hits) -> Profiler {
         let empty = Entry { pc: 0, function: 0, count: 0, shape: 0, exit: Exit::Jump };
-        let mut tree = CallTree::default();
+        let mut tree = CallTree::new(job.window);
         let start = |(number, pc): (usize, u64)| {
             let mut cursor = Cursor::new(number as u32, machine.icount() == 0);
             if machine.icount() > 0 {
                 // The hart's first event may be a trap, whose handler must know the function that it interrupts.
-                tree.enter(&mut cursor, pc, job.function_at(pc).0);
+                tree.enter(&mut cursor, pc, job.function_at(pc).0, machine.icount());
             }
             (cursor, 0)
         };
@@ -98,7 +98,7 @@ impl Profiler {
     #[inline(always)]
     fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) {
         let related = cursor.call_site(call.related);
-        if self.tree.enter(cursor, call.pc, function)
+        if self.tree.enter(cursor, call.pc, function, call.icount)
             && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
         {
             self.hits.push(RawHit { related, ..call });
@@ -181,7 +181,7 @@ impl Observer for Profiler {
             if (cached.pc, cached.shape) != (block.pc, block.shape())
                 && let Some(parts) = self.load(machine, icount, block)
             {
-                self.tree.add(&cursor, (icount - counted) as i64);
+                self.tree.add(&cursor, counted, icount);
                 self.harts[hart] = (cursor, end_before(self, index));
                 self.blocks(machine, icount, &parts);
                 icount += u64::from(block.instructions);
@@ -192,7 +192,7 @@ impl Observer for Profiler {
             cached.count += 1;
             let Entry { function, exit, .. } = *cached;
             if !cursor.continues_in(function) {
-                self.tree.add(&cursor, (icount - std::mem::replace(&mut counted, icount)) as i64);
+                self.tree.add(&cursor, std::mem::replace(&mut counted, icount), icount);
                 let call = RawHit {
                     related: end_before(self, index),
                     ..RawHit::new(Kind::Call, icount, hart as u8, block.pc)
@@ -202,7 +202,7 @@ impl Observer for Profiler {
             cursor.exit = exit;
             icount += u64::from(block.instructions);
         }
-        self.tree.add(&cursor, (icount - counted) as i64);
+        self.tree.add(&cursor, counted, icount);
         self.harts[hart] = (cursor, end_before(self, blocks.len()));
     }
 

@@ -4,6 +4,7 @@
 //! replaces the innermost one, and a return goes to the nearest caller that contains the return address. If no caller
 //! does, the guest has switched threads, and the tree continues at the latest stack of that function.
 
+use super::hits::Window;
 use super::instructions::Exit;
 use super::job::{NO_FUNCTION, split_list, to_bytes, to_words};
 use alloc::collections::BTreeMap;
@@ -235,6 +236,8 @@ impl Cursor {
 
 /// The call stacks of one span.
 pub struct CallTree {
+    /// The icounts that count. The tree follows the stacks outside them too.
+    window: Window,
     nodes: Vec<Node>,
     /// For each node, its depth and the index of its function in `latest`.
     details: Vec<(u32, u32)>,
@@ -246,9 +249,11 @@ pub struct CallTree {
     function_indices: BTreeMap<FunctionId, u32>,
 }
 
-impl Default for CallTree {
-    fn default() -> CallTree {
+impl CallTree {
+    /// Creates a tree that counts the instructions and calls in `window`.
+    pub fn new(window: Window) -> CallTree {
         CallTree {
+            window,
             nodes: Vec::new(),
             details: Vec::new(),
             by_key: BTreeMap::new(),
@@ -257,20 +262,19 @@ impl Default for CallTree {
             function_indices: BTreeMap::new(),
         }
     }
-}
 
-impl CallTree {
-    /// Adds instructions to the cursor's stack. A negative number corrects an earlier call.
+    /// Adds the instructions between two icounts to the cursor's stack. If `to` is earlier, this corrects an earlier call.
     #[inline(always)]
-    pub fn add(&mut self, cursor: &Cursor, instructions: i64) {
+    pub fn add(&mut self, cursor: &Cursor, from: u64, to: u64) {
         if let Some(node) = self.nodes.get_mut(cursor.node as usize) {
-            node.instructions = node.instructions.saturating_add_signed(instructions);
+            node.instructions = node.instructions.saturating_add_signed(self.window.overlap(from, to));
         }
     }
 
-    /// Moves the cursor to the block at `pc`, which is in `function`. Returns whether this is a call of that function.
+    /// Moves the cursor to the block at `pc`, which is in `function` and starts at `icount`. Returns whether this is a
+    /// call of that function.
     #[inline]
-    pub fn enter(&mut self, cursor: &mut Cursor, pc: u64, function: u64) -> bool {
+    pub fn enter(&mut self, cursor: &mut Cursor, pc: u64, function: u64, icount: u64) -> bool {
         let exit = core::mem::replace(&mut cursor.exit, Exit::Jump);
         if cursor.node == NO_NODE && exit == Exit::Trap {
             // The span starts with a trap, so only the previous span knows the interrupted function.
@@ -284,7 +288,7 @@ impl CallTree {
             _ => self.follow(cursor, exit, pc, function),
         };
         cursor.function = function;
-        self.nodes[cursor.node as usize].calls += u64::from(is_call);
+        self.nodes[cursor.node as usize].calls += u64::from(is_call && self.window.contains(icount));
         is_call
     }
 
@@ -470,11 +474,11 @@ mod tests {
 
     /// Follows blocks, each given by the exit that leads to it, its pc and its function. Returns the final depth.
     fn depth_after(blocks: impl IntoIterator<Item = (Exit, u64, u64)>) -> u32 {
-        let (mut tree, mut cursor) = (CallTree::default(), Cursor::new(0, true));
-        tree.enter(&mut cursor, 100, 100);
+        let (mut tree, mut cursor) = (CallTree::new(Window::ALL), Cursor::new(0, true));
+        tree.enter(&mut cursor, 100, 100, 0);
         for (exit, pc, function) in blocks {
             cursor.exit = exit;
-            tree.enter(&mut cursor, pc, function);
+            tree.enter(&mut cursor, pc, function, 0);
         }
         tree.details[cursor.node as usize].0
     }
@@ -500,8 +504,8 @@ mod tests {
 
     #[test]
     fn span_that_starts_with_a_trap_counts_the_handler() {
-        let (mut tree, mut cursor) = (CallTree::default(), Cursor::new(0, false));
+        let (mut tree, mut cursor) = (CallTree::new(Window::ALL), Cursor::new(0, false));
         cursor.trap();
-        assert!(tree.enter(&mut cursor, 200, 200));
+        assert!(tree.enter(&mut cursor, 200, 200, 0));
     }
 }

@@ -187,6 +187,19 @@ pub struct Window {
 impl Window {
     /// The window that selects every hit.
     pub const ALL: Window = Window { from: 0, before: u64::MAX, limit: u64::MAX, keeps_last: false };
+
+    /// Returns whether the window has this icount.
+    #[inline(always)]
+    pub fn contains(&self, icount: u64) -> bool {
+        (self.from..self.before).contains(&icount)
+    }
+
+    /// Returns the number of instructions between two icounts that lie in the window. It is negative if `to` is earlier.
+    #[inline(always)]
+    pub fn overlap(&self, from: u64, to: u64) -> i64 {
+        let clamp = |icount: u64| icount.max(self.from).min(self.before);
+        clamp(to).wrapping_sub(clamp(from)) as i64
+    }
 }
 
 /// Collects the hits within a window, and passes them to a function in their encoded form.

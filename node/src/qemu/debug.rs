@@ -235,11 +235,16 @@ fn commands(arch: &str, board: &str, registers: &str, socket: &Path) -> Vec<Stri
     commands
 }
 
+/// Returns whether a CPU with these registers, as QEMU's monitor prints them, is in big-endian mode.
+pub(super) fn is_big_endian(arch: &str, registers: &str) -> bool {
+    let is_switched = arch == "ppc64" && register_value(registers, "MSR") & LITTLE_ENDIAN != 0;
+    BIG_ENDIAN.contains(&arch) && !is_switched
+}
+
 fn gdb_settings(arch: &str, registers: &str) -> Vec<&'static str> {
     let mut settings = vec![];
     if BIG_ENDIAN.contains(&arch) {
-        let is_switched = arch == "ppc64" && register_value(registers, "MSR") & LITTLE_ENDIAN != 0;
-        settings.push(if is_switched { "set endian little" } else { "set endian big" });
+        settings.push(if is_big_endian(arch, registers) { "set endian big" } else { "set endian little" });
     }
     // With `osabi none`, gdb asks QEMU to execute one instruction at a time. Without it, a forward step would
     // execute a branch and its delay slot together, but a reverse step would undo only one of them.

@@ -1,4 +1,4 @@
-//! Disassembles the instruction at a paused guest's program counter, using QEMU's monitor.
+//! Disassembles the code of a paused guest, using QEMU's monitor.
 
 use anyhow::Result;
 
@@ -23,6 +23,24 @@ pub(super) fn at_pc(mut monitor: impl FnMut(&str) -> Result<String>, pc: Option<
         return Ok(without_encoding(text, if address == "$pc" { &[2] } else { &[2, 4, 8] }));
     }
     Ok(String::new())
+}
+
+/// Returns the address and the text of up to `count` instructions. `start` is an expression of the monitor.
+pub(crate) fn lines(
+    mut monitor: impl FnMut(&str) -> Result<String>,
+    start: &str,
+    count: usize,
+) -> Result<Vec<(u64, String)>> {
+    if after_address(&monitor(&format!("x /1xb {start}"))?).is_none() {
+        return Ok(vec![]);
+    }
+    let instruction = |line: &str| {
+        let text = without_encoding(after_address(line)?, &[2, 4, 8]);
+        Some((u64::from_str_radix(line.split_once(':')?.0.trim_start_matches("0x"), 16).ok()?, text))
+    };
+    let output = monitor(&format!("x /{count}i {start}"))?;
+    // A long encoding continues on a line of its own.
+    Ok(output.lines().map_while(instruction).filter(|(_, text)| !text.is_empty()).collect())
 }
 
 /// Returns the rest of a line such as `0x80000000:  90  nop`, or `None` if `output` is an error message.

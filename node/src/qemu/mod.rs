@@ -5,7 +5,7 @@
 
 pub mod compare;
 pub mod debug;
-mod disassembly;
+pub(crate) mod disassembly;
 pub mod doctor;
 mod gdb_link;
 pub mod index;

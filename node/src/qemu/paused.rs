@@ -4,6 +4,7 @@ use crate::blocks::BlockCache;
 use crate::error::QueryError;
 use crate::observe::hits::Kind;
 use crate::observe::{self, Moment};
+use crate::qemu::debug;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::snapshot::Root;
 use crate::qemu::snapshot::difference::fields;
@@ -15,6 +16,8 @@ use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use heddle_symbols::{Architecture, Backtrace, CortexM, Cpu, Kallsyms, PhysicalMemory, Symbols};
 use std::collections::HashMap;
 use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 const PAGE: usize = 4096;
 /// The size of the pieces in which a backtrace reads memory. Some CPUs have pages of 1 KiB.
@@ -33,9 +36,15 @@ pub(crate) struct Paused {
 
 impl Paused {
     /// Replays `span` up to `icount`, or up to its end if that comes first. This call blocks.
-    pub(crate) fn at(span: &QemuSpan, build: &QemuBuild, icount: u64) -> Result<Paused> {
+    pub(crate) fn at(
+        span: &QemuSpan,
+        build: &QemuBuild,
+        icount: u64,
+        cancel: Arc<AtomicBool>,
+    ) -> Result<Paused> {
         span.ensure_restorable(build)?;
         let mut stepper = Stepper::start(span, build, false)?;
+        stepper.started().process.set_cancel_flag(cancel);
         let reason = match stepper.advance(icount.min(span.to.icount))? {
             Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),
             Reached::Exited(output) => format!("QEMU ended before icount {icount}: {output}"),
@@ -87,6 +96,26 @@ impl Paused {
             Some((name.rsplit('/').next()?.to_lowercase(), value)).filter(|(name, _)| !name.is_empty())
         };
         parse_registers(&self.registers).into_iter().filter_map(number).collect()
+    }
+
+    /// Returns the value of the stack pointer, if the CPU's conventions are known.
+    pub(crate) fn stack_pointer(&self) -> Option<u64> {
+        let values: HashMap<String, u64> = self.register_values().into_iter().collect();
+        let numbered = match self.target.as_str() {
+            "arm" | "aarch64" => Some("r13"),
+            "s390x" => Some("r15"),
+            _ => None,
+        };
+        ["sp", "rsp", "esp"].into_iter().chain(numbered).find_map(|name| values.get(name).copied())
+    }
+
+    /// Returns the size of the CPU's words in bytes.
+    pub(crate) fn word_bytes(&self) -> u8 {
+        if self.target.contains("64") || ["s390x", "alpha"].contains(&self.target.as_str()) { 8 } else { 4 }
+    }
+
+    pub(crate) fn is_big_endian(&self) -> bool {
+        debug::is_big_endian(&self.target, &self.registers)
     }
 
     /// Reads guest memory. Reading the registers of a device may change that device.

@@ -52,7 +52,7 @@ const DIFFERENCES_SHOWN: usize = 8;
 /// when they load their own state, so a replay from power-on may still succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct BrokenSnapshot(String);
+pub(crate) struct BrokenSnapshot(pub(crate) String);
 
 /// Calls `run` with `bounds`. If that fails with [`BrokenSnapshot`], calls it again with bounds that have the same end
 /// but start at power-on.

@@ -101,11 +101,11 @@ impl Stepper {
             if let Some(status) = self.started.process.try_wait()? {
                 return Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())));
             }
-            let at = self.qmp.icount()?;
+            let (at, waited) = (self.qmp.icount()?, last_progress.elapsed()?);
             if at != last {
                 last = at;
                 last_progress.restart();
-            } else if last_progress.elapsed()? > STALL_TIMEOUT {
+            } else if waited > STALL_TIMEOUT {
                 (self.icount, self.has_stalled) = (at, true);
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));

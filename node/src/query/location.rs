@@ -7,7 +7,7 @@ use crate::control::Control;
 use crate::error::QueryError;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, Question, Search, Subject};
+use heddle_proto::query::{Answer, QueryOptions, Question, Search, Subject};
 use heddle_proto::v1;
 use std::time::Duration;
 
@@ -79,9 +79,8 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
 async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
     let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
     let (question, target) = (Question::Search(search), v1::QueryTarget::default());
-    let ask = |bounds| {
-        span::answer(recording, (&question, Default::default()), &target, bounds, Control::default())
-    };
+    let options = QueryOptions::default();
+    let ask = |bounds| span::answer(recording, (&question, &options), &target, bounds, Control::default());
     for bounds in growing_spans(&recording.row, recording.first_icount()) {
         let may_fall_back = recording.manifest.qemu().is_some() && !bounds.snapshot_root.is_empty();
         let answers = match ask(bounds.clone()).await {

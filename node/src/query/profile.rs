@@ -18,22 +18,21 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 /// Profiles a whole recording in this process, as one span.
 pub async fn whole(recording: &Recording, coverage: Coverage, control: Control) -> Result<Profile> {
     let mut stitcher = Stitcher::default();
-    stitcher.add(span(recording, v1::SpanBounds::default(), coverage, control).await?.1)?;
+    stitcher.add(span(recording, (v1::SpanBounds::default(), Window::ALL), coverage, control).await?.1)?;
     Ok(stitcher.finish())
 }
 
-/// Profiles one span. Only a recording's first span lists the code that has not run.
+/// Profiles the part of a span that lies in `window`. Only a recording's first span lists the code that has not run.
 #[boxed]
 pub(super) async fn span(
     recording: &Recording,
-    bounds: v1::SpanBounds,
+    (bounds, window): (v1::SpanBounds, Window),
     coverage: Coverage,
     control: Control,
 ) -> Result<(Verdict, SpanProfile)> {
     let symbols = symbols::load(recording, &control).await?;
     let lists_all = coverage == Coverage::All && bounds.snapshot_root.is_empty();
-    let observed =
-        observe(recording, bounds, (Goal::Profile, Window::ALL, vec![]), &symbols, control).await?;
+    let observed = observe(recording, bounds, (Goal::Profile, window, vec![]), &symbols, control).await?;
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);

@@ -61,7 +61,7 @@ pub async fn state_at(
         };
         Ok((state, (!shared.table.is_empty()).then(|| paused.backtrace(&shared.table))))
     };
-    let (mut state, inner) = with_paused_qemu(recording, icount, read).await?;
+    let (mut state, inner) = with_paused_qemu(recording, icount, Control::default(), read).await?;
     if let Some(inner) = inner {
         state.backtrace =
             backtrace::complete(recording, (state.icount, 0), inner, symbols, Control::default()).await;

@@ -36,7 +36,7 @@ const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 /// Replays a span, and returns its verdict, notes and hits.
 pub(super) async fn search(
     recording: &Recording,
-    (search, options): (&Search, QueryOptions),
+    (search, options): (&Search, &QueryOptions),
     (target, bounds): (&v1::QueryTarget, v1::SpanBounds),
     symbols: Arc<GuestSymbols>,
     control: Control,
@@ -133,7 +133,7 @@ fn blind_spot(manifest: &Manifest, filter: &AccessFilter) -> Option<&'static str
 fn goal(
     recording: &Recording,
     subject: &Subject,
-    options: QueryOptions,
+    options: &QueryOptions,
     symbols: &GuestSymbols,
 ) -> Result<(Goal, Vec<String>)> {
     let mut notes = symbols.notes.clone();

@@ -1,7 +1,7 @@
 //! Answers a question for one span. The span is replayed and verified first, and the answers are read afterwards, so
 //! that a slow reader does not hold a slot.
 
-use super::{backtrace, console, profile, search, symbols};
+use super::{backtrace, console, moment, profile, search, symbols};
 use crate::backend::{Recording, run_user_plugin};
 use crate::control::Control;
 use crate::error::QueryError;
@@ -29,7 +29,7 @@ pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
 #[boxed]
 pub async fn answer(
     recording: &Recording,
-    (question, options): (&Question, QueryOptions),
+    (question, options): (&Question, &QueryOptions),
     target: &v1::QueryTarget,
     bounds: v1::SpanBounds,
     control: Control,
@@ -37,6 +37,9 @@ pub async fn answer(
     let answers: Vec<Answer> = match question {
         Question::Search(search @ Search { subject: Subject::Console(text), .. }) => {
             let console = console::replay(recording, control).await?;
+            if let Some(window) = options.lines {
+                return Ok(Box::new(std::iter::once(Ok(Answer::json(&console.lines(window))))) as Answers);
+            }
             console.check_range(target).map_err(|reason| QueryError::Invalid(reason.into()))?;
             return Ok(Box::new(console.into_answers(text, search, target).map(Ok)) as Answers);
         }
@@ -54,9 +57,15 @@ pub async fn answer(
         }
         Question::Profile(coverage) => {
             let notes = symbols::load(recording, &control).await?.notes.clone();
-            let (verdict, profile) = profile::span(recording, bounds, *coverage, control).await?;
+            let before = target.before_icount.unwrap_or(u64::MAX);
+            let window = Window { from: target.from_icount, before, ..Window::ALL };
+            let (verdict, profile) = profile::span(recording, (bounds, window), *coverage, control).await?;
             let results = [Answer::Replayed(verdict.into()), Answer::SpanProfile(profile.into())];
             results.into_iter().chain(notes.into_iter().map(Answer::Note)).collect()
+        }
+        &Question::Locate { icount: Some(icount), .. } if let Some(request) = &options.moment => {
+            let (moment, notes) = moment::at(recording, icount, request, control).await?;
+            notes.into_iter().map(Answer::Note).chain([Answer::json(&moment)]).collect()
         }
         Question::Locate { pc, icount } => {
             vec![Answer::Located(locate(recording, *pc, *icount, control).await?)]

@@ -154,7 +154,7 @@ pub async fn state_at(
     let symbols = symbols::load(recording, &Control::default()).await?;
     let shared = symbols.clone();
     let read = move || {
-        let mut session = origin.session_exactly_at(icount)?;
+        let mut session = origin.session_exactly_at(icount, &Control::default())?;
         let hart = request.hart.unwrap_or(session.machine().current_hart());
         let view = session.machine().hart_view(hart).filter(|_| !shared.table.is_empty());
         let inner = view.map(|view| paused::backtrace(view, &shared.table));
@@ -254,7 +254,7 @@ fn read_memory(
     Ok(MemoryDump { address, is_virtual, bytes })
 }
 
-fn mode_name(hart: &Hart) -> String {
+pub(super) fn mode_name(hart: &Hart) -> String {
     format!("{:?}", hart.mode).to_lowercase()
 }
 

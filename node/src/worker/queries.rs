@@ -76,7 +76,7 @@ impl Worker {
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
-        Ok((id, span::answer(&recording, (&query.question, options), &target, bounds, control).await?))
+        Ok((id, span::answer(&recording, (&query.question, &options), &target, bounds, control).await?))
     }
 }
 

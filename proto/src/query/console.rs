@@ -8,10 +8,11 @@
 //! for each byte, the distance from the previous icount, as a varint
 //! ```
 
-use super::{Answer, HITS_PER_ANSWER, Hit, HitKind, Search};
+use super::{Answer, HITS_PER_ANSWER, Hit, HitKind, Query, Question, Search, Subject};
 use crate::compress::{compress, decompress};
 use crate::v1;
 use prost::encoding::{decode_varint, encode_varint};
+use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 34;
@@ -24,6 +25,48 @@ pub const TEXT_BYTES_MAX: usize = 8 << 20;
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of bytes that a hit shows on each side of the text that it has found.
 const CONTEXT_BYTES: usize = 200;
+/// The length in bytes at which a line continues in the next one.
+const LINE_BYTES_MAX: usize = 1000;
+
+/// Selects lines of a console.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LineWindow {
+    /// The line in the middle of the window.
+    pub middle: Middle,
+    /// The maximum number of lines.
+    pub count: usize,
+}
+
+/// Identifies the line in the middle of a [`LineWindow`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Middle {
+    /// The line with this index.
+    Line(usize),
+    /// The first line that is not complete at this icount.
+    Icount(u64),
+}
+
+impl LineWindow {
+    /// Returns the query that asks for lines, if its options have a window.
+    pub fn query() -> Query {
+        let search = Search { subject: Subject::Console("\n".into()), limit: Some(1), is_backward: false };
+        Query { question: Question::Search(search), symbol_files: vec![] }
+    }
+}
+
+/// Consecutive lines of a console.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsoleLines {
+    /// The index of the first line.
+    pub first: usize,
+    /// The number of lines in the whole console.
+    pub total: usize,
+    /// The icount at which each line was complete, and its text without the line break.
+    pub lines: Vec<(u64, String)>,
+    /// Whether the icounts are unknown.
+    pub is_approximate: bool,
+}
 
 /// The console output of one span.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,6 +156,26 @@ impl ConsolePiece {
         }
     }
 
+    /// Returns the lines in a window. The last line need not end with a line break.
+    pub fn lines(&self, window: LineWindow) -> ConsoleLines {
+        let all = || {
+            let mut end = 0;
+            self.text.split_inclusive(|byte| *byte == b'\n').flat_map(split_long_line).map(move |line| {
+                end += line.len();
+                (self.icounts[end - 1], line)
+            })
+        };
+        let middle = match window.middle {
+            Middle::Line(index) => index,
+            Middle::Icount(at) => all().take_while(|(icount, _)| *icount <= at).count(),
+        };
+        let total = all().count();
+        let first = middle.saturating_sub(window.count / 2).min(total.saturating_sub(window.count));
+        let text = |line| String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).to_string();
+        let lines = all().skip(first).take(window.count).map(|(icount, line)| (icount, text(line))).collect();
+        ConsoleLines { first, total, lines, is_approximate: self.is_approximate }
+    }
+
     /// Searches for `wanted`. The icount of a hit is the position at which the text is complete.
     pub fn into_answers(
         self,
@@ -147,6 +210,15 @@ impl ConsolePiece {
     }
 }
 
+/// Splits a line into parts of about [`LINE_BYTES_MAX`], but not within a UTF-8 character.
+fn split_long_line(mut line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let is_tail = |byte: &&u8| matches!(byte, 0x80..0xc0 | b'\r' | b'\n');
+        let tail = line.iter().skip(LINE_BYTES_MAX).take(5).take_while(is_tail).count();
+        line.split_off(..line.len().min(LINE_BYTES_MAX + tail)).filter(|part| !part.is_empty())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,6 +247,22 @@ mod tests {
             whole.into_answers("panic", &search, &v1::QueryTarget::default()).collect();
         let hit = Hit { text: Some("kernel panic: oops".into()), ..Hit::new(103, HitKind::Console) };
         assert_eq!(answers, [Answer::Hits(vec![hit])]);
+    }
+
+    #[test]
+    fn lists_the_lines_around_an_icount() {
+        let console = piece(0, 200, "a\r\n\nb\nc\nlogin: ");
+        let lines = |middle, count| {
+            let ConsoleLines { first, total, lines, .. } = console.lines(LineWindow { middle, count });
+            assert_eq!(total, 5);
+            format!("{first} {lines:?}")
+        };
+        assert_eq!(lines(Middle::Line(0), 2), r#"0 [(3, "a"), (4, "")]"#);
+        assert_eq!(lines(Middle::Icount(6), 2), r#"2 [(6, "b"), (8, "c")]"#);
+        assert_eq!(lines(Middle::Icount(u64::MAX), 2), r#"3 [(8, "c"), (15, "login: ")]"#);
+        let long = piece(0, 200, &format!("a{}\n", "é".repeat(600)));
+        let lines = long.lines(LineWindow { middle: Middle::Line(0), count: usize::MAX }).lines;
+        assert_eq!(lines, [(1001, format!("a{}", "é".repeat(500))), (1202, "é".repeat(100))]);
     }
 
     #[test]

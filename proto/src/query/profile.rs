@@ -1,8 +1,10 @@
 //! An exact profile: the number of instructions that each call stack has executed.
 
 use super::Hex;
+use crate::v1::QueryTarget;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 /// The profile of a whole recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +111,14 @@ impl Profile {
         self.stacks.iter().map(|stack| stack.instructions).sum()
     }
 
+    /// Returns whether the profile can be that of `target`, in a recording that has these icounts. Release 0.6.0 ignores
+    /// the range of a target.
+    pub fn fits(&self, target: &QueryTarget, recorded: Range<u64>) -> bool {
+        let from = target.from_icount.max(recorded.start);
+        let before = target.before_icount.unwrap_or(u64::MAX).min(recorded.end);
+        (from..before) == recorded || self.instructions() <= before.saturating_sub(from)
+    }
+
     /// Returns the stack with this index and its callers, innermost first.
     pub fn path(&self, index: usize) -> impl Iterator<Item = &Stack> {
         std::iter::successors(self.stacks.get(index), |stack| self.stacks.get(stack.caller? as usize))
@@ -163,5 +173,21 @@ impl Profile {
             pairs.into_iter().filter(|(_, [old, new])| old != new).map(change).collect();
         changes.sort_by_key(|change| std::cmp::Reverse(change.change.unsigned_abs()));
         changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_profile_does_not_pass_for_that_of_a_range() {
+        let stacks = vec![Stack { caller: None, function: 0, instructions: 100, calls: 0 }];
+        let fits = |from_icount, before_icount| {
+            let target = QueryTarget { from_icount, before_icount, ..QueryTarget::default() };
+            Profile { stacks: stacks.clone(), ..Profile::default() }.fits(&target, 900..1000)
+        };
+        assert!(fits(0, None) && fits(900, Some(2000)));
+        assert!(!fits(0, Some(950)) && !fits(901, None));
     }
 }

@@ -6,7 +6,7 @@ mod pprof;
 
 use crate::args::{self, Format};
 use crate::cluster::Cluster;
-use crate::exit::{OK, USAGE, coded};
+use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output::{self, counted, grouped, plain};
 use crate::process::write_output_file;
 use crate::queries;
@@ -91,10 +91,18 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     let mut profiles = vec![];
     for recording in &recordings {
         queries::index_on_first_use(cluster, recording, command.spans, format).await;
-        profiles.push(
-            queries::profile(cluster, recording, (coverage, symbol_files.clone()), command.spans, format)
-                .await?,
-        );
+        let range = [&command.after, &command.before];
+        let target = queries::target(cluster, recording, range, (&symbol_files, command.spans)).await?;
+        let question = (coverage, symbol_files.clone());
+        let profile = queries::profile(cluster, (recording, target), question, command.spans, format).await?;
+        if profile.instructions() == 0 && range.iter().any(|position| position.is_some()) {
+            let (name, end) = (plain(&recording.manifest.name), grouped(recording.row.committed_icount));
+            return Err(coded(
+                NOTHING,
+                format!("the range has no instructions of {name}, which ends at icount {end}"),
+            ));
+        }
+        profiles.push(profile);
     }
     let (profile, baseline) = (&profiles[0], profiles.get(1));
     let view = ProfileView {

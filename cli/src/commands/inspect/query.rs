@@ -3,12 +3,11 @@
 mod hit;
 mod question;
 
-use crate::args::{self, Format, PositionArg};
+use crate::args::{self, Format};
 use crate::batch::with_events;
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, NOTHING, OK, USAGE, coded, exit_code};
-use crate::local_replay;
-use crate::output::{self, counted, grouped};
+use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded, exit_code};
+use crate::output::{self, counted};
 use crate::queries::{self, Notes};
 use crate::recordings::{self, Recording, name_and_id};
 use crate::source::{Point, Source};
@@ -60,7 +59,14 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
     let mut targets = vec![];
     for recording in &recordings {
-        match target(cluster, recording, &command, &symbol_files).await {
+        match queries::target(
+            cluster,
+            recording,
+            [&command.after, &command.before],
+            (&symbol_files, command.spans),
+        )
+        .await
+        {
             Ok(target) => targets.push(target),
             Err(error) => failures.add(recording, error)?,
         }
@@ -143,73 +149,5 @@ async fn check_names(
 ) -> Result<()> {
     let query = Query { question: Question::Search(search.clone()), symbol_files: symbol_files.to_vec() };
     let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
-    first_hit(cluster, query, empty, None).await.map(drop)
-}
-
-/// Resolves `--after` and `--before` in one recording.
-async fn target(
-    cluster: &Cluster,
-    recording: &Recording,
-    command: &args::Query,
-    symbol_files: &[SymbolFile],
-) -> Result<v1::QueryTarget> {
-    let mut icounts = [None; 2];
-    for (icount, position) in icounts.iter_mut().zip([&command.after, &command.before]) {
-        if let Some(position) = position {
-            *icount = Some(resolve(cluster, recording, position, (symbol_files, command.spans)).await?);
-        }
-    }
-    if let [Some(after), Some(before)] = icounts
-        && after > before
-    {
-        let (after, before) = (grouped(after), grouped(before));
-        return Err(coded(
-            USAGE,
-            format!("--after (icount {after}) is later than --before (icount {before})"),
-        ));
-    }
-    Ok(v1::QueryTarget {
-        from_icount: icounts[0].unwrap_or(0),
-        before_icount: icounts[1],
-        ..queries::whole(recording.id())
-    })
-}
-
-/// Returns the icount of a position. The cluster finds those that need a replay.
-async fn resolve(
-    cluster: &Cluster,
-    recording: &Recording,
-    position: &PositionArg,
-    (symbol_files, spans): (&[SymbolFile], Option<u32>),
-) -> Result<u64> {
-    let (subject, missing) = match position {
-        PositionArg::Text(text) => {
-            (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
-        }
-        PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
-        _ => return local_replay::icount(cluster, recording, position).await,
-    };
-    let question = Question::Search(Search { subject, limit: Some(1), is_backward: false });
-    let query = Query { question, symbol_files: symbol_files.to_vec() };
-    // A search with a range fails if the icounts of the console output are unknown.
-    let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..queries::whole(recording.id()) };
-    let icount = first_hit(cluster, query, target, spans).await?;
-    icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
-}
-
-async fn first_hit(
-    cluster: &Cluster,
-    query: Query,
-    target: v1::QueryTarget,
-    spans: Option<u32>,
-) -> Result<Option<u64>> {
-    let (mut answers, mut first) = (queries::start(cluster, query, vec![target], spans)?, None);
-    while let Some((id, answer)) = answers.next().await? {
-        match answer {
-            Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),
-            Answer::Failed { code, message } => return Err(queries::failure(id, code, &message)),
-            _ => {}
-        }
-    }
-    Ok(first)
+    queries::first_hit(cluster, query, empty, None).await.map(drop)
 }

@@ -69,15 +69,20 @@ impl RecordingQuery {
             Question::Profile(_) | Question::Plugin { .. } => None,
         };
         // The node only checks the names in a search of an empty range.
-        if before.is_some_and(|before| before <= from) {
+        if search.is_some() && before.is_some_and(|before| before <= from) {
             return self.split(1);
         }
-        let may_skip_spans =
-            search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
+        // A profile needs the spans before its range too, because they know the callers of the first stack.
+        let profile_end = before.filter(|_| matches!(self.asked.query.question, Question::Profile(_)));
+        let may_skip_spans = profile_end.is_some()
+            || search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
         let mut spans = self.split(match self.asked.spans {
             0 if may_skip_spans => usize::MAX,
             0 => (SPANS_PER_SLOT * self.slots()).min(self.row.snapshots.len() + 1),
             spans => spans as usize,
+        });
+        spans.retain(|span| {
+            span.snapshot_root.is_empty() || profile_end.is_none_or(|end| span.from_icount < end)
         });
         if let Some(search) = search {
             // A trap at the icount of a snapshot can belong to the span that ends there.
@@ -142,7 +147,14 @@ impl RecordingQuery {
             }
         }
         if matches!(self.asked.query.question, Question::Profile(_)) {
-            answers.send(Answer::Profile(stitcher.finish().into())).await.map_err(|_| client_gone())?;
+            let profile = stitcher.finish();
+            let first = self.manifest.beginning(&self.row.snapshots).map_or(0, |snapshot| snapshot.icount);
+            if !profile.fits(&self.target, first..self.row.committed_icount) {
+                return Err(Status::unimplemented(
+                    "a profile of a range needs nodes of release 0.7.0 or later; upgrade them",
+                ));
+            }
+            answers.send(Answer::Profile(profile.into())).await.map_err(|_| client_gone())?;
         }
         Ok(())
     }

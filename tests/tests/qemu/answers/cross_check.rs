@@ -5,7 +5,8 @@ use heddle_tests::{count, seed};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
 
 #[test]
 fn builtin_machine_agrees_with_itself() {
@@ -63,7 +64,37 @@ fn check(board: Board, cause: &str, address: u64) {
             );
         }
         check_fault(&guest, cause, address);
+        if has_snapshots {
+            let after = random.gen_range(number(&writes[0]["icount"])..number(&writes[2]["icount"]));
+            check_profile_of_range(&guest, after..number(&ticks[ticks.len() - 1]["icount"]), &ticks);
+        }
     }
+}
+
+/// Checks that the profiles before, in and after a range add up to the whole one, which is in the file `stacks`.
+fn check_profile_of_range(guest: &Guest, range: Range<u64>, ticks: &[Value]) {
+    let add = |sums: &mut BTreeMap<String, u64>, file: &str| {
+        for (stack, count) in guest.read(file).lines().filter_map(|line| line.rsplit_once(' ')) {
+            *sums.entry(stack.into()).or_default() += count.parse::<u64>().unwrap();
+        }
+    };
+    let (mut whole, mut parts) = (BTreeMap::new(), BTreeMap::new());
+    add(&mut whole, "stacks");
+    let Range { start, end } = range;
+    let ranges =
+        [format!("--before {start}"), format!("--after {start} --before {end}"), format!("--after {end}")];
+    let [_, middle, _] = ranges.map(|range| {
+        let profile = guest.heddle(&format!("profile guest {range} --folded part -o json")).expect(0).json();
+        add(&mut parts, "part");
+        profile
+    });
+    assert_eq!(parts, whole);
+    assert_eq!(middle["instructions"], end - start);
+    let row = middle["functions"].as_array().unwrap().iter().find(|row| row["function"] == "count_tick");
+    assert_eq!(
+        row.unwrap()["calls"],
+        ticks.iter().filter(|tick| range.contains(&number(&tick["icount"]))).count()
+    );
 }
 
 /// Returns a line of a folded profile from `run` on, without its count.
