@@ -8,6 +8,7 @@
 //! | [`findings`] | groups a batch's divergences by cause | nothing |
 //! | [`policies`] | decides when a policy runs and which step is next | nothing |
 //! | [`selection`] | explains the mistakes in a selector | nothing |
+//! | [`timeline`] | summarizes a log by guest time | nothing |
 //! | [`service`] | the gRPC service; stores each change before it replies | all of the above |
 //!
 //! Only [`service`] does I/O or reads a clock.
@@ -18,6 +19,7 @@ pub mod policies;
 pub mod schedule;
 pub mod selection;
 pub mod service;
+pub mod timeline;
 pub mod work;
 
 pub use service::{Coordinator, CoordinatorConfig, Retention};

@@ -124,6 +124,8 @@ pub struct Coordinator {
     heartbeat: Option<AbortHandle>,
     /// The name to verify in the certificate of a node that advertises an IP address.
     node_tls_name: Option<Arc<str>>,
+    /// The URL at which users open the web UI.
+    public_url: Option<Arc<str>>,
 }
 
 impl Coordinator {
@@ -196,6 +198,7 @@ impl Coordinator {
             stopping,
             heartbeat,
             node_tls_name: None,
+            public_url: None,
         };
         coordinator.take_over().await?;
         coordinator.load_policies().await?;

@@ -7,14 +7,18 @@ mod batch;
 mod batch_summary;
 mod finding;
 mod findings;
+mod flame_graph;
 mod health;
 mod history;
 mod index;
+mod inspection;
 mod overview;
 mod recordings;
 mod result;
 mod retry;
+mod timeline;
 
+pub use inspection::Inspection;
 pub use recordings::{Cursor, RecordingSearch};
 
 use super::Coordinator;
@@ -34,6 +38,7 @@ const PAGE_ROWS: usize = 50;
 #[derive(Default)]
 pub(super) struct PageState {
     pub(super) indexes: index::IndexCache,
+    timelines: timeline::TimelineCache,
     /// The result of the last probe of the archive.
     pub(super) archive_state: Mutex<Option<String>>,
 }
@@ -46,6 +51,8 @@ pub enum Step<T> {
     Item(T),
     /// The number of objects that have been searched so far.
     Searched(usize),
+    /// The share of the work that has been done, from 0 to 1.
+    Progress(f64),
     /// A warning about the question, or about something that the search has missed.
     Note(String),
     /// The position at which the next page starts. Only a search that has not reached its end sends it.
@@ -90,6 +97,11 @@ impl Links {
 }
 
 impl Coordinator {
+    /// Sets the URL at which users open the web UI. Clients learn it, and print links to its pages.
+    pub fn with_public_url(self, url: Option<String>) -> Coordinator {
+        Coordinator { public_url: url.map(Into::into), ..self }
+    }
+
     async fn links(&self, caller: &Caller, ids: HashSet<RecordingId>) -> Result<Links, Status> {
         let mut stored = HashMap::new();
         let is_visible = |manifest: &Manifest| caller.may(&manifest.labels).is_ok();

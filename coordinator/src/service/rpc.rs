@@ -533,6 +533,10 @@ impl Service for Coordinator {
 
     async fn info(&self, _: Request<v1::InfoRequest>) -> Result<Response<v1::InfoReply>, Status> {
         let replicas = self.store.addresses();
-        Ok(self.tunnels.with_instances(Response::new(v1::InfoReply { replicas, epoch: self.epoch })))
+        let mut response = Response::new(v1::InfoReply { replicas, epoch: self.epoch });
+        if let Some(url) = self.public_url.as_ref().and_then(|url| url.parse().ok()) {
+            response.metadata_mut().insert(heddle_link::web::PUBLIC_URL_KEY, url);
+        }
+        Ok(self.tunnels.with_instances(response))
     }
 }

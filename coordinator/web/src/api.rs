@@ -6,11 +6,13 @@ use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use heddle_coordinator::Coordinator;
-use heddle_coordinator::service::pages::RecordingSearch;
+use heddle_coordinator::service::pages::{Inspection, RecordingSearch};
 use heddle_coordinator::work::summary::Verdict;
-use heddle_link::access::{Peer, check};
+use heddle_link::access::{Peer, Role, check};
 use heddle_link::caller::Caller;
 use heddle_proto::query::Hex;
+use heddle_proto::query::console::Middle;
+use heddle_proto::query::moment::MomentRequest;
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -34,6 +36,12 @@ pub(crate) fn router(coordinator: Coordinator) -> Router {
         .route("/api/recordings/{name}", get(recording))
         .route("/api/recordings/{id}/history", get(history))
         .route("/api/recordings/{id}/source", get(source))
+        .route("/api/recordings/{id}/timeline", get(timeline))
+        .route("/api/recordings/{id}/time", get(time))
+        .route("/api/recordings/{id}/console", get(console))
+        .route("/api/recordings/{id}/state", get(state))
+        .route("/api/recordings/{id}/last-write", get(last_write))
+        .route("/api/recordings/{id}/profile", get(profile))
         .with_state(coordinator)
 }
 
@@ -51,6 +59,13 @@ struct Parameters {
     selector: String,
     console: String,
     after: Option<String>,
+    before: Option<u64>,
+    from: u64,
+    to: Option<u64>,
+    line: Option<usize>,
+    cpu: Option<u32>,
+    memory: Option<String>,
+    only_code: bool,
 }
 
 /// One request, with the identity that the authorization layer has found.
@@ -80,6 +95,11 @@ impl Call {
     /// Fails unless the caller may call this gRPC method of the coordinator.
     fn authorize(&self, method: &str) -> Result<(), Status> {
         check(&self.peer, &format!("/{SERVICE_NAME}/{method}"))
+    }
+
+    /// Returns the recording with this id, if the caller has `role` and may see the recording.
+    async fn inspect(&self, id: &str, role: Role) -> Result<Inspection, Status> {
+        self.coordinator.inspect(&self.caller, parse(id)?, role).await
     }
 
     /// Returns the caller's request for a gRPC method of the coordinator, if the caller may call that method.
@@ -165,4 +185,40 @@ async fn history(Call { coordinator, caller, .. }: Call, Path(id): Path<String>)
 async fn source(call: Call, Path(id): Path<String>) -> Reply {
     let Parameters { pc, at, .. } = call.parameters;
     reply::json(call.coordinator.locate(&call.caller, parse(&id)?, pc.map(|pc| pc.0), at).await?)
+}
+
+async fn timeline(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Reader).await?;
+    let times = call.parameters.from..=call.parameters.to.unwrap_or(u64::MAX);
+    reply::lines(async move |steps| recording.timeline(times, &steps).await)
+}
+
+async fn time(call: Call, Path(id): Path<String>) -> Reply {
+    reply::json(call.inspect(&id, Role::Reader).await?.times_of(call.parameters.at.unwrap_or(0)).await?)
+}
+
+async fn console(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Reader).await?;
+    let middle = call.parameters.line.map_or(Middle::Icount(call.parameters.at.unwrap_or(0)), Middle::Line);
+    reply::lines(async move |steps| recording.console(middle, &steps).await)
+}
+
+async fn state(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let Parameters { at, cpu, memory, only_code, .. } = call.parameters;
+    let request = MomentRequest { cpu, memory, only_code };
+    reply::lines(async move |steps| recording.moment(at.unwrap_or(0), request, &steps).await)
+}
+
+async fn last_write(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let (memory, at) = (parse(&call.parameters.memory.unwrap_or_default())?, call.parameters.at);
+    reply::lines(async move |steps| recording.last_write(memory, at.unwrap_or(u64::MAX), &steps).await)
+}
+
+async fn profile(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let after = call.parameters.after.as_deref().map_or(Ok(0), parse)?;
+    let icounts = after..call.parameters.before.unwrap_or(u64::MAX);
+    reply::lines(async move |steps| recording.flame_graph(icounts, &steps).await)
 }

@@ -12,6 +12,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
 use heddle_link::tls::Credentials;
 use heddle_link::web::API;
+use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -30,20 +31,32 @@ const HEADERS: [(&str, &str); 5] = [
 
 /// The URL at which users open the UI.
 #[derive(Clone, Debug)]
-pub struct PublicUrl(Authority);
+pub struct PublicUrl {
+    authority: Authority,
+    /// The URL of the first page, which ends with a slash.
+    base: String,
+}
+
+impl fmt::Display for PublicUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.base)
+    }
+}
 
 impl FromStr for PublicUrl {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<PublicUrl, Self::Err> {
-        let uri = text.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
-        let authority = uri.and_then(|uri| uri.into_parts().authority);
-        let is_one_host =
-            |authority: &Authority| !authority.host().is_empty() && !authority.as_str().contains(['@', ',']);
-        authority
-            .filter(is_one_host)
-            .map(PublicUrl)
-            .ok_or("expected a URL such as https://heddle.example.org")
+        let parse = |uri: Uri| {
+            let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
+            let is_one_host = |authority: &Authority| {
+                !authority.host().is_empty() && !authority.as_str().contains(['@', ','])
+            };
+            let authority = uri.authority().cloned().filter(is_one_host)?;
+            let base = format!("{scheme}://{authority}{}/", uri.path().trim_end_matches('/'));
+            Some(PublicUrl { authority, base })
+        };
+        text.parse().ok().and_then(parse).ok_or("expected a URL such as https://heddle.example.org")
     }
 }
 
@@ -74,7 +87,7 @@ fn check<B>(
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     let host =
         header(HOST.as_str()).map_or_else(|| request.uri().authority().cloned(), |host| host.parse().ok());
-    let public = public_url.map(|url| &url.0);
+    let public = public_url.map(|url| &url.authority);
     let is_ours = |host: &Authority| {
         let name = host.host().to_ascii_lowercase();
         let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
@@ -93,7 +106,7 @@ fn check<B>(
     let is_own_origin = |origin: &str| {
         let own = [Some(&host), public].into_iter().flatten();
         origin.parse::<PublicUrl>().is_ok_and(|origin| {
-            own.map(without_default_port).any(|own| own == without_default_port(&origin.0))
+            own.map(without_default_port).any(|own| own == without_default_port(&origin.authority))
         })
     };
     // A browser sends no `Origin` for an image or a link. Only links to the page itself may come from elsewhere.

@@ -16,6 +16,8 @@ use tonic::service::Routes;
 
 /// The prefix of the paths of the web UI's data. Its other paths serve only public files.
 pub const API: &str = "/api/";
+/// The header of the coordinator's `Info` response that has the URL at which users open the web UI, if one is set.
+pub const PUBLIC_URL_KEY: &str = "heddle-public-url";
 /// The header in which a standby coordinator names the user whose request it passes on.
 const ACTING_FOR: &str = "heddle-acting-for";
 /// A method that only the cluster's components may call.

@@ -7,7 +7,10 @@ use heddle_tests::root;
 /// and modules that are not listed. A module that is not listed may import only other unlisted modules.
 const LAYERS: [(&str, &[&[&str]]); 3] = [
     ("storage/src", &[&["journal"], &["state"], &["raft"], &["repair"], &["service"], &["server"]]),
-    ("coordinator/src", &[&["work"], &["schedule", "findings", "policies", "selection"], &["service"]]),
+    (
+        "coordinator/src",
+        &[&["work"], &["schedule", "findings", "policies", "selection", "timeline"], &["service"]],
+    ),
     (
         "node/src",
         &[

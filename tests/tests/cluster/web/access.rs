@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 const USERS: [&str; 7] = ["reader", "recorder", "replayer", "operator", "admin", "scoped", ""];
 const READERS: [u16; 7] = [200, 200, 200, 200, 200, 200, 401];
 const REPLAYERS: [u16; 7] = [403, 403, 200, 200, 200, 200, 401];
+const UNSCOPED_READERS: [u16; 7] = [200, 200, 200, 200, 200, 403, 401];
+const UNSCOPED_REPLAYERS: [u16; 7] = [403, 403, 200, 200, 200, 403, 401];
 const HIDDEN_FROM_SCOPED: [u16; 7] = [200, 200, 200, 200, 200, 404, 401];
 
 /// Each request with its status for each user. `{batch}` and `{recording}` are in the scope `team=a`. `{other-batch}` and
@@ -37,12 +39,24 @@ const REQUESTS: &[(&str, [u16; 7])] = &[
     ("GET /api/recordings/{recording}/history", READERS),
     ("GET /api/recordings/{other-recording}/history", HIDDEN_FROM_SCOPED),
     ("GET /api/recordings/{recording}/source?at=5", REPLAYERS),
-    ("GET /api/recordings/{other-recording}/source?at=5", [403, 403, 200, 200, 200, 403, 401]),
+    ("GET /api/recordings/{other-recording}/source?at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/timeline", READERS),
+    ("GET /api/recordings/{other-recording}/timeline", UNSCOPED_READERS),
+    ("GET /api/recordings/{recording}/time?at=5", READERS),
+    ("GET /api/recordings/{other-recording}/time?at=5", UNSCOPED_READERS),
+    ("GET /api/recordings/{recording}/console", READERS),
+    ("GET /api/recordings/{other-recording}/console", UNSCOPED_READERS),
+    ("GET /api/recordings/{recording}/state?at=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/state?at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/last-write?memory=0x80000000&at=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/last-write?memory=0x80000000&at=5", UNSCOPED_REPLAYERS),
+    ("GET /api/recordings/{recording}/profile?before=5", REPLAYERS),
+    ("GET /api/recordings/{other-recording}/profile?before=5", UNSCOPED_REPLAYERS),
     ("POST /api/batches/{batch}/cancel", REPLAYERS),
     ("POST /api/batches/policy_p_1_audit/cancel", [403, 403, 403, 200, 200, 403, 401]),
     ("POST /api/batches/{batch}/retry", REPLAYERS),
     ("POST /api/batches/{other-batch}/retry", [403, 403, 200, 200, 200, 404, 401]),
-    ("POST /api/batches/{batch}/accept", [403, 403, 200, 200, 200, 403, 401]),
+    ("POST /api/batches/{batch}/accept", UNSCOPED_REPLAYERS),
     ("GET /api/batches/{batch}/retry", [405, 405, 405, 405, 405, 405, 401]),
 ];
 
