@@ -58,6 +58,48 @@ await withPage(given.chromium, given.url, async (page) => {
     await assertFitsPhone();
   }
 
+  /** Goes from a finding to its moment, and from the end of the recording back to the last write of `copy`. */
+  async function assertRecording({ instruction, debug }) {
+    const at = Number(debug.split(" ").at(-1));
+    const next = page.locator(".listing [aria-current]");
+    await sees(next, instruction);
+    await link("Open this moment").click();
+    await card("Moment").getByText(`After ${at} instructions`).waitFor();
+    await sees(next, instruction);
+    await sees(card("Console").locator(".future"), `says ${given.markup}`);
+
+    await card("Console").getByText("says").click();
+    await sees(card("Console").locator("[aria-current]"), `says ${given.markup}`);
+    await page.getByLabel("Variable or address").waitFor();
+    await page.locator(".stale").waitFor({ state: "detached" });
+    await page.getByLabel("Variable or address").fill("copy");
+    await page.keyboard.press("Enter");
+    await button("00000011").click();
+    await sees(page.locator(".write"), "compute");
+    await page.reload();
+    await button(`Go to instruction ${at + 1}`).click();
+    await next.getByText("sw s1").waitFor();
+    await button("00000000").waitFor();
+    await page.goBack();
+    await button("00000011").waitFor();
+
+    const chart = page.getByRole("application", { name: "Timeline" });
+    await chart.scrollIntoViewIfNeeded();
+    const { x, y, width } = await chart.boundingBox();
+    await page.mouse.move(x + width - 2, y + 50);
+    await page.mouse.down();
+    await page.mouse.move(x + 2, y + 50, { steps: 3 });
+    await page.mouse.up();
+    await button("compute").hover();
+    await card("Flame graph").getByText("compute · 5 instructions").waitFor();
+    const events = (await rows(card("Events"))).length;
+    await chart.press("+");
+    await page.waitForURL(/from=/);
+    await page.locator("[aria-busy]").waitFor({ state: "detached" });
+    assert.ok((await card("Events").locator("tbody tr").count()) < events);
+    await assertFitsPhone();
+  }
+
   // From the overview to a finding on the built-in machine, and on to its recording.
   await signIn(given.tokens.replayer);
   await sees(page, "1 of 1 replicas up");
@@ -65,7 +107,7 @@ await withPage(given.chromium, given.url, async (page) => {
   await card("Recent findings").getByText("s1 differs after").click();
   await assertFinding(given.builtin);
   const findingUrl = page.url();
-  await link(given.markup).click();
+  await assertRecording(given.builtin);
   await sees(page.locator("h1"), given.markup);
   await sees(page, `note=${given.markup}`);
   assert.deepEqual(
@@ -82,6 +124,7 @@ await withPage(given.chromium, given.url, async (page) => {
   await link("on-qemu").click();
   await card("Verification history").getByText("at instruction").click();
   await assertFinding(given.qemu);
+  await assertRecording(given.qemu);
   await search("suite=night emulator=qemu", "");
   await page.getByText("write suite=night,emulator=qemu").waitFor();
 
@@ -122,6 +165,10 @@ await withPage(given.chromium, given.url, async (page) => {
   await page.goto(findingUrl);
   await signIn(given.tokens.reader);
   await sees(page, "This needs the role replayer");
+  await link("Open this moment").click();
+  await sees(card("Moment"), "This needs the role replayer");
+  await sees(card("Console"), `says ${given.markup}`);
+  await page.goBack();
   await link(given.batch).click();
   await sees(card("Findings"), "New");
   assert.equal(await page.locator("main button").count(), 0);

@@ -114,3 +114,21 @@ export async function search(path, signal, onStep) {
   }
   if (!hasEnded) throw new ApiError(0, "the connection was lost before the search ended");
 }
+
+/**
+ * Returns the only result of a search, or null if it has none. Passes the other steps to `onStep`.
+ * @param {string} path
+ * @param {AbortSignal} signal
+ * @param {(step: Step<unknown>) => void} [onStep]
+ * @returns {Promise<any>}
+ */
+export async function answer(path, signal, onStep) {
+  /** @type {unknown} */
+  let item = null;
+  await search(path, signal, (step) => {
+    item = step.item ?? item;
+    onStep?.(step);
+  });
+  signal.throwIfAborted();
+  return item;
+}

@@ -6,6 +6,7 @@
 
 /** Characters that are invisible or that reorder the text around them, apart from tabs and line feeds. */
 const HIDDEN = /[^\P{Cc}\t\n]|\p{Bidi_Control}/gu;
+const SVG_TAGS = ["svg", "path", "text"];
 
 /**
  * Creates an element such as `td.number`. An attribute whose value is a function listens for the event of that name.
@@ -15,7 +16,9 @@ const HIDDEN = /[^\P{Cc}\t\n]|\p{Bidi_Control}/gu;
  */
 export function h(selector, attributes, ...children) {
   const [tag = "div", ...classes] = selector.split(".");
-  const element = document.createElement(tag);
+  const namespace = SVG_TAGS.includes(tag) ? "http://www.w3.org/2000/svg" : "http://www.w3.org/1999/xhtml";
+  // The pages use only those members of an SVG element that an HTML element has too.
+  const element = /** @type {HTMLElement} */ (document.createElementNS(namespace, tag));
   element.classList.add(...classes);
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (typeof value === "function") element.addEventListener(name, value);
@@ -46,7 +49,8 @@ export function fill(parent, ...children) {
   const opened = new Set([...parent.querySelectorAll("details[open]")].map(key));
   parent.replaceChildren(...nodes(children));
   for (const details of parent.querySelectorAll("details")) details.open ||= opened.has(key(details));
-  const same = focused && [...parent.querySelectorAll("a, button, summary")].find((other) => key(other) === focused);
+  const same =
+    focused && [...parent.querySelectorAll("a, button, input, summary")].find((other) => key(other) === focused);
   if (same instanceof HTMLElement) same.focus({ preventScroll: true });
 }
 
@@ -54,12 +58,4 @@ export function fill(parent, ...children) {
  * Creates a decorative icon from an SVG path on a grid of 16 by 16.
  * @param {string} path
  */
-export function icon(path) {
-  const namespace = "http://www.w3.org/2000/svg";
-  const svg = document.createElementNS(namespace, "svg");
-  svg.setAttribute("viewBox", "0 0 16 16");
-  svg.setAttribute("aria-hidden", "true");
-  svg.classList.add("icon");
-  svg.appendChild(document.createElementNS(namespace, "path")).setAttribute("d", path);
-  return svg;
-}
+export const icon = (path) => h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: path }));

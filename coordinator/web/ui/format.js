@@ -29,6 +29,27 @@ export function duration(seconds) {
   return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
 }
 
+/**
+ * Formats a number in the largest unit that `largest` reaches, with enough digits to show a difference of `step`.
+ * @type {(value: number, step: number, largest: number, units: string[]) => string}
+ */
+function inUnits(value, step, largest, units) {
+  const power = Math.min(units.length - 1, Math.floor(Math.log10(Math.max(largest, 1)) / 3));
+  const digits = Math.max(0, 3 * power - Math.floor(Math.log10(Math.max(step, 1))));
+  const options = { minimumFractionDigits: digits, maximumFractionDigits: digits };
+  return `${(value / 1000 ** power).toLocaleString("en-US", options)} ${units[power]}`.trim();
+}
+
+/** @type {(ns: number, step?: number, largest?: number) => string} */
+export const guestTime = (ns, step = ns / 100, largest = ns) => inUnits(ns, step, largest, ["ns", "µs", "ms", "s"]);
+
+/** @type {(count: number, step: number, largest: number) => string} */
+export const scaled = (count, step, largest) =>
+  step < 1000 ? grouped(count) : inUnits(count, step, largest, ["", "k", "M", "G"]);
+
+/** @type {(part: number, whole: number) => string} */
+export const percent = (part, whole) => `${((100 * part) / Math.max(whole, 1)).toFixed(1)}%`;
+
 /** @param {number} unixMs */
 export function age(unixMs) {
   const minutes = Math.trunc((Date.now() - unixMs) / 60_000);

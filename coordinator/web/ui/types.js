@@ -138,9 +138,52 @@
  */
 
 /**
+ * @typedef {[ns: number, icount: number, idleNs: number]} Point
+ * @typedef {object} Timeline
+ * @property {number} from_ns
+ * @property {number} to_ns
+ * @property {number} end_ns
+ * @property {number} first_icount
+ * @property {number} last_icount
+ * @property {number} events
+ * @property {number} columns
+ * @property {Point[]} points
+ * @property {{role: string, class: "checkpoint" | "async" | "other", counts: number[]}[]} lanes
+ * @property {{index: number, ns: number, icount: number, role: string, text: string}[]} listed
+ * @property {number[]} snapshots
+ * @property {string | null} caveat
+ */
+
+/**
+ * @typedef {object} State
+ * @property {number} icount
+ * @property {number} cpu
+ * @property {number} cpus
+ * @property {string} pc
+ * @property {string | null} mode
+ * @property {number | null} clock_ns
+ * @property {[string, string][]} registers
+ * @property {{address: string, text: string, is_next: boolean}[]} code
+ * @property {Frame[]} backtrace
+ * @property {Memory | null} memory
+ * @property {string | null} memory_error
+ */
+
+/**
+ * @typedef {{address: string, bytes: string, word_bytes: number, is_big_endian: boolean}} Memory
+ * @typedef {{first: number, total: number, lines: [number, string][], is_approximate: boolean}} ConsoleLines
+ * @typedef {{icount: number, kind: string, cpu: number | null, at: Frame | null, address: string | null,
+ *   bytes: number | null, value: string | null, text: string | null}} Hit
+ * @typedef {{name: string, source: string | null, depth: number, start: number, instructions: number,
+ *   calls: number}} Flame
+ * @typedef {{flames: Flame[], instructions: number, guest_ns: number, idle_ns: number}} FlameGraph
+ */
+
+/**
  * One line of a search's reply.
  * @template T
- * @typedef {{item?: T, searched?: number, note?: string, next?: string, end?: true, error?: string}} Step
+ * @typedef {{item?: T, searched?: number, progress?: number, note?: string, next?: string, end?: true,
+ *   error?: string}} Step
  */
 
 export {};

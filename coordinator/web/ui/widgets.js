@@ -2,7 +2,7 @@
 
 /** @import {Child} from "./dom.js" */
 
-import { ApiError, address, get, search, sleep } from "./api.js";
+import { ApiError, address, answer, get, search, sleep } from "./api.js";
 import { fill, h, icon } from "./dom.js";
 import { age, capitalized, grouped } from "./format.js";
 
@@ -224,4 +224,39 @@ export function searching(path, signal, { results, none, progress, next }) {
     },
   );
   return h("div.search", null, notes, content, footer);
+}
+
+/**
+ * Returns an element that shows the answer to a slow question. Until that arrives, it shows the progress and a button
+ * that stops the work.
+ * @template T
+ * @param {string} path
+ * @param {AbortSignal} signal
+ * @param {{doing: string, render: (answer: T) => Child, delayMs?: number}} parts A delay spares the cluster a question
+ *   that the user replaces at once.
+ */
+export function asking(path, signal, { doing, render, delayMs = 0 }) {
+  const element = h("div");
+  async function ask() {
+    const [stop, started, notes] = [new AbortController(), performance.now(), h("div")];
+    const [elapsed, bar] = [h("span.muted"), h("progress", { hidden: true, "aria-label": doing })];
+    const button = h("button", { click: () => stop.abort() }, "Stop");
+    fill(element, notes, h("div.body.title.asking", null, loading(`${doing}…`), bar, elapsed, button));
+    const timer = setInterval(() => fill(elapsed, `${Math.round((performance.now() - started) / 1000)} s`), 1000);
+    try {
+      await sleep(delayMs, signal);
+      const reply = await answer(path, AbortSignal.any([signal, stop.signal]), (step) => {
+        if (step.note) notes.append(note(capitalized(step.note)));
+        if (step.progress) Object.assign(bar, { hidden: false, value: step.progress });
+      });
+      fill(element, render(reply), notes);
+    } catch (error) {
+      const stopped = h("div.body.title.spread", null, "Stopped.", h("button", { click: ask }, "Start again"));
+      if (!signal.aborted) fill(element, stop.signal.aborted ? stopped : failure(error, ask));
+    } finally {
+      clearInterval(timer);
+    }
+  }
+  ask();
+  return element;
 }

@@ -1,13 +1,15 @@
 // One divergence: the expected and the actual values, the code that produced them, and the commands to go on.
 
 /** @import {Child} from "../dom.js" */
-/** @import {Context, FindingPage, Frame, Located, Noticed, Origin, Side} from "../types.js" */
+/** @import {Context, FindingPage, Located, Noticed, Origin, Side} from "../types.js" */
 
 import { address } from "../api.js";
+import { backtraceTable, functionName, listing, needsReplayer, sourceLine, withoutSymbols } from "../code.js";
 import { h } from "../dom.js";
 import { capitalized, counted, grouped } from "../format.js";
 import { differenceTitle, findingTitle, recordingLink } from "../results.js";
 import {
+  asking,
   badge,
   card,
   copyable,
@@ -56,6 +58,7 @@ function render(reply, context) {
   ]);
   const left = [
     origin && originCard(origin),
+    recording.exists && context.session.is_replayer && codeCard(reply, context),
     sourceCard(reply, context),
     noticed && noticedCard(noticed, origin !== null),
   ];
@@ -127,13 +130,6 @@ function noticedCard({ kind, icount, last_good_icount, pc, expected, actual }, i
   );
 }
 
-/** @param {Frame} frame */
-const place = ({ file, line }) => file !== null && h("code.muted", null, line === null ? file : `${file}:${line}`);
-
-/** @param {Frame} frame */
-const functionName = (frame) =>
-  h("code.name", null, `${frame.function ?? "unknown function"}${frame.module ? ` [${frame.module}]` : ""}`);
-
 /** @type {(reply: FindingPage, context: Context) => HTMLElement} */
 function sourceCard({ recording, pc, icount }, { session, signal, command }) {
   if (!recording.exists)
@@ -142,29 +138,16 @@ function sourceCard({ recording, pc, icount }, { session, signal, command }) {
       null,
       empty("The recording has been deleted", "If it is in the trash, the command heddle undelete restores it."),
     );
-  if (!session.is_replayer) {
-    return card("Source", null, empty("This needs the role replayer", "A backtrace needs a replay on a node."));
-  }
+  if (!session.is_replayer) return card("Source", null, needsReplayer("A backtrace"));
   /** @param {Located} located */
   function show({ at, backtrace }) {
     const innermost = at ?? (pc === null ? backtrace[0] : null);
-    if (!innermost && backtrace.length === 0) {
-      const attach = h("code", null, command(`symbols ${recording.id.slice(0, 8)} --add FILE`));
-      return empty("No symbols describe this code", "Attach the guest's ELF file with ", attach, ".");
-    }
-    const row = (/** @type {Frame} */ frame, /** @type {number} */ number) => [
-      `#${number}`,
-      [functionName(frame), frame.inlined && " (inlined)", frame.guessed && " (guessed)"],
-      place(frame),
-      h("code.muted", null, frame.pc),
-    ];
+    if (!innermost && backtrace.length === 0) return withoutSymbols(recording.id, command);
     return h(
       "div",
       null,
-      innermost && h("p.instruction", null, functionName(innermost), place(innermost)),
-      backtrace.length > 0
-        ? table(["Frame.tight", "Function", "Line", "Address.minor.number"], backtrace.map(row))
-        : note("The stack could not be unwound here."),
+      innermost && h("p.instruction", null, functionName(innermost), sourceLine(innermost)),
+      backtrace.length > 0 ? backtraceTable(backtrace) : note("The stack could not be unwound here."),
     );
   }
   const source = live(address(["recordings", recording.id, "source"], { pc, at: icount }), signal, show);
@@ -172,13 +155,24 @@ function sourceCard({ recording, pc, icount }, { session, signal, command }) {
 }
 
 /** @type {(reply: FindingPage, context: Context) => HTMLElement} */
-function commandsCard({ debug, hunt }, { command }) {
+function codeCard({ recording, icount, origin }, { signal }) {
+  const parameters = { at: icount, cpu: origin?.hart, only_code: true };
+  const code = asking(address(["recordings", recording.id, "state"], parameters), signal, {
+    doing: "Replaying",
+    render: listing,
+  });
+  return card("Disassembly", `after ${counted(icount, "instruction")}`, code);
+}
+
+/** @type {(reply: FindingPage, context: Context) => HTMLElement} */
+function commandsCard({ recording, icount, debug, hunt }, { command }) {
+  const open = h("a.button.primary", { href: page(["recordings", recording.id], { at: icount }) }, "Open this moment");
   const locate = hunt !== null && [
     h("p", null, "Search for the first instruction that differs:"),
     copyable(command(hunt)),
   ];
   const pause = [h("p", null, "Pause the recording here, and attach gdb:"), copyable(command(debug))];
-  return card("Debug it", null, h("div.body.stack", null, pause, locate, tlsHint()));
+  return card("Debug it", open, h("div.body.stack", null, pause, locate, tlsHint()));
 }
 
 /** @param {FindingPage} reply */

@@ -1,11 +1,16 @@
-// One recording: its properties, and the history of its replays.
+// One recording: its timeline and the machine at any moment, its properties, and the history of its replays.
 
 /** @import {Child} from "../dom.js" */
 /** @import {Context, Recording, Result} from "../types.js" */
 
 import { address } from "../api.js";
-import { h } from "../dom.js";
+import { fill, h } from "../dom.js";
 import { counted, grouped, size } from "../format.js";
+import { ConsoleView } from "../recording/console.js";
+import { flameGraph } from "../recording/flame-graph.js";
+import { moment } from "../recording/moment.js";
+import { Place } from "../recording/place.js";
+import { timeline } from "../recording/timeline.js";
 import { labels, outcome, resultDetail, verification } from "../results.js";
 import {
   badge,
@@ -41,16 +46,45 @@ export function recording(context) {
   return live(address(["recordings", ...context.path]), context.signal, show, interval);
 }
 
+/**
+ * Returns the parts of the page that look inside the recording, and connects them.
+ * @type {(recording: Recording, context: Context) => Child}
+ */
+function inside({ id, state, committed_events, committed_icount }, context) {
+  if (state === "recording") {
+    return card("Timeline", null, empty("The guest is still running", "The timeline appears when the recording ends."));
+  }
+  if (committed_events === 0) return card("Timeline", null, empty("The recording has no events"));
+  const place = new Place(id, committed_icount, context);
+  const [output, selected, events] = [new ConsoleView(place), moment(place), h("div")];
+  /** @type {import("../recording/timeline.js").TimelineView | undefined} */
+  let chart;
+  const flames = flameGraph(place, (icounts) => chart?.zoomTo(icounts));
+  const top = timeline(place, (view) => {
+    chart = view;
+    view.onFlames = () => {
+      flames.querySelector("input")?.focus({ preventScroll: true });
+      flames.scrollIntoView();
+    };
+    view.onView = (icounts) => output.showRange(icounts);
+    output.onScroll = (icounts) => view.markConsole(icounts);
+    output.showRange(view.visibleIcounts);
+    fill(events, view.events);
+  });
+  const middle = h("div.columns.halves", null, h("div.stack", null, output.element, events), selected.card);
+  return [top, middle, selected.details, flames];
+}
+
 /** @type {(recording: Recording, history: HTMLElement, context: Context) => Child} */
-function render(recording, history, { command }) {
+function render(recording, history, context) {
+  const { command } = context;
   const { id, archived, proved_by, proved_unix_ms, result } = recording;
   const top = heading(recording.name, {
     parents: [["Recordings", page(["recordings"])]],
     status: [outcome(recording), verification(recording)],
-    below: [facts(h("code", null, id), time(recording.created_unix_ms)), labels(recording)],
+    below: [facts(h("code", null, id), time(recording.created_unix_ms), recording.failure), labels(recording)],
   });
   const details = properties([
-    ["Failure", recording.failure],
     ["Unreplayable", recording.unreplayable_reason],
     ["Damage", recording.archive_damage],
     ["Emulator", h("code", null, recording.build)],
@@ -68,7 +102,8 @@ function render(recording, history, { command }) {
     card("Details", null, details),
     card("Commands", null, h("div.body.stack", null, commands, tlsHint())),
   ];
-  return [top, h("div.columns", null, card("Verification history", null, history), h("div.stack", null, right))];
+  const bottom = h("div.columns", null, card("Verification history", null, history), h("div.stack", null, right));
+  return [top, h("div.stack", null, inside(recording, context)), bottom];
 }
 
 /** @param {Result[]} results */

@@ -9,7 +9,7 @@ use std::process::Command;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
-/// Returns a guest that prints [`MARKUP`], and then loads `value` into `s1` in the function `compute`.
+/// Returns a guest that prints [`MARKUP`], after it has loaded `value` into `s1` in `compute` and stored it in `copy`.
 fn guest(value: u32) -> String {
     format!(
         r#".text
@@ -35,11 +35,15 @@ fn guest(value: u32) -> String {
         compute: .cfi_startproc
             lla t0, value
         load: lw s1, 0(t0)
+            sw s1, 4(t0)
             ret
             .cfi_endproc
         .size compute, . - compute
         .data
         value: .word {value}
+        .type copy, @object
+        copy: .word 0
+        .size copy, 4
         line: .ascii "says {MARKUP}\n"
         "#
     )
