@@ -73,6 +73,9 @@ pub struct Export {
     /// recordings only).
     #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to"])]
     pub qemu_log: Option<PathBuf>,
+    /// Write the timeline, with its events and console lines, as a JSON trace for Perfetto's viewer.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to", "qemu_log"])]
+    pub perfetto: Option<PathBuf>,
 }
 
 /// The arguments of `heddle import`.

@@ -5,6 +5,7 @@ pub(super) mod describe;
 pub(super) mod diff;
 pub(super) mod events;
 pub(super) mod get;
+pub(super) mod perfetto;
 pub(super) mod plot;
 pub(super) mod profile;
 pub(super) mod query;

@@ -287,7 +287,7 @@ pub(super) const TABLE: &[Entry] = &[
             "the file contains the recording's name and command line",
         )],
     },
-    Entry { commands: "export", effective: "--selector --to --dry-run --qemu-log", rules: &[] },
+    Entry { commands: "export", effective: "--selector --to --dry-run --qemu-log --perfetto", rules: &[] },
     Entry { commands: "label, delete, undelete", effective: "--selector --dry-run", rules: &[] },
     Entry { commands: "get, delete", effective: "--deleted", rules: &[] },
     // Replay
@@ -363,7 +363,8 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "profile",
-        effective: "--against --limit --spans --symbols --flamegraph --folded --pprof --lcov --lcov-include --lcov-map",
+        effective: "--against --before --after --limit --spans --symbols --flamegraph --folded --pprof --lcov \
+            --lcov-include --lcov-map",
         rules: &[],
     },
     Entry { commands: "symbols", effective: "--selector --add --clear", rules: &[] },

@@ -26,7 +26,8 @@ use std::path::Path;
 /// directory.
 pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Result<u8> {
     let out = std::io::stdout();
-    if out.is_terminal() && command.qemu_log.is_none() && command.to.is_none() && !command.dry_run {
+    let has_file = command.qemu_log.is_some() || command.perfetto.is_some() || command.to.is_some();
+    if out.is_terminal() && !has_file && !command.dry_run {
         return Err(coded(
             USAGE,
             "cannot write binary data to a terminal; use `heddle export RECORDING > FILE`",
@@ -47,6 +48,9 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
     let recording = selected.first().expect("a name selects one recording, and --selector requires --to");
     if let Some(to) = &command.qemu_log {
         return export_log(cluster, recording, to).await;
+    }
+    if let Some(to) = &command.perfetto {
+        return crate::commands::inspect::perfetto::export(cluster, recording, to).await;
     }
     let transferred = transfer::export(&cluster.store, recording.id(), BufWriter::new(out)).await?;
     let name = plain(&recording.manifest.name);
