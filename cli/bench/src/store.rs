@@ -248,6 +248,9 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
     if is_wanted("web") {
         crate::web::run(&mut rows, &dir.path().join("web"), command.listed).await?;
     }
+    if is_wanted("timeline") {
+        crate::web::run_timeline(&mut rows, &dir.path().join("timeline")).await?;
+    }
     if is_wanted("night") {
         night::run(&mut rows, &dir.path().join("night"), command.boots).await?;
     }

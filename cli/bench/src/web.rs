@@ -1,4 +1,4 @@
-//! Compares the web UI's requests on a cluster that has many recordings with those on a cluster that has few.
+//! Compares the web UI's requests for many recordings with those for few, and for a long log with those for a short one.
 
 use super::fleet::simulated_batch;
 use super::growth::{FEW, command, fill};
@@ -6,7 +6,9 @@ use super::{Rows, cluster_config};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::cluster::{Cluster, wait_ready};
 use heddle_cli::local::LocalCluster;
-use heddle_proto::{Manifest, RecordingId};
+use heddle_node::delivery::import::ImportWriter;
+use heddle_node::delivery::rewrite::LARGE_BYTES;
+use heddle_proto::{Body, CheckpointKind, ChunkBuilder, ClockKind, Event, Manifest, RecordingId, Role};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,6 +25,12 @@ const PAGES: [(&str, &[&str]); 7] = [
     ("recording", &["recordings/{id}", "recordings/{id}/history"]),
 ];
 const PAIRS: usize = 15;
+/// The number of events in the long and in the short log.
+const LOG_EVENTS: [u64; 2] = [10_000_000, 10_000];
+/// The guest time of each log.
+const LOG_NS: u64 = 3600 * 1_000_000_000;
+/// The requests of a recording's page, apart from the console.
+const RECORDING_PAGE: [&str; 3] = ["recordings/{id}", "recordings/{id}/history", "recordings/{id}/timeline"];
 
 /// A cluster with its recordings and one batch.
 struct Site {
@@ -54,6 +62,62 @@ pub async fn run(rows: &mut Rows, dir: &Path, many: u64) -> Result<()> {
         site.cluster.stop().await;
     }
     Ok(())
+}
+
+/// Measures the page of a recording with a long log, alternating with one that has a short log.
+pub async fn run_timeline(rows: &mut Rows, dir: &Path) -> Result<()> {
+    let mut site = Site::start(dir, 1).await?;
+    let client = Cluster::in_dir(dir)?;
+    let like = Manifest::decode(&client.store.get(site.id).await?.manifest)?;
+    let mut ids = vec![];
+    for events in LOG_EVENTS {
+        ids.push(store_sleeps(&client, &like, events).await?);
+    }
+    let zoomed = format!("recordings/{{id}}/timeline?from={}&to={}", LOG_NS / 2, LOG_NS / 2 + 10_000_000);
+    let views: [(&str, &[&str], usize); 3] = [
+        ("first view", &RECORDING_PAGE, 1),
+        ("later views", &RECORDING_PAGE, PAIRS),
+        ("zoom to 10 ms", &[&zoomed], PAIRS),
+    ];
+    for (name, paths, count) in views {
+        let mut times = vec![];
+        for id in ids.iter().cycle().take(2 * count) {
+            site.id = *id;
+            times.push(site.load(paths).await?);
+        }
+        let pairs = Vec::from_iter(times.chunks(2).map(|pair| (pair[0], pair[1])));
+        let name = format!("timeline: {name}, {} events", LOG_EVENTS[0]);
+        rows.pairs(&name, &pairs, &format!("of {}", LOG_EVENTS[1]), "ms", "<= 2");
+    }
+    site.cluster.stop().await;
+    Ok(())
+}
+
+/// Stores the simulated log of a guest that sleeps at regular intervals, in chunks as large as a recorder leaves them.
+async fn store_sleeps(client: &Cluster, like: &Manifest, events: u64) -> Result<RecordingId> {
+    let (id, sleeps) = (RecordingId(rand::random()), events / 4);
+    let manifest = Manifest { id, name: format!("log-{events}"), ..like.clone() }.encode();
+    let mut writer = ImportWriter::open(&client.store, &client.coordinator, id, b"bench", &manifest).await?;
+    let mut builder = ChunkBuilder::new(id);
+    for sleep in 0..sleeps {
+        let read = |number: u64| {
+            let value = (number * (LOG_NS / sleeps) + rand::random::<u64>() % 1000) as i64;
+            Body::Clock { clock: ClockKind::VirtualRt, value }
+        };
+        for (role, body) in [
+            (Role::Iothread, Body::Checkpoint(CheckpointKind::ClockWarpStart)),
+            (Role::Iothread, read(sleep)),
+            (Role::Vcpu, Body::Checkpoint(CheckpointKind::ClockWarpAccount)),
+            (Role::Vcpu, read(sleep + 1)),
+        ] {
+            builder.push(&Event { icount: 100 * sleep, role, body });
+        }
+        if builder.raw_bytes() >= LARGE_BYTES || sleep + 1 == sleeps {
+            writer.add(builder.take().context("the chunk is empty")?).await?;
+        }
+    }
+    writer.seal(&[], 4 * sleeps, false).await?;
+    Ok(id)
 }
 
 impl Site {

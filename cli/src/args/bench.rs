@@ -124,6 +124,7 @@ pub struct BenchStore {
         PossibleValue::new("open").help("Time to restart a replica of a large store, and to seek in it"),
         PossibleValue::new("grown").help("A large store, compared with a small one"),
         PossibleValue::new("web").help("Pages of the web UI in a large cluster, compared with a small one"),
+        PossibleValue::new("timeline").help("The timeline of a log with ten million events, compared with a short one"),
         PossibleValue::new("night").help("Cost of storing memory pages as the Linux boots of a nightly test run accumulate"),
     ])]
     pub part: Vec<String>,
