@@ -9,13 +9,13 @@ pub mod runs;
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INCOMPATIBLE, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded};
-use crate::findings;
 use crate::output::{self, counted};
 use crate::process::write_output_file;
 use crate::progress::{self, Progress};
 use crate::recordings::{self, Recording};
 use crate::serve::shutdown_signal;
 use crate::source::Source;
+use crate::{findings, links};
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
 use heddle_proto::finding::{Finding, ReplayOptions};
@@ -46,6 +46,9 @@ struct Summary<'a> {
     /// The number of replays, hunts and reruns without a verdict: those that count as `failed`, and those that timed out.
     inconclusive: usize,
     findings: Vec<FindingView<'a>>,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<String>,
     seconds: f64,
     #[serde(flatten)]
     runs: Option<&'a RunTotals>,
@@ -275,6 +278,9 @@ async fn report_results(
     let seconds = started.elapsed().as_secs_f64();
     let runs = RunTotals::new(cluster, &batch, &results, options.verifies_passing_runs, format).await;
     print_summary(id, &batch, (&results, timed_out), (&findings, &sources, runs.as_ref()), seconds, format)?;
+    if let (Some(url), Format::Table | Format::Wide) = (links::batch(id), format) {
+        output::line(url)?;
+    }
     let code = match (combined_exit_code(&results), runs) {
         (OK, Some(runs)) => runs.exit_code(),
         (code, _) => code,
@@ -444,6 +450,7 @@ fn print_summary(
                 unreplayable,
                 inconclusive,
                 findings,
+                url: links::batch(id),
                 seconds,
                 runs,
             };

@@ -203,6 +203,7 @@ impl Cluster {
         })?;
         let tunnel = Tunnel::new(url, mode)?;
         tunnel.learn(&info);
+        crate::links::learn(info.metadata());
         if mode == Mode::Always {
             tunnel
                 .check_support()

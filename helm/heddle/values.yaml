@@ -111,6 +111,7 @@ store:
 coordinator:
   replicas: 2               # one is the leader; a standby takes over within seconds
   leaseMs: 10000
+  publicUrl: ""             # where users open the web UI; commands and JUnit reports then link to it
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 1Gi}

@@ -175,8 +175,9 @@ pub enum Serve {
         node_tls_name: Option<String>,
         /// URL at which users open the web UI, such as https://heddle.example.org.
         ///
-        /// Without it, the UI answers only for IP addresses, localhost and the names in this server's certificate.
-        #[arg(long, value_name = "URL")]
+        /// Commands and JUnit reports then link to its pages. Without it, the UI answers only for IP addresses,
+        /// localhost and the names in this server's certificate.
+        #[arg(long, env = "HEDDLE_PUBLIC_URL", value_name = "URL")]
         public_url: Option<PublicUrl>,
         /// Keep the result of a job for this many days after the job ends.
         #[arg(long, default_value_t = Retention::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]

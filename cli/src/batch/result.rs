@@ -5,6 +5,7 @@ use super::junit::{Case, Outcome};
 use super::runs::RunResult;
 use crate::args::Format;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code};
+use crate::links;
 use crate::listing::WHOLE_CLUSTER;
 use crate::output::divergence::{debug_command, debug_icount, noticed_at};
 use crate::output::{self, counted, grouped, plain};
@@ -69,6 +70,8 @@ pub struct FinishedJob {
     pub exemption: Option<Exemption>,
     /// The source lines and backtraces of the findings that affect the recording.
     pub source_text: String,
+    /// The link to the divergence or the failed run, if the cluster has a public URL.
+    pub url: Option<String>,
 }
 
 /// One line of a batch's JSON output.
@@ -85,6 +88,9 @@ struct ResultView<'a> {
     id: RecordingId,
     /// The command that investigates a failure.
     next: Option<String>,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<&'a str>,
 }
 
 /// The keys of a [`ResultView`] that depend on the kind of job.
@@ -159,7 +165,17 @@ impl FinishedJob {
             Ok(JobOutput::Ran(run)) => run.inconclusive(),
             _ => Judgement::from_job(job),
         };
+        let url = match &output {
+            Ok(JobOutput::Ran(run)) if run.recorded.is_kept && run.recorded.failure.is_some() => {
+                links::end(run.recorded.recording)
+            }
+            Ok(JobOutput::Replayed(_) | JobOutput::HuntResult(_)) if job.outcome == JobOutcome::Diverged => {
+                links::finding(&job.id)
+            }
+            _ => None,
+        };
         FinishedJob {
+            url,
             id,
             name,
             suite: recording.and_then(|recording| recording.manifest.labels.get("suite").cloned()),
@@ -318,6 +334,7 @@ impl FinishedJob {
             recording: &self.name,
             id,
             next: self.next_step(),
+            url: self.url.as_deref(),
         })?)
     }
 
@@ -328,7 +345,9 @@ impl FinishedJob {
             Format::Json | Format::Yaml => output::line(self.json()?.to_string()),
             Format::Name if self.exit_code() == OK => Ok(()),
             Format::Name => output::line(plain(&self.name)),
-            Format::Table | Format::Wide => self.line().map_or(Ok(()), output::line),
+            Format::Table | Format::Wide => self
+                .line()
+                .map_or(Ok(()), |line| output::line(line + &links::after("\n  ", self.url.as_deref()))),
         }
     }
 
@@ -361,6 +380,7 @@ impl FinishedJob {
             (Err(error), _) => judgement::error_outcome(error, self.judgement.as_ref()),
         };
         let mut case = Case { class, name, seconds: self.seconds, outcome };
+        case.add_details(&links::after("\n", self.url.as_deref()));
         case.add_details(&self.source_text);
         case
     }

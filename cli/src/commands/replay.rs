@@ -16,6 +16,7 @@ use crate::batch::judgement::{self, ErrorView};
 use crate::batch::junit::{self, Case};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, OK, coded, exit_code};
+use crate::links;
 use crate::output::divergence::{debug_command, noticed_at};
 use crate::output::{self, counted, grouped, plain};
 use crate::process::write_output_file;
@@ -41,6 +42,9 @@ struct ReportView<'a> {
     report: &'a ReplayReport,
     #[serde(flatten)]
     source: &'a Source,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<&'a str>,
 }
 
 /// Runs `heddle replay`. The page `docs/verdicts.md` lists the exit codes.
@@ -78,13 +82,16 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         }
         _ => Source::default(),
     };
+    let divergence = result.as_ref().ok().and_then(|judged| judged.report.divergence.as_ref());
+    let url = divergence.and_then(|found| links::moment(recording.id(), noticed_at(&found.into())));
     if let Some(path) = &command.junit {
         let mut case = test_case(&recording, &result, seconds);
+        case.add_details(&links::after("\n", url.as_deref()));
         case.add_details(&source.text());
         write_output_file(path, junit::report(&command.recording, case.seconds, &[case]))?;
     }
     let judged = result.map_err(|error| report_error(error, &command.recording, started, format))?;
-    print(&judged, &source, &command, format)?;
+    print(&judged, (&source, url.as_deref()), &command, format)?;
     Ok(if judged.report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
 
@@ -145,7 +152,7 @@ fn test_case(recording: &Recording, result: &Result<Judged>, seconds: f64) -> Ca
 /// Prints the report of a replay.
 fn print(
     Judged { report, judgement }: &Judged,
-    source: &Source,
+    (source, url): (&Source, Option<&str>),
     command: &Replay,
     format: Format,
 ) -> Result<()> {
@@ -157,7 +164,7 @@ fn print(
     match format {
         Format::Json | Format::Yaml => output::value(
             format,
-            &WithJudgement { report: &ReportView { report, source }, judgement: Some(judgement) },
+            &WithJudgement { report: &ReportView { report, source, url }, judgement: Some(judgement) },
         ),
         // The verdict goes to standard error so that it does not mix with the guest's console output.
         _ if command.console => {
@@ -171,9 +178,9 @@ fn print(
             }
             output::line(report.verdict.into())
         }
-        Format::Table | Format::Wide => {
-            output::line(text(name, report, judgement.conclusion) + &source.text() + &remark)
-        }
+        Format::Table | Format::Wide => output::line(
+            text(name, report, judgement.conclusion) + &source.text() + &remark + &links::after("\n ", url),
+        ),
     }
 }
 

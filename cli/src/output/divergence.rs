@@ -28,6 +28,9 @@ pub struct Details {
     /// The `heddle debug` command that stops at the divergence.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
 }
 
 /// Returns the command that pauses a recording at `icount`. It uses the id, because several recordings can
@@ -107,6 +110,7 @@ pub fn detailed_text(card: &DivergenceReport, details: &Details, name: &str, opt
         out.push_str(&format!("   expected  {expected}\n   found     {found}\n"));
     }
     let debug = details.next.as_ref().map_or_else(String::new, |next| format!("   debug     {next}\n"));
+    let debug = debug + &details.url.as_ref().map_or_else(String::new, |url| format!("   see       {url}\n"));
     let backtrace = details.source.backtrace_text();
     let debug = backtrace.strip_prefix('\n').map_or_else(String::new, |lines| format!("{lines}\n")) + &debug;
     let Some(finding) = finding else {

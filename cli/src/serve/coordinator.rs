@@ -29,8 +29,11 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
     if config.address.is_some() {
         return run_with_standby(listener, config, options).await;
     }
+    let public_url = options.public_url.as_ref().map(ToString::to_string);
     let coordinator = tokio::select! {
-        started = Coordinator::start_with(config, options.pause_policies) => started?.with_node_tls_name(options.node_tls_name),
+        started = Coordinator::start_with(config, options.pause_policies) => {
+            started?.with_node_tls_name(options.node_tls_name).with_public_url(public_url)
+        }
         () = shutdown_signal() => return Ok(()),
     };
     tokio::select! {
@@ -65,7 +68,8 @@ async fn run_with_standby(listener: Listener, config: CoordinatorConfig, options
         Coordinator::stand_by(&config, &ready, &leader, &store_state).await;
         let coordinator = Coordinator::start_with(config, options.pause_policies)
             .await?
-            .with_node_tls_name(options.node_tls_name);
+            .with_node_tls_name(options.node_tls_name)
+            .with_public_url(options.public_url.as_ref().map(ToString::to_string));
         active = Some(coordinator.clone());
         routes.send_replace(Some(heddle_web::add_to(
             coordinator.add_to(Routes::default()),

@@ -54,6 +54,9 @@ spec:
             - --node-tls-name={{ $name }}-coordinator
             {{- end }}
             {{- end }}
+            {{- with .Values.coordinator.publicUrl }}
+            - {{ printf "--public-url=%s" . | quote }}
+            {{- end }}
             {{- include "heddle.replicas" . | nindent 12 }}
             {{- range .Values.coordinator.extraArgs }}
             - {{ quote . }}

@@ -30,7 +30,7 @@ objectStore:
     tokenAudience: sts.amazonaws.com
 external: {type: Gateway, host: heddle.example.org, parentRefs: [{name: public}], from: [{namespaceSelector: {}}]}
 extraEnv: [{name: RUST_LOG, value: info}]
-coordinator: {replicas: 3, extraArgs: [--keep-days=90]}
+coordinator: {replicas: 3, publicUrl: "https://heddle.example.org", extraArgs: [--keep-days=90]}
 store: {replicas: 5, replace: true, storage: {size: 1Ti, storageClassName: fast}, nodeSelector: {disk: fast}}
 node:
   image: "heddle-qemu:1"

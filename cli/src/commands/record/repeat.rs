@@ -8,6 +8,7 @@ use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::console::{exit_on_second_interrupt, read_piped_input};
 use crate::exit::{DIVERGED, INTERRUPTED, OK, UNEXPECTED, coded};
+use crate::links;
 use crate::output::{self, counted, plain};
 use crate::progress::Progress;
 use crate::run_ending;
@@ -61,6 +62,9 @@ struct Failure {
     #[serde(rename = "said")]
     stderr: String,
     chaos_seed: Option<u64>,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<String>,
 }
 
 /// The state of a series of runs.
@@ -234,12 +238,14 @@ impl Series {
             }
         };
         let chaos_seed = run.options.chaos_seed;
+        let url = id.and_then(links::end);
         if !output::is_machine_readable(run.format) {
-            eprintln!("{}: {}{}", plain(&name), plain(&reason), series::seed_suffix(chaos_seed));
+            let link = links::after("\n  ", url.as_deref());
+            eprintln!("{}: {}{}{link}", plain(&name), plain(&reason), series::seed_suffix(chaos_seed));
         }
         self.summary.runs += 1;
         self.summary.failed += 1;
-        self.summary.failures.push(Failure { recording: name, id, reason, console, stderr, chaos_seed });
+        self.summary.failures.push(Failure { recording: name, id, reason, console, stderr, chaos_seed, url });
         Ok(())
     }
 }

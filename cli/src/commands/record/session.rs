@@ -151,6 +151,9 @@ struct Report<'a, Extra> {
     chaos_seed: Option<u64>,
     #[serde(flatten)]
     verification: Option<VerificationKeys<'a>>,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<String>,
 }
 
 /// The JSON keys that `--verify` adds.
@@ -198,6 +201,11 @@ impl<Extra: Serialize> Summary<Extra> {
         if is_text {
             output::eprint_line(format_args!("{line}{}", crate::series::seed_suffix(options.chaos_seed)));
         }
+        // A run that has passed may have been deleted.
+        let url = outcome.failure.as_ref().and_then(|_| crate::links::end(self.id));
+        if let Some(url) = url.as_ref().filter(|_| is_text) {
+            output::eprint_line(url);
+        }
         let (ended, mut verified) = (Instant::now(), None);
         if verifies {
             let verifying = async { verification::start(cluster, self.id).await?.finish().await };
@@ -230,7 +238,7 @@ impl<Extra: Serialize> Summary<Extra> {
             Format::Json | Format::Yaml => {
                 output::value(
                     format,
-                    &Report { summary: self, failure, chaos_seed: options.chaos_seed, verification },
+                    &Report { summary: self, failure, chaos_seed: options.chaos_seed, verification, url },
                 )?;
             }
             Format::Name => output::line(self.recording.clone())?,

@@ -69,6 +69,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let stopped = details.range.as_ref().and_then(|range| range.stop.as_ref());
     let icount = stopped.map(|stop| stop.icount).or(debug_icount(&card.hunted));
     details.next = icount.map(|icount| debug_command(recording.id(), icount));
+    details.url = icount.and_then(|icount| crate::links::moment(recording.id(), icount));
     let pc = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc));
     details.source = Source::find(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.

@@ -30,6 +30,9 @@ struct HitView<'a> {
     handler: Option<&'a Frame>,
     /// The command that opens gdb at the hit.
     next: String,
+    /// The page in the web UI, if the cluster has a public URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    url: Option<String>,
 }
 
 /// Prints hits of one recording. With `shows_recording`, each line of text starts with the recording's name.
@@ -79,6 +82,7 @@ fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
         caller: related.filter(|_| hit.kind == HitKind::Call),
         handler: related.filter(|_| hit.kind != HitKind::Call),
         next: debug_command(id, hit.icount),
+        url: crate::links::moment(id, hit.icount),
     }
 }
 

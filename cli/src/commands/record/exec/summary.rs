@@ -1,6 +1,7 @@
 //! The summary that `heddle exec` prints after its command has ended.
 
 use crate::args::Format;
+use crate::links;
 use crate::output::{self, counted, eprint_line, grouped, plain, table};
 use crate::series::RunVerification;
 use crate::stand_in::report::{Guest, State};
@@ -96,7 +97,10 @@ impl Summary {
             ]
         });
         let table = table::render(["NAME", "EXIT CODE", "INSTRUCTIONS", "TO DEBUG"].into_iter(), rows);
-        format!("{headline}, with the label {}\n{table}", plain(&self.selector))
+        let failed = self.recorded().filter(|guest| self.exit_code != 0 || guest.exit_code != Some(0));
+        let links = failed
+            .filter_map(|guest| Some(format!("\n{}: {}", plain(&guest.recording), links::end(guest.id?)?)));
+        format!("{headline}, with the label {}\n{table}{}", plain(&self.selector), String::from_iter(links))
     }
 
     /// Prints each distinct message once, with the guests to which it applies.
