@@ -3,12 +3,16 @@
 mod access;
 mod answers;
 mod browser;
+mod recording;
 
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_tests::{CommandOutput, program, run, three_replicas};
 use serde_json::Value;
 use std::process::Command;
 use tempfile::TempDir;
+
+/// No test connects to this address.
+const PUBLIC_URL: &str = "https://heddle.invalid/ui";
 
 /// A cluster with TLS, one replica and one node, in a directory that also holds the users' credentials.
 struct Site {
@@ -20,13 +24,16 @@ struct Site {
 impl Site {
     async fn start() -> Site {
         let dir = TempDir::new().unwrap();
-        let audit = vec![("HEDDLE_AUDIT".to_string(), dir.path().join("audit.log").display().to_string())];
+        let variables = vec![
+            ("HEDDLE_AUDIT".to_string(), dir.path().join("audit.log").display().to_string()),
+            ("HEDDLE_PUBLIC_URL".to_string(), PUBLIC_URL.to_string()),
+        ];
         let config = LocalConfig {
             replicas: 1,
             nodes: 1,
             shards: 1,
             tls: Some(dir.path().join(TLS_DIR)),
-            environment: [("coordinator".to_string(), audit)].into(),
+            environment: [("coordinator".to_string(), variables)].into(),
             ..three_replicas(dir.path())
         };
         let cluster = LocalCluster::start(config).await.unwrap();
@@ -86,6 +93,12 @@ impl Site {
         let (status, body) = self.request(TLS_DIR, &format!("GET /api/{path}"), &[]);
         assert_eq!(status, 200, "{path}: {body}");
         body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    /// Returns the only result of a search.
+    fn answer(&self, path: &str) -> Value {
+        let lines = self.lines(path);
+        lines.iter().find_map(|line| line.get("item")).unwrap_or_else(|| panic!("{path}: {lines:?}")).clone()
     }
 
     fn get(&self, path: &str) -> Value {
