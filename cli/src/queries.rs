@@ -91,7 +91,7 @@ pub async fn index_on_first_use(
     format: Format,
 ) {
     let Recording { row, manifest } = recording;
-    let first = manifest.beginning(&row.snapshots).map_or(0, |snapshot| snapshot.icount);
+    let first = manifest.first_icount(&row.snapshots);
     let length = row.committed_icount.saturating_sub(first);
     // A snapshot close to either end does not shorten the longest span.
     let middle = first + length / 16..row.committed_icount - length / 16;
@@ -134,7 +134,7 @@ pub async fn profile(
         }
     }
     let profile = profile.context("the coordinator sent no profile")?;
-    let first = recording.manifest.beginning(&recording.row.snapshots).map_or(0, |snapshot| snapshot.icount);
+    let first = recording.manifest.first_icount(&recording.row.snapshots);
     match profile.fits(&target, first..end) {
         true => Ok(profile),
         false => Err(coded(

@@ -137,7 +137,7 @@ impl Recording {
 
     /// Returns the first icount of the recording. It is 0 unless `--keep-last` discarded the start.
     pub fn first_icount(&self) -> u64 {
-        self.manifest.beginning(&self.row.snapshots).map_or(0, |first| first.icount)
+        self.manifest.first_icount(&self.row.snapshots)
     }
 
     /// Replays the whole recording with `build`, or with the recorded build if that is `None`.

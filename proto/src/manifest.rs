@@ -209,6 +209,11 @@ impl Manifest {
         self.is_tail.then(first).flatten()
     }
 
+    /// Returns the icount at which the recording starts. It is 0 unless only the end of its execution was kept.
+    pub fn first_icount(&self, snapshots: &[SnapshotRow]) -> u64 {
+        self.beginning(snapshots).map_or(0, |first| first.icount)
+    }
+
     /// Returns the machine configuration and the instruction counts at which its state is checked, or `None`
     /// for a QEMU recording.
     pub fn builtin(&self) -> Option<(&MachineSpec, &Positions)> {

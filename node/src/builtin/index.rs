@@ -41,7 +41,7 @@ pub async fn index(
         .builtin()
         .context("the recording was made with QEMU, not with the built-in machine")?;
     let existing: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
-    let start = span.manifest().beginning(&row.snapshots).map_or(0, |first| first.icount);
+    let start = span.manifest().first_icount(&row.snapshots);
     let wanted = snapshot_icounts(start..row.committed_icount, positions.check_every, count, &existing);
     if wanted.is_empty() {
         return Ok(vec![]);

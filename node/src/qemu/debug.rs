@@ -80,7 +80,7 @@ pub(crate) async fn serve(
     let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
         can_reload: Cell::new(can_reload),
-        first_icount: manifest.beginning(&row.snapshots).map_or(0, |first| first.icount),
+        first_icount: manifest.first_icount(&row.snapshots),
         blocks: blocks.clone(),
         row: row.clone(),
         manifest,

@@ -128,7 +128,7 @@ impl Inspection {
         icounts: Range<u64>,
         steps: &mpsc::Sender<Step<T>>,
     ) -> Result<Vec<Answer>, Status> {
-        let first = self.manifest.beginning(&self.row.snapshots).map_or(0, |snapshot| snapshot.icount);
+        let first = self.manifest.first_icount(&self.row.snapshots);
         let end = icounts.end.min(self.row.committed_icount);
         let mut stream = self.coordinator.ask_within(&self.caller, self.manifest.id, question, icounts)?;
         let (mut answers, mut replayed) = (vec![], 0);

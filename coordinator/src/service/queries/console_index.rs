@@ -57,7 +57,7 @@ impl Coordinator {
         manifest: &Manifest,
     ) -> Result<Option<ConsolePiece>, Status> {
         let rows = self.store.meta_scan(&pieces_prefix(manifest.id)).await.map_err(store_unavailable)?;
-        let first = manifest.beginning(&row.snapshots).map_or(0, |snapshot| snapshot.icount);
+        let first = manifest.first_icount(&row.snapshots);
         let (mut pieces, mut from, mut bytes) = (vec![], first, 0);
         while bytes <= SEARCHED_BYTES_MAX {
             // Replays with different spans leave pieces that overlap. The last row for a start has the longest piece.

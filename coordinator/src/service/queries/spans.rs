@@ -148,7 +148,7 @@ impl RecordingQuery {
         }
         if matches!(self.asked.query.question, Question::Profile(_)) {
             let profile = stitcher.finish();
-            let first = self.manifest.beginning(&self.row.snapshots).map_or(0, |snapshot| snapshot.icount);
+            let first = self.manifest.first_icount(&self.row.snapshots);
             if !profile.fits(&self.target, first..self.row.committed_icount) {
                 return Err(Status::unimplemented(
                     "a profile of a range needs nodes of release 0.7.0 or later; upgrade them",
