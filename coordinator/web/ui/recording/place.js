@@ -1,4 +1,4 @@
-// The user's place in a recording. It lives in the address, so that a colleague who opens the address sees the same.
+// The selected view, moment and range of a recording. They are stored in the page's URL, so that they can be shared.
 
 import { page } from "../widgets.js";
 
