@@ -1,7 +1,10 @@
 //! A gdb server for a paused replay, as either emulator provides it.
 
 use anyhow::{Context, Result, anyhow};
+use heddle_link::socket_path::SocketPath;
 use heddle_link::temporary::Temporary;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
@@ -45,8 +48,28 @@ pub struct GdbServer {
     thread: JoinHandle<Result<()>>,
     /// Asks the thread to end. `None` if the thread cannot be interrupted and ends with the process.
     pub(crate) stop: Option<Arc<AtomicBool>>,
-    /// The directory of the socket.
-    pub(crate) _socket_dir: Option<Temporary>,
+    pub(crate) _socket: Option<GdbSocket>,
+}
+
+/// The place of a server's Unix socket, in a private directory that is removed when this value is dropped.
+pub(crate) struct GdbSocket {
+    path: SocketPath,
+    _dir: Temporary,
+}
+
+impl GdbSocket {
+    pub(crate) fn new() -> Result<GdbSocket> {
+        let dir = Temporary::new("heddle-gdb-").context("cannot create a directory for the gdb socket")?;
+        Ok(GdbSocket { path: SocketPath::new(&dir.path().join("gdb"))?, _dir: dir })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.path.path()
+    }
+
+    pub(crate) fn listen(&self) -> Result<UnixListener> {
+        UnixListener::bind(self.path()).with_context(|| format!("cannot listen on {}", self.path().display()))
+    }
 }
 
 impl GdbServer {
@@ -58,7 +81,7 @@ impl GdbServer {
         let (ready, target) = oneshot::channel();
         let thread = tokio::task::spawn_blocking(move || serve(ready));
         match target.await {
-            Ok(target) => Ok(GdbServer { target, thread, stop: None, _socket_dir: None }),
+            Ok(target) => Ok(GdbServer { target, thread, stop: None, _socket: None }),
             Err(_) => join(thread).await.and(Err(anyhow!("the gdb server ended before it was ready"))),
         }
     }

@@ -12,6 +12,7 @@ use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_link::backoff::Backoff;
 use heddle_link::private::private_dir;
 use heddle_link::serve::{Listener, serve};
+use heddle_link::socket_path::SocketPath;
 use heddle_node::builtin::execution::is_jit_disabled;
 use heddle_node::qemu::install::offer::QemuOffer;
 use heddle_node::user_settings::close_inherited_files;
@@ -71,10 +72,7 @@ impl Cluster {
                 return Ok(Cluster { _users: Some(users), ..cluster });
             }
         }
-        let _ = std::fs::remove_file(&socket);
-        let listener = tokio::net::UnixListener::bind(&socket).with_context(|| {
-            format!("cannot listen on {}; is the path too long for a socket?", socket.display())
-        })?;
+        let listener = listen(&socket)?;
         let peers = BTreeMap::from([(1, address.clone())]);
         let replica_dir = dir.join("replica-1");
         let config = ReplicaConfig {
@@ -93,9 +91,7 @@ impl Cluster {
         // only when the coordinator is ready. The coordinator therefore reaches the store through a second
         // socket.
         let store_socket = dir.join("store.sock");
-        let _ = std::fs::remove_file(&store_socket);
-        let store_listener = tokio::net::UnixListener::bind(&store_socket)
-            .context("cannot listen on the embedded store's socket")?;
+        let store_listener = listen(&store_socket)?;
         let store_address = format!("unix:{}", store_socket.display());
         tokio::spawn(serve(Listener::Unix(store_listener), replica.add_to(Routes::default())));
         let coordinator = Coordinator::start(CoordinatorConfig {
@@ -200,6 +196,13 @@ impl Cluster {
         cluster.close().await;
         Ok(())
     }
+}
+
+/// Listens on a Unix socket, which replaces the one that an earlier process has left.
+fn listen(socket: &Path) -> Result<tokio::net::UnixListener> {
+    let _ = std::fs::remove_file(socket);
+    let listener = SocketPath::new(socket).and_then(|short| tokio::net::UnixListener::bind(short.path()));
+    listener.with_context(|| format!("cannot listen on {}", socket.display()))
 }
 
 /// Starts the background process that takes over the embedded cluster as soon as no other process serves it.

@@ -6,18 +6,15 @@ use crate::builtin::gdb::{self, Listener};
 use crate::builtin::replay::Span;
 use crate::control::Control;
 use crate::error::QueryError;
-use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
+use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
-use heddle_link::temporary::Temporary;
 use heddle_proto::{Hash, Position, RecordingId, v1};
 use heddle_replay_engine::debugger::{Origin, Session};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_replay_engine::{Build, Emulator};
 use heddle_store::StoreClient;
 use std::net::TcpListener;
-use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::sync::atomic::Ordering;
 
 /// The number of instructions after which a session checks whether its task was cancelled.
@@ -94,8 +91,8 @@ fn position_and_root(snapshot: &v1::SnapshotRow) -> Result<(Position, Hash)> {
 
 /// Replays up to `icount` and starts a gdb server there.
 pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOptions) -> Result<GdbServer> {
-    let socket_dir = Temporary::new("heddle-gdb-").context("cannot create a directory for the gdb socket")?;
-    let (listener, address) = listen(options.listen.as_deref(), socket_dir.path())?;
+    let socket = GdbSocket::new()?;
+    let (listener, address) = listen(options.listen.as_deref(), &socket)?;
     let mut server = GdbServer::spawn(move |ready| {
         let mut session = origin.session_at(icount)?;
         session.settle();
@@ -119,12 +116,12 @@ pub(crate) async fn serve(origin: RecordingOrigin, icount: u64, options: DebugOp
     .await?;
     // Let the `GdbServer` remove the socket's directory when it is dropped. The server's thread cannot do so,
     // because that thread keeps waiting for gdb until the process exits.
-    server._socket_dir = Some(socket_dir);
+    server._socket = Some(socket);
     Ok(server)
 }
 
-/// Listens on `tcp_address`, or else on a Unix socket in `socket_dir`. Also returns the address for `target remote`.
-fn listen(tcp_address: Option<&str>, socket_dir: &Path) -> Result<(Listener, String)> {
+/// Listens on `tcp_address`, or else on `socket`. Also returns the address for `target remote`.
+fn listen(tcp_address: Option<&str>, socket: &GdbSocket) -> Result<(Listener, String)> {
     match tcp_address {
         Some(address) => {
             let listener = TcpListener::bind(address)
@@ -132,12 +129,7 @@ fn listen(tcp_address: Option<&str>, socket_dir: &Path) -> Result<(Listener, Str
             let address = listener.local_addr().context("cannot get the gdb server's address")?.to_string();
             Ok((Listener::Tcp(listener), address))
         }
-        None => {
-            let path = socket_dir.join("gdb");
-            let listener =
-                UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))?;
-            Ok((Listener::Unix(listener), path.display().to_string()))
-        }
+        None => Ok((Listener::Unix(socket.listen()?), socket.path().display().to_string())),
     }
 }
 

@@ -4,14 +4,13 @@ mod session;
 
 use crate::blocks::BlockCache;
 use crate::bounds::{bounds_before, bounds_from};
-use crate::gdb_server::{DebugOptions, GdbServer, GdbTarget};
+use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::{Reached, Stalled, Stepper, parse_pc};
 use crate::qemu::stop;
 use anyhow::{Context, Result, bail, ensure};
-use heddle_link::temporary::Temporary;
 use heddle_proto::{Manifest, v1};
 use session::{Farewell, Session};
 use std::cell::Cell;
@@ -68,10 +67,8 @@ pub(crate) async fn serve(
     icount: u64,
     options: DebugOptions,
 ) -> Result<GdbServer> {
-    let socket_dir = Temporary::new("heddle-gdb-").context("cannot create a directory for the gdb socket")?;
-    let socket = socket_dir.path().join("gdb");
-    let listener =
-        UnixListener::bind(&socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
+    let socket = GdbSocket::new()?;
+    let (listener, address) = (socket.listen()?, socket.path().to_path_buf());
     listener.set_nonblocking(true)?;
     let manifest = Manifest::decode(&row.manifest)?;
     let stop = Arc::new(AtomicBool::new(false));
@@ -92,13 +89,13 @@ pub(crate) async fn serve(
     let mut server = GdbServer::spawn(move |ready| {
         // The snapshot must be strictly earlier than `icount`, or gdb's first backward step would need another QEMU.
         let mut replay = replays.start(icount, icount, true)?;
-        let _ = ready.send(replays.describe(&mut replay, &socket)?);
+        let _ = ready.send(replays.describe(&mut replay, &address)?);
         let served = replays.serve(&listener, replay);
         if replays.stop.load(Ordering::Relaxed) { Ok(()) } else { served }
     })
     .await?;
     server.stop = Some(stop);
-    server._socket_dir = Some(socket_dir);
+    server._socket = Some(socket);
     Ok(server)
 }
 

@@ -16,6 +16,7 @@ use crate::error::Inconclusive;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
+use crate::qemu::process::scratch::socket_value;
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
@@ -221,7 +222,7 @@ impl Process {
             .args(["-icount", &icount])
             .args(["-name", "debug-threads=on", "-action", "shutdown=pause"])
             .arg("-chardev")
-            .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", option_value(&qmp_path)))
+            .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", socket_value(&qmp_path)))
             .args(["-qmp", "chardev:heddle-qmp"])
             .args([
                 "-sandbox",

@@ -4,10 +4,12 @@ use crate::qemu::disassembly;
 use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
+use crate::qemu::process::scratch::socket_value;
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use anyhow::{Context, Result, bail};
+use heddle_link::socket_path::SocketPath;
 use serde_json::json;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -125,8 +127,10 @@ impl Stepper {
     pub(crate) fn connect_gdb_server(&mut self) -> Result<()> {
         if self.gdb.is_none() {
             let socket = self.started.scratch.path().join("gdb");
-            let output = self.hmp(&format!("gdbserver unix:{},server=on,wait=off", socket.display()))?;
-            let stream = UnixStream::connect(socket);
+            let device =
+                serde_json::to_string(&format!("unix:{},server=on,wait=off", socket_value(&socket)))?;
+            let output = self.hmp(&format!("gdbserver {device}"))?;
+            let stream = SocketPath::new(&socket).and_then(|short| UnixStream::connect(short.path()));
             self.gdb =
                 Some(GdbLink::new(stream.with_context(|| format!("QEMU has no gdb server: {output}"))?));
             self.ask_gdb_server(b"qC")?;

@@ -230,8 +230,9 @@ pub async fn dial_url(url: &str) -> io::Result<TcpStream> {
 /// Connects to a Unix socket. A refused connection is retried, because the server may be restarting.
 async fn dial_socket(path: &str) -> io::Result<UnixStream> {
     let deadline = tokio::time::Instant::now() + CONNECT_TIMEOUT;
+    let socket = crate::socket_path::SocketPath::new(path.as_ref())?;
     loop {
-        match UnixStream::connect(path).await {
+        match UnixStream::connect(socket.path()).await {
             Err(error)
                 if error.kind() == io::ErrorKind::ConnectionRefused
                     && tokio::time::Instant::now() < deadline =>

@@ -17,6 +17,7 @@ mod io;
 mod loopback;
 pub mod private;
 pub mod serve;
+pub mod socket_path;
 pub mod telemetry;
 pub mod temporary;
 pub mod tls;

@@ -4,6 +4,7 @@
 
 use crate::qemu::process::stopwatch::Stopwatch;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use heddle_link::socket_path::SocketPath;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
@@ -56,7 +57,7 @@ impl Qmp {
     /// Connects to the socket at `path`. Retries until QEMU has had enough time or `is_alive` returns false.
     pub fn connect(path: &Path, mut stopwatch: Stopwatch, mut is_alive: impl FnMut() -> bool) -> Result<Qmp> {
         let stream = loop {
-            match UnixStream::connect(path) {
+            match SocketPath::new(path).and_then(|short| UnixStream::connect(short.path())) {
                 Ok(stream) => break stream,
                 Err(_) if !is_alive() => bail!("QEMU exited before its monitor accepted a connection"),
                 Err(error) if stopwatch.elapsed()? > CONNECT_TIMEOUT => {

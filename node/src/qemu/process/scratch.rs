@@ -14,6 +14,7 @@ use crate::qemu::snapshot::qcow2::{NewSnapshot, Qcow2};
 use crate::qemu::snapshot::{Root, VM_STATE, restore, write_overlay, write_vm_state};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use heddle_link::socket_path::SocketPath;
 use heddle_link::temporary::Temporary;
 use heddle_proto::qemu::QemuSpec;
 use heddle_qemu::recorded;
@@ -23,6 +24,15 @@ use std::path::{Component, Path, PathBuf};
 
 /// The subdirectory that QEMU searches first for firmware.
 const FIRMWARE: &str = "firmware";
+
+/// Returns the option value with which QEMU creates a socket in its scratch directory, which is also its working directory.
+pub(crate) fn socket_value(socket: &Path) -> String {
+    option_value(if SocketPath::fits(socket) {
+        socket
+    } else {
+        socket.file_name().unwrap_or_default().as_ref()
+    })
+}
 
 /// A scratch directory, which is deleted when this value is dropped.
 pub struct Scratch {
