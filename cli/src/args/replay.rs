@@ -26,8 +26,8 @@ pub struct Replay {
     /// Replay on this emulator instead of the one that made the recording.
     ///
     /// EMULATOR is a version listed by `heddle get nodes -o wide`, or the path of a QEMU program, such as
-    /// ./qemu-system-x86_64. A path must contain a slash. Heddle uploads the program, and nodes started with
-    /// --allow-emulators run it.
+    /// ./qemu-system-x86_64. A path must contain a slash. The embedded cluster runs the program where it is. Any
+    /// other cluster gets a copy, which nodes started with --allow-emulators run.
     ///
     /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
     /// xN after ICOUNT instructions.
@@ -112,8 +112,8 @@ pub struct Hunt {
     /// Compare this emulator with the one that made the recording.
     ///
     /// EMULATOR is a version listed by `heddle get nodes -o wide`, or the path of a QEMU program, such as
-    /// ./qemu-system-x86_64. A path must contain a slash. Heddle uploads the program, and nodes started with
-    /// --allow-emulators run it.
+    /// ./qemu-system-x86_64. A path must contain a slash. The embedded cluster runs the program where it is. Any
+    /// other cluster gets a copy, which nodes started with --allow-emulators run.
     ///
     /// For testing, `+flip:ICOUNT:xN:BIT` is the built-in machine with an injected fault: it flips bit BIT of register
     /// xN after ICOUNT instructions.
