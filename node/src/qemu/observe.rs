@@ -109,7 +109,7 @@ pub(crate) fn observe(
     if !verdict.is_match() {
         return Ok(Observed::diverged(verdict));
     }
-    quit(&mut replay)?;
+    quit(&mut replay, span.is_last)?;
     let dir = replay.scratch.path();
     let counts = std::fs::read(dir.join("observer-counts")).ok().and_then(|bytes| SpanCounts::decode(&bytes));
     let counts =
@@ -135,7 +135,7 @@ pub(crate) fn run_user_plugin(
         None => error.context("the replay with the plugin failed"),
     })?;
     if verdict.is_match() {
-        quit(&mut replay)?;
+        quit(&mut replay, span.is_last)?;
     }
     Ok((verdict, replay.process.stderr_file()?))
 }
@@ -154,7 +154,7 @@ fn run(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<(Verdict
 }
 
 /// Ends QEMU in the regular way, so that its plugins write their results.
-fn quit(replay: &mut RunningReplay) -> Result<()> {
+fn quit(replay: &mut RunningReplay, is_at_end: bool) -> Result<()> {
     let mut qmp = replay.process.qmp()?;
     let pc = parse_pc(&qmp.hmp("info registers")?);
     // A user's plugin may have put a link at this path.
@@ -164,7 +164,13 @@ fn quit(replay: &mut RunningReplay) -> Result<()> {
     // QEMU may close its monitor before it has answered.
     let _ = qmp.command("quit", serde_json::json!({}));
     let status = replay.process.wait(EXIT_TIMEOUT)?.context("QEMU did not exit after the replay")?;
-    ensure!(status.success(), "QEMU failed when it exited ({status}): {}", replay.process.read_stderr());
+    // A newer QEMU remembers the code that a guest has given to an exit device, and exits with it even after `quit`.
+    let may_be_from_guest = is_at_end && status.code().is_some();
+    ensure!(
+        status.success() || may_be_from_guest,
+        "QEMU failed when it exited ({status}): {}",
+        replay.process.read_stderr()
+    );
     Ok(())
 }
 

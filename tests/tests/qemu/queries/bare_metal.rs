@@ -167,3 +167,24 @@ fn diff_names_the_function_that_only_the_bad_run_calls() {
         (column(diff["source_lines"].as_array().unwrap(), "line"), line_of("total = 0xdead;"));
     assert_eq!(lines, [statement - 1, statement, statement + 1], "{diff}");
 }
+
+#[test]
+fn qemu_10_answers_although_it_exits_with_the_guests_code() {
+    if std::env::var_os("HEDDLE_FULL").is_none() {
+        return heddle_tests::leave_out("HEDDLE_FULL is not set");
+    }
+    let (dir, embedded) = (tempfile::tempdir().unwrap(), heddle_tests::Embedded::default());
+    let source = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: movb $17, 0x200000; mov $17, %al; out %al, $0xf4; hlt\n";
+    heddle_tests::multiboot(dir.path(), source);
+    let qemu = heddle_tests::root().join("target/qemu10/qemu-system-x86_64");
+    let heddle = |line: &str| {
+        heddle_tests::run(
+            embedded.command_with_qemu(&qemu).current_dir(dir.path()).args(line.split(' ')),
+            b"",
+        )
+    };
+    let options = "-m 16 -display none -nic none -device isa-debug-exit,iobase=0xf4 -kernel k.elf";
+    heddle(&format!("record qemu --name k -- qemu-system-x86_64 {options}")).expect(35);
+    let write = heddle("query k writes 0x200000:1 --last").expect(0).out;
+    assert!(write.contains("0x11") && write.contains("_start"), "{write}");
+}
