@@ -2,7 +2,7 @@
 
 use crate::args::Format;
 use crate::cluster::Cluster;
-use crate::exit::{NOTHING, OK, USAGE, coded};
+use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
 use crate::listing::{Query, recording_view, recording_views};
 use crate::output::{self, counted, plain, quoted};
 use crate::selection::{self, Purpose};
@@ -10,14 +10,15 @@ use anyhow::Result;
 pub use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_proto::manifest::HOLD;
-use heddle_proto::policy::expiry::{is_misspelled_hold, needs_verified_label};
+use heddle_proto::policy::expiry::{is_misspelled_hold, labels_needed_to_delete};
+use heddle_proto::run::RunOutcome;
 use heddle_proto::selector::Selector;
 use heddle_proto::v1;
 use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Returns the readable recordings that match a request, oldest first, and warns about unreadable ones.
 ///
@@ -29,6 +30,13 @@ pub async fn all(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Re
 /// Returns the newest recording with this name, or else the recording whose id starts with `name`.
 pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
     match find_in(Listing::fetch_named(store, name).await?, name) {
+        Err(error) if exit_code(&error) == NOTHING && name.ends_with(".heddle") => {
+            let hint = match Path::new(name).exists() {
+                true => format!("to use exported recordings, run `heddle import {}` first", quoted(name)),
+                false => "there is no such file either".into(),
+            };
+            Err(coded(NOTHING, format!("no recording {name:?}; {hint}")))
+        }
         Err(error) => Err(crate::trash::explain_missing(store, name).await.unwrap_or(error)),
         found => found,
     }
@@ -71,7 +79,7 @@ pub(crate) async fn selected_for(
     let mut views = views.iter();
     list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
     if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {
-        require_verified_label(selector, &mut list);
+        require_labels(selector, &mut list);
     }
     let matched = list.len();
     list.retain(|recording| recording.row.state != RecordingState::Recording);
@@ -88,16 +96,20 @@ pub(crate) async fn selected_for(
 }
 
 /// Removes the recordings that a term such as `verified=yes` selects by the built-in field instead of by a label.
-/// Release 0.5.0 had no such field, so a script that deletes by that label must not start to delete other recordings.
-pub(crate) fn require_verified_label(selector: &Selector, list: &mut Vec<Recording>) {
-    let key = RecordingView::VERIFIED;
-    if needs_verified_label(selector) {
+/// Earlier releases had no such field, so a script that deletes by that label must not start to delete other recordings.
+pub(crate) fn require_labels(selector: &Selector, list: &mut Vec<Recording>) {
+    for key in labels_needed_to_delete(selector) {
+        let rule = match key {
+            RunOutcome::FIELD => {
+                format!("only in negative terms; to delete by it, write {}", RunOutcome::LABEL)
+            }
+            _ => format!("only for {key}=unreplayable and in negative terms"),
+        };
         let matched = list.len();
         list.retain(|recording| recording.manifest.labels.contains_key(key));
         if list.len() < matched {
             eprintln!(
-                "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field only for \
-                 {key}=unreplayable and in negative terms",
+                "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field {rule}",
                 counted(matched - list.len(), "recording")
             );
         }

@@ -1,7 +1,7 @@
-//! Stores the facts about the end of a run that a rerun needs, and that its log lacks.
+//! Stores the facts about the end of a run that reruns and selectors need, and that its log lacks.
 
 use heddle_proto::RecordingId;
-use heddle_proto::run::{RunFailure, RunOptions};
+use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_proto::v1::LabelRequest;
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
@@ -24,13 +24,20 @@ pub async fn store_options(store: &StoreClient, recording: RecordingId, options:
     }
 }
 
-/// Marks a recording as that of a run that did not pass, or removes the mark if `failure` is `None`.
-pub async fn store_failure(store: &StoreClient, recording: RecordingId, failure: Option<&RunFailure>) {
+/// Stores the outcome of a run, and the reason why a rerun cannot take it for a good run. `None` removes either mark.
+pub async fn store_end(
+    store: &StoreClient,
+    recording: RecordingId,
+    outcome: Option<RunOutcome>,
+    failure: Option<&RunFailure>,
+) {
     let mut request = LabelRequest { recording: recording.to_vec().into(), ..Default::default() };
-    match failure {
-        Some(failure) => request.set.extend([failure.to_label()]),
-        None => request.remove.push(RunFailure::LABEL.into()),
-    }
+    request
+        .set
+        .extend(outcome.map(RunOutcome::to_label).into_iter().chain(failure.map(RunFailure::to_label)));
+    let unset =
+        [RunOutcome::LABEL, RunFailure::LABEL].into_iter().filter(|key| !request.set.contains_key(*key));
+    request.remove = unset.map(String::from).collect();
     label(store, request).await;
 }
 

@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::exit::{NOTHING, coded, exit_code};
 use crate::listing::recording_views;
 use crate::output::quoted;
-use crate::recordings::{self, Recording, require_verified_label};
+use crate::recordings::{self, Recording, require_labels};
 use crate::selection::{self, Purpose, Selectable};
 use anyhow::Result;
 use heddle_archive::format::labels_of;
@@ -71,7 +71,7 @@ pub async fn selected(cluster: &Cluster, selector: &Selector, purpose: Purpose) 
         return Err(coded(NOTHING, format!("no recording in the trash matches the selector {selector}")));
     }
     if purpose == Purpose::Delete {
-        require_verified_label(selector, &mut recordings);
+        require_labels(selector, &mut recordings);
     }
     Ok(recordings)
 }

@@ -9,6 +9,7 @@ mod syntax;
 
 pub use diagnosis::{Diagnosis, Problem, Severity, is_beyond_doubt};
 
+use heddle_proto::run::RunOutcome;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, PolicyDetails, RecordingView, ReplicaView, ShardView,
     TrashedView, View,
@@ -44,13 +45,15 @@ impl Selectable for RecordingView {
     }
 
     fn is_optional_field(key: &str) -> bool {
-        key.parse().is_ok_and(|selector| RecordingView::needs_replay_results(&selector))
+        key == RunOutcome::FIELD
+            || key.parse().is_ok_and(|selector| RecordingView::needs_replay_results(&selector))
     }
 
     fn field_values(key: &str) -> Vec<&'static str> {
         use RecordingState::{Cut, Recording, Sealed};
         match key {
             "state" => [Recording, Sealed, Cut].map(RecordingState::as_str).into(),
+            RunOutcome::FIELD => [RunOutcome::Passed, RunOutcome::Failed].map(RunOutcome::as_str).into(),
             "emulator" => vec!["builtin", "qemu"],
             "verified" => vec!["yes", "no", "unreplayable", "true", "false"],
             RecordingView::RESULT => [JobOutcome::Match, JobOutcome::Diverged].map(JobOutcome::as_str).into(),

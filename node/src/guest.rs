@@ -27,13 +27,14 @@ use crate::backend::{CHANGED_FROM, JOB, Recording};
 use crate::control::Control;
 use crate::symbol_files;
 use anyhow::{Context, Result, bail, ensure};
-use conclusion::{conclude, failure_label};
+use conclusion::{conclude, end_labels};
 use heddle_link::boxed;
 use heddle_proto::run::{ConsoleComparison, Recorded, RunOptions, RunPlan, Typed};
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
 use original::Original;
 use run::Runner;
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -103,18 +104,17 @@ pub async fn run(
     {
         details.notes.push(format!("the symbol files were not attached: {error:#}"));
     }
-    if let Some(label) =
-        failure.as_ref().filter(|_| is_kept).and_then(|failure| failure_label(&runner, failure))
-    {
-        let recording = run.recorded.id.to_vec().into();
-        let request = v1::LabelRequest { recording, set: [label].into(), ..Default::default() };
-        store.label(request).await.context("cannot label the run that has failed")?;
-    }
     if plan.fail_on_diff
         && failure.is_none()
         && let Some(ConsoleComparison::NotCompared { reason }) = &details.console_comparison
     {
         bail!("cannot apply --fail-on-diff, because {reason}");
+    }
+    let set = HashMap::from_iter(end_labels(&runner, failure.as_ref()));
+    if is_kept && !set.is_empty() {
+        let request =
+            v1::LabelRequest { recording: run.recorded.id.to_vec().into(), set, ..Default::default() };
+        store.label(request).await.context("cannot store how the run ended")?;
     }
     let mut recorded = Recorded {
         recording: run.recorded.id,

@@ -3,10 +3,13 @@
 mod details;
 mod failure;
 mod options;
+mod outcome;
 
 pub use details::{ChangedLines, ConsoleComparison, FailureKind, RunDetails};
 pub use failure::RunFailure;
 pub use options::{Cue, RunOptions, RunPlan};
+pub use outcome::RunOutcome;
+pub(crate) use outcome::beside_labels;
 
 use crate::manifest::Image;
 use crate::{EmulatorSpec, Hash, Manifest, RecordingId};

@@ -7,6 +7,7 @@ use super::{grouped, line, plain, value};
 use crate::args::Format;
 use anyhow::Result;
 use comfy_table::{Table, presets};
+use heddle_proto::run::RunOutcome;
 use heddle_proto::view::{
     ArchiveView, BatchView, JobView, NodeView, RecordingView, ReplicaView, ScrubView, ShardView, TrashedView,
 };
@@ -64,7 +65,8 @@ fn join(cells: impl Iterator<Item = String>, separator: &str) -> String {
 }
 
 fn labels(view: &RecordingView) -> String {
-    join(view.labels.iter().map(|(key, value)| plain(&format!("{key}={value}"))), ",")
+    let labels = view.labels.iter().filter(|(key, _)| *key != RunOutcome::LABEL);
+    join(labels.map(|(key, value)| plain(&format!("{key}={value}"))), ",")
 }
 
 impl Row for RecordingView {
@@ -85,6 +87,9 @@ impl Row for RecordingView {
         wide("EPOCH", |view| grouped(view.epoch)),
         wide("DAMAGED", |view| if view.archive_damage.is_some() { "yes".into() } else { String::new() }),
         column("VERIFIED", |view| view.verified.map_or_else(|| "unknown".into(), |state| state.to_string())),
+        column("OUTCOME", |view| {
+            view.labels.get(RunOutcome::LABEL).map_or_else(String::new, |word| plain(word))
+        }),
     ];
 }
 

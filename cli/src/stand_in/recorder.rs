@@ -21,7 +21,7 @@ use heddle_node::delivery::Recorded;
 use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
 use heddle_node::user_settings::close_inherited_files;
-use heddle_proto::run::{RunFailure, RunOptions};
+use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_qemu::command::{PlanMode, StdinUse};
 use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
@@ -363,8 +363,13 @@ impl Recorder {
         let is_terminated = self.signal.get().is_some_and(|signal| *signal != Signal::INT);
         let reason =
             failure.as_deref().or(is_terminated.then_some("a signal ended it outside `heddle exec`"));
-        if let Some(reason) = reason.filter(|_| self.script.run_dir.is_none()) {
-            run_ending::store_failure(&cluster.store, recorded.id, Some(&RunFailure::new(reason))).await;
+        let outcome = match failure {
+            Some(_) => Some(RunOutcome::Failed),
+            None => (has_exited && original_code.is_none()).then_some(RunOutcome::Passed),
+        };
+        if self.script.run_dir.is_none() && (outcome.is_some() || reason.is_some()) {
+            run_ending::store_end(&cluster.store, recorded.id, outcome, reason.map(RunFailure::new).as_ref())
+                .await;
         }
         self.reporter.update(|report| {
             report.end = match recorded.guest_end {

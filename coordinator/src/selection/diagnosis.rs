@@ -2,6 +2,7 @@
 
 use super::{Selectable, spelling, syntax};
 use heddle_proto::finding::shell_quote as quoted;
+use heddle_proto::run::RunOutcome;
 use heddle_proto::selector::{Selector, Term};
 use heddle_proto::view::RecordingView;
 use serde_json::Value;
@@ -206,7 +207,8 @@ impl<'a, V: Selectable> Resources<'a, V> {
         }
         // A label hides the field of the same name. Test harnesses set `result=fail` on failed runs only, so that
         // label can be missing from every recording.
-        let severity = if key == RecordingView::RESULT { Severity::Doubtful } else { Severity::Misspelled };
+        let may_be_label = [RecordingView::RESULT, RunOutcome::FIELD].contains(&key);
+        let severity = if may_be_label { Severity::Doubtful } else { Severity::Misspelled };
         Some((severity, format!("{text}; the values of this field are {}", valid.join(", "))))
     }
 

@@ -13,7 +13,7 @@ use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::query::SymbolFile;
-use heddle_proto::run::{GuestPlan, RunFailure, RunOptions, TEMPLATE, slot_of};
+use heddle_proto::run::{GuestPlan, RunFailure, RunOptions, RunOutcome, TEMPLATE, slot_of};
 use heddle_qemu::command::{CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, is_console_on_stdio};
 use heddle_qemu::{allowlist, semihosting};
 use heddle_replay_engine::Build;
@@ -73,6 +73,7 @@ impl Rerun<'_> {
         labels.remove(TEMPLATE);
         labels.remove(CHANGED_FROM);
         labels.remove(RunFailure::LABEL);
+        labels.remove(RunOutcome::LABEL);
         labels
     }
 

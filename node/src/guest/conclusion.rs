@@ -1,4 +1,4 @@
-//! Decides whether a run on a node has passed, and builds the details of its result and its failure label.
+//! Decides whether a run on a node has passed, and builds the details of its result and its labels.
 
 use super::evidence::{Evidence, NO_HOST_ACCESS, RerunEnd};
 use super::original::Original;
@@ -6,7 +6,7 @@ use super::run::{Run, Runner};
 use super::transcript::Transcript;
 use super::{Failure, Masks, compare, fingerprint};
 use crate::backend::CHANGED_FROM;
-use heddle_proto::run::{ConsoleComparison, FailureKind, RunDetails, RunFailure, RunOptions};
+use heddle_proto::run::{ConsoleComparison, FailureKind, RunDetails, RunFailure, RunOptions, RunOutcome};
 use heddle_qemu::semihosting;
 
 /// The note on a run of a series that has passed only because nothing failed.
@@ -109,8 +109,15 @@ fn console_failure(runner: &Runner<'_>, original: &Original, details: &RunDetail
     )))
 }
 
+/// Returns the labels that say how a run has ended.
+pub fn end_labels(runner: &Runner<'_>, failure: Option<&Failure>) -> Vec<(String, String)> {
+    let Some(failure) = failure else { return vec![RunOutcome::Passed.to_label()] };
+    let Some(label) = failure_label(runner, failure) else { return vec![] };
+    [label].into_iter().chain((!failure.is_inconclusive()).then(|| RunOutcome::Failed.to_label())).collect()
+}
+
 /// Returns the label that keeps a later rerun from taking a failed run for a good one.
-pub fn failure_label(runner: &Runner<'_>, failure: &Failure) -> Option<(String, String)> {
+fn failure_label(runner: &Runner<'_>, failure: &Failure) -> Option<(String, String)> {
     let expectation = runner.original.map(|original| &original.expectation);
     match failure.kind {
         FailureKind::ConsoleChanged => Some((CHANGED_FROM.into(), runner.source.manifest.id.short())),

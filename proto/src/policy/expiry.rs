@@ -10,6 +10,7 @@
 use super::{DELETIONS_ALWAYS_ALLOWED, Policy, PolicySpec};
 use crate::RecordingId;
 use crate::manifest::{EMULATOR, HOLD};
+use crate::run::RunOutcome;
 use crate::selector::Selector;
 use crate::trash::GRACE_SECONDS;
 use crate::view::{RecordingView, View};
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 pub struct Retention {
     policy: PolicySpec,
     selector: Selector,
-    needs_verified_label: bool,
+    needed_labels: Vec<&'static str>,
     was_stopped: bool,
 }
 
@@ -57,7 +58,7 @@ impl Retention {
         let selector = policy.parse_selector().unwrap_or_default();
         policy.delete_after_seconds.map(|_| Retention {
             policy: policy.clone(),
-            needs_verified_label: needs_verified_label(&selector),
+            needed_labels: labels_needed_to_delete(&selector),
             selector,
             was_stopped,
         })
@@ -66,7 +67,7 @@ impl Retention {
     /// Returns the rule of a policy that cannot be parsed. It may be meant to keep any recording, so it keeps all.
     pub fn unreadable(name: &str) -> Retention {
         let policy = Policy { name: name.into(), ..Policy::default() }.into();
-        Retention { policy, selector: Selector::default(), needs_verified_label: false, was_stopped: false }
+        Retention { policy, selector: Selector::default(), needed_labels: vec![], was_stopped: false }
     }
 
     /// Returns the policy's settings.
@@ -110,7 +111,7 @@ impl Retention {
     }
 
     fn may_delete(&self, recording: &RecordingView) -> bool {
-        !self.needs_verified_label || recording.labels.contains_key(RecordingView::VERIFIED)
+        self.needed_labels.iter().all(|key| recording.labels.contains_key(*key))
     }
 
     /// Returns the number of recordings that the rule selects, and those of them that are past their lifetimes.
@@ -286,13 +287,14 @@ pub fn needs_replay_results(rules: &[Retention]) -> bool {
     rules.iter().any(|rule| RecordingView::needs_replay_results(&rule.selector))
 }
 
-/// Returns whether `selector` may delete only recordings that have the label `verified`. A term such as `verified=yes`
-/// also matches the built-in field of that name, which a user who deletes by their own label does not expect.
-pub fn needs_verified_label(selector: &Selector) -> bool {
-    let mut terms = selector.terms().iter();
-    terms.any(|term| {
-        term.key() == RecordingView::VERIFIED && !term.is_negative() && term.values() != ["unreplayable"]
-    })
+/// Returns the labels that a recording must have for `selector` to delete it. A term such as `verified=yes` or
+/// `outcome=passed` also matches the built-in field of that name, which a user who deletes by their own label does not expect.
+pub fn labels_needed_to_delete(selector: &Selector) -> Vec<&'static str> {
+    let is_tested = |key: &&str| {
+        let mut terms = selector.terms().iter();
+        terms.any(|term| term.key() == *key && !term.is_negative() && term.values() != ["unreplayable"])
+    };
+    [RecordingView::VERIFIED, RunOutcome::FIELD].into_iter().filter(is_tested).collect()
 }
 
 /// Returns whether a label's key differs from [`HOLD`], but only in case, in punctuation and by at most one typo.

@@ -4,7 +4,7 @@ use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
 use crate::query::SymbolFile;
 use crate::report::LastReplay;
-use crate::run::{RunFailure, RunOptions};
+use crate::run::{RunFailure, RunOptions, RunOutcome};
 use crate::selector::Selector;
 use crate::trash::TrashMark;
 use crate::verification::{VerificationNote, VerificationState};
@@ -44,7 +44,8 @@ pub struct RecordingView {
     pub build: String,
     /// The number of harts of the built-in machine, or `None` for a QEMU recording.
     pub harts: Option<u32>,
-    /// The recording's labels.
+    /// The recording's labels, including [`RunOutcome::LABEL`].
+    #[serde(flatten, with = "crate::run::beside_labels")]
     pub labels: BTreeMap<String, String>,
     /// The creation time in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
@@ -232,6 +233,7 @@ impl View for RecordingView {
             "epoch" => self.epoch.to_string(),
             "harts" => self.harts?.to_string(),
             "created_unix_ms" => self.created_unix_ms.to_string(),
+            RunOutcome::FIELD => self.labels.get(RunOutcome::LABEL)?.clone(),
             Self::RESULT => self.result?.to_string(),
             Self::VERIFIED => self.verified?.to_string(),
             "unreplayable_reason" => self.unreplayable_reason.clone()?,

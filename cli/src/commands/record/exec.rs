@@ -86,7 +86,8 @@ async fn run_and_report(
         // The command cannot have judged a guest that has outlived it.
         let Some(id) = report.guest.id.filter(|_| report.guest.state == State::Recorded) else { continue };
         if is_kept {
-            run_ending::store_failure(&cluster.store, id, failure.as_ref()).await;
+            let outcome = verdict.outcome(report, failure.as_ref());
+            run_ending::store_end(&cluster.store, id, outcome, failure.as_ref()).await;
         } else if let Err(error) = cluster.store.delete_as(id, &report.token).await {
             eprintln!("heddle: cannot delete the recording {}: {error}", id.short());
         }

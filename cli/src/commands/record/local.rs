@@ -8,7 +8,7 @@ use crate::console::{Terminal, read_piped_input};
 use crate::exit::UNEXPECTED;
 use crate::output::{self, counted};
 use crate::recordings::parse_labels;
-use crate::verification;
+use crate::{run_ending, verification};
 use anyhow::Result;
 use heddle_node::chaos;
 use heddle_node::console::{Console, GuestEnd, Watermarks};
@@ -16,7 +16,7 @@ use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, Supervisor, Typing};
 use heddle_node::symbol_files::{self, LocalSymbolFile};
 use heddle_proto::RecordingId;
-use heddle_proto::run::RunOptions;
+use heddle_proto::run::{RunOptions, RunOutcome};
 use heddle_replay_engine::io::RecordControls;
 use heddle_store::StoreClient;
 use serde::Serialize;
@@ -246,6 +246,8 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         cluster.store.delete_as(recorded.id, &recorded.token).await?;
     } else if !recorded.is_truncated {
         outcome.store(&cluster.store, &run.guest, recorded.id, &run.options).await;
+    } else if outcome.failure.is_some() {
+        run_ending::store_end(&cluster.store, recorded.id, Some(RunOutcome::Failed), None).await;
     }
     let mut line = format!(
         "recorded {}: {}, {}, ",

@@ -20,7 +20,7 @@ use heddle_node::console::{Console, Watermarks};
 use heddle_node::delivery::Recorded;
 use heddle_node::guest::{Conditions, Supervised, fingerprint};
 use heddle_proto::RecordingId;
-use heddle_proto::run::{FailureKind, Keep, RunFailure, SERIES};
+use heddle_proto::run::{FailureKind, Keep, RunFailure, RunOutcome, SERIES};
 use serde::Serialize;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -195,12 +195,10 @@ impl Series {
                 let context = || format!("cannot delete the unneeded run {name}");
                 let delete = async || run.store.delete(recorded.id).await.with_context(context);
                 if let Some(failure) = &supervised.failure {
-                    run_ending::store_failure(
-                        &run.store,
-                        recorded.id,
-                        Some(&RunFailure::new(&failure.reason)),
-                    )
-                    .await;
+                    let was_stopped = is_interrupted && failure.kind == FailureKind::Interrupted;
+                    let outcome = (!was_stopped).then_some(RunOutcome::Failed);
+                    let mark = RunFailure::new(&failure.reason);
+                    run_ending::store_end(&run.store, recorded.id, outcome, Some(&mark)).await;
                 }
                 let failure = match supervised.failure {
                     Some(failure) if is_interrupted && failure.kind == FailureKind::Interrupted => {
@@ -226,6 +224,7 @@ impl Series {
                         return delete().await;
                     }
                     run.attach_symbols(recorded.id).await;
+                    run_ending::store_end(&run.store, recorded.id, Some(RunOutcome::Passed), None).await;
                     self.passing_kept += 1;
                     self.to_verify.extend(run.guest.common().verify.then(|| (name.clone(), recorded.id)));
                     self.summary.kept.push(name);

@@ -15,7 +15,7 @@ use heddle_link::private::private_dir;
 use heddle_node::console::Watermarks;
 use heddle_node::delivery::Recorded;
 use heddle_proto::report::Conclusion;
-use heddle_proto::run::{FailureKind, RunFailure, RunOptions};
+use heddle_proto::run::{FailureKind, RunFailure, RunOptions, RunOutcome};
 use heddle_proto::{Hash, Position, RecordingId};
 use heddle_store::StoreClient;
 use serde::Serialize;
@@ -92,7 +92,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Stores how the run ended, for a rerun.
+    /// Stores how the run ended.
     pub async fn store(
         &self,
         store: &StoreClient,
@@ -118,9 +118,13 @@ impl Outcome {
             Some((_, reason)) if original_code.is_none() => Some(reason.as_str()),
             _ => None,
         };
+        let outcome = match kind {
+            None => Some(RunOutcome::Passed),
+            Some(_) => failure.map(|_| RunOutcome::Failed),
+        };
         // A node takes every code of `isa-debug-exit` for a failure.
-        if failure.is_some() || (original_code.is_some() && guest.common().on_cluster) {
-            run_ending::store_failure(store, recording, failure.map(RunFailure::new).as_ref()).await;
+        if outcome.is_some() || (original_code.is_some() && guest.common().on_cluster) {
+            run_ending::store_end(store, recording, outcome, failure.map(RunFailure::new).as_ref()).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Derives the result of each guest of `heddle exec` from the end of its command. This module does no I/O.
 
 use crate::stand_in::report::{End, Report};
-use heddle_proto::run::RunFailure;
+use heddle_proto::run::{RunFailure, RunOutcome};
 use rustix::process::Signal;
 use std::process::ExitStatus;
 
@@ -55,5 +55,17 @@ impl Verdict {
             Some(RunFailure { has_unreliable_exit_code, ..RunFailure::new(&reason) })
         };
         reports.iter().map(failure).collect()
+    }
+
+    /// Returns the outcome of a guest, given its entry of [`Verdict::failures`]. If the command failed, only a guest that
+    /// exited with 0 while something else explains the failure has passed.
+    pub fn outcome(&self, report: &Report, failure: Option<&RunFailure>) -> Option<RunOutcome> {
+        match failure {
+            None => self.has_passed().then_some(RunOutcome::Passed),
+            Some(failure) if report.end == End::Exited && !failure.has_unreliable_exit_code => {
+                Some(RunOutcome::Passed)
+            }
+            Some(_) => Some(RunOutcome::Failed),
+        }
     }
 }
