@@ -3,11 +3,12 @@
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded};
 use crate::recordings::parse_labels;
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_node::qemu::install::discovery;
 use heddle_node::qemu::install::uploaded::pack;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
 /// Returns the emulator version that the value of `--against` refers to. A value that contains `/` is the
@@ -24,11 +25,23 @@ pub async fn resolve(
     let shown = path.display().to_string();
     let unusable = |error: anyhow::Error| coded(USAGE, format!("--against {shown}: {error:#}"));
     if cluster.is_embedded() {
-        // The node runs on this host, and finds every program that has been probed.
-        return Ok(Some(spawn_blocking(move || QemuBuild::probe(&path)).await?.map_err(unusable)?.name));
+        return Ok(Some(spawn_blocking(move || local_name(&path)).await?.map_err(unusable)?));
     }
     let packed = spawn_blocking(move || pack(&path)).await?.map_err(unusable)?;
     let name = packed.name();
     packed.store(&cluster.store, labels).await?;
     Ok(Some(name))
+}
+
+/// Returns the name under which a node on this host finds a program. It finds every program that has been probed.
+fn local_name(program: &Path) -> Result<String> {
+    let build = QemuBuild::probe(program)?;
+    let found = discovery::named(&build.name).context("cannot find the program again")?;
+    // The name depends only on the executable, so it does not tell two ways to start that executable apart.
+    ensure!(
+        found.program == build.program || (found.program == found.binary && build.program == build.binary),
+        "it starts the same executable as {}, which would run instead; name a QEMU that was built separately",
+        found.program.display()
+    );
+    Ok(build.name)
 }

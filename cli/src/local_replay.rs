@@ -2,6 +2,7 @@
 
 use crate::args::{ExtraSymbols, PositionArg};
 use crate::cluster::Cluster;
+use crate::output;
 use crate::queries::read_symbol_files;
 use crate::recordings::Recording;
 use anyhow::Result;
@@ -23,8 +24,8 @@ pub fn open_locally(cluster: &Cluster, recording: &Recording, qemu: &[PathBuf]) 
     backend::Recording { context, row: recording.row.clone(), manifest: recording.manifest.clone() }
 }
 
-/// Like [`open_locally`], but also reads the files of `--symbols`.
-pub fn open_with_symbols(
+/// Like [`open_locally`], but also reads the files of `--symbols`, and tells the user if another QEMU build will run.
+pub async fn open_with_symbols(
     cluster: &Cluster,
     recording: &Recording,
     qemu: &[PathBuf],
@@ -32,6 +33,9 @@ pub fn open_with_symbols(
 ) -> Result<backend::Recording> {
     let mut recording = open_locally(cluster, recording, qemu);
     recording.context.symbol_files = read_symbol_files(&symbols.files)?;
+    if let Some(note) = recording.substitute_note().await {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
+    }
     Ok(recording)
 }
 

@@ -14,7 +14,7 @@ use crate::work::job::{
 };
 use crate::work::summary::Summary;
 use crate::work::{hunt, plan, replay};
-use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
+use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX, MISSING_BUILD_REMEDY, closest_build};
 use heddle_proto::report::{CANCELLED, Conclusion, JobResult, Judgement, LastReplay};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::verification::VerificationNote;
@@ -165,10 +165,6 @@ fn offers(builds: &[String], wanted: &str) -> bool {
     })
 }
 
-fn can_run_builds(builds: &[String], required: &RequiredBuilds) -> bool {
-    offers(builds, &required.against) && offers(builds, &required.build)
-}
-
 impl NodeState {
     /// Returns the current and former names of the node's builds.
     fn known_builds(&self) -> Vec<String> {
@@ -269,8 +265,41 @@ impl Scheduler {
         })
     }
 
-    /// Returns the nodes that offer `build`, have sent a recent heartbeat and are not quarantined, with their names.
-    pub fn live_nodes_offering(&self, build: &str, now: u64) -> impl Iterator<Item = (&String, &NodeState)> {
+    /// Returns the build that runs for recordings of `build`: that build or, if no node offers it, the closest QEMU that
+    /// one does. The node checks that such a substitute reproduces the recording.
+    fn or_substitute<'a>(&'a self, build: &'a str) -> &'a str {
+        if !build.starts_with(BUILD_PREFIX) || self.is_offered(&[build]) {
+            return build;
+        }
+        let nodes = self.nodes.values().filter(|node| !node.is_quarantined);
+        let offered: BTreeSet<&str> = nodes.flat_map(|node| &node.builds).map(String::as_str).collect();
+        closest_build(build, offered).unwrap_or(build)
+    }
+
+    /// Returns the builds that a node needs to run a recording of `build` on `against`. A candidate has no substitute.
+    fn needed_builds<'a>(&'a self, build: &'a str, against: &'a str) -> [&'a str; 2] {
+        let own = self.or_substitute(build);
+        [own, if against == build { own } else { against }]
+    }
+
+    /// Returns whether a node that is not quarantined can run a recording of `build` on `against`.
+    pub fn can_run(&self, build: &str, against: &str) -> bool {
+        self.is_offered(&self.needed_builds(build, against))
+    }
+
+    fn can_run_with(&self, builds: &[String], RequiredBuilds { build, against }: &RequiredBuilds) -> bool {
+        (offers(builds, build) && offers(builds, against))
+            || self.needed_builds(build, against).iter().all(|needed| offers(builds, needed))
+    }
+
+    /// Returns the nodes that can replay a recording of `build`, have sent a recent heartbeat and are not quarantined,
+    /// with their names.
+    pub fn live_nodes_offering<'a>(
+        &'a self,
+        build: &'a str,
+        now: u64,
+    ) -> impl Iterator<Item = (&'a String, &'a NodeState)> {
+        let build = self.or_substitute(build);
         self.nodes.iter().filter(move |(_, node)| {
             !node.is_quarantined
                 && now < node.last_heartbeat_ms + self.lease_ms
@@ -286,14 +315,19 @@ impl Scheduler {
         if !self.has_nodes() {
             return format!("no node offers build {against}, because no node is running; start a node");
         }
-        let builds = match (self.is_offered(&[build]), self.is_offered(&[against])) {
+        let [own, candidate] = self.needed_builds(build, against);
+        let builds = match (self.is_offered(&[own]), self.is_offered(&[candidate])) {
             (_, false) => format!("build {against}"),
-            (true, true) => format!("both {build} and {against}"),
+            (true, true) => format!("both {own} and {against}"),
             (false, true) => {
                 format!("build {build}, which made the recording, so the baseline was not checked")
             }
         };
-        format!("no node offers {builds}; `heddle get nodes -o wide` shows what they offer")
+        let text = format!("no node offers {builds}; `heddle get nodes -o wide` shows what they offer");
+        match build.starts_with(BUILD_PREFIX) && !self.is_offered(&[own]) {
+            true => format!("{text}; to replay on this machine, {MISSING_BUILD_REMEDY}"),
+            false => text,
+        }
     }
 
     /// Adopts the running jobs of a previous coordinator. Lease renewals are not stored, so every lease gets

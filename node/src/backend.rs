@@ -7,6 +7,7 @@ mod builtin;
 mod context;
 mod qemu;
 mod rerun;
+mod substitute;
 
 pub use context::{Emulators, TaskContext};
 pub(crate) use qemu::{run_user_plugin, with_paused_qemu};
@@ -55,7 +56,8 @@ pub trait Backend: Sync {
     /// Replays a span twice, once as it was recorded and once with the changes that `span` specifies, and
     /// finds the first difference between the two replays.
     ///
-    /// With `every_instruction`, the built-in machine compares after each instruction. QEMU ignores the flag.
+    /// `every_instruction` is set if the changed replay has matched the log. The built-in machine then compares after
+    /// each instruction.
     async fn compare(
         &self,
         recording: &Recording,

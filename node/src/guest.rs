@@ -30,6 +30,7 @@ use anyhow::{Context, Result, bail, ensure};
 use conclusion::{conclude, end_labels};
 use heddle_link::boxed;
 use heddle_proto::run::{ConsoleComparison, Recorded, RunOptions, RunPlan, Typed};
+use heddle_proto::verdict::substitute_remark;
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
 use original::Original;
@@ -92,6 +93,13 @@ pub async fn run(
     let mut run = runner.run().await?;
     let seconds = started.elapsed().as_secs_f64();
     let (failure, mut details) = conclude(&runner, &masks, &mut run).await;
+    let Recording { context, manifest, .. } = source;
+    if manifest.qemu().is_some()
+        && context.installed_qemu(&manifest.build).await.is_none()
+        && let Some(substitute) = context.closest_qemu(&manifest.build).await
+    {
+        details.notes.push(substitute_remark(&manifest.build, &substitute.name));
+    }
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {
         runner.delete(&run).await?;

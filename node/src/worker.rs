@@ -196,10 +196,12 @@ impl Worker {
         }
     }
 
-    /// Looks for the QEMU builds with these names, and tells the coordinator what the node now offers.
+    /// Looks for the QEMU builds with these names or for substitutes, and tells the coordinator what the node now offers.
     pub async fn find_builds(&self, names: &[String]) -> Result<(), Status> {
         for name in names {
-            self.config.qemu.find(name).await;
+            if self.config.qemu.find(name).await.is_none() {
+                self.config.qemu.find_closest(name).await;
+            }
         }
         self.announce().await
     }

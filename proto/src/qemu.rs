@@ -93,6 +93,28 @@ pub const BROUGHT: &str = "brought:";
 /// The prefix of the name of a QEMU version.
 pub const BUILD_PREFIX: &str = "qemu-";
 
+/// The advice for a user who lacks the QEMU build of a recording.
+pub const MISSING_BUILD_REMEDY: &str =
+    "install that build, or import a file from `heddle export --with-emulator` with --trust-emulator";
+
+/// Returns the build among `names` that may substitute for the QEMU build `wanted`: the one with the same architecture
+/// and the nearest version. Of several equally near builds, returns the first.
+pub fn closest_build<'a>(wanted: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    fn parse(name: &str) -> Option<(&str, Vec<u32>)> {
+        let (name, _hash) = name.strip_prefix(BUILD_PREFIX)?.rsplit_once('-')?;
+        let (arch, version) = name.rsplit_once('-')?;
+        Some((arch, version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?))
+    }
+    let (wanted_arch, wanted_version) = parse(wanted)?;
+    let with_distance = names.into_iter().filter_map(|name| {
+        let (_, version) = parse(name).filter(|(arch, _)| *arch == wanted_arch)?;
+        let number = |parts: &[u32]| parts.iter().take(3).fold(0, |sum, part| sum * 1000 + u64::from(*part));
+        let shared_parts = version.iter().zip(&wanted_version).take_while(|(a, b)| a == b).count();
+        Some((name, (std::cmp::Reverse(shared_parts), number(&version).abs_diff(number(&wanted_version)))))
+    });
+    with_distance.min_by_key(|(_, distance)| *distance).map(|(name, _)| name)
+}
+
 /// The time that replaying one event takes, expressed in instructions. In measurements, an event takes about
 /// 2.5 µs and an instruction 3 ns. This cost is used to space snapshots and to divide a replay into equal
 /// amounts of work.

@@ -8,6 +8,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
+const SUBSTITUTE_MARK: &str = "; replayed on the substitute ";
+
+/// Returns the remark on a result that the QEMU build `substitute` has produced in place of `recorded`.
+pub fn substitute_remark(recorded: &str, substitute: &str) -> String {
+    format!("{recorded}, which made the recording, is not installed, so {substitute} ran in its place")
+}
+
 /// The outcome of a replay, with statistics on what was checked.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Verdict {
@@ -162,6 +169,16 @@ impl Verdict {
     /// Returns whether the replay matched.
     pub fn is_match(&self) -> bool {
         self.outcome == Outcome::Match
+    }
+
+    /// Notes in [`Verdict::coverage`] that the QEMU build `name` ran in place of the one that made the recording.
+    pub fn set_substitute(&mut self, name: &str) {
+        self.coverage += &format!("{SUBSTITUTE_MARK}{name}");
+    }
+
+    /// Returns the QEMU build that ran in place of the one that made the recording, if any.
+    pub fn substitute(&self) -> Option<&str> {
+        self.coverage.split_once(SUBSTITUTE_MARK).map(|(_, name)| name)
     }
 
     /// Merges this verdict with `before`, the verdict of the directly preceding part of the recording.

@@ -117,6 +117,9 @@ pub struct State {
     /// includes the full state.
     #[arg(long = "devices", alias = "leaves")]
     pub show_devices: bool,
+    /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
+    #[arg(long, value_name = "FILE")]
+    pub qemu: Vec<PathBuf>,
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,

@@ -134,7 +134,7 @@ impl Scheduler {
 
     /// Returns whether a task is waiting that a node with these builds could lease.
     pub fn has_work(&self, builds: &[String]) -> bool {
-        self.queue.has(|queue_key| self.may_lease(queue_key), |required| can_run_builds(builds, required))
+        self.queue.has(|queue_key| self.may_lease(queue_key), |required| self.can_run_with(builds, required))
     }
 
     pub(super) fn may_lease(&self, queue_key: &QueueKey) -> bool {
@@ -194,7 +194,7 @@ impl Scheduler {
     ) -> bool {
         self.nodes.iter().any(|(name, state)| {
             let is_live = !state.is_quarantined && now < state.last_heartbeat_ms + self.lease_ms;
-            is_live && !has_failed_on(name) && can_run_builds(&state.known_builds(), required)
+            is_live && !has_failed_on(name) && self.can_run_with(&state.known_builds(), required)
         })
     }
 
@@ -304,7 +304,7 @@ impl Requester for LeaseRequester<'_> {
     }
 
     fn can_run(&self, required: &RequiredBuilds) -> bool {
-        can_run_builds(&self.builds, required)
+        self.scheduler.can_run_with(&self.builds, required)
     }
 
     fn is_for_other_node(&self, unit: &Unit) -> bool {
@@ -338,7 +338,8 @@ impl Requester for LeaseRequester<'_> {
     }
 
     fn share_count(&self, required: &RequiredBuilds) -> usize {
-        let able = self.scheduler.slots.iter().filter(|(builds, _)| can_run_builds(builds, required));
+        let able =
+            self.scheduler.slots.iter().filter(|(builds, _)| self.scheduler.can_run_with(builds, required));
         2 * able.map(|(_, slots)| *slots as usize).sum::<usize>()
     }
 

@@ -8,7 +8,7 @@ impl Scheduler {
     pub fn unoffered(&self, batch: &Batch) -> Vec<u32> {
         let mut offered: HashMap<(&str, &str), bool> = HashMap::new();
         let unoffered = batch.waiting().filter(|(_, build, against, _)| {
-            !*offered.entry((build, against)).or_insert_with(|| self.is_offered(&[build, against]))
+            !*offered.entry((build, against)).or_insert_with(|| self.can_run(build, against))
         });
         unoffered.map(|(number, ..)| number).collect()
     }
@@ -289,7 +289,7 @@ impl Scheduler {
             self.judged.push(LastReplay {
                 recording: job.recording,
                 outcome,
-                emulator: job.against.clone(),
+                emulator: job.substitute().filter(|_| job.is_unchanged()).unwrap_or(&job.against).into(),
                 at_unix_ms: self.unix_ms,
                 seconds: elapsed_us as f64 / 1e6,
             });

@@ -141,6 +141,11 @@ impl Coordinator {
         }
         let (files, build) = (files_key(&manifest), manifest.build);
         self.ensure_offered(&build, &build).await?;
+        if !self.scheduler().is_offered(&[&build]) {
+            return Err(Status::unimplemented(format!(
+                "no node offers build {build}, and only a recording's own emulator can verify it"
+            )));
+        }
         if instructions.is_none() && !self.scheduler().is_offered(&[FOLLOWER, &build]) {
             return Err(Status::failed_precondition(
                 "the recording has not ended yet, and the nodes are too old to follow it",
@@ -173,7 +178,7 @@ impl Coordinator {
         Ok(Job::new(id, submission, target, tasks, unix_ms()))
     }
 
-    /// Fails unless at least one node offers both emulator builds, `build` and `against`.
+    /// Fails unless at least one node offers both emulator builds: `build` or a substitute, and `against`.
     pub(super) async fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
         self.find_builds([build.into(), against.into()].into()).await?;
         let scheduler = self.scheduler();
@@ -183,6 +188,9 @@ impl Coordinator {
         // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
         if self.expects_more_builds() && !is_faulty_qemu(against) {
             return Err(Status::unavailable("no node that offers the build has registered yet"));
+        }
+        if scheduler.can_run(build, against) {
+            return Ok(());
         }
         Err(Status::unimplemented(scheduler.explain_unoffered(build, against)))
     }
@@ -230,7 +238,9 @@ impl Coordinator {
         let (row, id) = (batch.row.clone(), batch.plan().id.clone());
         self.find_builds(waiting_builds(&batch)).await?;
         let unoffered = self.scheduler().unoffered(&batch);
-        if self.expects_more_builds() && !unoffered.is_empty() {
+        let lacks_build =
+            || waiting_builds(&batch).iter().any(|build| !self.scheduler().is_offered(&[build]));
+        if self.expects_more_builds() && (!unoffered.is_empty() || lacks_build()) {
             return Err(Status::unavailable("the batch needs a build that no registered node offers yet"));
         }
         let planned = self.plan_entries(&mut batch, &unoffered).await?;

@@ -11,6 +11,7 @@
 //! The coordinator runs these replays as tasks, and `heddle replay --console` runs them in its own process.
 
 use heddle_proto::report::{Conclusion, Judgement};
+use heddle_proto::verdict::substitute_remark;
 use heddle_proto::{Divergence, DivergenceKind, Verdict};
 
 /// The maximum number of verdicts on one span from one emulator.
@@ -122,6 +123,17 @@ pub fn unconfirmed(divergence: &Divergence, step: &Step, error: &str, is_incompa
     match is_incompatible {
         true => Judgement::missing_emulator(&reason),
         false => Judgement::new(Conclusion::Inconclusive, reason),
+    }
+}
+
+/// Returns what `judgement` means if the QEMU build `substitute` has run in place of `recorded`. A recording is not at fault
+/// if another build cannot replay it.
+pub fn with_substitute(judgement: Judgement, recorded: &str, substitute: &str) -> Judgement {
+    let remark = substitute_remark(recorded, substitute);
+    match (judgement.conclusion, judgement.reason) {
+        (Conclusion::Unreplayable, _) => Judgement::missing_emulator(&format!("{remark}, and diverged")),
+        (conclusion, Some(reason)) => Judgement::new(conclusion, format!("{reason}; {remark}")),
+        (conclusion, None) => Judgement::new(conclusion, remark),
     }
 }
 

@@ -52,7 +52,10 @@ fn precedence(judgement: &Judgement) -> (u8, bool) {
 }
 
 /// Ends a replay or hunt, with the outcome that release 0.5.0 has for `judgement`.
-pub fn conclude(job: &mut Job, judgement: Judgement) {
+pub fn conclude(job: &mut Job, mut judgement: Judgement) {
+    if let Some(substitute) = job.substitute() {
+        judgement = confirm::with_substitute(judgement, &job.build, substitute);
+    }
     let outcome = match judgement.conclusion {
         Conclusion::Match => JobOutcome::Match,
         Conclusion::Diverged => JobOutcome::Diverged,

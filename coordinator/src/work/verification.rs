@@ -39,8 +39,16 @@ impl Job {
         self.build == FOLLOWER
     }
 
+    /// Returns the QEMU build that a task has run in place of the recording's own, if any.
+    pub fn substitute(&self) -> Option<&str> {
+        self.tasks.iter().find_map(|task| task.verdict()?.substitute())
+    }
+
     /// Returns what this job, which has ended, shows about the recording's own emulator.
     pub fn verification_note(&self) -> Option<VerificationNote> {
+        if self.substitute().is_some() {
+            return None;
+        }
         let is_own_replay = self.kind == JobKind::Replay && self.is_unchanged();
         let (state, reason) = match &self.judgement {
             _ if is_own_replay && self.outcome == JobOutcome::Match => (VerificationState::Yes, None),

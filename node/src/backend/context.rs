@@ -1,24 +1,26 @@
 //! The clients and emulators that are available to a task.
 
+use super::substitute::Trials;
 use crate::blocks::BlockCache;
 use crate::error::Unsupported;
 use crate::guest_symbols::SymbolCache;
 use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::{self, QemuBuild};
-use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::symbol_files::LocalSymbolFile;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use heddle_archive::Catalog;
 use heddle_link::channel::Channel;
-use heddle_proto::qemu::BROUGHT;
+use heddle_proto::qemu::{BROUGHT, MISSING_BUILD_REMEDY};
+use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_replay_engine::Build;
 use heddle_store::StoreClient;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
 /// How long an archive task waits for a coordinator before it fails. Failing sooner would gain nothing, because the
 /// task can be given to another node only when a coordinator is back.
@@ -38,7 +40,9 @@ pub struct TaskContext {
     /// Symbol files that only this process has. They apply to every recording.
     pub symbol_files: Vec<LocalSymbolFile>,
     pub(crate) symbols: SymbolCache,
+    pub(super) trials: Trials,
     emulators: Arc<Emulators>,
+    offer: Arc<OnceCell<QemuOffer>>,
 }
 
 /// The emulators that tasks may run.
@@ -60,6 +64,23 @@ pub enum Emulators {
     },
 }
 
+impl Emulators {
+    /// Returns the QEMU builds on this host that tasks may run.
+    async fn offer(&self) -> QemuOffer {
+        let programs = match self {
+            Emulators::Node { qemu, .. } => return qemu.clone(),
+            Emulators::Local { qemu_programs } if qemu_programs.is_empty() => return QemuOffer::on_demand(),
+            Emulators::Local { qemu_programs } => qemu_programs.clone(),
+        };
+        let probed = tokio::task::spawn_blocking(move || builds::offered(&programs)).await;
+        let (builds, warnings) = probed.unwrap_or_default();
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        QemuOffer::fixed(builds)
+    }
+}
+
 impl TaskContext {
     /// Creates a context with an empty block cache.
     pub fn new(
@@ -69,8 +90,21 @@ impl TaskContext {
         emulators: Emulators,
     ) -> TaskContext {
         let blocks = BlockCache::new(store.clone());
-        let (symbol_files, symbols, emulators) = (vec![], SymbolCache::default(), Arc::new(emulators));
-        TaskContext { store, blocks, coordinator, coordinator_address, symbol_files, symbols, emulators }
+        TaskContext {
+            store,
+            blocks,
+            coordinator,
+            coordinator_address,
+            symbol_files: vec![],
+            symbols: SymbolCache::default(),
+            trials: Trials::default(),
+            emulators: Arc::new(emulators),
+            offer: Arc::default(),
+        }
+    }
+
+    async fn offer(&self) -> &QemuOffer {
+        self.offer.get_or_init(|| self.emulators.offer()).await
     }
 
     /// Returns the uploaded emulators and plugins, if this is a worker node.
@@ -100,37 +134,40 @@ impl TaskContext {
         Ok(build)
     }
 
-    /// Returns the QEMU build with this name, if it is on this host and tasks may run it.
+    /// Returns the QEMU build with this name, if it is installed on this host and tasks may run it.
     pub(crate) async fn installed_qemu(&self, name: &str) -> Option<QemuBuild> {
-        let programs = match &*self.emulators {
-            Emulators::Node { qemu, .. } => return qemu.find(name).await,
-            Emulators::Local { qemu_programs } => qemu_programs.clone(),
-        };
-        let name = name.to_string();
-        let search = move || {
-            if programs.is_empty() {
-                return discovery::named(&name);
-            }
-            let (builds, warnings) = builds::offered(&programs);
-            for warning in warnings {
-                tracing::warn!("{warning}");
-            }
-            builds.into_iter().find(|build| build.has_name(&name))
-        };
-        tokio::task::spawn_blocking(search).await.ok()?
+        self.offer().await.find(name).await.filter(|build| !build.is_uploaded)
     }
 
-    /// Returns the QEMU build with this name. A node fetches the build from the store if it is not installed.
+    /// Returns the installed QEMU build that is closest to the build `name`, unless another node has that very build.
+    pub(crate) async fn closest_qemu(&self, name: &str) -> Option<QemuBuild> {
+        // A node that runs uploaded emulators gets the tasks of every build, because the store may have it.
+        if self.uploaded().is_some_and(UploadedEmulators::allows_any)
+            && let Ok(reply) = self.coordinator.clone().nodes(v1::NodesRequest {}).await
+            && reply
+                .get_ref()
+                .nodes
+                .iter()
+                .any(|node| node.state == "ready" && node.builds.iter().any(|build| build == name))
+        {
+            return None;
+        }
+        self.offer().await.find_closest(name).await
+    }
+
+    /// Returns the QEMU build with this name. A node fetches the build from the store if it is not on this host.
     pub(crate) async fn qemu_build(&self, name: &str) -> Result<QemuBuild> {
-        if let Some(build) = self.installed_qemu(name).await {
+        if let Some(build) = self.offer().await.find(name).await {
             return Ok(build);
         }
         let Emulators::Node { uploaded, .. } = &*self.emulators else {
-            let message = format!("{name} is not installed on this machine; give its path with --qemu");
-            return Err(Unsupported(message).into());
+            bail!(Unsupported(format!("{name} is not installed on this machine; {MISSING_BUILD_REMEDY}")));
         };
         if name.starts_with(BROUGHT) {
             return uploaded.build(&self.store, &self.blocks, name).await;
+        }
+        if !uploaded.allows_any() {
+            bail!(Unsupported(format!("this node does not have {name}")));
         }
         // Look for the build in the store. Archiving a recording stores its emulator there, in the same form
         // as an emulator that a user uploads.

@@ -8,12 +8,13 @@ use crate::bounds::bounds_before;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
-use crate::error::QueryError;
+use crate::error::{QueryError, Unsupported};
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
 use crate::qemu::compare::{self, Side};
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
+use crate::qemu::install::firmware::MachineError;
 use crate::qemu::paused::{self, Paused};
 use crate::qemu::snapshot::read_root;
 use crate::qemu::span::{BrokenSnapshot, Overlay, QemuSpan, or_from_power_on};
@@ -21,8 +22,9 @@ use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::clock::GuestClock;
-use heddle_proto::qemu::QemuSpec;
+use heddle_proto::qemu::{MISSING_BUILD_REMEDY, QemuSpec};
 use heddle_proto::v1::SpanBounds;
+use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Hash, RecordingId, Verdict};
 use heddle_store::log::LogReader;
 use heddle_symbols::{Backtrace, Kallsyms};
@@ -46,11 +48,26 @@ impl Backend for QemuBackend {
     ) -> Result<Recorded> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
-        let build = template.context.installed_qemu(name).await;
-        let build = build.with_context(|| format!("this node does not offer {name}"))?;
+        let mut build = template.context.installed_qemu(name).await;
+        // The user of `record --on-cluster` has chosen the QEMU, but that of `rerun` has not.
+        if build.is_none() && !rerun.plan.is_template && !rerun.plan.is_repeated {
+            build = template.context.closest_qemu(name).await;
+        }
+        let build = build.ok_or_else(|| {
+            Unsupported(format!(
+                "{name} is not installed on this node; an imported or archived emulator can only replay"
+            ))
+        })?;
         let (request, _disks) =
             rerun::qemu(blocks, &template.manifest, spec(template)?, &build, rerun).await?;
-        record::record(store, Some(coordinator_address.clone()), request, console, watermarks).await
+        match record::record(store, Some(coordinator_address.clone()), request, console, watermarks).await {
+            Err(error)
+                if !build.has_name(name) && (error.is::<UnknownMachine>() || error.is::<MachineError>()) =>
+            {
+                bail!(Unsupported(format!("the guest needs {name}, which is not installed: {error:#}")))
+            }
+            recorded => recorded,
+        }
     }
 
     async fn replay(
@@ -61,10 +78,29 @@ impl Backend for QemuBackend {
     ) -> Result<Replayed> {
         let (request, control) = (&request, &control);
         let run = |bounds| async move {
-            let (span, build) = fetch(recording, request, bounds).await?;
+            let is_own = request.build_name(recording) == recording.manifest.build;
+            // A replay with the recorded inputs checks a substitute by itself.
+            let build = match is_own && request.overrides.is_empty() {
+                true => recording.own_or_closest_qemu().await?,
+                false => requested_build(recording, request, control).await?,
+            };
+            let substitute =
+                (is_own && !build.has_name(&recording.manifest.build)).then(|| build.name.clone());
+            let span = fetch(recording, &build, bounds).await?;
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
-            let control = control.clone();
-            spawn_blocking(move || replay::replay(&span, &build, &control)).await?
+            let own_control = control.clone();
+            let mut replayed = spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
+            if let Some(substitute) = substitute {
+                let mut has_matched = false;
+                if let Ok(Replayed { result: TaskResult::Replay(verdict), .. }) = &mut replayed {
+                    verdict.set_substitute(&substitute);
+                    has_matched = verdict.is_match();
+                }
+                if !has_matched {
+                    recording.faithful_qemu(control).await?;
+                }
+            }
+            replayed
         };
         in_slot(control.clone(), or_from_power_on(&request.bounds, run)).await
     }
@@ -77,7 +113,10 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Vec<u64>> {
         in_slot(control.clone(), async {
-            let (span, build) = fetch(recording, &request, request.bounds.clone()).await?;
+            // Snapshots stay with the recording, so they must be those that its own emulator would make.
+            let build = recording.context.qemu_build(request.build_name(recording)).await;
+            let build = build.context("only the QEMU that made a recording can add snapshots to it")?;
+            let span = fetch(recording, &build, request.bounds.clone()).await?;
             index::index(&recording.context.store, span, build, count, control).await
         })
         .await
@@ -87,18 +126,20 @@ impl Backend for QemuBackend {
         &self,
         recording: &Recording,
         request: SpanRequest,
-        _every_instruction: bool,
+        every_instruction: bool,
         control: Control,
     ) -> Result<Comparison> {
         let (request, control) = (&request, &control);
         let run = |bounds| async move {
             let (context, control) = (&recording.context, control.clone());
-            let (span, build) = fetch(recording, request, bounds).await?;
+            let build = requested_build(recording, request, &control).await?;
+            let span = fetch(recording, &build, bounds).await?;
             let end = match request.bounds.to_icount {
                 0 => span.to.icount,
                 icount => icount.min(span.to.icount),
             };
-            let is_cancelled = move || control.cancel.load(Ordering::Relaxed);
+            let cancel = control.cancel.clone();
+            let is_cancelled = move || cancel.load(Ordering::Relaxed);
             if request.overrides.is_empty() && request.build_name(recording) == recording.manifest.build {
                 // There is no candidate, so the replay can be compared only with the log.
                 let (finding, replayed_instructions) =
@@ -107,7 +148,15 @@ impl Backend for QemuBackend {
             }
             let candidate =
                 Side { span: span.clone().with_overrides(&context.store, &request.overrides).await?, build };
-            let baseline = Side { span, build: context.qemu_build(&recording.manifest.build).await? };
+            let baseline = Side { span, build: recording.faithful_qemu(&control).await? };
+            // The candidate has matched the log, so only the recording's own build can say whether it differs elsewhere.
+            let own = &recording.manifest.build;
+            if every_instruction && request.build_name(recording) != own && !baseline.build.has_name(own) {
+                bail!(Unsupported(format!(
+                    "the candidate replays the recording to a match, but a closer comparison needs {own}, which is not \
+                     installed; {MISSING_BUILD_REMEDY}"
+                )));
+            }
             let (finding, replayed_instructions) =
                 spawn_blocking(move || compare::first_effect(&baseline, &candidate, end, &is_cancelled))
                     .await??;
@@ -120,7 +169,7 @@ impl Backend for QemuBackend {
         if options.listen.is_some() {
             bail!(QueryError::Invalid("--listen works only with recordings of the built-in machine".into()));
         }
-        let build = recording.context.qemu_build(&recording.manifest.build).await?;
+        let build = recording.faithful_qemu(&Control::default()).await?;
         debug::serve(&recording.context.blocks, &recording.row, build, icount, options).await
     }
 
@@ -132,7 +181,7 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Observed> {
         in_slot(control.clone(), async {
-            let (span, build) = fetch_to_inspect(recording, bounds).await?;
+            let (span, build) = fetch_to_inspect(recording, bounds, &control).await?;
             spawn_blocking(move || observe::observe(span, &build, &job, &control)).await?
         })
         .await
@@ -200,15 +249,15 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
     control: Control,
     inspect: impl Fn(&mut Paused) -> Result<T> + Send + Sync + 'static,
 ) -> Result<T> {
-    let (inspect, cancel) = (&Arc::new(inspect), &control.cancel.clone());
+    let (inspect, control) = (&Arc::new(inspect), &control);
     let run = |bounds| async move {
+        let cancel = control.cancel.clone();
         // The user may have moved on while this waited for a slot.
         ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
-        let ((span, build), inspect) = (fetch_to_inspect(recording, bounds).await?, inspect.clone());
-        let cancel = cancel.clone();
+        let ((span, build), inspect) = (fetch_to_inspect(recording, bounds, control).await?, inspect.clone());
         spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount, cancel)?)).await?
     };
-    in_slot(control, or_from_power_on(&bounds_before(&recording.row, icount), run)).await
+    in_slot(control.clone(), or_from_power_on(&bounds_before(&recording.row, icount), run)).await
 }
 
 /// Replays a span with the plugin that the recording `stored` holds. Returns the verdict and the plugin's output.
@@ -222,7 +271,8 @@ pub(crate) async fn run_user_plugin(
     let uploaded = context.uploaded().context("only a node runs plugins")?;
     let library = uploaded.plugin(&context.store, &context.blocks, stored).await?;
     in_slot(control.clone(), async {
-        let (span, build) = fetch(recording, &SpanRequest::default(), bounds).await?;
+        let build = recording.faithful_qemu(&control).await?;
+        let span = fetch(recording, &build, bounds).await?;
         let build = uploaded.isolated(build).await?;
         spawn_blocking(move || observe::run_user_plugin(span, &build, (library, arguments), &control)).await?
     })
@@ -235,35 +285,46 @@ async fn in_slot<T>(control: Control, work: impl Future<Output = Result<T>>) -> 
     work.instrument(part_of_trace(|| info_span!("run"))).await
 }
 
-/// Resolves the requested build, checks that it can run the span, and fetches the span's files and events.
-async fn fetch(
+/// Returns the build that `request` names. Only the recording's own build can have a substitute.
+async fn requested_build(
     recording: &Recording,
     request: &SpanRequest,
-    bounds: SpanBounds,
-) -> Result<(QemuSpan, QemuBuild)> {
+    control: &Control,
+) -> Result<QemuBuild> {
+    match request.build_name(recording) {
+        name if name == recording.manifest.build => recording.faithful_qemu(control).await,
+        name => recording.context.qemu_build(name).await,
+    }
+}
+
+/// Checks that `build` can run a span, and fetches the span's files and events.
+async fn fetch(recording: &Recording, build: &QemuBuild, bounds: SpanBounds) -> Result<QemuSpan> {
     let context = &recording.context;
-    let build = context.qemu_build(request.build_name(recording)).await?;
-    context.require_check(&build, "replay")?;
+    context.require_check(build, "replay")?;
     if !bounds.snapshot_root.is_empty() {
-        context.require_check(&build, "restore")?;
+        context.require_check(build, "restore")?;
     }
     let started = Instant::now();
     let span = QemuSpan::fetch(&context.store, &context.blocks, recording.manifest.id, bounds).await?;
     tracing::debug!(fetched_ms = started.elapsed().as_millis() as u64, "fetched a span");
-    Ok((span, build))
+    Ok(span)
 }
 
-/// Fetches a span for the recorded build. A build that cannot restore snapshots fails with [`BrokenSnapshot`], so that a
-/// question is answered from power-on instead.
-async fn fetch_to_inspect(recording: &Recording, bounds: SpanBounds) -> Result<(QemuSpan, QemuBuild)> {
+/// Fetches a span for the recorded build or its substitute. A build that cannot restore snapshots fails with
+/// [`BrokenSnapshot`], so that a question is answered from power-on instead.
+async fn fetch_to_inspect(
+    recording: &Recording,
+    bounds: SpanBounds,
+    control: &Control,
+) -> Result<(QemuSpan, QemuBuild)> {
+    let build = recording.faithful_qemu(control).await?;
     if !bounds.snapshot_root.is_empty() {
-        let build = recording.context.qemu_build(&recording.manifest.build).await?;
         recording
             .context
             .require_check(&build, "restore")
             .map_err(|error| BrokenSnapshot(error.to_string()))?;
     }
-    fetch(recording, &SpanRequest::default(), bounds).await
+    Ok((fetch(recording, &build, bounds).await?, build))
 }
 
 async fn open_log(recording: &Recording) -> Result<LogReader> {

@@ -9,7 +9,7 @@ use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::archive::MAINTAINER;
 use heddle_proto::verdict::{Overrides, TaskResult};
-use heddle_proto::verification::FOLLOWER;
+use heddle_proto::verification::{self, FOLLOWER};
 use heddle_proto::wire::{RecordingState, TaskKind};
 use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
 use heddle_replay_engine::Snapshot;
@@ -26,6 +26,10 @@ impl Worker {
                 let (recording, _memory) = self.admit(id).await?;
                 // A match on the committed part of the log would mark the whole recording as verified.
                 ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
+                if recording.manifest.qemu().is_some() && verification::recording_of(&task.job).is_some() {
+                    let own = self.context.qemu_build(&recording.manifest.build).await;
+                    own.context("only a recording's own emulator can verify it")?;
+                }
                 let span = span_request(task)?;
                 let is_own_build = task.build.is_empty() || task.build == recording.manifest.build;
                 let (has_recorded_inputs, is_last) =

@@ -352,7 +352,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[warn("--limit", mode("with a name", "NAME !TYPE~job"), "a name selects one row")],
     },
     Entry { commands: "debug", effective: "--at --listen --qemu --symbols", rules: &[] },
-    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices --symbols", rules: &[] },
+    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices --qemu --symbols", rules: &[] },
     Entry {
         commands: "query",
         effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols",

@@ -40,7 +40,7 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
-    let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols)?;
+    let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
     let icount = resolve_within(&recording, &(&command.at).into()).await?;
     let options = DebugOptions {
         listen: command.listen,

@@ -40,7 +40,11 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     if is_qemu && command.show_devices {
         return Err(coded(USAGE, "--devices applies only to recordings of the built-in machine"));
     }
-    let recording = local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols)?;
+    if !is_qemu {
+        recordings::reject_qemu_option(&command.qemu, name)?;
+    }
+    let recording =
+        local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
     let memory = match &command.memory {
         Some(memory) => Some(memory_request(&recording, memory, command.r#virtual).await?),
         None => None,

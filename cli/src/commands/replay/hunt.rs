@@ -74,7 +74,8 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     details.source = Source::find(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.
     if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
-        let local = crate::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols)?;
+        let local =
+            crate::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
         let located = heddle_node::query::span::locate(&local, pc, None, Default::default()).await;
         details.source = Source::new(located.ok().and_then(|located| located.at), vec![]);
     }

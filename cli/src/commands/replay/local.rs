@@ -117,7 +117,11 @@ impl Replayer<'_> {
                 ..Confirmation::default()
             };
             let step = confirmation.next_step();
-            if let Step::Conclude(judgement) = step {
+            if let Step::Conclude(mut judgement) = step {
+                if let Some(substitute) = replays.iter().chain(&baselines).find_map(Verdict::substitute) {
+                    judgement =
+                        confirm::with_substitute(judgement, &self.recording.manifest.build, substitute);
+                }
                 let is_candidate_unjudged =
                     judgement.conclusion == Conclusion::Unreplayable && self.candidate.is_some();
                 if is_candidate_unjudged || judgement.conclusion == Conclusion::Inconclusive {
@@ -125,7 +129,11 @@ impl Replayer<'_> {
                 }
                 let verdict = &replays[confirmation.representative(judgement.conclusion)];
                 let remark = range.as_ref().filter(|_| verdict.is_match()).and_then(Range::unchecked_part);
-                let judgement = Judgement { reason: judgement.reason.or(remark), ..judgement };
+                judgement.reason = judgement
+                    .reason
+                    .into_iter()
+                    .chain(remark)
+                    .reduce(|first, second| format!("{first}; {second}"));
                 let report = ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64());
                 return Ok(Judged { report, judgement });
             }

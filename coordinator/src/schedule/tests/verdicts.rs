@@ -201,3 +201,31 @@ fn only_a_node_that_can_follow_gets_an_open_recording() {
     assert_eq!((&*task.build, &*task.against), (FOLLOWER, "b"));
     assert_eq!(s.take_changed().verified[0].state, VerificationState::Yes);
 }
+
+#[test]
+fn only_the_nearest_build_substitutes_and_only_for_the_recordings_own() {
+    let own = "qemu-arm-7.2.22-aaa";
+    let (near, far) = ("qemu-arm-7.2.5-bbb", "qemu-arm-8.0.0-ccc");
+    for (offers, against, expected) in [
+        ([far, near, own], own, Some(own)),
+        ([far, near, "qemu-x86_64-7.2.22-aaa"], own, Some(near)),
+        ([far, "qemu-arm-7.1.0-ddd", "qemu-arm-10.0.2-eee"], own, Some("qemu-arm-7.1.0-ddd")),
+        ([far, "qemu-riscv32-7.2.22-aaa", "b"], own, Some(far)),
+        ([far, near, own], "qemu-arm-7.2.22-fff", None),
+    ] {
+        let mut job = scheduler_for_build(own, JobKind::Replay, 1).jobs["j"].clone();
+        job.against = against.into();
+        let mut s = Scheduler::new(100);
+        for build in offers {
+            s.handle_heartbeat(
+                &v1::HeartbeatRequest { builds: vec![build.into()], ..heartbeat(build, &[]) },
+                1,
+            );
+        }
+        s.take_over([serde_json::from_slice(&serde_json::to_vec(&job).unwrap()).unwrap()], 1);
+        assert_eq!(s.can_run(own, against), expected.is_some());
+        let leased =
+            offers.into_iter().find(|build| lease(&mut s, build, &[build.to_string()], 0, 2).is_some());
+        assert_eq!(leased, expected, "{offers:?}");
+    }
+}

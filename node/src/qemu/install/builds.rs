@@ -8,7 +8,7 @@ use crate::qemu::process::ring::Mode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
 use heddle_proto::Hash;
-use heddle_proto::qemu::{QemuSpec, RoleSource};
+use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -181,6 +181,13 @@ impl UnknownMachine {
     pub fn is_certain(&self) -> bool {
         !self.is_wrapped
     }
+}
+
+/// Returns the build that is closest to the build `name`, of those whose log format is supported.
+pub(crate) fn closest(name: &str, mut builds: Vec<QemuBuild>) -> Option<QemuBuild> {
+    builds.retain(|build| build.dialect().is_ok());
+    let closest = closest_build(name, builds.iter().map(|build| build.name.as_str()))?;
+    builds.iter().find(|build| build.name == closest).cloned()
 }
 
 /// Returns the log format of a QEMU version.

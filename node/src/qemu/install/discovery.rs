@@ -1,7 +1,7 @@
 //! Finds the QEMU builds on this host: those on the `PATH`, and those that an earlier command was given by
 //! path.
 
-use crate::qemu::install::builds::{PREFIX, QemuBuild};
+use crate::qemu::install::builds::{self, PREFIX, QemuBuild};
 use crate::qemu::install::search::{self, file_name, is_elf};
 use crate::qemu::install::{cache, probe};
 use anyhow::Result;
@@ -37,6 +37,13 @@ pub fn named(name: &str) -> Option<QemuBuild> {
         .filter(|program| tried.insert(program.clone()))
         .filter_map(|program| probe::cached(&program).ok())
         .find_map(|build| with_name(build, name))
+}
+
+/// Returns the build on the `PATH` that is closest to the build `name`.
+pub fn closest(name: &str) -> Option<QemuBuild> {
+    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
+    let programs = search::on_path(format!("{PROGRAM}{arch}").into());
+    builds::closest(name, programs.filter_map(|program| probe::cached(&program).ok()).collect())
 }
 
 /// Returns `build` if `name` is one of its names. A former name differs from the current one only in its hash.

@@ -1,6 +1,7 @@
 //! The installed QEMU builds that a worker node offers.
 
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{self, QemuBuild};
+use crate::qemu::install::uploaded::imported;
 use crate::qemu::install::{cache, discovery};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -38,8 +39,8 @@ impl QemuOffer {
         self.builds.subscribe()
     }
 
-    /// Returns the build that has `name` as its current or former name. An on-demand offer searches the host
-    /// if necessary, and adds the build that it finds.
+    /// Returns the build that has `name` as its current or former name. An on-demand offer searches the host and
+    /// the user's imported emulators if necessary, and adds the build that it finds.
     pub(crate) async fn find(&self, name: &str) -> Option<QemuBuild> {
         let known = self.builds.borrow().iter().find(|build| build.has_name(name)).cloned();
         if !self.is_on_demand {
@@ -49,8 +50,22 @@ impl QemuOffer {
         // The user may have rebuilt or removed the program since it was found.
         let is_current =
             |build: &QemuBuild| cache::get(&build.program).is_some_and(|now| now.name == build.name);
-        let search = move || known.filter(is_current).or_else(|| discovery::named(&name));
+        let search = move || {
+            known.filter(is_current).or_else(|| discovery::named(&name)).or_else(|| imported::find(&name))
+        };
         let build = spawn_blocking(search).await.ok()??;
+        self.add(build.clone());
+        Some(build)
+    }
+
+    /// Returns the build that is closest to the build `name`. An on-demand offer searches the `PATH`, and adds the
+    /// build that it finds.
+    pub(crate) async fn find_closest(&self, name: &str) -> Option<QemuBuild> {
+        if !self.is_on_demand {
+            return builds::closest(name, self.builds.borrow().clone());
+        }
+        let name = name.to_string();
+        let build = spawn_blocking(move || discovery::closest(&name)).await.ok()??;
         self.add(build.clone());
         Some(build)
     }

@@ -11,6 +11,7 @@
 //! A stored copy has no command line, so its manifest's `arguments` field lists the paths of its modules
 //! instead. Copies stored by release 0.5.0 have an empty list and contain no device modules.
 
+pub mod imported;
 mod plugins;
 
 use crate::blocks::{BlockCache, put_image};
@@ -262,6 +263,11 @@ impl UploadedEmulators {
         UploadedEmulators { allowed, allows_all_plugins: false, unpacked: Arc::default() }
     }
 
+    /// Returns whether the node runs any uploaded emulator.
+    pub(crate) fn allows_any(&self) -> bool {
+        self.allowed.is_some()
+    }
+
     /// Returns the emulator called `name`, fetching and unpacking it if necessary.
     #[boxed]
     pub async fn build(&self, store: &StoreClient, blocks: &BlockCache, name: &str) -> Result<QemuBuild> {
@@ -317,8 +323,20 @@ fn remember(
 /// `modules` lists their modules in the same order.
 fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[u8]>]) -> Result<Unpacked> {
     let dir = Temporary::new("heddle-emulator-").context("cannot create a directory for the emulator")?;
-    let files = dir.path().join("files");
-    for dir in [&files, &dir.path().join("root")] {
+    extract(dir.path(), name, spec, modules, tars)?;
+    Ok(Unpacked { build: launcher(dir.path(), name, spec, modules)?, at: Instant::now(), _dir: dir })
+}
+
+/// Extracts an emulator into the empty directory `dir`, and checks its executable against `name`.
+fn extract(
+    dir: &Path,
+    name: &str,
+    spec: &QemuSpec,
+    modules: &[PathBuf],
+    tars: &[impl AsRef<[u8]>],
+) -> Result<()> {
+    let files = dir.join("files");
+    for dir in [&files, &dir.join("root")] {
         std::fs::create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let module_dir = modules.first().and_then(|module| module.parent());
@@ -333,9 +351,13 @@ fn unpack(name: &str, spec: &QemuSpec, modules: &[PathBuf], tars: &[impl AsRef<[
         claimed.len() >= 12 && hash.starts_with(claimed),
         "the executable of emulator {name} does not match the hash in its name"
     );
-    let start = write_launch_script(dir.path(), &spec.program, module_dir)?;
-    let build = QemuBuild::from_upload(name, spec, start)?;
-    Ok(Unpacked { build, at: Instant::now(), _dir: dir })
+    Ok(())
+}
+
+/// Returns the build that runs the emulator in `dir` in its own namespaces.
+fn launcher(dir: &Path, name: &str, spec: &QemuSpec, modules: &[PathBuf]) -> Result<QemuBuild> {
+    let module_dir = modules.first().and_then(|module| module.parent());
+    QemuBuild::from_upload(name, spec, write_launch_script(dir, &spec.program, module_dir)?)
 }
 
 /// Extracts the regular files of the first archive into `root`, and adds the missing files of each later one.

@@ -37,17 +37,23 @@ pub(crate) fn write_launch_script(dir: &Path, program: &str, module_dir: Option<
     use std::os::unix::fs::PermissionsExt;
     let write = |name: &str, text: &[u8]| -> Result<PathBuf> {
         let path = dir.join(name);
-        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+        // Another process may be starting the same emulator, so a file changes only by a rename.
+        if fs::read(&path).ok().as_deref() != Some(text) {
+            let replace = || -> Result<()> {
+                let new = tempfile::NamedTempFile::new_in(dir)?.into_temp_path();
+                fs::write(&new, text)?;
+                fs::set_permissions(&new, fs::Permissions::from_mode(0o700))?;
+                Ok(new.persist(&path)?)
+            };
+            replace().with_context(|| format!("cannot write {}", path.display()))?;
+        }
         Ok(path)
     };
     let heddle = std::env::current_exe().context("cannot find the heddle executable")?;
     write("heddle", heddle.as_os_str().as_encoded_bytes())?;
     write("program", program.as_bytes())?;
     write("modules", module_dir.unwrap_or(Path::new("/")).as_os_str().as_encoded_bytes())?;
-    let start = write("room", START.as_bytes())?;
-    fs::set_permissions(&start, fs::Permissions::from_mode(0o755))
-        .context("cannot make the launch script executable")?;
-    Ok(start)
+    write("room", START.as_bytes())
 }
 
 /// Switches to an isolated root file system and executes the emulator. Returns only on failure.

@@ -110,7 +110,15 @@ async fn modified_recordings_get_the_right_verdict() {
     assert!(output.err.contains(&format!("event {half} could not be decoded")), "{}", output.err);
     let (other, name) = with("build", &|m| m.build = "qemu-x86_64-7.2.99-0123456789ab".into());
     copy(store, &other, &name, &events, |e| e).await;
-    let output = p.heddle(&["replay", "build"]).await.expect(6);
+    let output = p.heddle(&["replay", "build"]).await.expect(0);
+    assert!(
+        output.out.contains("7.2.99-0123456789ab, which made the recording, is not installed"),
+        "{}",
+        output.out
+    );
+    let (other, name) = with("target", &|m| m.build = "qemu-vax-7.2.99-0123456789ab".into());
+    copy(store, &other, &name, &events, |e| e).await;
+    let output = p.heddle(&["replay", "target"]).await.expect(6);
     assert!(output.err.contains("7.2.99"), "{}", output.err);
 
     // Change the constant of one instruction. The hunt must find that instruction.

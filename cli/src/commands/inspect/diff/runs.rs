@@ -40,7 +40,7 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, fo
         let recording = recordings::find(&cluster.store, name)
             .await
             .with_context(|| format!("cannot replay {}", plain(name)))?;
-        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], symbols)?);
+        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], symbols).await?);
     }
     let (a, b, bad) = tokio::join!(
         observe(&opened[0], names[0]),

@@ -1,0 +1,138 @@
+//! Replays a recording on another QEMU build if the one that made it is missing.
+//!
+//! Such a *substitute* gives no result until it has passed a *trial*: a replay of the whole recording that matches. If the
+//! trial fails, neither the recording nor a candidate is to blame, so the error only names the build that is needed.
+
+use super::Recording;
+use crate::control::Control;
+use crate::error::{Inconclusive, Unsupported};
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::replay;
+use crate::qemu::span::QemuSpan;
+use anyhow::{Result, anyhow, bail};
+use heddle_proto::qemu::MISSING_BUILD_REMEDY;
+use heddle_proto::v1::SpanBounds;
+use heddle_proto::verdict::{TaskResult, substitute_remark};
+use heddle_qemu::log::Dialect;
+use heddle_store::StoreError;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
+
+/// The number of remembered trials. At this limit all of them are forgotten.
+const TRIALS_MAX: usize = 1000;
+
+/// The time for which a failed trial is remembered. An overloaded host may have caused the failure.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The reason why a trial failed, and when.
+struct Failure {
+    reason: String,
+    at: Instant,
+}
+
+/// The result of a trial, which is `None` if it passed.
+type Trial = Arc<OnceCell<Option<Failure>>>;
+
+/// The results of this process's trials. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Trials(Arc<Mutex<HashMap<String, Trial>>>);
+
+impl Recording {
+    /// Returns the QEMU that made the recording, or else a substitute that has not failed its trial yet.
+    pub(super) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
+        let missing = match self.context.qemu_build(&self.manifest.build).await {
+            Err(error) if error.is::<Unsupported>() => error,
+            own => return own,
+        };
+        let build = self.context.closest_qemu(&self.manifest.build).await.ok_or(missing)?;
+        // QEMU does not always notice a log of another format, and a trial would then wait for a stall.
+        let recorded = self.manifest.qemu().and_then(|spec| Dialect::from_version(&spec.version));
+        if build.dialect().ok() != recorded {
+            return Err(self.needs_own_build(&build, "it has another log format"));
+        }
+        match self.trial(&build).get() {
+            Some(Some(failure)) => Err(self.needs_own_build(&build, &failure.reason)),
+            _ => Ok(build),
+        }
+    }
+
+    /// Returns the QEMU that made the recording, or else a substitute that has passed its trial.
+    pub(super) async fn faithful_qemu(&self, control: &Control) -> Result<QemuBuild> {
+        let build = self.own_or_closest_qemu().await?;
+        if !build.has_name(&self.manifest.build)
+            && let Some(failure) =
+                self.trial(&build).get_or_try_init(|| self.run_trial(&build, control)).await?
+        {
+            return Err(self.needs_own_build(&build, &failure.reason));
+        }
+        Ok(build)
+    }
+
+    /// Returns the place for the result of this recording's trial on `build`.
+    fn trial(&self, build: &QemuBuild) -> Trial {
+        let mut trials = self.context.trials.0.lock();
+        if trials.len() >= TRIALS_MAX {
+            trials.clear();
+        }
+        let key = format!("{} {} {}", self.manifest.id, self.row.committed_events, build.name);
+        let trial = trials.entry(key).or_default();
+        if matches!(trial.get(), Some(Some(failure)) if failure.at.elapsed() > FAILURE_LIFETIME) {
+            *trial = Trial::default();
+        }
+        trial.clone()
+    }
+
+    fn needs_own_build(&self, substitute: &QemuBuild, failure: &str) -> anyhow::Error {
+        anyhow!(Unsupported(format!(
+            "the recording needs {}, which is not installed, and {} cannot replay it ({failure}); {MISSING_BUILD_REMEDY}",
+            self.manifest.build, substitute.name
+        )))
+    }
+
+    /// Replays the whole recording on `build`. Returns an error only if another attempt may give another result.
+    async fn run_trial(&self, build: &QemuBuild, control: &Control) -> Result<Option<Failure>> {
+        let context = &self.context;
+        let span =
+            QemuSpan::fetch(&context.store, &context.blocks, self.manifest.id, SpanBounds::default()).await?;
+        let build = build.clone();
+        let own_control = Control {
+            cancel: control.cancel.clone(),
+            stall_timeout: control.stall_timeout,
+            ..Control::default()
+        };
+        let replayed =
+            tokio::task::spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
+        let is_transient = |cause: &(dyn std::error::Error + 'static)| {
+            cause.is::<Inconclusive>() || cause.is::<StoreError>() || cause.is::<std::io::Error>()
+        };
+        let failure = |reason: String| Failure { reason, at: Instant::now() };
+        match replayed.map(|replayed| replayed.result) {
+            _ if control.cancel.load(Ordering::Relaxed) => bail!("the task was cancelled"),
+            Ok(TaskResult::Replay(verdict)) => {
+                Ok(verdict.divergence().map(|found| failure(found.to_string())))
+            }
+            Ok(_) => bail!("the replay gave no verdict"),
+            Err(error) if error.chain().any(is_transient) => Err(error),
+            Err(error) => Ok(Some(failure(format!("{error:#}")))),
+        }
+    }
+
+    /// Returns the note for the user if a substitute replays this recording.
+    pub async fn substitute_note(&self) -> Option<String> {
+        self.manifest.qemu()?;
+        let build = self.own_or_closest_qemu().await.ok()?;
+        let has_final_digest =
+            self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount);
+        let caveat = if has_final_digest {
+            ""
+        } else {
+            "; the recording has no final digest to check that build's state"
+        };
+        (!build.has_name(&self.manifest.build))
+            .then(|| substitute_remark(&self.manifest.build, &build.name) + caveat)
+    }
+}
