@@ -45,6 +45,25 @@ pub struct ClusterFile {
     pub coordinator: String,
 }
 
+/// The values of `--cluster` and `--tls`, for a command that passes them on.
+#[derive(Clone, Copy)]
+pub struct Access<'a> {
+    /// The cluster's URL or directory, or `None` for the embedded cluster.
+    pub cluster: Option<&'a str>,
+    /// The directory of the credentials.
+    pub tls: Option<&'a Path>,
+}
+
+impl Access<'_> {
+    /// Returns each option with its value, if it has one. The paths are absolute.
+    pub fn options(&self) -> [(&'static str, Option<String>); 2] {
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or(path.into()).display().to_string();
+        let cluster =
+            self.cluster.map(|name| if is_url(name) { name.into() } else { absolute(name.as_ref()) });
+        [("--cluster", cluster), ("--tls", self.tls.map(absolute))]
+    }
+}
+
 /// A connection to a cluster.
 pub struct Cluster {
     /// The client of the store.

@@ -16,6 +16,7 @@ mod emulators;
 pub mod exit;
 mod exposure;
 mod findings;
+mod import;
 mod links;
 pub mod listing;
 pub mod local;

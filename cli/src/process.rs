@@ -3,7 +3,7 @@
 
 use crate::replacement::Replacement;
 use anyhow::{Context, Result};
-use heddle_node::user_settings::user_umask;
+use heddle_node::user_settings::{user_umask, with_user_umask};
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -28,6 +28,11 @@ pub fn write_output_file(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
     };
     write().with_context(|| format!("cannot write {}", path.display()))?;
     if is_new { apply_user_umask(path, 0o666) } else { Ok(()) }
+}
+
+/// Creates a directory that the user named, and its missing parents, with the user's umask.
+pub fn create_output_dir(dir: &Path) -> std::io::Result<()> {
+    with_user_umask(|| fs::create_dir_all(dir))
 }
 
 /// Sets the permissions of a new file or directory to `mode`, minus the bits of the user's original umask.

@@ -5,6 +5,7 @@
 //! record: kind u8 | 0 x3 | bytes u32 | payload
 //!   1 manifest   JSON, byte for byte as in the store
 //!   2 summary    JSON: state, events, icount, the chain's anchor, snapshots
+//!   6 attachment name bytes u16 | name | a part of its contents, compressed with zstd
 //!   3 block      32-byte hash, then the block, compressed with zstd
 //!   4 chunk      header and payload
 //!   5 end        BLAKE3 of every byte before this record
@@ -13,11 +14,15 @@
 //! Records appear in this order. There is exactly one manifest, summary and end record. The block records
 //! hold each block of the guest's files and snapshots once, and the chunk records hold the whole log.
 //!
+//! An *attachment* is a file that travels with the recording but is not stored with it. Its parts are consecutive
+//! records with the same name. A file with attachments has version 2, and any other has version 1.
+//!
 //! Before returning any data, the reader verifies every hash, the chunk chain, the totals in the summary, and
 //! that every referenced block is present.
 
 use crate::blocks::{ListBlocks, builtin_snapshot_blocks, image_blocks, referenced_blocks};
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use heddle_proto::compress::{compress, decompress};
 use heddle_proto::query::SymbolFile;
 use heddle_proto::{Chunk, ChunkHeader, EmulatorSpec, Hash, Manifest, RecordingId, SnapshotPlace};
@@ -25,16 +30,20 @@ use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreError;
 use heddle_store::wire::BLOCK_BYTES_MAX;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufReader, Read, Write};
 use std::os::unix::fs::FileExt;
 
 const MAGIC: &[u8; 4] = b"HDLX";
 const VERSION: u32 = 1;
+const VERSION_WITH_ATTACHMENTS: u32 = 2;
 const RECORD_HEADER_BYTES: usize = 8;
 /// The maximum payload size of a record. The largest chunk fits with a margin.
 const RECORD_BYTES_MAX: usize = 8 << 20;
+/// The maximum size of all attachments together.
+const ATTACHED_BYTES_MAX: usize = 2 << 30;
+const ATTACHMENT_PART_BYTES: usize = 4 << 20;
 const ZSTD_LEVEL: i32 = 3;
 
 const MANIFEST: u8 = 1;
@@ -42,6 +51,10 @@ const SUMMARY: u8 = 2;
 const BLOCK: u8 = 3;
 const CHUNK: u8 = 4;
 const END: u8 = 5;
+const ATTACHMENT: u8 = 6;
+
+/// The contents of attachments, by name.
+pub type Attachments = BTreeMap<String, Bytes>;
 
 /// The recording's metadata, as the store reported it at export time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,12 +77,27 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes the file header, the manifest and the summary to `out`.
-    pub fn new(out: W, manifest: &[u8], summary: &Summary) -> Result<Writer<W>> {
+    /// Writes the file header, the manifest, the summary and the attachments to `out`.
+    pub fn new(out: W, manifest: &[u8], summary: &Summary, attachments: &Attachments) -> Result<Writer<W>> {
+        let attached_bytes: usize = attachments.values().map(Bytes::len).sum();
+        ensure!(
+            attached_bytes <= ATTACHED_BYTES_MAX,
+            "cannot attach {attached_bytes} bytes: the limit is 2 GiB"
+        );
+        let version = if attachments.is_empty() { VERSION } else { VERSION_WITH_ATTACHMENTS };
         let mut writer = Writer { out, hasher: blake3::Hasher::new() };
-        writer.write(&[&MAGIC[..], &VERSION.to_le_bytes()].concat())?;
+        writer.write(&[&MAGIC[..], &version.to_le_bytes()].concat())?;
         writer.record(MANIFEST, &[manifest])?;
         writer.record(SUMMARY, &[&serde_json::to_vec(summary).context("cannot encode the summary")?])?;
+        for (name, contents) in attachments {
+            let name_bytes = u16::try_from(name.len()).context("the name of an attachment is too long")?;
+            for part in contents.chunks(ATTACHMENT_PART_BYTES) {
+                writer.record(
+                    ATTACHMENT,
+                    &[&name_bytes.to_le_bytes(), name.as_bytes(), &compress(part, ZSTD_LEVEL)],
+                )?;
+            }
+        }
         Ok(writer)
     }
 
@@ -121,6 +149,8 @@ pub struct Container {
     pub summary: Summary,
     /// The file's checksum, from the end record.
     pub hash: Hash,
+    /// The attachments.
+    pub attachments: Attachments,
     /// The file offset and length of each compressed block.
     blocks: HashMap<Hash, (u64, u32)>,
     /// The file offset and length of each chunk.
@@ -154,7 +184,7 @@ impl Records<'_> {
         let head = self.take(RECORD_HEADER_BYTES)?;
         let bytes = u32::from_le_bytes(head[4..].try_into().expect("4 bytes")) as usize;
         ensure!(
-            (MANIFEST..=END).contains(&head[0]) && head[1..4] == [0; 3] && bytes <= RECORD_BYTES_MAX,
+            (MANIFEST..=ATTACHMENT).contains(&head[0]) && head[1..4] == [0; 3] && bytes <= RECORD_BYTES_MAX,
             "invalid record header at byte {start_offset}"
         );
         let at = self.at;
@@ -176,8 +206,8 @@ impl Container {
         ensure!(&start[..4] == MAGIC, "the file is not an exported recording: it does not start with HDLX");
         let version = u32::from_le_bytes(start[4..].try_into().expect("4 bytes"));
         ensure!(
-            version == VERSION,
-            "the file has format version {version}, but this release reads only version {VERSION}"
+            (VERSION..=VERSION_WITH_ATTACHMENTS).contains(&version),
+            "the file has format version {version}, but this release reads only versions 1 and 2"
         );
         records.hasher.update(&start);
         let (kind, _, manifest) = records.next()?;
@@ -188,6 +218,8 @@ impl Container {
         let summary: Summary = serde_json::from_slice(&summary).context("cannot parse the file's summary")?;
         let (mut blocks, mut chunks) = (HashMap::new(), vec![]);
         let mut previous: Option<ChunkHeader> = None;
+        let mut attached = BTreeMap::<String, Vec<u8>>::new();
+        let mut attached_bytes = 0;
         let hash = loop {
             let (kind, at, payload) = records.next()?;
             match kind {
@@ -216,6 +248,13 @@ impl Container {
                     previous = Some(chunk.header);
                     chunks.push((at, bytes));
                 }
+                ATTACHMENT => {
+                    let part = parse_attachment(&payload).filter(|_| version == VERSION_WITH_ATTACHMENTS);
+                    let (name, part) = part.with_context(|| format!("invalid attachment at byte {at}"))?;
+                    attached_bytes += part.len();
+                    ensure!(attached_bytes <= ATTACHED_BYTES_MAX, "the file's attachments exceed 2 GiB");
+                    attached.entry(name.into()).or_default().extend(part);
+                }
                 END => break Hash::from_slice(&payload)?,
                 _ => bail!("unexpected second manifest or summary at byte {at}"),
             }
@@ -236,7 +275,9 @@ impl Container {
             summary.events,
             summary.icount
         );
-        let mut container = Container { file, manifest, id: decoded.id, summary, hash, blocks, chunks };
+        let attachments = attached.into_iter().map(|(name, contents)| (name, contents.into())).collect();
+        let mut container =
+            Container { file, manifest, id: decoded.id, summary, hash, attachments, blocks, chunks };
         let referenced = blocks_of(&decoded, &container.summary.snapshots.clone(), &mut container)?;
         let missing = referenced.iter().find(|hash| !container.blocks.contains_key(hash));
         ensure!(missing.is_none(), "the file lacks a block that the recording refers to");
@@ -273,6 +314,13 @@ impl Container {
             Ok(chunk)
         })
     }
+}
+
+/// Returns the name and the decompressed part in the payload of an attachment record.
+fn parse_attachment(payload: &[u8]) -> Option<(&str, Vec<u8>)> {
+    let (name_bytes, rest) = payload.split_first_chunk()?;
+    let (name, part) = rest.split_at_checked(u16::from_le_bytes(*name_bytes).into())?;
+    Some((str::from_utf8(name).ok()?, decompress(part, ATTACHMENT_PART_BYTES)?))
 }
 
 impl BlockSource for Container {

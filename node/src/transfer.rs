@@ -1,7 +1,9 @@
 //! Exports a recording from a store to a file, and imports such a file into any store.
 
+pub mod sources;
+
 use crate::blocks::{BlockCache, put_missing};
-use crate::container::{Container, Summary, Writer, blocks_of};
+use crate::container::{Attachments, Container, Summary, Writer, blocks_of};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
 use anyhow::{Context, Result, ensure};
@@ -30,7 +32,12 @@ pub struct TransferSummary {
 }
 
 /// Writes a recording to `out`, including all files and snapshots that a replay needs.
-pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Result<TransferSummary> {
+pub async fn export(
+    store: &StoreClient,
+    id: RecordingId,
+    attachments: &Attachments,
+    out: impl Write,
+) -> Result<TransferSummary> {
     let row = store.get(id).await?;
     ensure!(
         row.state != RecordingState::Recording,
@@ -45,7 +52,7 @@ pub async fn export(store: &StoreClient, id: RecordingId, out: impl Write) -> Re
         anchor: Hash::from_slice(&row.rewritten_from)?,
         snapshots: snapshots.collect::<Result<_, _>>()?,
     };
-    let mut writer = Writer::new(out, &row.manifest, &summary)?;
+    let mut writer = Writer::new(out, &row.manifest, &summary, attachments)?;
     let store = &store.reading(id);
     let mut cache = BlockCache::new(store.clone());
     let entries = summary.snapshots.clone();
@@ -123,16 +130,12 @@ pub async fn import(
     Ok(moved)
 }
 
-/// Compares two manifests, except for the owner, which the store adds. The labels of a recording in the trash do not
-/// count, because its user regards it as deleted.
+/// Compares two manifests, except for the owner, which the store adds, and the labels, which users change.
 fn is_same_recording(stored: &[u8], imported: &[u8]) -> bool {
-    let (Ok(mut stored), Ok(imported)) = (Manifest::decode(stored), Manifest::decode(imported)) else {
+    let (Ok(stored), Ok(imported)) = (Manifest::decode(stored), Manifest::decode(imported)) else {
         return stored == imported;
     };
-    if heddle_proto::trash::is_in_trash(&stored.labels) {
-        stored.labels = imported.labels.clone();
-    }
-    stored == imported
+    Manifest { labels: imported.labels.clone(), ..stored } == imported
 }
 
 /// Returns whether the stored recording is a prefix of `container`, as left by an interrupted import.

@@ -78,15 +78,24 @@ pub struct Describe {
 /// The arguments of `heddle debug`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Debug {
-    /// Name or id of the recording.
+    /// Name or id of the recording, or a file from `heddle export`, which is imported first.
     pub recording: String,
     /// Position to stop at, such as 400M, end-1M, 7.5s, main or 'text:Run /init'.
-    #[arg(long, value_name = "POSITION", long_help = position_help!("Position to stop at"))]
+    #[arg(long, value_name = "POSITION", default_value = "end", long_help = position_help!("Position to stop at"))]
     pub at: PositionArg,
     /// Wait for gdb on this TCP address instead of a private Unix socket (built-in machine only). Anyone who can reach
     /// the address can connect.
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
+    /// Allow the QEMU that the file contains to run on this machine, in a sandbox. It is a program from the file's sender.
+    #[arg(long)]
+    pub trust_emulator: bool,
+    /// Write a launch configuration for VS Code into ./.vscode, instead of waiting for gdb.
+    #[arg(long, conflicts_with = "listen")]
+    pub editor: bool,
+    /// With --editor, the gdb to use, which must have version 15 or later. The default is gdb-multiarch or gdb.
+    #[arg(long, value_name = "FILE", requires = "editor")]
+    pub gdb: Option<PathBuf>,
     /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
     #[arg(long, value_name = "FILE")]
     pub qemu: Vec<PathBuf>,

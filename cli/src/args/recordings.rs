@@ -69,6 +69,12 @@ pub struct Export {
     /// List the selected recordings without exporting them.
     #[arg(long)]
     pub dry_run: bool,
+    /// Add the QEMU that made the recording, with its libraries, so that the recipient needs no QEMU.
+    #[arg(long, conflicts_with_all = ["qemu_log", "perfetto"])]
+    pub with_emulator: bool,
+    /// Add the source files that the guest's debug information names, so that gdb can show them.
+    #[arg(long, conflicts_with_all = ["qemu_log", "perfetto"])]
+    pub with_sources: bool,
     /// Write only the log, in QEMU's own format, and print the QEMU command that replays it without Heddle (QEMU
     /// recordings only).
     #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to"])]
@@ -81,9 +87,12 @@ pub struct Export {
 /// The arguments of `heddle import`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Import {
-    /// File written by `heddle export`.
-    #[arg(required_unless_present = "qemu_log")]
-    pub file: Option<PathBuf>,
+    /// Files written by `heddle export`, or directories that contain such files.
+    #[arg(id = "file", value_name = "FILE", required_unless_present = "qemu_log")]
+    pub files: Vec<PathBuf>,
+    /// Allow the QEMU that a file contains to run on this machine, in a sandbox. It is a program from the file's sender.
+    #[arg(long, conflicts_with = "qemu_log")]
+    pub trust_emulator: bool,
     /// Import a log that QEMU recorded with `-icount rr=record,rrfile=FILE`.
     ///
     /// Give the original QEMU command line after `--`. The files that it names must not have changed since the log was

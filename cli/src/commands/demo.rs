@@ -6,7 +6,7 @@ mod view;
 
 use super::ui;
 use crate::args::{Demo, Format};
-use crate::cluster::Cluster;
+use crate::cluster::{Access, Cluster};
 use crate::exit::{INTERRUPTED, OK};
 use crate::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
 use crate::{output, recordings};
@@ -145,7 +145,7 @@ impl Demonstration {
         let listener = ui::listen(None).await?;
         let url = format!("http://{}/#/findings/{}", listener.local_addr()?, hunt.job);
         story.step("serving", &format!("the finding at {url} until you press Ctrl-C"));
-        ui::serve(listener, &client, (self.cluster.dir().to_str(), None)).await
+        ui::serve(listener, &client, Access { cluster: self.cluster.dir().to_str(), tls: None }).await
     }
 
     /// Records the bundled guest, sends it keyboard input, and kills the store's leader during the recording.

@@ -17,7 +17,7 @@ mod ui;
 use crate::archive::readable_error;
 use crate::args::{Args, Command, Describe, Format, Get, Kind, PolicyCommand, Record, StandInOptions};
 use crate::batch::junit;
-use crate::cluster::Cluster;
+use crate::cluster::{Access, Cluster};
 use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::stand_in::script::Settings;
 use crate::{certificates, emulators, output, serve};
@@ -27,7 +27,7 @@ use clap::CommandFactory;
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
 use inspect::{debug, describe, diff, events, get, plot, state};
-use record::{builtin, delete, exec, label, qemu, rerun, run, shim, transfer, undelete};
+use record::{builtin, delete, exec, export, import, label, qemu, rerun, run, shim, undelete};
 use replay::{accept, cancel, hunt, index, retry, wait};
 use std::path::Path;
 use tracing::Instrument;
@@ -110,11 +110,10 @@ async fn dispatch(args: Args) -> Result<u8> {
     // This tracing span is the root of the command's trace. The spans that servers create for this command
     // are its descendants.
     let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
+    let access = Access { cluster: args.cluster.as_deref(), tls: args.tls.as_deref() };
     let result = match args.command {
-        Command::Ui(command) => {
-            ui::run(&cluster, command, (args.cluster.as_deref(), args.tls.as_deref())).await
-        }
-        command => async { run_with_cluster(&cluster, command, format).await }.instrument(span).await,
+        Command::Ui(command) => ui::run(&cluster, command, access).await,
+        command => async { run_with_cluster(&cluster, command, access, format).await }.instrument(span).await,
     };
     cluster.close().await;
     result
@@ -146,7 +145,12 @@ fn trace_name(command: &Command) -> &'static str {
 }
 
 /// Runs a command that needs a connection to a cluster.
-async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
+async fn run_with_cluster(
+    cluster: &Cluster,
+    command: Command,
+    access: Access<'_>,
+    format: Format,
+) -> Result<u8> {
     match command {
         Command::Record(Record::Builtin(command)) => builtin::run(cluster, *command, format).await,
         Command::Record(Record::Qemu(command)) => qemu::run(cluster, *command, format).await,
@@ -201,7 +205,7 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
             }
             hunt::run(cluster, command, format).await
         }
-        Command::Debug(command) => debug::run(cluster, command, format).await,
+        Command::Debug(command) => debug::run(cluster, command, access, format).await,
         Command::State(command) => state::run(cluster, command, format).await,
         Command::Query(command) => inspect::query::run(cluster, command, format).await,
         Command::Profile(command) => inspect::profile::run(cluster, command, format).await,
@@ -211,8 +215,8 @@ async fn run_with_cluster(cluster: &Cluster, command: Command, format: Format) -
         Command::Diff(command) => diff::run(cluster, command, format).await,
         Command::Replica(command) => replica::run(cluster, command).await,
         Command::Scrub(command) => scrub::run(cluster, command, format).await,
-        Command::Export(command) => transfer::export(cluster, command, format).await,
-        Command::Import(command) => transfer::import(cluster, command, format).await,
+        Command::Export(command) => export::run(cluster, command, format).await,
+        Command::Import(command) => import::run(cluster, command, format).await,
         Command::Demo(_)
         | Command::Exec(_)
         | Command::Shim(_)

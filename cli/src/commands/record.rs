@@ -3,6 +3,8 @@
 pub mod builtin;
 pub(super) mod delete;
 pub(super) mod exec;
+pub(super) mod export;
+pub(super) mod import;
 pub(super) mod label;
 mod local;
 mod on_cluster;
@@ -12,5 +14,4 @@ pub(super) mod rerun;
 pub(super) mod run;
 mod session;
 pub(super) mod shim;
-pub(super) mod transfer;
 pub(super) mod undelete;

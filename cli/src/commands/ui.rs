@@ -1,7 +1,7 @@
 //! `heddle ui`: serves a cluster's web UI on a loopback port, and opens it in a browser.
 
 use crate::args::Ui;
-use crate::cluster::{Cluster, is_url};
+use crate::cluster::{Access, Cluster};
 use crate::exit::{OK, USAGE, coded};
 use crate::output::{self, quoted};
 use crate::serve::shutdown_signal;
@@ -11,7 +11,6 @@ use heddle_link::web::serve_to_own_user;
 use heddle_proto::v1;
 use std::io::IsTerminal;
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::process::Stdio;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -20,7 +19,7 @@ use tokio::process::Command;
 const USUAL_PORT: u16 = 7480;
 
 /// Serves the UI until the user presses Ctrl-C. `options` are the values of `--cluster` and `--tls`.
-pub async fn run(cluster: &Cluster, command: Ui, options: (Option<&str>, Option<&Path>)) -> Result<u8> {
+pub async fn run(cluster: &Cluster, command: Ui, access: Access<'_>) -> Result<u8> {
     let info = |mut client: heddle_coordinator_client::Connection| async move {
         client.info(v1::InfoRequest {}).await.map_err(heddle_coordinator_client::Error::Coordinator)
     };
@@ -33,7 +32,7 @@ pub async fn run(cluster: &Cluster, command: Ui, options: (Option<&str>, Option<
         open_browser(&url);
     }
     tokio::select! {
-        served = serve(listener, cluster, options) => served?,
+        served = serve(listener, cluster, access) => served?,
         () = shutdown_signal() => {}
     }
     Ok(OK)
@@ -50,16 +49,11 @@ pub async fn listen(port: Option<u16>) -> Result<TcpListener> {
 }
 
 /// Serves the UI of a cluster forever. The commands that it shows include the given `--cluster` and `--tls`.
-pub async fn serve(
-    listener: TcpListener,
-    cluster: &Cluster,
-    (named, tls): (Option<&str>, Option<&Path>),
-) -> Result<()> {
-    let absolute = |path: &Path| std::path::absolute(path).unwrap_or(path.into()).display().to_string();
-    let named = named.map(|name| if is_url(name) { name.into() } else { absolute(Path::new(name)) });
-    let options = [("--cluster", named), ("--tls", tls.map(absolute))];
-    let options =
-        options.into_iter().filter_map(|(option, value)| Some(format!("{option} {}", quoted(&value?))));
+pub async fn serve(listener: TcpListener, cluster: &Cluster, access: Access<'_>) -> Result<()> {
+    let options = access
+        .options()
+        .into_iter()
+        .filter_map(|(option, value)| Some(format!("{option} {}", quoted(&value?))));
     let router =
         heddle_web::local_proxy(connect(&cluster.file.coordinator)?, Vec::from_iter(options).join(" "));
     Ok(serve_to_own_user(listener, router).await?)

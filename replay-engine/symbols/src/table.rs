@@ -311,6 +311,22 @@ impl Symbols {
         }
     }
 
+    /// Returns the paths of the source files that have code.
+    pub fn source_files(&self) -> BTreeSet<String> {
+        let mut paths = BTreeSet::new();
+        for file in self.files.iter().flatten() {
+            let debug_info = file.debug_info.lock();
+            let rows = file
+                .code
+                .iter()
+                .flat_map(|code| debug_info.find_location_range(code.start, code.end))
+                .flatten();
+            let in_file: BTreeSet<&str> = rows.filter_map(|(_, _, location)| location.file).collect();
+            paths.extend(in_file.into_iter().map(String::from));
+        }
+        paths
+    }
+
     /// Returns whether a function is where a program starts.
     pub(crate) fn is_entry_point(&self, function: &Symbol) -> bool {
         self.file_at(function.address).is_some_and(|(file, address)| address == file.entry & !1)

@@ -394,7 +394,7 @@ fn container(manifest: &Manifest, snapshots: Vec<SnapshotPlace>, blocks: Vec<Vec
     let second = Chunk::encode(ID, 6, first.id(), &all[6..]);
     let (events, icount) = (second.header.end_event(), second.header.last_icount);
     let summary = Summary { is_cut: false, events, icount, anchor: Hash::ZERO, snapshots };
-    let mut writer = Writer::new(vec![], &manifest.encode(), &summary).unwrap();
+    let mut writer = Writer::new(vec![], &manifest.encode(), &summary, &Default::default()).unwrap();
     // A container stores each block only once.
     let named: std::collections::BTreeMap<Hash, &Vec<u8>> =
         blocks.iter().map(|block| (Hash::of(block), block)).collect();

@@ -280,14 +280,18 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "import",
-        effective: "--qemu-log --label",
+        effective: "--qemu-log --label --trust-emulator",
         rules: &[warn(
             "--name QEMU_COMMAND",
             mode("without --qemu-log", "!--qemu-log"),
             "the file contains the recording's name and command line",
         )],
     },
-    Entry { commands: "export", effective: "--selector --to --dry-run --qemu-log --perfetto", rules: &[] },
+    Entry {
+        commands: "export",
+        effective: "--selector --to --dry-run --qemu-log --perfetto --with-emulator --with-sources",
+        rules: &[],
+    },
     Entry { commands: "label, delete, undelete", effective: "--selector --dry-run", rules: &[] },
     Entry { commands: "get, delete", effective: "--deleted", rules: &[] },
     // Replay
@@ -351,8 +355,16 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--selector --sort --watch",
         rules: &[warn("--limit", mode("with a name", "NAME !TYPE~job"), "a name selects one row")],
     },
-    Entry { commands: "debug", effective: "--at --listen --qemu --symbols", rules: &[] },
-    Entry { commands: "state", effective: "--at --hart --memory --virtual --devices --qemu --symbols", rules: &[] },
+    Entry {
+        commands: "debug",
+        effective: "--at --listen --qemu --symbols --trust-emulator --editor --gdb",
+        rules: &[],
+    },
+    Entry {
+        commands: "state",
+        effective: "--at --hart --memory --virtual --devices --qemu --symbols",
+        rules: &[],
+    },
     Entry {
         commands: "query",
         effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols",

@@ -1,9 +1,13 @@
 //! `heddle debug`: pauses a replay and serves gdb.
 
+mod editor;
+
 use crate::args::{Debug, Format};
-use crate::cluster::Cluster;
-use crate::exit::OK;
+use crate::cluster::{Access, Cluster};
+use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::import::{EXTENSION, import_file};
 use crate::output::divergence::location;
+use crate::recordings::Recording;
 use crate::source::Source;
 use crate::{local_replay, output, recordings};
 use anyhow::Result;
@@ -12,7 +16,10 @@ use heddle_node::gdb_server::{DebugOptions, GdbTarget};
 use heddle_node::query::gdb_symbols::GdbSymbols;
 use heddle_node::query::location::resolve_within;
 use heddle_node::query::symbols;
+use heddle_node::transfer::sources;
 use serde::Serialize;
+use std::collections::BTreeMap;
+use std::path::Path;
 
 /// The time after which the user is told why the command is slow.
 const SLOW_SYMBOLS: std::time::Duration = std::time::Duration::from_secs(5);
@@ -35,13 +42,17 @@ struct SessionView<'a> {
 }
 
 /// Replays up to `--at` and serves gdb until the user presses Ctrl-C or gdb kills the guest.
-pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8> {
-    let recording = recordings::find(&cluster.store, &command.recording).await?;
+pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: Format) -> Result<u8> {
+    let recording = find_or_import(cluster, &command).await?;
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
     }
-    let recording = local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
+    let recording =
+        local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
     let icount = resolve_within(&recording, &(&command.at).into()).await?;
+    if command.editor {
+        return editor::configure(&recording.manifest, icount, &command, access, format).map(|()| OK);
+    }
     let options = DebugOptions {
         listen: command.listen,
         notify: Box::new(|notice| output::eprint_line(format_args!("heddle: {notice}"))),
@@ -63,11 +74,30 @@ pub async fn run(cluster: &Cluster, command: Debug, format: Format) -> Result<u8
         recording.manifest.qemu().map_or("riscv64", |spec| spec.program.trim_start_matches("qemu-system-"));
     let gdb_symbols = GdbSymbols::write(&symbols, architecture)?;
     let mut server = recording.backend().debug(&recording, icount, options).await?;
+    server.target.commands.splice(..0, sources::gdb_commands(recording.manifest.id));
     server.target.commands.extend(gdb_symbols.commands.iter().cloned());
     let source = Source::new(Some(symbols.table.frame(server.target.pc)), vec![]);
     print(&command.recording, &server.target, &source, format)?;
     server.serve_until(crate::serve::shutdown_signal()).await?;
     Ok(OK)
+}
+
+/// Returns the recording with the given name or, if there is none, imports the file with that name.
+async fn find_or_import(cluster: &Cluster, command: &Debug) -> Result<Recording> {
+    let path = Path::new(&command.recording);
+    // A guest's own files often have the name of its recording.
+    let is_export = path.extension() == Some(EXTENSION.as_ref()) || command.recording.contains('/');
+    match recordings::find(&cluster.store, &command.recording).await {
+        Err(error) if is_export && exit_code(&error) == NOTHING && path.is_file() => {
+            let id = import_file(cluster, path, &BTreeMap::new(), command.trust_emulator).await?;
+            Ok(Recording::from_row(cluster.store.get(id).await?)?)
+        }
+        Ok(_) if command.trust_emulator => Err(coded(
+            USAGE,
+            "--trust-emulator needs the exported file, because the store does not keep its emulator",
+        )),
+        found => found,
+    }
 }
 
 fn print(name: &str, target: &GdbTarget, source: &Source, format: Format) -> Result<()> {
@@ -89,7 +119,9 @@ fn print(name: &str, target: &GdbTarget, source: &Source, format: Format) -> Res
     if let Some(reason) = early_end {
         output::line(reason.clone())?;
     }
-    let arguments = String::from_iter(commands.iter().map(|command| format!(" -ex '{command}'")));
+    let arguments = String::from_iter(
+        commands.iter().map(|command| format!(" -ex '{}'", command.replace('\'', r"'\''"))),
+    );
     output::line(format!(
         "{name} is paused at icount {}: pc {}\n  {program}{arguments}\n  \
          gdb can use {features}; press Ctrl-C here to end the session",

@@ -1,30 +1,39 @@
-//! `heddle export` and `heddle import`: copy a recording to or from a single file.
+//! `heddle export`: copies recordings to files.
 
-use crate::archive::labels;
-use crate::args::{Export, Format, Import};
+use crate::args::{Export, Format};
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, USAGE, coded, is_denied, qemu_plan_error};
-use crate::output::{self, counted, grouped, plain, quoted};
-use crate::process::write_output_file;
-use crate::recordings::{self, Recording, parse_labels};
+use crate::exit::{OK, USAGE, coded};
+use crate::import::EXTENSION;
+use crate::listing::recording_view;
+use crate::local_replay;
+use crate::output::{self, counted, plain, quoted};
+use crate::process::{apply_user_umask, create_output_dir, write_output_file};
+use crate::recordings::{self, Recording};
 use crate::replacement::{Replacement, remove_abandoned};
-use crate::{exposure, trash};
-use anyhow::Result;
-use heddle_node::container::Container;
-use heddle_node::input_file;
-use heddle_node::qemu::log_file::{self, LogImport};
-use heddle_node::qemu::record::plan;
-use heddle_node::transfer;
-use heddle_proto::{RecordingId, v1};
-use heddle_qemu::command::PlanMode;
+use anyhow::{Context, Result};
+use heddle_link::backoff::Backoff;
+use heddle_link::clock::unix_ms;
+use heddle_node::container::Attachments;
+use heddle_node::control::Control;
+use heddle_node::qemu::install::uploaded::imported::Portable;
+use heddle_node::qemu::log_file;
+use heddle_node::query::symbols;
+use heddle_node::transfer::{self, sources};
+use heddle_proto::selector::Selector;
+use heddle_proto::v1;
+use heddle_proto::view::{RecordingView, View};
+use heddle_proto::wire::RecordingState;
 use heddle_store::log;
-use std::fs::File;
 use std::io::{BufWriter, IsTerminal};
 use std::path::Path;
+use std::time::Duration;
+
+/// How long to wait for a selected recording that is in progress on the embedded cluster.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `heddle export`, which writes one recording to standard output or several recordings into a
 /// directory.
-pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, command: Export, format: Format) -> Result<u8> {
     let out = std::io::stdout();
     let has_file = command.qemu_log.is_some() || command.perfetto.is_some() || command.to.is_some();
     if out.is_terminal() && !has_file && !command.dry_run {
@@ -33,15 +42,19 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
             "cannot write binary data to a terminal; use `heddle export RECORDING > FILE`",
         ));
     }
+    if let Some(selector) = command.selector.as_ref().filter(|_| cluster.is_embedded() && !command.dry_run) {
+        wait_until_sealed(cluster, selector).await?;
+    }
     let selected =
         recordings::selected_or_named(cluster, command.selector.as_ref(), &command.recording).await?;
     if command.dry_run {
         return recordings::print_dry_run(&selected, "exported", format);
     }
+    let mut packer = Packer { cluster, command: &command, emulator: None };
     if let Some(dir) = &command.to {
         remove_abandoned(dir);
         for recording in &selected {
-            export_into(cluster, dir, recording).await?;
+            export_into(cluster, dir, recording, &packer.attachments(recording).await?).await?;
         }
         return recordings::print_for_programs(&selected, format).map(|()| OK);
     }
@@ -52,7 +65,9 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
     if let Some(to) = &command.perfetto {
         return crate::commands::inspect::perfetto::export(cluster, recording, to).await;
     }
-    let transferred = transfer::export(&cluster.store, recording.id(), BufWriter::new(out)).await?;
+    let attachments = packer.attachments(recording).await?;
+    let transferred =
+        transfer::export(&cluster.store, recording.id(), &attachments, BufWriter::new(out)).await?;
     let name = plain(&recording.manifest.name);
     eprintln!(
         "exported {name}: {}, {}",
@@ -62,19 +77,86 @@ pub async fn export(cluster: &Cluster, command: Export, format: Format) -> Resul
     Ok(OK)
 }
 
+/// Waits a moment for the selected recordings that are in progress. The guests of a job that has just been killed are the
+/// ones that its user wants most.
+async fn wait_until_sealed(cluster: &Cluster, selector: &Selector) -> Result<()> {
+    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
+    let is_pending = |recording: &Recording| {
+        recording.row.state == RecordingState::Recording
+            && recording_view(recording).matches(selector, unix_ms())
+    };
+    let mut backoff =
+        Backoff::new(Duration::from_millis(100), Duration::from_secs(1)).with_timeout(SEAL_TIMEOUT);
+    while recordings::all(&cluster.store, request.clone()).await?.iter().any(is_pending)
+        && backoff.wait().await
+    {}
+    Ok(())
+}
+
+/// Collects the files of `--with-emulator` and `--with-sources`.
+struct Packer<'a> {
+    cluster: &'a Cluster,
+    command: &'a Export,
+    /// The name and the attachments of the previous recording's emulator, which the next one usually has too.
+    emulator: Option<(String, Attachments)>,
+}
+
+impl Packer<'_> {
+    async fn attachments(&mut self, recording: &Recording) -> Result<Attachments> {
+        let (name, build) = (plain(&recording.manifest.name), &recording.manifest.build);
+        let mut attachments = Attachments::new();
+        if self.command.with_emulator && recording.manifest.qemu().is_some() {
+            attachments = match self.emulator.take() {
+                Some((packed, attachments)) if packed == *build => attachments,
+                _ => Portable::pack(&self.cluster.store, build)
+                    .await
+                    .with_context(|| format!("cannot add the emulator of {name}"))?
+                    .into_attachments()?,
+            };
+            self.emulator = Some((build.clone(), attachments.clone()));
+        }
+        if self.command.with_sources {
+            let opened = local_replay::open_locally(self.cluster, recording, &[]);
+            let paths = symbols::load(&opened, &Control::default()).await?.table.source_files();
+            let total = counted(paths.len(), "source file");
+            if paths.is_empty() {
+                eprintln!(
+                    "heddle: warning: {name} has no source lines; build the guest with -g, or see `heddle symbols`"
+                );
+            } else if let left_out @ [first, ..] =
+                &sources::attach(recording.id(), paths, &mut attachments)[..]
+            {
+                eprintln!(
+                    "heddle: note: {name}: cannot add {} of {total}, such as {}; each must be at its path in the debug information",
+                    left_out.len(),
+                    plain(first)
+                );
+            }
+        }
+        Ok(attachments)
+    }
+}
+
 /// Exports a recording to a file in `dir`. The file gets its final name only when it is complete.
-async fn export_into(cluster: &Cluster, dir: &Path, recording: &Recording) -> Result<()> {
+async fn export_into(
+    cluster: &Cluster,
+    dir: &Path,
+    recording: &Recording,
+    attachments: &Attachments,
+) -> Result<()> {
     // A recording's name can contain any character, including `/`.
     let name = &recording.manifest.name;
     let name: String =
         name.chars().map(|c| if c.is_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect();
-    let path = dir.join(format!("{name}-{}.heddle", recording.id().short()));
+    let path = dir.join(format!("{name}-{}.{EXTENSION}", recording.id().short()));
     let io_error = |error: std::io::Error| coded(USAGE, format!("cannot write {}: {error}", path.display()));
-    std::fs::create_dir_all(dir).map_err(io_error)?;
+    create_output_dir(dir).map_err(io_error)?;
     let replacement = Replacement::by_rename(&path).map_err(io_error)?;
     let file = replacement.file().try_clone().map_err(io_error)?;
-    transfer::export(&cluster.store, recording.id(), BufWriter::new(file)).await?;
-    replacement.inherit_permissions().map_err(io_error)?;
+    transfer::export(&cluster.store, recording.id(), attachments, BufWriter::new(file)).await?;
+    if !replacement.inherit_permissions().map_err(io_error)? {
+        apply_user_umask(replacement.path(), 0o666)?;
+    }
     replacement.commit().map_err(io_error)?;
     eprintln!("exported {}", path.display());
     Ok(())
@@ -92,79 +174,4 @@ async fn export_log(cluster: &Cluster, recording: &Recording, to: &Path) -> Resu
         log_file::replay_command_line(spec, to).iter().map(|word| quoted(word)).collect();
     output::line(words.join(" "))?;
     Ok(OK)
-}
-
-/// Imports a replay log that QEMU recorded without Heddle.
-async fn import_log(cluster: &Cluster, command: Import) -> Result<RecordingId> {
-    let path = command.qemu_log.unwrap_or_default();
-    let io_error = |error: std::io::Error| coded(USAGE, format!("cannot read {}: {error}", path.display()));
-    input_file::check_finite(&path)?;
-    let log = std::fs::read(&path).map_err(io_error)?;
-    let arguments = command.command;
-    let planned = tokio::task::spawn_blocking(move || plan(&arguments, true, PlanMode::ExistingLog))
-        .await?
-        .map_err(|error| qemu_plan_error(&error))?;
-    let import = LogImport { name: command.name, labels: parse_labels(&command.labels)?, planned, log };
-    let done =
-        log_file::import(&cluster.store, import, &cluster.outbox_dir).await.map_err(
-            |error| match is_denied(&error) {
-                true => error,
-                false => coded(CORRUPT, format!("{}: {error:#}", path.display())),
-            },
-        )?;
-    let (name, end) = (plain(&done.name), done.end);
-    let note = if done.is_truncated {
-        "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
-    } else {
-        ""
-    };
-    eprintln!(
-        "imported {name}: {} instructions, {}{note}",
-        grouped(end.icount),
-        counted(grouped(end.event), "event")
-    );
-    Ok(done.id)
-}
-
-/// Runs `heddle import`.
-pub async fn import(cluster: &Cluster, command: Import, format: Format) -> Result<u8> {
-    let id = match &command.file {
-        Some(file) => import_file(cluster, file, &command.labels).await?,
-        None => import_log(cluster, command).await?,
-    };
-    let imported = [Recording::from_row(cluster.store.get(id).await?)?];
-    exposure::warn_about_labels(cluster, &imported, None, false).await;
-    recordings::print_for_programs(&imported, format).map(|()| OK)
-}
-
-/// Imports a file that `heddle export` wrote, and adds `labels`. Verifies the whole file before it stores anything.
-async fn import_file(cluster: &Cluster, from: &Path, labels: &[String]) -> Result<RecordingId> {
-    let change = v1::LabelRequest { set: parse_labels(labels)?.into_iter().collect(), ..Default::default() };
-    let path = from.display().to_string();
-    let file = File::open(from).map_err(|error| coded(USAGE, format!("cannot open {path}: {error}")))?;
-    let container = tokio::task::spawn_blocking(move || Container::open(file))
-        .await?
-        .map_err(|error| coded(CORRUPT, format!("{path}: {error:#}; nothing was imported")))?;
-    let id = container.id;
-    let transferred = transfer::import(&cluster.store, &cluster.coordinator, container).await?;
-    let is_trashed = trash::contains(&cluster.store, id).await?;
-    if is_trashed {
-        trash::undelete(cluster, &[id]).await?;
-    }
-    let status = if transferred.already_stored && !is_trashed { "already in the store" } else { "imported" };
-    eprintln!(
-        "{status}: {}, {}, {}",
-        id.short(),
-        counted(transferred.events, "event"),
-        counted(transferred.blocks, "block")
-    );
-    if !change.set.is_empty() {
-        match labels::change(cluster, &[id], &change).await {
-            Err(error) if is_denied(&error) => {
-                output::eprint_line(format_args!("heddle: warning: --label has no effect: {error:#}"));
-            }
-            labelled => labelled?,
-        }
-    }
-    Ok(id)
 }
