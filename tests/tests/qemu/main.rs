@@ -14,6 +14,7 @@ mod everyday_options;
 mod exec;
 mod faulty_snapshots;
 mod follow;
+mod handover;
 mod heap;
 mod hunt;
 mod keep_last;
