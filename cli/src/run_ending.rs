@@ -3,7 +3,7 @@
 use heddle_proto::RecordingId;
 use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_proto::v1::LabelRequest;
-use heddle_store::StoreClient;
+use heddle_store::{StoreClient, StoreError};
 use std::collections::BTreeMap;
 
 /// Returns `code` if a guest with these QEMU arguments gave it to `isa-debug-exit`. That device reports only odd codes, so
@@ -20,7 +20,9 @@ pub async fn store_options(store: &StoreClient, recording: RecordingId, options:
         let mut labels = BTreeMap::new();
         options.write_to(&mut labels);
         let (recording, set) = (recording.to_vec().into(), labels.into_iter().collect());
-        label(store, LabelRequest { recording, set, ..Default::default() }).await;
+        if let Err(error) = store.label(LabelRequest { recording, set, ..Default::default() }).await {
+            warn(&error);
+        }
     }
 }
 
@@ -38,13 +40,15 @@ pub async fn store_end(
     let unset =
         [RunOutcome::LABEL, RunFailure::LABEL].into_iter().filter(|key| !request.set.contains_key(*key));
     request.remove = unset.map(String::from).collect();
-    label(store, request).await;
+    match store.label(request).await {
+        // A store of release 0.4.0 cannot change labels, and a rerun needs no mark on a good run.
+        Err(error) if failure.is_some() || matches!(error, StoreError::Unavailable(_)) => warn(&error),
+        _ => {}
+    }
 }
 
-async fn label(store: &StoreClient, request: LabelRequest) {
-    if let Err(error) = store.label(request).await {
-        eprintln!(
-            "heddle: cannot store how the run ended, so a rerun may need --success-code or --until: {error}"
-        );
-    }
+fn warn(error: &StoreError) {
+    eprintln!(
+        "heddle: cannot store how the run ended, so a rerun may need --success-code or --until: {error}"
+    );
 }

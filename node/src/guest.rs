@@ -122,7 +122,12 @@ pub async fn run(
     if is_kept && !set.is_empty() {
         let request =
             v1::LabelRequest { recording: run.recorded.id.to_vec().into(), set, ..Default::default() };
-        store.label(request).await.context("cannot store how the run ended")?;
+        match store.label(request).await {
+            Err(error) if failure.is_none() => {
+                details.notes.push(format!("the outcome was not stored: {error}"))
+            }
+            labelled => labelled.context("cannot label the run that has failed")?,
+        }
     }
     let mut recorded = Recorded {
         recording: run.recorded.id,
