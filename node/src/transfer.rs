@@ -108,8 +108,10 @@ pub async fn import(
             if is_same && is_complete {
                 return Ok(TransferSummary { already_stored: true, ..moved });
             }
-            let is_partial =
-                is_same && row.state == RecordingState::Cut && is_partial_import(&row, &container)?;
+            let is_partial = is_same
+                && row.state == RecordingState::Cut
+                && !is_relabelled(&row.manifest, &container.manifest)
+                && is_partial_import(&row, &container)?;
             ensure!(is_partial, "the store already has a different recording with id {}", id.short());
             store.delete(id).await?;
         }
@@ -136,6 +138,15 @@ fn is_same_recording(stored: &[u8], imported: &[u8]) -> bool {
         return stored == imported;
     };
     Manifest { labels: imported.labels.clone(), ..stored } == imported
+}
+
+/// Returns whether a user has changed the labels of the stored copy, so that replacing the copy would lose them. The labels
+/// of a recording in the trash do not count, because its user regards it as deleted.
+fn is_relabelled(stored: &[u8], imported: &[u8]) -> bool {
+    let (Ok(stored), Ok(imported)) = (Manifest::decode(stored), Manifest::decode(imported)) else {
+        return false;
+    };
+    stored.labels != imported.labels && !heddle_proto::trash::is_in_trash(&stored.labels)
 }
 
 /// Returns whether the stored recording is a prefix of `container`, as left by an interrupted import.
