@@ -45,20 +45,16 @@ fn read(path: &Path) -> Option<Vec<u8>> {
     (is_source && metadata.is_file() && metadata.len() <= FILE_BYTES_MAX).then(|| std::fs::read(path).ok())?
 }
 
-/// Writes the source files among `attachments` into the user's cache, and returns their number. This call blocks.
-pub fn unpack(recording: RecordingId, attachments: &Attachments) -> Result<usize> {
-    let mut count = 0;
+/// Writes the source files among `attachments` into the user's cache. This call blocks.
+pub fn unpack(recording: RecordingId, attachments: &Attachments) -> Result<()> {
     for (name, contents) in attachments {
         let Some(path) = name.strip_prefix(PREFIX) else { continue };
         let dir = directory(recording).context("this user has no home directory")?;
-        if count == 0 {
-            private_dir(&dir, true)?;
-        }
+        private_dir(&dir, true)?;
         write_below(&dir, path.as_ref(), contents)
             .with_context(|| format!("cannot write the source file {path:?} into {}", dir.display()))?;
-        count += 1;
     }
-    Ok(count)
+    Ok(())
 }
 
 /// Writes a file below `root`. Also creates the directories that `..` leaves again, because gdb opens the path as it is

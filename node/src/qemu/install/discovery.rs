@@ -16,8 +16,7 @@ const PARALLEL_PROBES: usize = 4;
 /// Returns the build that has `name` as its current or former name. Probes only programs that could be this
 /// build, and stops at the first that is.
 pub fn named(name: &str) -> Option<QemuBuild> {
-    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
-    let usual_name = format!("{PROGRAM}{arch}");
+    let usual_name = usual_program_name(name)?;
     let remembered = once_with(|| {
         let mut builds = cache::remembered();
         builds.retain(|build| name.starts_with(&format!("{PREFIX}{}-", build.arch)));
@@ -41,9 +40,14 @@ pub fn named(name: &str) -> Option<QemuBuild> {
 
 /// Returns the build on the `PATH` that is closest to the build `name`.
 pub fn closest(name: &str) -> Option<QemuBuild> {
-    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
-    let programs = search::on_path(format!("{PROGRAM}{arch}").into());
+    let programs = search::on_path(usual_program_name(name)?.into());
     builds::closest(name, programs.filter_map(|program| probe::cached(&program).ok()).collect())
+}
+
+/// Returns the file name that a program of the build `name` normally has.
+fn usual_program_name(name: &str) -> Option<String> {
+    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
+    Some(format!("{PROGRAM}{arch}"))
 }
 
 /// Returns `build` if `name` is one of its names. A former name differs from the current one only in its hash.

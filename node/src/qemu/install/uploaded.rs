@@ -64,6 +64,11 @@ pub fn pack(program: &Path) -> Result<Packed> {
     pack_with(build, modules)
 }
 
+/// Packs the executable of an installed build without its wrapper script, but with the modules that the script selects.
+fn pack_executable(build: &QemuBuild) -> Result<Packed> {
+    pack_with(QemuBuild::probe(&build.binary)?, modules::loadable(&build.program)?)
+}
+
 fn pack_with(build: QemuBuild, modules: BTreeSet<PathBuf>) -> Result<Packed> {
     let mut files = loaded_by(&build.binary, &modules);
     files.extend(modules.iter().cloned());

@@ -4,11 +4,11 @@
 //! emulator is trusted only if it is in the user's directory `emulators/BUILD`. Even then, it runs in the namespaces of an
 //! uploaded emulator.
 
-use super::{check_namespaces, extract, launcher, pack_with, stored_copies, without_redundant};
+use super::{check_namespaces, extract, launcher, pack_executable, stored_copies, without_redundant};
 use crate::blocks::BlockCache;
 use crate::error::Unsupported;
 use crate::qemu::install::builds::{PREFIX, QemuBuild};
-use crate::qemu::install::{cache, discovery, modules};
+use crate::qemu::install::{cache, discovery};
 use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -82,8 +82,7 @@ impl Portable {
 
     fn from_host(name: &str) -> Result<Option<Portable>> {
         if let Some(build) = discovery::named(name) {
-            // A wrapper script may tell QEMU where its modules are, but only the executable travels.
-            let packed = pack_with(QemuBuild::probe(&build.binary)?, modules::loadable(&build.program)?)?;
+            let packed = pack_executable(&build)?;
             let description = Description { name: packed.build.name.clone(), spec: packed.spec(vec![]) };
             return Ok(Some(Portable { description, tar: packed.tar.into() }));
         }

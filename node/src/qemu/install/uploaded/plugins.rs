@@ -1,12 +1,11 @@
 //! Stores and fetches users' QEMU plugins. A plugin is native code, so it is stored, allowed and isolated like an
 //! uploaded emulator.
 
-use super::{EMULATOR, UploadedEmulators, pack_with, remember, stored_copies, unpack};
+use super::{EMULATOR, UploadedEmulators, pack_executable, remember, stored_copies, unpack};
 use crate::blocks::{BlockCache, put_image};
 use crate::delivery::store_empty;
 use crate::error::Unsupported;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::modules;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use heddle_link::clock::unix_ms;
@@ -105,7 +104,7 @@ impl UploadedEmulators {
         }
         let copy = tokio::task::spawn_blocking(move || {
             super::check_namespaces().map_err(|error| Unsupported(format!("{error:#}")))?;
-            let packed = pack_with(QemuBuild::probe(&build.binary)?, modules::loadable(&build.program)?)?;
+            let packed = pack_executable(&build)?;
             let modules = Vec::from_iter(packed.modules.iter().cloned());
             unpack(&packed.build.name, &packed.spec(vec![]), &modules, &[&packed.tar])
         });
