@@ -134,6 +134,9 @@ class Chart(unittest.TestCase):
         insecure = {"tls": {"mode": "none"}, "external": {"type": "LoadBalancer", "allowInsecure": True}}
         self.assertIn("Service/external", render(insecure))
 
+    def test_renewal_keeps_the_key_of_the_authority(self):
+        self.assertEqual(self.full["Certificate/authority"]["spec"]["privateKey"]["rotationPolicy"], "Never")
+
     def test_external_address_closes_the_metrics(self):
         for values, is_open in [
             ({}, True),

@@ -86,7 +86,8 @@ spec:
   commonName: {{ $name }} authority
   secretName: {{ $name }}-authority
   duration: {{ mul (int .Values.tls.days) 24 }}h
-  privateKey: {algorithm: ECDSA, size: 256}
+  # A new key would invalidate all users' certificates, and cert-manager 1.18 and later make one by default.
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-self, kind: Issuer}
 ---
 apiVersion: cert-manager.io/v1
