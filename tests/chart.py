@@ -134,6 +134,25 @@ class Chart(unittest.TestCase):
         insecure = {"tls": {"mode": "none"}, "external": {"type": "LoadBalancer", "allowInsecure": True}}
         self.assertIn("Service/external", render(insecure))
 
+    def test_only_a_passthrough_route_of_openshift_has_no_path(self):
+        openshift = ["--api-versions", "route.openshift.io/v1"]
+        for class_name, options, mode, expected in [
+            ("", openshift, "certManager", ("", "ImplementationSpecific")),
+            ("openshift-default", [], "certManager", ("", "ImplementationSpecific")),
+            ("cilium", openshift, "certManager", ("/", "Prefix")),
+            ("", openshift, "none", ("/", "Prefix")),
+            ("", [], "certManager", ("/", "Prefix")),
+        ]:
+            external = {"type": "Ingress", "host": "h", "className": class_name, "allowInsecure": True}
+            ingress = render({"external": external, "tls": {"mode": mode}}, *options)["Ingress/external"]
+            (path,) = ingress["spec"]["rules"][0]["http"]["paths"]
+            self.assertEqual((path["path"], path["pathType"]), expected, (class_name, options, mode))
+
+    def test_openshift_can_choose_the_user(self):
+        unset = {"runAsUser": None, "runAsGroup": None, "fsGroup": None}
+        self.assertIn("65532", json.dumps(self.full))
+        self.assertNotIn("65532", json.dumps(plain({"podSecurityContext": unset})))
+
     def test_renewal_keeps_the_key_of_the_authority(self):
         self.assertEqual(self.full["Certificate/authority"]["spec"]["privateKey"]["rotationPolicy"], "Never")
 

@@ -74,6 +74,12 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ with (.Values.external).type }}{{ if ne . "None" }}{{ . }}{{ end }}{{ end }}
 {{- end }}
 
+{{/* "true" if OpenShift's router serves the Ingress. OpenShift names the classes of its routers openshift-NAME. */}}
+{{- define "heddle.usesOpenShiftRouter" -}}
+{{- $class := .Values.external.className | default "" -}}
+{{ if or (hasPrefix "openshift-" $class) (and (not $class) (.Capabilities.APIVersions.Has "route.openshift.io/v1")) }}true{{ end }}
+{{- end }}
+
 {{/*
 "true" if the components serve /metrics without authentication although they use TLS. The metrics share their port with
 the API, so an external address would publish them.

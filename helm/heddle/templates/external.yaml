@@ -52,9 +52,15 @@ spec:
     - host: {{ quote $external.host }}
       http:
         paths:
-          - path: /
+          - backend: {service: {name: {{ $name }}-coordinator, port: {number: 7400}}}
+            {{- if and $hasTls (include "heddle.usesOpenShiftRouter" .) }}
+            # OpenShift copies the path into a Route, and refuses a passthrough Route that has one.
+            path: ""
+            pathType: ImplementationSpecific
+            {{- else }}
+            path: /
             pathType: Prefix
-            backend: {service: {name: {{ $name }}-coordinator, port: {number: 7400}}}
+            {{- end }}
   {{- else }}
   parentRefs: {{ toYaml $external.parentRefs | nindent 4 }}
   {{- if $hasTls }}
