@@ -153,6 +153,18 @@ class Chart(unittest.TestCase):
         self.assertIn("65532", json.dumps(self.full))
         self.assertNotIn("65532", json.dumps(plain({"podSecurityContext": unset})))
 
+    def test_components_listen_on_and_advertise_the_family_of_their_pods(self):
+        for family, wildcard, own in [("IPv4", "0.0.0.0", "$(POD_IP)"), ("IPv6", "[::]", "[$(POD_IP)]")]:
+            objects = plain({"ipFamily": family})
+            for name, expected in [
+                ("StatefulSet/store", f"--listen={wildcard}:7401"),
+                ("Deployment/coordinator", f"--listen={wildcard}:7400"),
+                ("Deployment/coordinator", f"--address=https://{own}:7400"),
+                ("Deployment/node", f"--listen={wildcard}:7402"),
+                ("Deployment/node", f"--advertise=https://{own}:7402"),
+            ]:
+                self.assertIn(expected, container(objects[name])["args"])
+
     def test_renewal_keeps_the_key_of_the_authority(self):
         self.assertEqual(self.full["Certificate/authority"]["spec"]["privateKey"]["rotationPolicy"], "Never")
 
@@ -222,6 +234,7 @@ class Chart(unittest.TestCase):
         for values, expected in [
             ({"store": {"founders": 2}}, "must be odd"),
             ({"store": {"replica": 2}}, "replica"),
+            ({"ipFamily": "ipv6"}, "IPv6"),
             ({"archive": {"url": "s3://a", "qouta": "2T"}}, "qouta"),
             ({"archive": {"quota": "2T"}}, "need archive.url"),
             ({"policies": [{**POLICY, "selecter": "a"}]}, "selecter"),

@@ -3,7 +3,9 @@
 Each pod gets a network namespace, and each container is a real process in a chroot with the pod's volumes. A pod is
 ready when its own probe succeeds. An image's tag selects the binary WORK/images/TAG.
 
-Usage: kubelet.py WORK
+Usage: kubelet.py WORK PREFIX
+
+A pod's address is PREFIX followed by a number.
 """
 
 import base64
@@ -27,7 +29,10 @@ import urllib.error
 import urllib.request
 
 WORK = pathlib.Path(sys.argv[1])
-SUBNET = "10.91.8"
+PREFIX = sys.argv[2]
+FAMILY = socket.AF_INET6 if ":" in PREFIX else socket.AF_INET
+# Without `nodad`, a new IPv6 address is unusable for a second.
+MASK = "/64 nodad" if FAMILY == socket.AF_INET6 else "/24"
 API = ssl.create_default_context(cafile=WORK / "certificates/apiserver.crt")
 TOKEN = (WORK / "tokens.csv").read_text().split(",")[0]
 # Like the kubelet, a probe does not verify the pod's certificate.
@@ -68,7 +73,7 @@ class Pod:
         self.metadata, self.spec = pod["metadata"], pod["spec"]
         self.name, self.namespace = self.metadata["name"], self.metadata["namespace"]
         self.path = f"namespaces/{self.namespace}/pods/{self.name}"
-        self.netns, self.ip = f"pod{number}", f"{SUBNET}.{number}"
+        self.netns, self.ip = f"pod{number}", f"{PREFIX}{number}"
         self.dir = WORK / "pods" / self.netns
         self.deleted = threading.Event()
         self.is_ready = False
@@ -80,8 +85,8 @@ class Pod:
             ip link add {self.netns} master pods up type veth peer name eth0 netns {self.netns}
             ip -n {self.netns} link set lo up
             ip -n {self.netns} link set eth0 up
-            ip -n {self.netns} address add {self.ip}/24 dev eth0
-            ip -n {self.netns} route add default via {SUBNET}.1""")
+            ip -n {self.netns} address add {self.ip}{MASK} dev eth0
+            ip -n {self.netns} route add default via {PREFIX}1""")
         self.report("Running")
         (main,) = self.spec["containers"]
         while not self.deleted.is_set():
@@ -235,8 +240,8 @@ def proxy(service):
                 copy(server, client)
 
     ip, (port,) = service["spec"]["clusterIP"], service["spec"]["ports"]
-    shell(f"ip address add {ip}/32 dev pods")
-    listener = socket.create_server((ip, port["port"]))
+    shell(f"ip address add {ip}{MASK} dev pods")
+    listener = socket.create_server((ip, port["port"]), family=FAMILY)
     if service["spec"]["type"] == "LoadBalancer":
         path = "namespaces/{namespace}/services/{name}/status".format(**service["metadata"])
         api(path, "PATCH", {"status": {"loadBalancer": {"ingress": [{"ip": ip}]}}})
@@ -260,7 +265,7 @@ def write_hosts(services):
 
 
 def main():
-    shell(f"ip link add pods up address 02:00:00:00:00:01 type bridge; ip address add {SUBNET}.1/24 dev pods")
+    shell(f"ip link add pods up address 02:00:00:00:00:01 type bridge; ip address add {PREFIX}1{MASK} dev pods")
     (WORK / "hosts").touch()
     proxied = set()
     while True:

@@ -6,6 +6,9 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# The family of the pods' primary addresses, which `kubectl get pods -o wide` shows: IPv4 or IPv6.
+ipFamily: IPv4
+
 # Mutual TLS between all components. The modes are:
 #   helm         the chart creates a CA and a certificate, and keeps them across upgrades
 #   certManager  cert-manager issues and renews the certificates

@@ -57,6 +57,16 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ if eq .Values.tls.mode "none" }}http{{ else }}https{{ end }}
 {{- end }}
 
+{{/* The address of all of a pod's interfaces. A socket on [::] also accepts IPv4 connections. */}}
+{{- define "heddle.anyAddress" -}}
+{{ if eq (.Values.ipFamily | default "IPv4") "IPv6" }}[::]{{ else }}0.0.0.0{{ end }}
+{{- end }}
+
+{{/* The URL of the pod itself, without a port. */}}
+{{- define "heddle.podUrl" -}}
+{{ include "heddle.scheme" . }}://{{ if eq (.Values.ipFamily | default "IPv4") "IPv6" }}[$(POD_IP)]{{ else }}$(POD_IP){{ end }}
+{{- end }}
+
 {{- define "heddle.secret" -}}
 {{ if eq .Values.tls.mode "secret" }}{{ required "tls.existingSecret must be set when tls.mode is secret" .Values.tls.existingSecret }}{{ else }}{{ include "heddle.name" . }}-tls{{ end }}
 {{- end }}

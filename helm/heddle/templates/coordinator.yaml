@@ -39,7 +39,7 @@ spec:
           args:
             - serve
             - coordinator
-            - --listen=0.0.0.0:7400
+            - --listen={{ include "heddle.anyAddress" . }}:7400
             - --lease-ms={{ int .Values.coordinator.leaseMs }}
             - --standby
             {{- if include "heddle.isOldImage" . }}
@@ -48,7 +48,7 @@ spec:
             {{- else }}
             # The Service sends clients to any coordinator, and a standby passes them on to the leader's pod.
             - --forward
-            - --address={{ include "heddle.scheme" . }}://$(POD_IP):7400
+            - --address={{ include "heddle.podUrl" . }}:7400
             {{- if ne .Values.tls.mode "none" }}
             # Nodes advertise their pod's IP address, which no certificate has. All components share a certificate.
             - --node-tls-name={{ $name }}-coordinator

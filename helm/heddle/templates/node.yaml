@@ -35,11 +35,11 @@ spec:
             - serve
             - node
             - --name=$(POD_NAME)
-            - --listen=0.0.0.0:7402
+            - --listen={{ include "heddle.anyAddress" . }}:7402
             - --slots={{ .Values.node.slots }}
             - --coordinator={{ include "heddle.coordinator" . }}
             {{- if not (include "heddle.isOldImage" .) }}
-            - --advertise={{ include "heddle.scheme" . }}://$(POD_IP):7402
+            - --advertise={{ include "heddle.podUrl" . }}:7402
             {{- end }}
             {{- with $emulators }}
             - {{ printf "--allow-emulators=%s" . | quote }}

@@ -65,7 +65,7 @@ spec:
             - storage
             - --id=$(POD_NAME)
             - --dir=/var/lib/heddle/store
-            - --listen=0.0.0.0:7401
+            - --listen={{ include "heddle.anyAddress" . }}:7401
             - --shards={{ .Values.store.shards }}
             - --address={{ $scheme }}://$(POD_NAME).{{ $name }}-store:7401
             {{- range $i := until (int .Values.store.founders) }}
