@@ -148,18 +148,33 @@ fn parse_machine_types(listing: &str) -> BTreeMap<String, String> {
 /// including the targets of symbolic links.
 fn readable(program: &Path, binary: &Path, firmware: &[PathBuf]) -> Vec<PathBuf> {
     let mut readable = vec![program.to_path_buf(), binary.to_path_buf()];
-    // A QEMU that was unpacked from an archive has `bin`, `lib` and possibly a wrapper script in one
-    // directory. Let QEMU read that directory, unless it is or contains a general-purpose directory such as
-    // the user's home.
-    let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
-    let shared = [xdg::home_dir(), Some(std::env::temp_dir()), Some("/usr/bin".into())];
-    let is_dedicated = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
-    let nearby = [program.parent(), binary.parent(), prefix].into_iter().flatten().filter(is_dedicated);
-    readable.extend(nearby.map(Path::to_path_buf));
+    readable.extend(nearby_directories(program, binary, xdg::home_dir().as_deref()));
     readable.extend(firmware.iter().cloned());
     readable.extend(libraries(binary));
     readable.extend(firmware::files_in(firmware).iter().filter_map(|path| std::fs::canonicalize(path).ok()));
     readable
+}
+
+/// Returns the directories around a QEMU that it may read.
+///
+/// A QEMU that was unpacked from an archive has `bin`, `lib` and possibly a wrapper script in one directory. It may
+/// read that directory, unless the directory is or contains a general-purpose one such as the user's home.
+fn nearby_directories(program: &Path, binary: &Path, home: Option<&Path>) -> Vec<PathBuf> {
+    let prefix = binary.parent().filter(|dir| dir.ends_with("bin")).and_then(Path::parent);
+    let shared = [home.map(Path::to_path_buf), Some(std::env::temp_dir()), Some("/usr/bin".into())];
+    let is_dedicated = |dir: &&Path| !shared.iter().flatten().any(|shared| shared.starts_with(dir));
+    // ~/.local also holds the user's recordings and keys, so only the directories for QEMU's modules are readable.
+    let local = home.map(|home| home.join(".local")).map(|local| local.canonicalize().unwrap_or(local));
+    let narrow = |dir: &Path| match local.as_deref() == Some(dir) {
+        true => vec![dir.join("lib"), dir.join("lib64")],
+        false => vec![dir.into()],
+    };
+    [program.parent(), binary.parent(), prefix]
+        .into_iter()
+        .flatten()
+        .filter(is_dedicated)
+        .flat_map(narrow)
+        .collect()
 }
 
 /// Returns the directories of the shared libraries that `binary` links to.
@@ -184,4 +199,26 @@ pub(super) fn loaded_by(binary: &Path, modules: &BTreeSet<PathBuf>) -> BTreeSet<
     let listing =
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
     listing.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn qemu_may_read_its_own_prefix_but_not_the_users_data() {
+        for (binary, file, expected) in [
+            ("/home/ann/qemu/bin/qemu", "/home/ann/qemu/share/rom", true),
+            ("/home/ann/bin/qemu", "/home/ann/.ssh/key", false),
+            ("/home/ann/.local/bin/qemu", "/home/ann/.local/share/heddle/store", false),
+            ("/home/ann/.local/bin/qemu", "/home/ann/.local/lib/qemu/module.so", true),
+        ] {
+            let readable = nearby_directories(binary.as_ref(), binary.as_ref(), Some("/home/ann".as_ref()));
+            assert_eq!(
+                readable.iter().any(|dir| Path::new(file).starts_with(dir)),
+                expected,
+                "{binary}: {file}"
+            );
+        }
+    }
 }
