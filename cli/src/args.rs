@@ -14,6 +14,7 @@ mod cluster;
 mod exec;
 mod help;
 mod inspect;
+mod man;
 mod misspelled_holds;
 mod number_errors;
 mod policy;
@@ -37,6 +38,7 @@ pub use cluster::{
 };
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
 pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
+pub use man::{ManPage, man_pages};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use query::{ExtraSymbols, Profile, Query, Symbols};
 pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
@@ -96,6 +98,15 @@ impl CommandFactory for Args {
 impl Parser for Args {}
 
 impl Args {
+    /// Returns the command line without its hidden commands, which a completion script would otherwise offer.
+    pub fn visible_command() -> clap::Command {
+        let root = Args::command();
+        clap::Command::new("heddle")
+            .version(env!("CARGO_PKG_VERSION"))
+            .args(root.get_arguments())
+            .subcommands(root.get_subcommands().filter(|command| !command.is_hide_set()))
+    }
+
     /// Parses a command line, and checks that each option has an effect. Returns the arguments, and a warning for
     /// each option that has no effect but is accepted for compatibility, and for each misspelled legal hold.
     pub fn parse_checked(
@@ -356,6 +367,12 @@ pub enum Command {
     Completions {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command.
+    #[command(hide = true)]
+    ManPages {
+        /// Existing directory to write the pages to.
+        dir: PathBuf,
     },
 }
 

@@ -24,7 +24,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 /// The examples of all commands. Each command has a section that starts with a line such as `[heddle archive push]`.
 const EXAMPLES: &str = include_str!("examples.txt");
 
-const EXIT_CODES: &str = "  \
+pub const EXIT_CODES: &str = "  \
   0    Success
   1    Unexpected error
   2    Invalid command line
@@ -88,7 +88,7 @@ fn add_examples(mut command: Command, parents: &str) -> Command {
 }
 
 /// Returns the indented examples of a command such as `heddle archive push`.
-fn examples(path: &str) -> Option<String> {
+pub fn examples(path: &str) -> Option<String> {
     let (_, rest) = EXAMPLES.split_once(&format!("[{path}]\n"))?;
     let lines = rest.lines().take_while(|line| !line.starts_with('['));
     let lines: Vec<String> = lines.map(|line| format!("  {line}").trim_end().into()).collect();

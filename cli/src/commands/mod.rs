@@ -23,7 +23,6 @@ use crate::stand_in::script::Settings;
 use crate::{certificates, emulators, output, serve};
 use anyhow::Result;
 use archive::{audit, backup};
-use clap::CommandFactory;
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
 use inspect::{debug, describe, diff, events, get, plot, state};
@@ -71,7 +70,13 @@ async fn dispatch(args: Args) -> Result<u8> {
         Command::Token(command) => return certificates::run_token(&command).map(|()| OK),
         Command::TakeOver => return Cluster::take_over().await.map(|()| OK),
         Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Args::command(), "heddle", &mut std::io::stdout());
+            clap_complete::generate(shell, &mut Args::visible_command(), "heddle", &mut std::io::stdout());
+            return Ok(OK);
+        }
+        Command::ManPages { dir } => {
+            for page in crate::args::man_pages()? {
+                crate::process::write_output_file(&dir.join(page.file_name), page.text)?;
+            }
             return Ok(OK);
         }
         _ => {}
@@ -229,6 +234,7 @@ async fn run_with_cluster(
         | Command::Certificate(_)
         | Command::Token(_)
         | Command::TakeOver
+        | Command::ManPages { .. }
         | Command::Completions { .. } => Ok(OK),
     }
 }

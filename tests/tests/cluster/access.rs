@@ -96,7 +96,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 ];
 
 /// The commands that do not call an existing cluster with a user's credentials.
-const LOCAL_COMMANDS: &str = "demo up serve shim run doctor bench certificate token take-over completions";
+const LOCAL_COMMANDS: &str =
+    "demo up serve shim run doctor bench certificate token take-over completions man-pages";
 
 #[test]
 fn the_table_has_every_command() {

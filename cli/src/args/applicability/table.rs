@@ -56,7 +56,7 @@ pub(super) const TABLE: &[Entry] = &[
         )],
     },
     Entry {
-        commands: "run, doctor, certificate, token, completions",
+        commands: "run, doctor, certificate, token, completions, man-pages",
         effective: "",
         rules: &[warn("--cluster --tls", ALWAYS, "it does not connect to a cluster")],
     },
@@ -127,9 +127,9 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record qemu, exec, shim, import, export, label, delete, undelete, cancel, accept, get, describe, \
-            plot, symbols, archive, backup, restore, replica, scrub, certificate, token, completions, serve storage, \
-            serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, policy resume, \
-            policy delete, ui",
+            plot, symbols, archive, backup, restore, replica, scrub, certificate, token, completions, man-pages, \
+            serve storage, serve coordinator, policy set, policy apply, policy list, policy describe, policy pause, \
+            policy resume, policy delete, ui",
         effective: "",
         rules: &[refuse("--interpret", ALWAYS, "it does not run the built-in machine")],
     },
@@ -146,7 +146,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[refuse("--output=name", ALWAYS, "its result is not a list of names")],
     },
     Entry {
-        commands: "run, serve, take-over, completions, certificate, plot, replica, archive restore, ui",
+        commands: "run, serve, take-over, completions, man-pages, certificate, plot, replica, archive restore, ui",
         effective: "",
         rules: &[warn("--output", ALWAYS, "it has no result to format")],
     },
