@@ -69,7 +69,7 @@ async fn rare_race_is_caught_and_identified() {
     compile
         .args(["-Wl,-Ttext=0x80000000,-Tdata=0x80001000", "-o"])
         .arg(&guest)
-        .arg(root().join("tests/guests/race.S"));
+        .arg(root().join("docs/tutorial/race.S"));
     run(&mut compile, b"").expect(0);
     let guest = guest.display().to_string();
     let record = ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--on-cluster"];

@@ -28,7 +28,7 @@ fn pages(dir: &Path) -> Vec<PathBuf> {
 
 fn manual() -> Vec<PathBuf> {
     let mut all = pages(&root().join("docs"));
-    all.extend([root().join("README.md"), root().join("CONTRIBUTING.md")]);
+    all.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root().join(name)));
     assert!(all.len() > 12, "the manual was not found");
     all
 }
