@@ -30,6 +30,8 @@ pub struct Scheduling {
     #[arg(long, default_value_t = 0, allow_hyphen_values = true, value_name = "N", help_heading = SCHEDULING)]
     pub priority: i32,
     /// Maximum number of the batch's tasks that run at the same time; 0 means no limit.
+    ///
+    /// For a single replay or hunt, this limits the spans that run at the same time.
     #[arg(long, default_value_t = 0, value_name = "COUNT", help_heading = SCHEDULING)]
     pub slots: u32,
 }
@@ -58,6 +60,8 @@ pub struct WaitFor {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Retry {
     /// Name of the batch, as listed by `heddle get batches`.
+    ///
+    /// A batch of `record --on-cluster` cannot be retried, because its guest is stored only while it runs.
     pub batch: String,
     /// Retry only the jobs that did not succeed.
     #[arg(long)]
@@ -71,6 +75,8 @@ pub struct Retry {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Cancel {
     /// Name of the job or batch.
+    ///
+    /// Cancelling a batch also stops its hunts, but keeps the findings up to that point.
     pub name: String,
 }
 
@@ -96,7 +102,10 @@ pub struct Rerun {
     /// The options that select several recordings.
     #[command(flatten)]
     pub batch: BatchSelection,
-    /// Replace one of the guest's files (repeatable). NAME is kernel, initrd, bios, drive0 or the recorded file name.
+    /// Replace one of the guest's files (repeatable). NAME is kernel, initrd, bios, dtb, drive0 or the recorded file
+    /// name.
+    ///
+    /// With this option, the new recording does not inherit the original's attached symbol files.
     #[arg(long, value_name = "NAME=FILE")]
     pub with: Vec<String>,
     /// Set a label on the new recordings, which also inherit the labels of the originals (repeatable).
@@ -107,6 +116,9 @@ pub struct Rerun {
     #[arg(long, value_name = "TEXT")]
     pub fail_on: Vec<String>,
     /// Treat a guest as failed if it prints nothing for this long, such as 90s or 10m.
+    ///
+    /// If neither this command nor the original run has --stall or --timeout, a guest fails after it has been idle and
+    /// silent for 30 seconds plus twice the duration of the original run.
     #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds)]
     pub stall: Option<u32>,
     /// Treat a guest as failed if it runs for longer than this, such as 90s or 10m.
@@ -114,20 +126,32 @@ pub struct Rerun {
     pub timeout: Option<u32>,
     /// Treat a guest as failed if it executes more instructions than this. The default is the original run's limit,
     /// or else the larger of 1G and ten times the original run's instructions.
+    ///
+    /// If a timeout ended the original run, the factor is two instead of ten.
     #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
     pub max_instructions: Option<u64>,
     /// End a guest when its console prints this text, and treat it as failed if it ends without printing the text.
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub until: Option<String>,
     /// Treat this exit code of a guest as success, instead of 0 (repeatable).
+    ///
+    /// QEMU's isa-debug-exit device cannot report 0. If such a guest was recorded without this option and without a
+    /// harness, the rerun expects the original run's exit code.
     #[arg(long = "success-code", value_name = "CODE")]
     pub success_codes: Vec<u16>,
     /// Treat a guest as failed if its console output differs from that of the original run. By default, a difference
     /// is only reported.
+    ///
+    /// This is an error if the original recording is unreplayable, was made with --keep-last or has no events, because
+    /// its console cannot be compared. The rerun is inconclusive if it does not differ from a run that did not pass.
     #[arg(long)]
     pub fail_on_diff: bool,
     /// Ignore the console text that matches this regular expression (repeatable). Timestamps, addresses and text that
     /// differs between good runs are always ignored.
+    ///
+    /// For example, '^Linux version.*' ignores that whole line. A hexadecimal number counts as an address after a word
+    /// such as at, addr or pc, in a range, or in the kernel's address space, but not in a line that mentions a checksum
+    /// or a hash.
     #[arg(long, value_name = "REGEX", value_parser = values::regex)]
     pub ignore: Vec<String>,
     /// Write a JUnit XML report with one test case per guest.

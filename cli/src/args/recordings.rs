@@ -61,6 +61,8 @@ pub struct Export {
     #[arg(required_unless_present = "selector", default_value = "", hide_default_value = true)]
     pub recording: String,
     /// Export all recordings that match this selector, such as suite=nightly. Requires --to.
+    ///
+    /// On the embedded cluster, Heddle first waits up to 15 seconds for matching recordings that are still in progress.
     #[arg(short = 'l', long, value_name = "SELECTOR", conflicts_with = "recording", requires = "to")]
     pub selector: Option<Selector>,
     /// Write each recording to DIR/NAME-ID.heddle instead of standard output.
@@ -70,9 +72,14 @@ pub struct Export {
     #[arg(long)]
     pub dry_run: bool,
     /// Add the QEMU that made the recording, with its libraries, so that the recipient needs no QEMU.
+    ///
+    /// That QEMU must be installed, imported or archived.
     #[arg(long, conflicts_with_all = ["qemu_log", "perfetto"])]
     pub with_emulator: bool,
     /// Add the source files that the guest's debug information names, so that gdb can show them.
+    ///
+    /// Heddle reads the files as they are on disk now, and resolves relative paths from the working directory. A file
+    /// must have a usual extension, such as .c, .S or .rs, and at most 16 MiB.
     #[arg(long, conflicts_with_all = ["qemu_log", "perfetto"])]
     pub with_sources: bool,
     /// Write only the log, in QEMU's own format, and print the QEMU command that replays it without Heddle (QEMU
@@ -88,6 +95,8 @@ pub struct Export {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Import {
     /// Files written by `heddle export`, or directories that contain such files.
+    ///
+    /// If one of several files is bad, Heddle imports the others and then fails.
     #[arg(id = "file", value_name = "FILE", required_unless_present = "qemu_log")]
     pub files: Vec<PathBuf>,
     /// Allow the QEMU that a file contains to run on this machine, in a sandbox. It is a program from the file's sender.

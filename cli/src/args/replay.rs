@@ -46,12 +46,17 @@ pub struct Replay {
     pub labels: Vec<String>,
     /// Stop waiting after this time, such as 90s or 10m. A single job keeps running on the cluster, but the rest of a
     /// batch is cancelled.
+    ///
+    /// The command then exits with 8. If the time expires during a batch's hunts, they continue on the cluster; the
+    /// command prints preliminary findings, and only the replays decide its exit code.
     #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
     pub timeout: Option<u64>,
     /// Exit with 125 on any error other than a divergence, so that `git bisect run` skips the commit.
     #[arg(long)]
     pub bisect: bool,
     /// Replay all recordings that match this selector as one batch, such as 'suite=nightly,age<7d'.
+    ///
+    /// Recordings that are still in progress are skipped.
     #[arg(short = 'l', long, value_name = "SELECTOR", help_heading = BATCH)]
     #[arg(conflicts_with_all = ["recording", "from", "to", "console", "qemu"])]
     pub selector: Option<Selector>,
@@ -59,6 +64,8 @@ pub struct Replay {
     #[arg(long)]
     pub dry_run: bool,
     /// Stop the batch at the first recording that does not match.
+    ///
+    /// The hunts still run. If that recording's findings are accepted and recordings remain, the exit code is 1.
     #[arg(long, requires = "selector", help_heading = BATCH)]
     pub fail_fast: bool,
     /// Maximum number of divergences to trace to their first differing instruction. Heddle starts with the
@@ -68,6 +75,9 @@ pub struct Replay {
     #[arg(long = "max-hunts", alias = "hunts", value_name = "COUNT", default_value_t = 20, help_heading = BATCH)]
     pub hunts: usize,
     /// Write a JUnit XML report with one test case per recording.
+    ///
+    /// A recording's `suite` label is its class name. If the command fails or is killed before it has all results, the
+    /// report holds one error.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,
     /// The scheduling options.
@@ -89,6 +99,9 @@ pub struct Replay {
     ))]
     pub from: Option<PositionArg>,
     /// Verify only up to this position.
+    ///
+    /// Heddle compares the guest's state only where the recording has a digest, and says so if the range ends
+    /// elsewhere.
     #[arg(long, value_name = "POSITION", conflicts_with_all = ["spans", "console", "qemu"], help_heading = LOCAL)]
     pub to: Option<PositionArg>,
 }
@@ -125,7 +138,9 @@ pub struct Hunt {
     pub labels: Vec<String>,
     /// Compare with a replay in which FILE replaces one of the guest's files (repeatable).
     ///
-    /// NAME is kernel, initrd, bios, dtb, a disk such as drive0, or the recorded file name, as shown by `heddle describe recording`.
+    /// NAME is kernel, initrd, bios, dtb, a disk such as drive0, or the recorded file name, as shown by
+    /// `heddle describe recording`. FILE may have another size than the recorded file, but a disk must have the same
+    /// format.
     #[arg(long, value_name = "NAME=FILE", conflicts_with = "selector")]
     pub with: Vec<String>,
     /// Compare with a replay that uses the event log of another recording (QEMU only).
