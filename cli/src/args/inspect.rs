@@ -91,6 +91,9 @@ pub struct Debug {
     #[arg(long)]
     pub trust_emulator: bool,
     /// Write a launch configuration for VS Code into ./.vscode, instead of waiting for gdb.
+    ///
+    /// To run gdb commands before each session, such as `set substitute-path`, list them under `commands` in the
+    /// configuration.
     #[arg(long, conflicts_with = "listen")]
     pub editor: bool,
     /// With --editor, the gdb to use, which must have version 15 or later. The default is gdb-multiarch or gdb.
@@ -117,13 +120,20 @@ pub struct State {
     pub hart: Option<usize>,
     /// Print up to 1 MiB of memory: a variable (counter, table+16:8) or ADDR:LEN (0x80000000:256). Without --virtual,
     /// ADDR is a physical address in RAM.
+    ///
+    /// For a variable of unknown size, the default length is 8 bytes. QEMU also reads device registers. An address at
+    /// which nothing answers is an error.
     #[arg(long, value_name = "MEMORY", value_parser = values::memory_to_print)]
     pub memory: Option<heddle_proto::query::MemoryRef>,
     /// Treat the address in --memory as virtual, and translate it with the hart's page table.
+    ///
+    /// The translation is that of the hart's current privilege mode.
     #[arg(long, requires = "memory")]
     pub r#virtual: bool,
     /// Print the full state of devices and timers, not only a hash for each. JSON and YAML output always
     /// includes the full state.
+    ///
+    /// Only recordings of the built-in machine have this state.
     #[arg(long = "devices", alias = "leaves")]
     pub show_devices: bool,
     /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.

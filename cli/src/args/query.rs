@@ -24,6 +24,10 @@ pub struct Query {
     #[arg(required = true, value_name = "RECORDING> <QUESTION", num_args = 1..)]
     pub words: Vec<String>,
     /// Ask all recordings that match this selector, such as 'suite=nightly,age<7d'.
+    ///
+    /// Limits and positions apply to each recording separately. If the query fails for one recording, for example
+    /// because a position does not occur in it, Heddle continues with the others. It then exits with the highest code
+    /// of the failures, where 4 counts as 1.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
     /// Print only the first hit in each recording.
@@ -42,12 +46,18 @@ pub struct Query {
     #[arg(long, value_name = "POSITION")]
     pub after: Option<PositionArg>,
     /// Print only the reads or writes of this value, such as 0, -1 or 0xdead.
+    ///
+    /// A negative number matches its two's complement in the size of the hit.
     #[arg(long, value_name = "NUMBER", allow_hyphen_values = true, value_parser = values::signed_number)]
     pub value: Option<i128>,
     /// Treat the address of `reads` or `writes` as physical instead of virtual.
+    ///
+    /// This option cannot be used with a variable.
     #[arg(long)]
     pub physical: bool,
     /// List only exceptions among the `traps`, and neither interrupts nor semihosting calls.
+    ///
+    /// System calls count as exceptions. The PSCI calls that QEMU answers itself do not.
     #[arg(long)]
     pub exceptions: bool,
     /// Replay each recording in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
@@ -64,12 +74,17 @@ pub struct Profile {
     /// Name or id of the recording.
     pub recording: String,
     /// Show how the recording differs from this one, which is the baseline.
+    ///
+    /// Heddle looks up the positions of --after and --before in each recording.
     #[arg(long, value_name = "RECORDING")]
     pub against: Option<String>,
     /// Count only before this position, such as 400M, end-1M, panic or 'text:Oops'.
     #[arg(long, value_name = "POSITION", conflicts_with = "lcov", long_help = position_help!("Count only before this position"))]
     pub before: Option<PositionArg>,
     /// Count only from this position on.
+    ///
+    /// The stacks are complete, because Heddle also replays the spans before the range. If the range has no
+    /// instructions, the command exits with 4.
     #[arg(long, value_name = "POSITION", conflicts_with = "lcov")]
     pub after: Option<PositionArg>,
     /// Number of functions to print. The default is 20 in a table, and all in other formats.
@@ -88,9 +103,14 @@ pub struct Profile {
     #[arg(long, value_name = "FILE", help_heading = FILES)]
     pub folded: Option<PathBuf>,
     /// Write a profile for `go tool pprof`.
+    ///
+    /// Its sample types are `instructions` and `calls`.
     #[arg(long, value_name = "FILE", conflicts_with = "against", help_heading = FILES)]
     pub pprof: Option<PathBuf>,
     /// Write line and function coverage for `genhtml`. The symbols must include debug information.
+    ///
+    /// The count of a line is that of its most frequently executed statement. Lines that have code but never ran have
+    /// the count 0.
     #[arg(long, value_name = "FILE", conflicts_with = "against", help_heading = FILES)]
     pub lcov: Option<PathBuf>,
     /// List only this source file or directory in the coverage, after --lcov-map. Can be repeated.
@@ -112,6 +132,9 @@ pub struct Symbols {
     pub selector: Option<Selector>,
     /// Attach this ELF file, in place of an attached file with the same name (repeatable). Add @ADDRESS if the program
     /// runs at another address than it was linked for.
+    ///
+    /// A file that is attached with another address is kept. Without --add or --clear, the command lists the attached
+    /// files.
     #[arg(long, alias = "symbols", value_name = "FILE")]
     pub add: Vec<String>,
     /// Detach all symbol files first.
