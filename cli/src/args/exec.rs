@@ -8,9 +8,15 @@ use std::path::PathBuf;
 #[derive(ClapArgs, Debug, Clone)]
 pub struct StandInOptions {
     /// Set a label on every recording (repeatable).
+    ///
+    /// With `heddle exec`, the label exec=NAME names the run.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
     /// Fail a guest that cannot be recorded, instead of running it on plain QEMU.
+    ///
+    /// That includes a guest whose image is locked. Changes such as replacing KVM are still allowed. If the command
+    /// passes nevertheless, `heddle exec` exits with 6. It exits with 4 if the command started no guest through a
+    /// stand-in.
     #[arg(long)]
     pub strict: bool,
 }
@@ -22,10 +28,15 @@ pub struct Exec {
     #[command(flatten)]
     pub stand_ins: StandInOptions,
     /// When to keep the recordings.
+    ///
+    /// A command that was interrupted by a signal counts as failed. If it exits with 0, Heddle exits with 128 plus the
+    /// number of the signal.
     #[arg(long, value_name = "POLICY", default_value = "all")]
     pub keep: KeepRecordings,
     /// Replay the kept recordings after the command has ended. Exits with 3 if the command passed but a recording
     /// cannot be replayed.
+    ///
+    /// The exit code is 6 or 8 if a replay is inconclusive, and 4 if the command started no guest through a stand-in.
     #[arg(long)]
     pub verify: bool,
     /// Command to run, and its arguments.
@@ -46,6 +57,8 @@ pub enum KeepRecordings {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Shim {
     /// Directory for the stand-ins. Heddle creates it if necessary.
+    ///
+    /// Heddle never replaces a file that is not a stand-in.
     pub dir: PathBuf,
     /// QEMU program to write a stand-in for (repeatable). The default is every qemu-system-* on the PATH.
     #[arg(long, value_name = "FILE")]

@@ -45,6 +45,8 @@ pub struct RecordCommon {
     #[arg(long, value_name = "FILE")]
     pub symbols: Vec<String>,
     /// Wait for the console to print this text before sending each line of standard input to the guest.
+    ///
+    /// The input may be UTF-8 or UTF-16, with LF or CRLF. Each line is sent with exactly one Enter.
     #[arg(long, value_name = "TEXT")]
     pub prompt: Option<String>,
     /// Run the guest on a worker node, with this terminal as its console. With --repeat, the runs are spread over the
@@ -53,7 +55,9 @@ pub struct RecordCommon {
     pub on_cluster: bool,
     /// Keep only the end of the recording: a duration (10m), a size (10MB) or a number of instructions (10M).
     ///
-    /// Heddle keeps at least this much and at most twice as much, and deletes older data while the guest runs.
+    /// Heddle keeps at least this much and about twice as much at most, and deletes older data while the guest runs. A
+    /// size counts the log and the memory that changed between snapshots, but not the guest's files or the first
+    /// snapshot.
     #[arg(long, value_name = "LENGTH", value_parser = values::keep_last, conflicts_with_all = ["on_cluster", "repeat"])]
     pub keep_last: Option<KeepLength>,
     /// Directory for the outbox, a file that buffers events until the cluster has stored them.
@@ -65,9 +69,13 @@ pub struct RecordCommon {
     pub outbox_bytes: u64,
     /// Replay the recording while the guest runs, and wait for the verdict. Exits with 3 if the guest passed but the
     /// recording cannot be replayed.
+    ///
+    /// With --keep-last or `--roles infer`, the replay starts only after the guest has ended.
     #[arg(long)]
     pub verify: bool,
     /// Print nothing of Heddle's own on standard error, except for errors.
+    ///
+    /// This also hides the warnings about QEMU options. It cannot be combined with --repeat.
     #[arg(long, short)]
     pub quiet: bool,
     /// End the recording with exit code 0 when the console prints this text. The run fails if the guest ends without
@@ -77,9 +85,13 @@ pub struct RecordCommon {
     /// Treat the run as failed if its console prints this text (repeatable).
     ///
     /// With --repeat, Heddle looks for Linux failure messages such as a kernel panic, unless you give this option.
+    ///
+    /// The guest runs on until it stops printing, so that the recording includes its whole report.
     #[arg(long, value_name = "TEXT", help_heading = END)]
     pub fail_on: Vec<String>,
     /// Treat this exit code of the guest as success, instead of 0 (repeatable).
+    ///
+    /// Heddle then exits with 0 for this code, and with 1 if the guest exits with 0.
     #[arg(long = "success-code", value_name = "CODE", help_heading = END)]
     pub success_codes: Vec<u16>,
     /// Stop the run and treat it as failed if it prints nothing for this long, such as 90s or 10m.
@@ -89,6 +101,9 @@ pub struct RecordCommon {
     #[arg(long, value_name = "DURATION", value_parser = values::nonzero_seconds, help_heading = END)]
     pub timeout: Option<u32>,
     /// Stop the run and treat it as failed if it executes more instructions than this, such as 500M.
+    ///
+    /// On QEMU, Heddle checks the limit periodically, so a guest that prints the text of --until just after the limit
+    /// can still pass. Leave a margin between the expected count and the limit.
     #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count, help_heading = END)]
     pub max_instructions: Option<u64>,
     /// Vary the guest's timing to expose races. This is the default with --repeat.
@@ -147,6 +162,8 @@ pub struct RecordQemu {
     #[arg(long)]
     pub no_last_snapshot: bool,
     /// How to determine which QEMU thread (CPU or devices) produced each event.
+    ///
+    /// With `infer`, the events that QEMU has not yet flushed to its log are lost if QEMU is killed.
     #[arg(long, value_name = "METHOD", value_parser = roles_parser(), default_value = "tap")]
     pub roles: String,
     /// When to keep the recording: always, or only if the run fails.
@@ -157,12 +174,18 @@ pub struct RecordQemu {
     ///
     /// By default, Heddle replaces KVM, multiple CPUs, `-cpu host` and `sleep=off` with settings that it can record,
     /// and prints a note.
+    ///
+    /// This option also rejects `-no-shutdown`, and devices that do not replay, such as nvme.
     #[arg(long)]
     pub strict: bool,
     /// Copy the guest's disk and flash writes to the image files when the guest ends.
     ///
     /// Without this option, the images never change. Read-only drives, and drives under QEMU's `-snapshot` or
     /// `snapshot=on`, do not change either way.
+    ///
+    /// Each image must be a regular raw or qcow2 file. Only the changed clusters are copied, so a sparse image stays
+    /// sparse. A qcow2 image keeps its internal snapshots, but `-loadvm` first reverts it, as in QEMU. If the writes
+    /// cannot be copied, Heddle exits with 1 unless the guest itself failed.
     #[arg(long, conflicts_with_all = ["on_cluster", "repeat"])]
     pub write_back: bool,
     /// QEMU program and its options.
@@ -207,6 +230,9 @@ pub struct RecordBuiltin {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "CMDLINE", help_heading = MACHINE)]
     pub append: String,
     /// Size of the guest's RAM, from 2M to 4G (default 128M). The bundled guest always has 16M and refuses this option.
+    ///
+    /// The size is a multiple of 2M. The device tree is loaded into the last 2M, so even a small guest usually needs
+    /// 4M.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, help_heading = MACHINE)]
     pub memory: Option<u64>,
     /// Number of harts (CPUs), up to 8. The bundled guest always runs with one hart.
@@ -230,6 +256,8 @@ pub struct RecordBuiltin {
     #[arg(long, help_heading = MACHINE)]
     pub rng: bool,
     /// Add a virtio console, which receives your input instead of the UART. The output of both devices is printed.
+    ///
+    /// To put a Linux shell on it, pass `--append "console=ttyS0 console=hvc0"`.
     #[arg(long, help_heading = MACHINE)]
     pub virtio_console: bool,
     /// Seed the kernel's random number generator with a value derived from N.

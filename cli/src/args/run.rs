@@ -25,7 +25,13 @@ pub struct Run {
     pub max_instructions: Option<u64>,
     /// Send standard input even if the guest does not wait for it, and let an idle guest wait for input indefinitely.
     ///
-    /// By default, Heddle reads a line of standard input each time the guest waits for input.
+    /// By default, Heddle reads a line of standard input each time the guest waits for input. A guest waits if it polls
+    /// the UART 20 times without printing, reads the console through semihosting, or has the UART's receive interrupt
+    /// enabled. Other guests leave standard input unread, so `heddle run` works in a `while read` loop. If only input
+    /// can wake the guest and none arrives for about five seconds, the command exits with 1.
+    ///
+    /// Each line of a file arrives at the same instruction in every run. So does each line of a pipe, unless the writer
+    /// delays it by more than a second. A background job does not read the terminal.
     #[arg(long)]
     pub console: bool,
     /// Write the signature of a RISC-V architectural test to this file.
