@@ -13,8 +13,9 @@ use std::str::FromStr;
 pub enum PolicyCommand {
     /// Create a policy, or replace all of its settings.
     ///
-    /// A new or changed policy runs at once, so preview it with --dry-run. An option that you omit is turned off or gets
-    /// its default. Durations have the unit s, m (minutes), h, d, w or y.
+    /// A new or changed policy runs at once, so preview it with --dry-run. An option that you omit is turned off or
+    /// gets its default. Durations have the unit s, m (minutes), h, d, w or y. A change cancels the current run, and a
+    /// paused policy stays paused.
     Set {
         /// Name of the policy: up to 40 lower-case letters, digits and dashes.
         name: String,
@@ -28,7 +29,8 @@ pub enum PolicyCommand {
     /// Set the policies that a YAML or JSON file lists.
     ///
     /// The file has the key `policies` with a list. Each item has a name, and the options of `heddle policy set` in
-    /// camel case, such as `archiveAfter: 7d`. Nothing changes unless the whole file is valid.
+    /// camel case, such as `archiveAfter: 7d`. Nothing changes unless the whole file is valid. An unchanged policy
+    /// keeps its schedule and its current run. A file without policies must say `policies: []`.
     Apply {
         /// File to read, or - for standard input.
         #[arg(short, long, value_name = "FILE")]
@@ -37,6 +39,8 @@ pub enum PolicyCommand {
         #[arg(long, default_value = "default", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         owner: String,
         /// Delete the policies that an earlier `apply` with the same owner set and that the file does not list.
+        ///
+        /// A policy that was last set with `heddle policy set`, or that is unreadable, is kept.
         #[arg(long)]
         prune: bool,
         /// Show what would change and what the policies would do, without changing anything.
@@ -50,6 +54,8 @@ pub enum PolicyCommand {
         name: Option<String>,
     },
     /// Show a policy's settings and runs, like `heddle describe policy`.
+    ///
+    /// Shows each step of the current run and of the last 10 runs. To end one step, pass its batch to `heddle cancel`.
     #[command(alias = "show", alias = "status")]
     Describe {
         /// Name of the policy.
@@ -72,7 +78,8 @@ pub enum PolicyCommand {
     },
     /// Delete a policy, and cancel its current run.
     ///
-    /// This deletes no recording, but another policy with a shorter --delete-after may then delete those that both select.
+    /// This deletes no recording, but another policy with a shorter --delete-after may then delete those that both
+    /// select.
     #[command(alias = "remove", alias = "rm")]
     Delete {
         /// Name of the policy.
@@ -92,6 +99,8 @@ pub struct RunPolicy {
     #[arg(long)]
     pub dry_run: bool,
     /// Let this run delete COUNT expired recordings, plus a margin, even if that exceeds the policy's --max-delete.
+    ///
+    /// The margin allows for recordings that expire in the meantime. It is the ordinary limit, but at most COUNT.
     #[arg(long, value_name = "COUNT")]
     pub confirm_delete: Option<u64>,
     /// Wait for the run to end and print its steps. Exits with 1 unless the result is ok.
@@ -104,6 +113,8 @@ pub struct RunPolicy {
 pub struct PolicySettings {
     /// Apply the policy to the recordings that match this selector, such as suite=nightly. The default is all
     /// recordings, but --delete-after needs a selector.
+    ///
+    /// The selector `name` matches all recordings. A misspelled term is refused.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
     /// Time from the start of one run to the start of the next. The default is 1h, or 1d if the policy only audits or
@@ -124,8 +135,8 @@ pub struct PolicySettings {
     pub max_local_size: Option<u64>,
     /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
-    /// Recordings under legal hold are kept. If several policies select a recording, the longest age applies. The unit m
-    /// is refused: write 180d for six months, or 6min for six minutes.
+    /// Recordings under legal hold are kept. If several policies select a recording, the longest age applies. The
+    /// unit m is refused: write 180d for six months, or 6min for six minutes.
     #[arg(long, value_name = "DURATION")]
     pub delete_after: Option<Age>,
     /// Delete nothing if more than this share of the selected recordings has expired. The default is 25%. A run may
@@ -133,12 +144,20 @@ pub struct PolicySettings {
     #[arg(long, value_name = "N%", requires = "delete_after")]
     pub max_delete: Option<Percent>,
     /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
+    ///
+    /// If several policies select a recording, the longest period applies. A new value affects only later deletions.
     #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "delete_after")]
     pub grace: Option<u64>,
     /// Compact the archive.
+    ///
+    /// This compacts the whole archive, whatever the selector. A policy that also archives compacts only after it has
+    /// archived or deleted something, and otherwise once a day.
     #[arg(long)]
     pub compact: bool,
     /// Back up the whole cluster to a URL such as s3://BUCKET/PREFIX, or to a directory that all nodes share.
+    ///
+    /// The policy cannot have a selector. A directory must exist, and the location must not overlap the archive or
+    /// another backup.
     #[arg(long, value_name = "DIR|URL")]
     pub backup: Option<String>,
     /// Also read the whole backup and repair it at this interval, such as 30d.
