@@ -40,8 +40,8 @@ pub struct RecordCommon {
     /// Set a label on the recording (repeatable).
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// Attach an ELF file with symbols, such as vmlinux (repeatable). Add @ADDRESS if the program runs at another address
-    /// than it was linked for. The guest's own ELF files and Linux's function names need no such file.
+    /// Attach an ELF file with symbols, such as vmlinux (repeatable). Add @ADDRESS if the program runs at another
+    /// address than it was linked for. The guest's own ELF files and Linux's function names need no such file.
     #[arg(long, value_name = "FILE")]
     pub symbols: Vec<String>,
     /// Wait for the console to print this text before sending each line of standard input to the guest.
@@ -109,8 +109,8 @@ pub struct RecordCommon {
     /// Vary the guest's timing to expose races. This is the default with --repeat.
     ///
     /// On the built-in machine, the seed varies the harts' time slices and delays interrupts and I/O. With QEMU, it
-    /// varies the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each further
-    /// run of --repeat uses the next seed.
+    /// varies the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each
+    /// further run of --repeat uses the next seed.
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
     pub chaos: Option<Option<u64>>,
     /// Do not vary the guest's timing, even with --repeat.
@@ -262,9 +262,9 @@ pub struct RecordBuiltin {
     pub virtio_console: bool,
     /// Seed the kernel's random number generator with a value derived from N.
     ///
-    /// Heddle adds an `rng-seed` property to the generated device tree, but not to one given with --dtb. Without a seed,
-    /// Linux spends about 150 million instructions of its boot on collecting entropy. Guests with the same seed start
-    /// with the same random numbers, so use --rng instead if the guest creates secrets.
+    /// Heddle adds an `rng-seed` property to the generated device tree, but not to one given with --dtb. Without a
+    /// seed, Linux spends about 150 million instructions of its boot on collecting entropy. Guests with the same seed
+    /// start with the same random numbers, so use --rng instead if the guest creates secrets.
     #[arg(long, value_name = "N", help_heading = MACHINE)]
     pub seed: Option<u64>,
     /// Use this device tree instead of the generated one.
