@@ -50,6 +50,9 @@ pub struct Doctor {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Up {
     /// Directory for the cluster's data, logs and connection details.
+    ///
+    /// The addresses are saved in cluster.json, and change with each start. Each component logs to NAME.log. A
+    /// component that exits is restarted with an empty log.
     #[arg(long, value_name = "DIR")]
     pub data: PathBuf,
     /// Number of storage replicas, from 1 to 9.
@@ -80,7 +83,7 @@ pub struct Up {
     /// QEMU program for the nodes to use (repeatable). Defaults to every QEMU on the PATH.
     #[arg(long, value_name = "FILE")]
     pub qemu: Vec<PathBuf>,
-    /// Take ownership of the archive at this URL and restore its recordings, like `heddle archive restore`.
+    /// Take ownership of the archive at this URL and restore its recordings, like `heddle archive take-over`.
     #[arg(long, value_name = "URL")]
     pub restore: Option<String>,
     /// Pause every policy before any of them runs. Use this after restoring the data directory from an older copy.
@@ -120,7 +123,7 @@ pub enum Serve {
         /// Join an existing cluster through the replica at this URL.
         ///
         /// List only the new replica in --peer, and run `heddle replica add` to complete the join. The
-        /// cluster id and the number of shards are taken from the cluster.
+        /// cluster id and the number of shards are taken from the cluster. You can keep the option afterwards.
         #[arg(long, value_name = "URL")]
         join: Option<String>,
         /// Rejoin as a new member after losing the data directory, and copy the data from the other replicas. Has no
@@ -165,12 +168,14 @@ pub enum Serve {
         /// While this coordinator is a standby, pass client connections on to the leader's --address.
         ///
         /// All coordinators can then share one load balancer. TLS and access control stay between the client
-        /// and the leader.
+        /// and the leader, so the certificates need only the name that clients use. A standby forwards at most
+        /// 1,024 connections, and serves the HTTP health checks, /metrics and the web UI itself.
         #[arg(long, requires = "standby")]
         forward: bool,
         /// If a node advertises an IP address, require its certificate to be valid for this DNS name instead.
         ///
         /// Use this if the nodes' addresses are not known when their certificate is issued, as in Kubernetes.
+        /// Choose a name that only the components' certificates have.
         #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         node_tls_name: Option<String>,
         /// URL at which users open the web UI, such as https://heddle.example.org.
@@ -208,6 +213,8 @@ pub enum Serve {
         listen: SocketAddr,
         /// URL at which the coordinator reaches this node. Defaults to the --listen address, or to this host's
         /// address on the route to the coordinator if --listen is 0.0.0.0 or [::].
+        ///
+        /// With TLS, the node's certificate must be valid for this host, or for the coordinator's --node-tls-name.
         #[arg(long, value_name = "URL")]
         advertise: Option<String>,
         /// URL of a storage replica. Repeat the option for every replica.
@@ -234,6 +241,8 @@ pub enum Serve {
         emulators: Option<Selector>,
         /// Memory limit in MiB for all running replays together, including their files. Defaults to the memory of the
         /// host or the limit of the cgroup.
+        ///
+        /// If a replay's files fit but its guest's RAM might not, the node runs no other replay at the same time.
         #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
         memory: Option<u32>,
         /// The access control options.
@@ -256,6 +265,10 @@ pub struct AccessArgs {
     #[arg(long = "public-metrics", alias = "open-metrics", env = "HEDDLE_OPEN_METRICS", help_heading = ACCESS)]
     pub open_metrics: bool,
     /// Append one line of JSON to this file for each request from a user. Use `-` for standard output.
+    ///
+    /// The keys are `unix_ms` (the time), `who` (the user), `method` (the gRPC method or the web UI's path), `what`
+    /// (the recording or job) and `outcome`. A label change also has `labels`. If a standby coordinator passed on a
+    /// request of the web UI, `via` names the standby.
     #[arg(long = "audit-log", alias = "audit", env = "HEDDLE_AUDIT", value_name = "FILE", help_heading = ACCESS)]
     pub audit: Option<PathBuf>,
 }
@@ -321,6 +334,8 @@ pub struct Scrub {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Certificate {
     /// Directory to write the credentials to.
+    ///
+    /// Existing credentials are renewed, unless they come from a different CA.
     #[arg(id = "out", value_name = "DIR")]
     pub out: PathBuf,
     /// Directory of the certificate authority (CA), which is created on first use. It contains the CA's private key, so

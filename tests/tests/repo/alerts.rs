@@ -37,11 +37,9 @@ fn every_alert_links_to_its_runbook_entry() {
     let names =
         |sections: &[(&str, &str)]| BTreeSet::from_iter(sections.iter().map(|(name, _)| name.to_string()));
     assert_eq!(names(&alerts), names(&entries), "the alerts and the entries of docs/runbook.md differ");
-    let overview = read("docs/operate.md");
     for (name, rule) in alerts {
         let link = format!("runbook.md#{}", name.to_lowercase());
         assert!(rule.contains(&format!("runbook_url: docs/{link}\n")), "{name} does not link to docs/{link}");
-        assert!(overview.contains(&format!("({link})")), "docs/operate.md does not list {name}");
     }
     for (name, entry) in entries {
         assert!(entry.contains("**Check.**") && entry.contains("**Fix.**"), "the entry {name} is incomplete");
