@@ -25,6 +25,7 @@ const CHUNK_ROW_BYTES: u64 = 128;
 /// The number of events to add to a chunk between two checks of its size.
 const EVENTS_PER_SIZE_CHECK: usize = 1 << 12;
 
+const UNRECORDED: &str = "QEMU without -icount";
 const PLAIN_RECORD: &str = "QEMU rr=record to a local file";
 const PLAIN_REPLAY: &str = "QEMU rr=replay, serial";
 
@@ -66,16 +67,23 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Returns QEMU's arguments. `more_icount` is appended to the last one, which is the value of `-icount`.
-    fn qemu_line(&self, workload: Workload, more_icount: &str) -> Vec<String> {
-        let (command, Workload { rounds, idle_seconds, shift }) = (self.command, workload);
+    /// Returns the arguments with which QEMU runs the guest when it is not recorded.
+    fn unrecorded_line(&self, workload: Workload) -> Vec<String> {
+        let command = self.command;
+        let Workload { rounds, idle_seconds, .. } = workload;
         let idle = idle_seconds.map(|seconds| format!(" idle={seconds}")).unwrap_or_default();
         let mut line: Vec<String> =
             ["-M", "pc", "-m", "256", "-nographic", "-nic", "none"].map(String::from).into();
         line.extend(["-kernel".into(), command.kernel.display().to_string()]);
         line.extend(["-initrd".into(), command.initrd.display().to_string()]);
         line.extend(["-append".into(), format!("console=ttyS0 quiet noline rounds={rounds}{idle}")]);
-        line.extend(["-icount".into(), format!("shift={shift}{more_icount}")]);
+        line
+    }
+
+    /// Returns QEMU's arguments. `more_icount` is appended to the last one, which is the value of `-icount`.
+    fn qemu_line(&self, workload: Workload, more_icount: &str) -> Vec<String> {
+        let mut line = self.unrecorded_line(workload);
+        line.extend(["-icount".into(), format!("shift={}{more_icount}", workload.shift)]);
         line
     }
 
@@ -105,10 +113,14 @@ impl Bench<'_> {
 
     /// Records a guest to the cluster.
     fn record(&self, name: &str, workload: Workload, more: &[&str]) -> Result<RecordingCost> {
+        self.record_line(name, self.qemu_line(workload, ""), more)
+    }
+
+    fn record_line(&self, name: &str, line: Vec<String>, more: &[&str]) -> Result<RecordingCost> {
         let mut arguments: Vec<String> = ["record", "qemu", "--name", name].map(String::from).into();
         arguments.extend(more.iter().map(ToString::to_string));
         arguments.extend(["--".into(), "qemu-system-x86_64".into()]);
-        arguments.extend(self.qemu_line(workload, ""));
+        arguments.extend(line);
         let (all, out) = self.run(&arguments)?;
         let output: Value =
             serde_json::from_slice(&out).context("cannot parse the output of heddle record")?;
@@ -181,6 +193,9 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     if is_wanted("recording") {
         recording(&mut bench).await?;
     }
+    if is_wanted("unrecorded") {
+        unrecorded(&mut bench).await?;
+    }
     if is_wanted("boot") {
         boot(&mut bench).await?;
     }
@@ -223,6 +238,22 @@ async fn recording(bench: &mut Bench<'_>) -> Result<()> {
     let count = bench.snapshots("snapshots")?;
     let each = (every - without - last) / (count - 1.0).max(1.0);
     bench.rows.row("each snapshot before", each, PLAIN_RECORD, plain, "CPU s", "for information");
+    Ok(())
+}
+
+/// Measures what a user pays for putting `heddle record qemu` in front of a command line that has no `-icount`.
+async fn unrecorded(bench: &mut Bench<'_>) -> Result<()> {
+    for (guest, workload) in [("boot", Workload::BOOT), ("hashing", Workload::hashing(bench.command.rounds))]
+    {
+        let line = bench.unrecorded_line(workload);
+        let ours = |run| bench.record_line(&format!("default-{guest}-{run}"), line.clone(), &[]);
+        let plain = || Ok(timed(Command::new("qemu-system-x86_64").args(&line))?.0);
+        let pairs = bench.alternate(ours, plain).await?;
+        let cpu = select(&pairs, |ours, plain| (ours.all.cpu, plain.cpu));
+        let wall = select(&pairs, |ours, plain| (ours.all.wall, plain.wall));
+        bench.rows.pairs(&format!("record {guest}, all CPU"), &cpu, UNRECORDED, "CPU s", "for information");
+        bench.rows.pairs(&format!("record {guest}, wall"), &wall, UNRECORDED, "s", "for information");
+    }
     Ok(())
 }
 

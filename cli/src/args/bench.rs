@@ -87,6 +87,7 @@ pub struct BenchQemu {
     /// Run only this part of the benchmark (repeatable). By default, all parts run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("recording").help("Overhead of recording, compared with plain QEMU"),
+        PossibleValue::new("unrecorded").help("Cost of recording, compared with QEMU without -icount"),
         PossibleValue::new("boot").help("Recording and replay of a Linux boot, compared with plain QEMU"),
         PossibleValue::new("spans").help("Speedup from replaying sections of one recording in parallel"),
         PossibleValue::new("many").help("Speedup from replaying several recordings at the same time"),
