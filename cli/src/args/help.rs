@@ -5,6 +5,10 @@ use clap::Command;
 /// The heading of the options that every command accepts.
 pub const GLOBAL: &str = "Global options";
 
+/// The commands that `heddle -h` lists, in the order in which a new user needs them.
+const EVERYDAY: [&str; 10] =
+    ["exec", "record", "get", "replay", "debug", "query", "hunt", "ui", "export", "import"];
+
 /// The groups of `heddle --help`, each with its commands in display order.
 const GROUPS: [(&str, &[&str]); 6] = [
     (
@@ -28,7 +32,7 @@ pub const EXIT_CODES: &str = "  \
   0    Success
   1    Unexpected error
   2    Invalid command line
-  3    A replay diverged, `diff` found a difference, or a guest of `rerun` or `record --repeat` failed
+  3    A replay diverged, `diff` found a difference, or a repeated or rerun guest failed
   4    Nothing matches the name or selector
   5    Stored data is corrupt
   6    A different emulator or Heddle version is required
@@ -37,20 +41,27 @@ pub const EXIT_CODES: &str = "  \
   130  Interrupted by Ctrl-C
   Otherwise, `record` and `run` exit with the guest's exit code, and `exec` with its command's.";
 
-/// Adds the command groups and exit codes to the root command, and examples to every command.
+/// Adds the command lists and exit codes to the root command, and examples to every command.
 pub fn extend(root: Command) -> Command {
     let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{}{{options}}{{after-help}}",
-        command_groups(&root),
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{}{{options}}{{after-help}}",
         heading(&root, GLOBAL),
     );
+    let everyday = command_list(&root, "Everyday commands", &EVERYDAY);
+    let all = GROUPS.map(|(title, names)| command_list(&root, title, names)).join("\n\n");
     let root = add_examples(root, "");
-    let footer = format!(
-        "{}\n\n{}{EXIT_CODES}\n\nRun `heddle COMMAND --help` for the options and examples of a command.",
-        root.get_after_help().map(|examples| examples.ansi().to_string()).unwrap_or_default(),
+    let examples = root.get_after_help().map(|examples| examples.ansi().to_string()).unwrap_or_default();
+    let short_footer =
+        format!("{examples}\n\nRun `heddle --help` for all commands, and `heddle COMMAND --help` for one.");
+    let long_footer = format!(
+        "{examples}\n\n{}{EXIT_CODES}\n\nRun `heddle COMMAND --help` for the options and examples of a command.",
         heading(&root, "Exit codes"),
     );
-    root.help_template(template).after_help(footer)
+    root.help_template(template)
+        .before_help(everyday)
+        .before_long_help(all)
+        .after_help(short_footer)
+        .after_long_help(long_footer)
 }
 
 /// Formats a line in the style of clap's own headings.
@@ -59,21 +70,15 @@ fn heading(command: &Command, title: &str) -> String {
     format!("{style}{title}:{style:#}\n")
 }
 
-/// Lists the commands of each group with their summaries.
-fn command_groups(root: &Command) -> String {
+/// Lists commands with their summaries, under a heading.
+fn command_list(root: &Command, title: &str, names: &[&str]) -> String {
     let style = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut text = String::new();
-    for (title, names) in GROUPS {
-        text += &heading(root, title);
-        for name in names {
-            let summary =
-                root.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
-            text += &format!("  {style}{name:width$}{style:#}  {summary}\n");
-        }
-        text += "\n";
-    }
-    text
+    let lines = names.iter().map(|name| {
+        let summary = root.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+        format!("  {style}{name:width$}{style:#}  {summary}")
+    });
+    heading(root, title) + &lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Adds examples to a command and its subcommands. `parents` has the names of the enclosing commands, each followed
@@ -110,6 +115,19 @@ mod tests {
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible, "add each new command to GROUPS");
+    }
+
+    #[test]
+    fn short_help_lists_ten_commands_and_long_help_all() {
+        let listed = |flag: &str| -> Vec<String> {
+            let root = Args::command();
+            let help = root.clone().try_get_matches_from(["heddle", flag]).unwrap_err().to_string();
+            let commands = help.split_once("Global options:").unwrap().0.lines();
+            let names = commands.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+            names.filter(|name| root.find_subcommand(name).is_some()).map(String::from).collect()
+        };
+        assert_eq!(listed("-h"), EVERYDAY);
+        assert_eq!(listed("--help"), GROUPS.map(|(_, names)| names).concat());
     }
 
     #[test]
