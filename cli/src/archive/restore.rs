@@ -1,4 +1,4 @@
-//! `heddle archive restore`, which takes over an archive, and `heddle restore`, which copies from a backup or
+//! `heddle archive take-over`, which takes over an archive, and `heddle restore`, which copies from a backup or
 //! an archive without changing it.
 
 use super::warn;

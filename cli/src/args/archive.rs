@@ -47,7 +47,8 @@ pub enum Archive {
     },
     /// Apply a retention policy: archive or delete old recordings.
     ///
-    /// Pass at least one of --after, --max-local-size and --keep. Durations have the unit s, m (minutes), h, d, w or y.
+    /// Pass at least one of --after, --max-local-size and --delete-after. Durations have the unit s, m (minutes), h, d,
+    /// w or y.
     Apply(Apply),
     /// Shrink the archive by compressing similar recordings together.
     ///
@@ -78,7 +79,7 @@ pub enum Archive {
         /// have.
         ///
         /// Recordings under legal hold are kept. If the cluster's disks were restored from an older copy, run
-        /// `heddle archive restore` before you use this option.
+        /// `heddle archive take-over` before you use this option.
         #[arg(long)]
         remove_unreferenced: bool,
     },
@@ -86,7 +87,8 @@ pub enum Archive {
     ///
     /// Restores the recordings that this cluster does not have. The cluster that owned the archive can no longer change
     /// it. To test an archive without taking ownership, use `heddle restore`.
-    Restore {
+    #[command(alias = "restore")]
+    TakeOver {
         /// URL of the archive.
         url: String,
         /// Reclaim this cluster's archive after another cluster has taken ownership of it.
@@ -133,15 +135,15 @@ pub struct Apply {
     ///
     /// Recordings under legal hold are kept, and so are those that a policy keeps for longer. The unit m means minutes,
     /// not months.
-    #[arg(long, value_name = "DURATION", value_parser = values::retention)]
+    #[arg(long, alias = "keep", value_name = "DURATION", value_parser = values::retention)]
     #[arg(required_unless_present_any = ["after", "max_local_size"])]
-    pub keep: Option<Duration>,
+    pub delete_after: Option<Duration>,
     /// Delete nothing if more than this share of the selected recordings has expired. The default is 25%. A run may
     /// always delete 10 recordings.
-    #[arg(long, value_name = "N%", requires = "keep")]
+    #[arg(long, value_name = "N%", requires = "delete_after")]
     pub max_delete: Option<Percent>,
     /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
-    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "keep")]
+    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "delete_after")]
     pub grace: Option<u64>,
     /// Compact the archive after applying the policy, like `heddle archive compact`.
     #[arg(long)]

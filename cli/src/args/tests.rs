@@ -17,7 +17,7 @@ fn rejects_options_that_would_have_no_effect() {
         ("heddle replay a --console --to 1", "--to"),
         ("heddle run a --signature-granularity 4", "--signature <FILE>"),
         ("heddle state a --at 1 --virtual", "--memory"),
-        ("heddle archive apply -l a", "--keep"),
+        ("heddle archive apply -l a", "--delete-after"),
         ("heddle certificate --ca-dir c --scope a=b d", "--role"),
     ];
     for (line, option) in cases {
@@ -45,6 +45,8 @@ fn released_names_mean_the_same_as_their_replacements() {
     for (line, old, new) in [
         ("heddle up --data d ?", "--offer-planted", "--allow-fault-injection"),
         ("heddle archive apply -l a ? 1G", "--room", "--max-local-size"),
+        ("heddle archive apply -l a --grace 1d ? 2y", "--keep", "--delete-after"),
+        ("heddle archive ? file:/a --take-back", "restore", "take-over"),
         ("heddle archive compact ? 1M", "--limit", "--rate-limit"),
         ("heddle certificate ? c d", "--authority", "--ca-dir"),
         ("heddle record qemu --roles ? -- qemu", "by-rule", "infer"),

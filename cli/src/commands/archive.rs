@@ -38,7 +38,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
             };
             sweep::run(cluster, options, format).await
         }
-        Command::Restore { url, take_back } => restore::take_over(cluster, &url, take_back).await,
+        Command::TakeOver { url, take_back } => restore::take_over(cluster, &url, take_back).await,
     }
 }
 

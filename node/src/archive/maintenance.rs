@@ -83,12 +83,12 @@ async fn check_archive(catalog: &Catalog, row: &v1::RecordingRow) -> Result<()> 
         LabelCheck::NoEntry => archive.ensure_ours().await,
         LabelCheck::Held => bail!(
             "it is not deleted, because the archive has a legal hold for it, which is now set in the cluster too; if \
-             the cluster was restored from an older copy, run `heddle archive restore {}`",
+             the cluster was restored from an older copy, run `heddle archive take-over {}`",
             archive.settings.url
         ),
         LabelCheck::NewerLabels => bail!(
             "it is not deleted, because the archive has newer labels for it than the cluster; run `heddle archive \
-             restore {}`",
+             take-over {}`",
             archive.settings.url
         ),
     }

@@ -110,7 +110,7 @@ impl Archive {
         match self.ownership().await? {
             Ownership::Fenced => bail!(
                 "another cluster has taken the archive at {url} over, so this cluster cannot change it; to reverse \
-                 that, run `heddle archive restore {url} --take-back`"
+                 that, run `heddle archive take-over {url} --take-back`"
             ),
             Ownership::Empty => bail!(
                 "{url} contains no archive; check that it is the right bucket and that its disk is mounted. If \

@@ -102,7 +102,7 @@ pub async fn sweep_and_measure(
     if !options.is_dry_run {
         quota::measure(catalog, archive).await?;
     }
-    swept.warn_about_kept(&format!("heddle archive restore {}", archive.settings.url), REPAIR_ADVICE, warn);
+    swept.warn_about_kept(&format!("heddle archive take-over {}", archive.settings.url), REPAIR_ADVICE, warn);
     Ok(swept)
 }
 

@@ -50,13 +50,13 @@ pub(crate) async fn write(
     ensure!(row.state != RecordingState::Recording, "the recording is still in progress; end it first");
     ensure!(
         !history.intact().any(|(_, entry)| row.archived.is_none() && entry.exceeds(&row)),
-        "the cluster has only part of it, but the archive has the complete recording; run `heddle archive restore {}`",
+        "the cluster has only part of it, but the archive has the complete recording; run `heddle archive take-over {}`",
         archive.settings.url
     );
     // The check before a policy's deletion relies on the newest entry.
     ensure!(
         !(catalog.is_for_policy && history.has_other_labels(&row)),
-        "the archive has newer labels for it than the cluster; run `heddle archive restore {}`",
+        "the archive has newer labels for it than the cluster; run `heddle archive take-over {}`",
         archive.settings.url
     );
     let ((packs, pack_bytes), (log, log_bytes)) =

@@ -83,12 +83,13 @@ fn retention_rules_apply_by_age_and_respect_legal_holds() {
     assert!(table.contains("QUOTA") && table.contains("2,147,483,648"), "{table}");
     let archives = one.heddle(&["get", "archives", "-o", "json"]).expect(0).json();
     assert_eq!(archives[0]["bytes_per_second"], 1 << 30, "{archives}");
-    let dry_run = apply(&["--after", "0s", "--keep", "1d", "--dry-run", "-o", "json"]).expect(0).json();
+    let dry_run =
+        apply(&["--after", "0s", "--delete-after", "1d", "--dry-run", "-o", "json"]).expect(0).json();
     assert_eq!(
         (dry_run["archive"].as_array().unwrap().len(), &dry_run["delete"]),
         (3, &serde_json::json!([]))
     );
-    apply(&["--after", "0s", "--keep", "1d"]).expect(0);
+    apply(&["--after", "0s", "--delete-after", "1d"]).expect(0);
     let listed = || one.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
     assert!(
         listed().as_array().unwrap().iter().all(|row| row["archived"]["is_here"] == false),
@@ -101,13 +102,15 @@ fn retention_rules_apply_by_age_and_respect_legal_holds() {
 
     let refused = one.heddle(&["delete", "recording", "selvedge"]);
     assert!(refused.code != 0 && refused.err.contains("legal-hold"), "{} {}", refused.code, refused.err);
-    apply(&["--keep", "0s"]).expect(0);
+    apply(&["--delete-after", "0s"]).expect(0);
     let left = listed();
     assert_eq!((left.as_array().unwrap().len(), &left[0]["name"]), (1, &"selvedge".into()), "{left}");
     one.heddle(&["replay", "selvedge"]).expect(0);
     one.heddle(&["label", "selvedge", "legal-hold-", "legal_hold=case-7"]).expect(0);
     // A misspelled hold stops rules and selectors, but not a deletion by name.
-    for skipped in [apply(&["--keep", "0s"]), one.heddle(&["delete", "recordings", "-l", "suite=nightly"])] {
+    for skipped in
+        [apply(&["--delete-after", "0s"]), one.heddle(&["delete", "recordings", "-l", "suite=nightly"])]
+    {
         assert!(skipped.code == 0 && skipped.err.contains("misspelling of legal-hold"), "{}", skipped.err);
     }
     one.heddle(&["delete", "recording", "selvedge"]).expect(0);

@@ -54,7 +54,7 @@ enum Step {
     /// `heddle undelete`. The other steps called "undelete" bring back objects.
     TakeOutOfTrash,
     Purge,
-    /// `heddle archive restore` on the cluster's own archive.
+    /// `heddle archive take-over` on the cluster's own archive.
     Resync,
     /// `heddle restore` into a scratch cluster.
     RestoreBackup,

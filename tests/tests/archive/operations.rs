@@ -67,17 +67,17 @@ fn drill_only_reads_and_a_takeover_can_be_reversed() {
     // recording from the archive.
     site.heddle_in(&drill, "backup DIR/drill-backup").expect(0);
     site.heddle_in(&drill, "delete recording weft").expect(0);
-    assert_prints(site.heddle_in(&drill, "archive restore file:DIR/archive"), 0, "restored 2 of 2");
+    assert_prints(site.heddle_in(&drill, "archive take-over file:DIR/archive"), 0, "restored 2 of 2");
     site.heddle_in(&drill, "label warp legal-hold=case-7 team=kernel").expect(0);
     site.heddle_in(&drill, "archive sweep --older-than 0s").expect(0);
     assert_eq!(site.state(), "fenced");
     assert_prints(site.heddle("label weft legal-hold=case-8"), 1, "not in the archive");
-    assert_prints(site.heddle("archive restore file:DIR/archive"), 1, "--take-back");
+    assert_prints(site.heddle("archive take-over file:DIR/archive"), 1, "--take-back");
     // The two clusters now have different values for the label "suite". The restore cannot tell which cluster
     // changed the label, because the sweep has removed the older archive entry.
-    assert_prints(site.heddle("archive restore file:DIR/archive --take-back"), 1, "set the right value");
+    assert_prints(site.heddle("archive take-over file:DIR/archive --take-back"), 1, "set the right value");
     site.heddle("archive push warp").expect(0);
-    site.heddle("archive restore file:DIR/archive").expect(0);
+    site.heddle("archive take-over file:DIR/archive").expect(0);
     assert_eq!(site.state(), "ok");
     let labels = site.heddle("get recordings warp -o json").expect(0).json()["labels"].take();
     assert_eq!((&labels["legal-hold"], &labels["team"]), (&json!("case-7"), &json!("kernel")));
@@ -93,7 +93,7 @@ fn lost_owner_object_blocks_neither_push_nor_restore() {
     site.heddle("archive push weft").expect(0);
     fs::remove_dir_all(site.path("archive/owners")).unwrap();
     assert_prints(
-        site.heddle_in(&Embedded::default(), "archive restore file:DIR/archive"),
+        site.heddle_in(&Embedded::default(), "archive take-over file:DIR/archive"),
         0,
         "restored 2 of 2",
     );
@@ -122,7 +122,7 @@ fn unreferenced_recordings_are_removed_only_on_request() {
     assert_eq!(kept(""), ("evidence tuesday".into(), 0));
     assert_prints(site.heddle("archive set file:DIR/empty"), 2, "lacks data");
     assert_eq!(kept(" --remove-unreferenced"), ("evidence".into(), 1));
-    assert_prints(site.heddle("archive restore file:DIR/archive"), 0, "restored 1 of 1");
+    assert_prints(site.heddle("archive take-over file:DIR/archive"), 0, "restored 1 of 1");
     assert_eq!(kept(""), (String::new(), 1), "only the entry that the restore replaced must be removed");
     site.heddle("replay -l name").expect(0);
 }

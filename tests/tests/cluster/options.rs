@@ -119,7 +119,7 @@ fn mistyped_selector_is_explained_and_deletes_nothing() {
         ("replay", "state=seald", 4, "did you mean \"sealed\"?"),
         ("restore saved", "sutie=nightly", 4, "did you mean \"suite\"?"),
         ("delete recordings", "sutie!=nightly", 2, "refusing to delete"),
-        ("archive apply --keep 0s", "sutie!=nightly", 2, "refusing to delete"),
+        ("archive apply --delete-after 0s", "sutie!=nightly", 2, "refusing to delete"),
         ("archive apply --after 1d", "sutie=nightly", 4, "did you mean \"suite\"?"),
         ("archive apply --after 1d", "suite=weekly", 0, "no recording matches"),
     ] {

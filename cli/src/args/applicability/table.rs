@@ -146,7 +146,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[refuse("--output=name", ALWAYS, "its result is not a list of names")],
     },
     Entry {
-        commands: "run, serve, take-over, completions, man-pages, certificate, plot, replica, archive restore, ui",
+        commands: "run, serve, take-over, completions, man-pages, certificate, plot, replica, archive take-over, ui",
         effective: "",
         rules: &[warn("--output", ALWAYS, "it has no result to format")],
     },
@@ -399,7 +399,8 @@ pub(super) const TABLE: &[Entry] = &[
     Entry { commands: "archive verify", effective: "--slots", rules: &[] },
     Entry {
         commands: "archive apply",
-        effective: "--selector --after --max-local-size --keep --max-delete --grace --compact --every --dry-run",
+        effective: "--selector --after --max-local-size --delete-after --max-delete --grace --compact --every \
+                    --dry-run",
         rules: &[warn(
             "--priority --slots",
             mode("without --after or --max-local-size", "!--after !--max-local-size"),
@@ -412,7 +413,7 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--dry-run --older-than --remove-unreferenced",
         rules: &[],
     },
-    Entry { commands: "archive restore", effective: "--take-back", rules: &[] },
+    Entry { commands: "archive take-over", effective: "--take-back", rules: &[] },
     Entry {
         commands: "audit",
         effective: "--selector --sample --every --dry-run --priority --slots",

@@ -104,7 +104,7 @@ async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool
         ),
         false => format!(
             "the archive at {url} has recordings of another cluster; choose an empty location, or take it over with \
-             `heddle archive restore {url}`"
+             `heddle archive take-over {url}`"
         ),
     };
     Err(coded(USAGE, text))
@@ -231,7 +231,7 @@ async fn check_unreferenced(catalog: &Catalog, old: &Settings, new: &Archive) ->
         return Ok(());
     }
     let text = format!(
-        "{} has {} that neither this cluster nor {} has. Copy the whole archive there, or run `heddle archive restore \
+        "{} has {} that neither this cluster nor {} has. Copy the whole archive there, or run `heddle archive take-over \
          {}` first; pass --force to leave them behind",
         old.settings.url,
         counted(lacking.len(), "recording"),

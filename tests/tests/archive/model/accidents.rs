@@ -51,7 +51,7 @@ impl Model {
 
     pub async fn take_over_and_back(&mut self) {
         let drill = Embedded::default();
-        self.world.heddle_in(&drill, &["archive", "restore", ARCHIVE_URL]);
+        self.world.heddle_in(&drill, &["archive", "take-over", ARCHIVE_URL]);
         self.world.heddle_in(&drill, &["archive", "sweep", "--older-than", "0s"]);
         let before = self.world.google.state().objects.clone();
         for command in [&["archive", "sweep", "--older-than", "0s"][..], &["archive", "compact"]] {

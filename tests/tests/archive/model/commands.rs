@@ -98,8 +98,18 @@ impl Model {
         let Some((index, name)) = self.choose() else { return };
         let selector = format!("name={name}");
         let grace = self.choose_grace();
-        let rule =
-            ["archive", "apply", "-l", &selector, "--keep", "1d", "--after", "1000y", "--grace", grace];
+        let rule = [
+            "archive",
+            "apply",
+            "-l",
+            &selector,
+            "--delete-after",
+            "1d",
+            "--after",
+            "1000y",
+            "--grace",
+            grace,
+        ];
         let by_hand = ["delete", "recording", &name];
         self.world.heddle(if by_rule { &rule } else { &by_hand }).await;
         if !by_rule || grace == "0s" {
@@ -166,9 +176,9 @@ impl Model {
         }
     }
 
-    /// Runs `heddle archive restore`, a second time if it crashes. Afterwards the cluster has all archived recordings.
+    /// Runs `heddle archive take-over`, a second time if it crashes. Afterwards the cluster has all archived recordings.
     pub async fn restore_archive(&mut self, flags: &[&str]) {
-        let arguments = [&["archive", "restore", ARCHIVE_URL], flags].concat();
+        let arguments = [&["archive", "take-over", ARCHIVE_URL], flags].concat();
         let output = match self.world.heddle(&arguments).await {
             Some(output) => output,
             None => self.world.heddle_without_crash(&arguments),

@@ -36,7 +36,7 @@ pub struct Model {
     pub damaged: Set,
     /// The recordings in the saved copy of the cluster's data directory, if a copy was made.
     pub in_copy: Option<Set>,
-    /// Whether the cluster was rolled back and has not run `archive restore` since. Its rows may then be out of date.
+    /// Whether the cluster was rolled back and has not run `archive take-over` since. Its rows may then be out of date.
     pub is_stale: bool,
     /// Whether the cluster may have forgotten that it owns the backup, so that the next backup needs
     /// `--take-over`.

@@ -30,7 +30,7 @@ impl Model {
         let (run, has_crashed) =
             self.world.run_policy(&format!("-l name={name} --delete-after 1d --grace {grace}")).await;
         let StepReport { result, error, .. } = report(&run, Step::Delete);
-        // `archive restore` does not bring back a hold that only the backup has.
+        // `archive take-over` does not bring back a hold that only the backup has.
         let is_held =
             error.as_ref().is_some_and(|error| error.contains(&format!("{BACKUP_URL} has a legal hold")));
         assert!(

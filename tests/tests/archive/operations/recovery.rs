@@ -38,15 +38,15 @@ fn labels_and_holds_survive_a_rollback_to_before_the_push() {
     site.heddle("label warp suite=release").expect(0);
     site.heddle("archive push warp").expect(0);
     site.roll_back();
-    assert_prints(site.heddle("archive apply -l suite=nightly --keep 0s"), 0, "warp is not deleted");
+    assert_prints(site.heddle("archive apply -l suite=nightly --delete-after 0s"), 0, "warp is not deleted");
     assert_prints(
-        site.heddle("archive restore file:DIR/archive"),
+        site.heddle("archive take-over file:DIR/archive"),
         1,
         r#""nightly" in the cluster and "release" in"#,
     );
     assert_eq!(site.restored_labels()["suite"], "release");
     site.heddle("label warp suite=release").expect(0);
-    site.heddle("archive restore file:DIR/archive").expect(0);
+    site.heddle("archive take-over file:DIR/archive").expect(0);
     site.roll_back();
     fs::rename(site.path("archive"), site.path("unmounted")).unwrap();
     fs::create_dir(site.path("archive")).unwrap();
@@ -94,7 +94,7 @@ fn corrupt_newest_entry_falls_back_to_older_entry() {
     fs::write(site.newest_entry("archive"), "corrupt").unwrap();
     let new = Embedded::default();
     assert_prints(
-        site.heddle_in(&new, "archive restore file:DIR/archive"),
+        site.heddle_in(&new, "archive take-over file:DIR/archive"),
         1,
         "restored from an older entry",
     );
@@ -148,7 +148,7 @@ fn unknown_damaged_entry_is_treated_as_held() {
     site.heddle("label warp legal-hold=case-7").expect(0);
     site.roll_back();
     fs::write(site.newest_entry("archive"), "corrupt").unwrap();
-    assert_prints(site.heddle("archive apply -l name --keep 0s"), 0, "warp is not deleted");
+    assert_prints(site.heddle("archive apply -l name --delete-after 0s"), 0, "warp is not deleted");
     site.heddle("delete recording warp").expect(0);
     let swept = site.heddle("archive sweep --older-than 0s -o json").expect(1).json();
     assert_eq!((swept["entries"].as_u64(), swept["objects"].as_u64()), (Some(0), Some(0)));

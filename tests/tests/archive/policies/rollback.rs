@@ -40,7 +40,10 @@ async fn policies_keep_the_labels_that_a_rollback_lost() {
     site.heddle("policy set old -l name --archive-after 1d --delete-after 2d").expect(0);
     for _ in 0..2 {
         let run = site.heddle("policy run old --wait -o json").expect(1).json();
-        assert!(step(&run, "archive")["error"].as_str().unwrap().contains("heddle archive restore"), "{run}");
+        assert!(
+            step(&run, "archive")["error"].as_str().unwrap().contains("heddle archive take-over"),
+            "{run}"
+        );
         assert_eq!(site.names("recordings"), "r1 r2 r3");
     }
 

@@ -87,9 +87,9 @@ async fn grace_period_passes_only_while_the_cluster_runs() {
     const GRACE: Duration = Duration::from_secs(6);
     let site = Site::start(3).await;
     site.each(&["archive set file:DIR/archive", "archive push -l name"]);
-    site.each(&["archive apply -l name=r3 --keep 1d --grace 0s"]);
+    site.each(&["archive apply -l name=r3 --delete-after 1d --grace 0s"]);
     let deleted = Instant::now();
-    site.each(&["archive apply -l name --keep 1d --grace 6s"]);
+    site.each(&["archive apply -l name --delete-after 1d --grace 6s"]);
     let Site { cluster, dir, .. } = site;
     cluster.stop().await;
     let ran = deleted.elapsed();
@@ -108,7 +108,7 @@ async fn purge_spares_a_recording_whose_undeletion_a_rollback_lost() {
     site.each(&[
         "archive set file:DIR/archive",
         "archive push r1",
-        "archive apply -l name --keep 1d",
+        "archive apply -l name --delete-after 1d",
         "backup backup",
     ]);
     let site = restart_with_copy(site, "cluster", "copy", false).await;
@@ -123,7 +123,7 @@ async fn purge_spares_a_recording_whose_undeletion_a_rollback_lost() {
     until("r4 to be purged", async || (!site.names(TRASH).contains("r4")).then_some(())).await;
     until("r2 to be undeleted", async || (site.names("recordings") == "r2").then_some(())).await;
     assert_eq!(site.names(TRASH), "r1 r3");
-    site.each(&["backup backup", "archive restore file:DIR/archive"]);
+    site.each(&["backup backup", "archive take-over file:DIR/archive"]);
     assert_eq!(
         (site.names("recordings"), site.names("recordings -l keep=yes")),
         ("r1 r2 r3".into(), "r1".into())
@@ -134,9 +134,13 @@ async fn purge_spares_a_recording_whose_undeletion_a_rollback_lost() {
 async fn no_rule_deletes_what_another_keeps_or_has_stopped() {
     let site = Site::start(12).await;
     site.each(&["archive set file:DIR/archive", "label -l name!=r12 release=yes"]);
-    site.prints("archive apply -l name --keep 1d", 1, "12 of the 12 selected recordings have expired");
+    site.prints(
+        "archive apply -l name --delete-after 1d",
+        1,
+        "12 of the 12 selected recordings have expired",
+    );
     site.each(&["policy set releases -l release --delete-after 200y"]);
-    site.prints("archive apply -l name --keep 1d --dry-run", 0, "a longer age keep 11 recordings");
+    site.prints("archive apply -l name --delete-after 1d --dry-run", 0, "a longer age keep 11 recordings");
     site.each(&["policy set wide -l name!=r12 --delete-after 2d --max-delete 100%"]);
     site.idle("wide").await;
 
@@ -158,7 +162,7 @@ async fn no_rule_deletes_what_another_keeps_or_has_stopped() {
     let stopped = "the deletion limit of policy releases keeps 11";
     site.prints("policy run wide --dry-run", 0, stopped);
     site.prints("policy run wide --wait", 1, stopped);
-    site.prints("archive apply -l name --keep 1d --max-delete 100%", 1, stopped);
+    site.prints("archive apply -l name --delete-after 1d --max-delete 100%", 1, stopped);
     assert_eq!(site.names(TRASH), "r12");
     site.prints("delete policy releases --dry-run", 0, "11 recordings older than 2d would expire");
     let plan = site.heddle("policy run wide --confirm-delete 11 --dry-run -o json").expect(0).json();
@@ -185,7 +189,7 @@ async fn labels_and_policies_survive_the_loss_of_the_cluster() {
     lost.each(&["backup backup"]);
 
     let site = Site::open(TempDir::new().unwrap(), false).await;
-    site.each(&[&format!("archive restore file:{}", path("archive"))]);
+    site.each(&[&format!("archive take-over file:{}", path("archive"))]);
     assert_eq!(site.names("recordings -l keep=yes"), "r1 r2");
     site.prints(&format!("restore {}", path("backup")), 0, "restored paused");
     let restored = site.idle("old").await;
@@ -215,7 +219,7 @@ async fn wrong_clock_of_a_client_does_not_age_a_recording() {
         assert!((before..=heddle_link::clock::unix_ms()).contains(&created), "{offset}: {created}");
     }
     site.each(&["archive set file:DIR/archive"]);
-    with_clock("+40d", "archive apply -l name --keep 30d --grace 0s").expect(0);
+    with_clock("+40d", "archive apply -l name --delete-after 30d --grace 0s").expect(0);
     assert_eq!(site.names("recordings"), "slow fast");
 
     site.each(&["policy set all -l name --delete-after 1s"]);

@@ -115,9 +115,16 @@ impl Checker {
         self.subcommand(words).get_arguments().any(|arg| is_option_with_value(arg, flag))
     }
 
-    /// Returns an error message if a command uses a hidden alias of a flag or value.
+    /// Returns an error message if a command uses a hidden alias of a subcommand, flag or value.
     pub fn old_name(&self, words: &[String]) -> Option<String> {
-        old_name(words, &self.subcommand(words).get_arguments().collect::<Vec<_>>())
+        let command = self.subcommand(words);
+        let name = command.get_name();
+        if !words.iter().any(|word| word == name)
+            && command.get_aliases().any(|old| words.contains(&old.into()))
+        {
+            return Some(format!("the subcommand is a hidden alias: write {name}"));
+        }
+        old_name(words, &command.get_arguments().collect::<Vec<_>>())
     }
 
     /// Like [`Checker::old_name`], for inline code that omits the program, such as `archive push --keep-here` or
@@ -211,6 +218,10 @@ fn reports_hidden_aliases() {
         ("--room SIZE", true),
         ("--roles by-rule", true),
         ("archive set URL --limit=20M", true),
+        ("archive restore URL", true),
+        ("restore URL", false),
+        ("archive apply --keep 1y", true),
+        ("exec --keep fail", false),
         ("get recording --limit 20", false),
         ("--limit 20", false),
         ("record qemu -- qemu --roles by-rule", false),
