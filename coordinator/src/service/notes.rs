@@ -24,7 +24,8 @@ const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 const OPERATOR_PREFIXES: [&str; 4] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED];
 /// The key prefixes of the results that belong to one recording, whose id is the rest of the key.
 const RECORDING_PREFIXES: [&str; 5] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES, DAMAGED_NOTES];
-/// The maximum size of a note.
+/// The maximum size of a note. A batch's findings that exceed it are computed again for each request, and cannot be
+/// accepted.
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
 /// enough to also delete the recording from a backup disk that was offline for months.

@@ -25,7 +25,8 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The maximum number of open tunnels.
+/// The maximum number of open tunnels. Further ones are refused, and their clients retry. A command uses up to one
+/// tunnel for each replica, and a recorder up to two.
 const TUNNELS_MAX: usize = 1024;
 /// The time within which a client must name a replica, and the coordinator must know the store's members.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -37,7 +37,8 @@ const RAM_BYTES_MAX: u64 = 64 << 30;
 const BLOB_BYTES_MAX: u64 = 256 << 20;
 /// The size of an entry in a disk's cluster list: an index and a hash.
 const CLUSTER_ENTRY_BYTES: usize = 40;
-/// The length of the longest cluster list that [`get_blob`] accepts.
+/// The length of the longest cluster list that [`get_blob`] accepts. It covers 409 GiB of written or discarded
+/// clusters. A snapshot of a disk with more changes cannot be captured.
 const DISK_CLUSTERS_MAX: u64 = BLOB_BYTES_MAX / CLUSTER_ENTRY_BYTES as u64;
 
 /// A byte string that is stored as a list of blocks.

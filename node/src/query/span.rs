@@ -18,8 +18,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-/// The maximum output of a user's plugin in one span, and the size of the pieces in which it is sent.
+/// The maximum output of a user's plugin in one span. The replay fails if the plugin prints more.
 const OUTPUT_BYTES_MAX: u64 = 1 << 30;
+/// The size of the pieces in which a plugin's output is sent.
 const OUTPUT_PIECE_BYTES: usize = 64 << 10;
 
 /// The answers for one span. Reading them may block.

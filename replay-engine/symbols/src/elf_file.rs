@@ -16,6 +16,7 @@ use std::sync::Arc;
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
 /// A symbol that only Linux has.
 const LINUX_MARK: &str = "linux_banner";
+/// The maximum number of symbols in a file. A file with more is refused.
 const SYMBOLS_MAX: usize = 4_000_000;
 /// The maximum total length of the names of a file's symbols.
 const NAMES_BYTES_MAX: usize = 512 << 20;

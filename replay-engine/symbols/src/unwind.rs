@@ -18,8 +18,11 @@ use gimli::{CfaRule, RegisterRule, UnwindContext, UnwindSection};
 use heddle_proto::query::{Frame, Hex};
 use std::ops::Range;
 
+/// The maximum number of frames to unwind. A backtrace omits the outer frames of a deeper stack.
 const FRAMES_MAX: usize = 64;
+/// The maximum number of frames to guess by scanning the stack for return addresses.
 const GUESSED_FRAMES_MAX: usize = 16;
+/// The number of words above the stack pointer that such a scan reads.
 const SCANNED_WORDS_MAX: u64 = 1024;
 const REGISTERS: usize = 33;
 

@@ -9,7 +9,7 @@ use serde_norway::Value;
 use std::io::Read;
 use std::path::Path;
 
-/// The maximum size of a file.
+/// The maximum size of a policy file. A larger file is refused.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The keys of a policy.
 const KEYS: &str = "name, selector, every, verify, audit, archiveAfter, maxLocalSize, deleteAfter, maxDelete, grace, \

@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a discovery document or a key set.
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of redirects to follow for one document. The fetch fails if there are more.
 const REDIRECTS_MAX: usize = 3;
 /// The delay before a failed fetch is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(10);

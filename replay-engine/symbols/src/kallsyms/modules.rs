@@ -16,6 +16,7 @@ use crate::symbol::{Symbol, SymbolKind};
 use std::sync::Arc;
 
 const ELF_SYMBOL_BYTES: usize = 24;
+/// The maximum number of modules whose symbols are read. The code of further modules has no names.
 const MODULES_MAX: usize = 1024;
 /// The maximum number of symbols in all modules.
 const SYMBOLS_MAX: usize = 1 << 19;

@@ -13,7 +13,8 @@ use std::io::Read;
 use std::path::Path;
 
 const DIRECTORY: &str = "qemu-firmware";
-/// The maximum number of cached machines. At this limit all of them are dropped.
+/// The maximum number of cached machines. At this limit all of them are dropped, so the next recording of each machine
+/// starts QEMU one extra time.
 const ENTRIES_MAX: usize = 1000;
 /// The number of bytes at the start of a kernel from which QEMU determines its format.
 const KERNEL_HEADER_BYTES: u64 = 8192;
