@@ -8,6 +8,8 @@
 //! ```
 //! Numbers are little-endian, and offsets count from the pack's first byte. A pack is immutable, and its id
 //! is the BLAKE3 hash of all its bytes. The directory and each block can be read and verified separately.
+//!
+//! A block's hash is that of its decompressed bytes.
 
 use crate::block::Block;
 use crate::id::Hash;

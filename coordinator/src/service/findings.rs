@@ -4,6 +4,9 @@
 //! The phase survives a failover because each step can be repeated. The analysis is computed from the stored results,
 //! and each hunt is a single job whose id is derived from its divergence, so a new coordinator finds the hunts that
 //! its predecessor started.
+//!
+//! A hunt runs with the batch's user and priority. Cancelling the batch stops its hunts, but the findings are still
+//! stored.
 
 use super::notes::{NOTE_BYTES_MAX, out_of_scope, row_key};
 use super::rows::job_row;

@@ -10,6 +10,10 @@
 //! all spans match, other build:  spans -> tracing -> done               (finds a difference that checks missed)
 //! all spans match, same build:   spans -> done
 //! ```
+//!
+//! Narrowing compares the states of both emulators at ever shorter intervals. Tracing compares checksums of the
+//! registers before every instruction, because a difference can disappear before a span ends. Such a difference is
+//! reported as `masked`, with the icount from which the states are equal again.
 
 use crate::work::job::{Job, JobKind, Span, Task, TaskState, Work};
 use crate::work::replay;

@@ -1,4 +1,8 @@
 //! Encodes events into the columns of a chunk's payload, and decodes them again.
+//!
+//! Varints are LEB128. An icount counts from the previous event, or from the header's first icount. A value is the
+//! difference from the same field of the chunk's previous event of that kind, or from zero. In the column of bytes,
+//! the data of checks and digests has a fixed size and no length.
 
 use super::{ChunkError, ChunkHeader, Reader};
 use crate::event::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, KINDS, Role};

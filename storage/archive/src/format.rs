@@ -3,6 +3,8 @@
 //! A recording is in the archive once its entry exists: the entry is written last and never changed. Entries, notes
 //! and the deletion log are *sealed*: a line of JSON is followed by a line with its hash. The module
 //! [`names`](crate::names) lists all kinds of objects.
+//!
+//! The hash of a sealed line excludes its newline. All hashes are BLAKE3, and are written as 64 hexadecimal digits.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

@@ -2,6 +2,22 @@
 //!
 //! Any object whose name does not parse as a [`Name`] belongs to someone else. Heddle cannot read or delete such an
 //! object, because [`Bucket`](crate::Bucket) accepts only parsed names.
+//!
+//! ```text
+//! recordings/ID/GENERATION-OWNER   an entry; the highest generation is the current one
+//! data/OBJECT                      a plain object: concatenated packs or log chunks
+//! dense/OBJECT                     the same object, compacted
+//! owners/EPOCH                     an Owner as JSON; the highest epoch is the current one
+//! notes/NUMBER-OWNER               a JSON list of keys and values; each value is a list of bytes
+//! deletions/RANDOM                 a record of the deletion log
+//! turns/LOCK                       a lock
+//! rounds/RANDOM                    a deletion lease, whose end marker is rounds-ended/RANDOM
+//! probes/RANDOM                    a test of the bucket's permissions
+//! any of these, # and a number     in a directory, the temporary file of an upload
+//! ```
+//!
+//! ID has 32 hexadecimal digits, OBJECT and RANDOM have 16, and OWNER has 12. GENERATION, EPOCH and LOCK have 8
+//! decimal digits, and NUMBER has 15. Readers ignore locks, leases and probes.
 
 use heddle_proto::RecordingId;
 use std::fmt;

@@ -3,6 +3,9 @@
 //! The *owner object* with the highest epoch in `owners/` names the owner. It is the oldest object of most
 //! archives, so a bucket's lifecycle rule would expire it first. A cluster recreates a lost owner object if
 //! the other objects show that this cluster was the last writer.
+//!
+//! A cluster has one random owner name for its archive, and another for all its backups. It keeps the name when it
+//! moves the archive, or takes it back from another cluster.
 
 use crate::bucket::Bucket;
 use crate::fence::{claim, highest};

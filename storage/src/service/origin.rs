@@ -1,4 +1,7 @@
 //! Sets the owner and corrects the date in the manifest of a new recording.
+//!
+//! Only a caller without the role `operator` is recorded as the owner. `exposure` uses that name to decide whose
+//! recordings the caller may make expire sooner.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};

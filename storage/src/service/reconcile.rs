@@ -3,6 +3,9 @@
 //! A deletion has three steps. The recording is marked as deleted, then each shard drops its references, and
 //! finally its row is removed. Every step is idempotent, so a new leader can finish what its predecessor
 //! started. A delayed step is refused if the id is in use again (see `placement`).
+//!
+//! An owner is stored only as a recording id, so the store cannot tell a deleted recording from a new one with that
+//! id. A client that opens the id during the deletion is therefore told to retry.
 
 use crate::raft::RequestError;
 use crate::service::{StoreService, internal};

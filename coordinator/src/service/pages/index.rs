@@ -1,4 +1,6 @@
 //! Keeps the summaries of recent batches' jobs in memory, so that a page need not read all results of a batch.
+//!
+//! The summaries are built while a batch runs, and from its stored results after a restart.
 
 use crate::service::Coordinator;
 use crate::work::batch;

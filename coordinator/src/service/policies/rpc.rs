@@ -1,4 +1,7 @@
 //! The handlers of the gRPC service `Policies`.
+//!
+//! A `PlanPolicy` request may list policies that stand in for the stored ones. `heddle policy apply` uses this to
+//! check each policy against the state after the whole file is applied.
 
 use super::{not_found, parse_record, unreadable};
 use crate::policies::{POLICIES_MAX, Record};

@@ -1,4 +1,7 @@
 //! Keeps the trash's clock, and purges the recordings whose grace periods have passed.
+//!
+//! A purge runs the same check of labels as a policy's deletion. Its `Delete` request is limited to the trash, so
+//! the store refuses it if a user has just undeleted the recording.
 
 use super::ActiveStep;
 use super::steps::StepBatch;

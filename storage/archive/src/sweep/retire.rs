@@ -1,4 +1,11 @@
 //! Decides which entries a sweep deletes.
+//!
+//! The record of a recording's deletion does not allow deleting an entry in any of these cases:
+//!
+//! - Another cluster wrote the entry.
+//! - The entry is newer than the record.
+//! - The entry has a legal hold that no user has removed.
+//! - The archived copy has a part of the recording that the store lacked when it deleted the recording.
 
 use super::{Options, Sweep, SweepReport, Target, Unreferenced};
 use crate::bucket::ListedObject;

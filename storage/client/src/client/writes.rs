@@ -4,6 +4,9 @@
 //! buffer or in a stalled handler. If that attempt were applied after the retry, it could undo later changes.
 //! It could also start a new epoch, after which the store would reject its sender's writes. Each attempt
 //! therefore carries an [`Attempt`], which the leader checks before it proposes anything.
+//!
+//! This applies to `Open`, `Label`, `Delete`, `SetArchived`, `Shelve`, `MetaAcquire`, `MetaWrite` and `SetMember`.
+//! The attempt travels in gRPC metadata and never enters the Raft log, so it needs no feature level.
 
 use super::{Client, Route, StoreClient, StoreError};
 use crate::wire::{Attempt, LEADER_KEY, stamp_of};
