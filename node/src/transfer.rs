@@ -1,4 +1,6 @@
 //! Exports a recording from a store to a file, and imports such a file into any store.
+//!
+//! An import derives its writer's token from the file's hash, so the store recognizes a retry and resumes it.
 
 pub mod sources;
 

@@ -9,6 +9,8 @@
 //! bitmap of changed words   64 bytes: one bit for each of the 512 words, lowest bit first
 //! the changed words         8 bytes each, in address order
 //! ```
+//!
+//! Without patches, such pages would be the slowest to compress, and make up half the size of a boot's snapshots.
 
 use crate::machine::ram::{PAGE, Ram};
 

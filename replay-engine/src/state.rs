@@ -3,6 +3,8 @@
 //! The state is hashed as a tree of RAM, the disk overlays and one named leaf per device, and the root of
 //! that tree is the digest. A snapshot stores the same data, except that it omits the RAM contents that are
 //! unchanged since the guest's files were loaded.
+//!
+//! Those files are already in the store, and would make up a third of the pages that are stored for a Debian boot.
 
 mod leaves;
 

@@ -1,4 +1,7 @@
 //! Leases tasks from the coordinator, runs them, and reports their results.
+//!
+//! Tasks are leased in advance only while short tasks run. During a long task, they would wait although another node
+//! might be idle.
 
 use super::{RETRY_DELAY, Worker, lease_key, needs_another_build};
 use crate::control::Control;

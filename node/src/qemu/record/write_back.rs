@@ -3,6 +3,14 @@
 //! The images are locked as plain QEMU would lock them, in two steps. [`WriteBack::lock`] keeps writers out before
 //! an image is read. [`WriteBack::exclude_readers`] follows just before the guest starts, because until then
 //! Heddle's own helper processes must be able to read the image.
+//!
+//! QEMU could instead write to the image itself, and keep the old contents with its `copy-before-write` filter. But
+//! recordings would then be incomplete or wrong:
+//!
+//! - `savevm` fails for a drive with that filter, and for any writable raw image, so a recording would have no
+//!   snapshots and no final digest.
+//! - A replay must use an overlay, and a guest can tell the two apart. For example, a discard of 4 KiB zeroes a raw
+//!   file, but does not change an overlay.
 
 mod image;
 mod overlay;

@@ -1,4 +1,7 @@
 //! Encodes the x86-64 instructions that the compiler uses.
+//!
+//! Most operands are a register or a memory location, chosen at run time. Macro assemblers such as dynasm fix that
+//! choice when Heddle is built, and dynasm takes several times as long to compile as this whole crate.
 
 use crate::ir::Size;
 

@@ -1,6 +1,9 @@
 //! The code cache, which holds the decoded basic blocks of each executed RAM page.
 //!
 //! The guest cannot observe the cache, because a store to decoded code invalidates its page immediately.
+//!
+//! Blocks hold no pointers to their successors. Such pointers would save little time over a lookup in the page's
+//! table, and would have to be removed whenever the guest overwrites code.
 
 use crate::machine::exec::native::{Execution, NativeCode};
 use crate::machine::exec::threaded::pairs::fuse_pairs;
