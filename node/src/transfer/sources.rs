@@ -94,7 +94,12 @@ pub fn gdb_commands(recording: RecordingId) -> Vec<String> {
         }
         format!("set substitute-path /{tree} \"{quoted}/{tree}\"")
     });
-    trees.chain([format!("directory \"{quoted}\" \"{quoted}/{WORKING_DIR}\"")]).collect()
+    let mut search = format!("directory \"{quoted}\"");
+    // gdb warns about a directory that does not exist.
+    if dir.join(WORKING_DIR).is_dir() {
+        search += &format!(" \"{quoted}/{WORKING_DIR}\"");
+    }
+    trees.chain([search]).collect()
 }
 
 /// Lists a directory in order. An entry is `None` unless it is a directory whose name is safe in a gdb command.

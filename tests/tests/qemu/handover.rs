@@ -129,6 +129,7 @@ fn imported_emulator_runs_only_with_consent_and_gdb_shows_the_faulting_line() {
     let session = Session::start(laptop.command(program()), "bad.heddle", icount, &[]);
     let output = session.gdb_after(&[], &["reverse-stepi", "frame"]);
     assert!(output.contains(FAULTING_LINE), "{output}");
+    assert!(!output.contains("relative paths"), "gdb warns about a directory: {output}");
 }
 
 #[test]
