@@ -45,7 +45,9 @@ pub use record::{Record, RecordBuiltin, RecordCommon, RecordQemu, Repeat};
 pub use recordings::{Delete, Export, Import, Label, Undelete};
 pub use replay::{Hunt, Index, Replay};
 pub use run::Run;
-pub use values::{MEMORY_RANGE_MAX, PositionArg, ValueError, grace_seconds, nonzero_seconds, nonzero_size};
+pub use values::{
+    MEMORY_RANGE_MAX, PositionArg, ValueError, nonzero_seconds, nonzero_size, unambiguous_seconds,
+};
 
 use clap::error::ErrorKind;
 use clap::{Args as ClapArgs, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -232,11 +234,16 @@ pub enum Command {
     /// Back up all recordings and results.
     ///
     /// Later backups to the same location copy only new data. The cluster stays usable during a backup.
+    ///
+    /// Every run replaces missing or truncated objects. Other files in the location are not changed.
     Backup(Backup),
     /// Restore recordings from a backup or an archive.
     ///
     /// Copies recordings and results into this cluster, and skips the recordings that it already has. The source is
     /// only read, so you can also use this command to test an archive that another cluster is using.
+    ///
+    /// A recording in the cluster's trash is undeleted if the backup is older than its deletion. Exits with 1 if a
+    /// recording cannot be restored.
     Restore(Restore),
     /// Check that a sample of recordings still replays.
     ///
@@ -278,6 +285,9 @@ pub enum Command {
     /// appear only in the bad run.
     ///
     /// With `batch` and two batch names, prints the findings that appeared or disappeared in the second batch.
+    ///
+    /// Without new findings, `diff batch` exits with 1 if the newer batch was cancelled, and with 8 if it has no
+    /// verdict.
     #[command(override_usage = "heddle diff [OPTIONS] <RECORDING> <RECORDING>\n       \
                                 heddle diff [OPTIONS] <GOOD> <GOOD> <BAD>\n       \
                                 heddle diff [OPTIONS] batch <OLD> <NEW>")]
@@ -320,6 +330,8 @@ pub enum Command {
     ///
     /// Every instruction is counted; nothing is sampled. The command prints a table, and can write a flame graph, a
     /// pprof file or lcov coverage.
+    ///
+    /// Exits with 3 if the replay diverges, and with 4 for a range without instructions.
     Profile(Profile),
     /// List or attach the symbol files of a recording.
     ///

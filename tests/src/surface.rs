@@ -108,6 +108,9 @@ pub fn required() -> BTreeSet<String> {
     }
     let mut lines = BTreeSet::new();
     add(&Args::command(), "", &mut lines);
+    // Releases up to 0.6.0 list this command under its old name.
+    let renamed = lines.clone().into_iter().map(|line| line.replace("archive take-over", "archive restore"));
+    lines.extend(renamed);
     lines
 }
 

@@ -20,6 +20,8 @@ pub enum Archive {
     ///
     /// A recording is removed from the disks only after every running replica has confirmed that it can read
     /// the archive.
+    ///
+    /// The space is freed within a minute. After an interruption, only the missing data is transferred.
     Push {
         /// The recordings to archive.
         #[command(flatten)]
@@ -45,10 +47,12 @@ pub enum Archive {
         #[command(flatten)]
         targets: ArchiveTargets,
     },
-    /// Apply a retention policy: archive or delete old recordings.
+    /// Archive or delete old recordings once.
     ///
-    /// Pass at least one of --after, --max-local-size and --delete-after. Durations have the unit s, m (minutes), h, d,
-    /// w or y.
+    /// Pass at least one of --after, --max-local-size and --delete-after. Durations have the unit s, min, h, d, w
+    /// or y.
+    ///
+    /// To do this unattended, use `heddle policy set`.
     Apply(Apply),
     /// Shrink the archive by compressing similar recordings together.
     ///
@@ -68,6 +72,8 @@ pub enum Archive {
     /// Removes a recording from the archive only if the cluster has a record of its deletion. If the archive
     /// contains other objects that the cluster does not use, the command reports them but does not delete
     /// them.
+    ///
+    /// Exits with 1 if damage or a refused deletion prevents it from finishing.
     Sweep {
         /// Report what would be deleted, without deleting anything.
         #[arg(long)]
@@ -103,6 +109,8 @@ pub struct Set {
     /// Location of the archive: file:/DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     ///
     /// Replicas and nodes read the credentials from their own environment variables, such as AWS_ACCESS_KEY_ID.
+    ///
+    /// Characters of the prefix such as ~, % and # are percent-encoded in the object keys.
     pub url: String,
     /// Maximum bytes that each node transfers per second, such as 20M; 0 means no limit.
     #[arg(long = "rate-limit", alias = "limit", value_name = "SIZE", value_parser = parse_size)]
@@ -127,23 +135,28 @@ pub struct Apply {
     pub selector: Selector,
     /// Archive recordings older than this, such as 7d.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(required_unless_present_any = ["max_local_size", "delete_after", "keep"])]
     pub after: Option<Duration>,
     /// Archive the oldest recordings until the rest use at most this much disk space per replica, such as 500G.
     #[arg(id = "max_local_size", long = "max-local-size", alias = "room", value_name = "SIZE", value_parser = parse_size)]
     pub max_local_size: Option<u64>,
     /// Move recordings older than this to the trash, such as 180d or 2y.
     ///
-    /// Recordings under legal hold are kept, and so are those that a policy keeps for longer. The unit m means minutes,
-    /// not months.
-    #[arg(long, alias = "keep", value_name = "DURATION", value_parser = values::retention)]
-    #[arg(required_unless_present_any = ["after", "max_local_size"])]
-    pub delete_after: Option<Duration>,
+    /// Recordings under legal hold are kept, and so are those that a policy keeps for longer. The unit m is refused:
+    /// write 180d for six months, or 6min for six minutes.
+    #[arg(long, value_name = "DURATION", value_parser = values::unambiguous_seconds, group = "deletion")]
+    delete_after: Option<u64>,
+    /// The released name of --delete-after. It is not an alias, because it must still accept the unit m.
+    #[arg(long, value_name = "DURATION", value_parser = values::retention, group = "deletion", hide = true)]
+    keep: Option<Duration>,
     /// Delete nothing if more than this share of the selected recordings has expired. The default is 25%. A run may
     /// always delete 10 recordings.
-    #[arg(long, value_name = "N%", requires = "delete_after")]
+    ///
+    /// If the limit stops a deletion, the command does its other work and exits with 1.
+    #[arg(long, value_name = "N%", requires = "deletion")]
     pub max_delete: Option<Percent>,
     /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
-    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "delete_after")]
+    #[arg(long, value_name = "DURATION", value_parser = values::unambiguous_seconds, requires = "deletion")]
     pub grace: Option<u64>,
     /// Compact the archive after applying the policy, like `heddle archive compact`.
     #[arg(long)]
@@ -157,6 +170,13 @@ pub struct Apply {
     /// The scheduling options.
     #[command(flatten)]
     pub scheduling: Scheduling,
+}
+
+impl Apply {
+    /// Returns the age at which recordings are deleted.
+    pub fn delete_after(&self) -> Option<Duration> {
+        self.delete_after.map(Duration::from_secs).or(self.keep)
+    }
 }
 
 /// The recordings that `archive push`, `pull` or `verify` works on.

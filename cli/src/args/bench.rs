@@ -52,6 +52,10 @@ pub struct BenchMachine {
     /// Each file must run on QEMU and exit with 0 through the test device, HTIF or semihosting. The files replace the
     /// CPU-bound guest in the parts speed and observers. Without --part, only their comparison with QEMU runs.
     ///
+    /// A program gets one hart and no input. Give it a fixed amount of work that takes at least half a second, because
+    /// QEMU without -icount follows the host's clock, and Linux counts CPU time in steps of 10 ms. Startup is not
+    /// counted. QEMU's semihosting lets a program access your files, so measure only programs that you trust.
+    ///
     /// `tests/riscv-guest` creates the Linux guest. If it is missing, the Linux results are skipped.
     #[arg(long, value_name = "PATH", default_value = BenchMachine::LINUX_DIR, num_args = 1..)]
     pub guest: Vec<PathBuf>,

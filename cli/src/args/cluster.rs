@@ -188,6 +188,8 @@ pub enum Serve {
         #[arg(long, default_value_t = Retention::default().days, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
         keep_days: u32,
         /// Maximum number of job results to keep. The oldest are deleted first.
+        ///
+        /// The results of policies are counted separately, so they never displace users' results.
         #[arg(long, default_value_t = Retention::default().results, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(100..))]
         keep_results: u64,
         /// Pause every policy before any of them runs. Use this after restoring the replicas from an older copy.

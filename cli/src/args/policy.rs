@@ -146,7 +146,7 @@ pub struct PolicySettings {
     /// Time for which deleted recordings stay in the trash. The default is 14d, and 0s deletes them for good at once.
     ///
     /// If several policies select a recording, the longest period applies. A new value affects only later deletions.
-    #[arg(long, value_name = "DURATION", value_parser = values::grace_seconds, requires = "delete_after")]
+    #[arg(long, value_name = "DURATION", value_parser = values::unambiguous_seconds, requires = "delete_after")]
     pub grace: Option<u64>,
     /// Compact the archive.
     ///

@@ -70,7 +70,8 @@ pub struct RecordCommon {
     /// Replay the recording while the guest runs, and wait for the verdict. Exits with 3 if the guest passed but the
     /// recording cannot be replayed.
     ///
-    /// With --keep-last or `--roles infer`, the replay starts only after the guest has ended.
+    /// With --keep-last or `--roles infer`, the replay starts only after the guest has ended. With --repeat, this also
+    /// replays the passing runs that are kept.
     #[arg(long)]
     pub verify: bool,
     /// Print nothing of Heddle's own on standard error, except for errors.
@@ -111,6 +112,8 @@ pub struct RecordCommon {
     /// On the built-in machine, the seed varies the harts' time slices and delays interrupts and I/O. With QEMU, it
     /// varies the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each
     /// further run of --repeat uses the next seed.
+    ///
+    /// A fixed QEMU shift is varied by one in each direction, and shift=auto alternates with the shifts 3, 4 and 5.
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
     pub chaos: Option<Option<u64>>,
     /// Do not vary the guest's timing, even with --repeat.
@@ -137,6 +140,9 @@ pub struct Repeat {
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub jobs: Option<u32>,
     /// Recordings to keep after the runs.
+    ///
+    /// With --on-cluster, a passing run also stays if it has a legal hold, if its result arrives after the series was
+    /// stopped, or if the coordinator fails before it deletes the run.
     #[arg(long, value_name = "POLICY", requires = "repeat", default_value = "fail", help_heading = REPEAT)]
     #[arg(value_parser = [
         PossibleValue::new("fail").help("The failed runs, and one passing run per failed run (at least two passing runs)"),
@@ -181,7 +187,7 @@ pub struct RecordQemu {
     /// Copy the guest's disk and flash writes to the image files when the guest ends.
     ///
     /// Without this option, the images never change. Read-only drives, and drives under QEMU's `-snapshot` or
-    /// `snapshot=on`, do not change either way.
+    /// `snapshot=on`, do not change either way, unless you `commit` the latter in QEMU's monitor.
     ///
     /// Each image must be a regular raw or qcow2 file. Only the changed clusters are copied, so a sparse image stays
     /// sparse. A qcow2 image keeps its internal snapshots, but `-loadvm` first reverts it, as in QEMU. If the writes

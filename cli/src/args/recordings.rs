@@ -87,6 +87,8 @@ pub struct Export {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to"])]
     pub qemu_log: Option<PathBuf>,
     /// Write the timeline, with its events and console lines, as a JSON trace for Perfetto's viewer.
+    ///
+    /// The file is in the Trace Event Format, and takes about 200 bytes for each event.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["selector", "to", "qemu_log"])]
     pub perfetto: Option<PathBuf>,
 }

@@ -17,7 +17,7 @@ fn rejects_options_that_would_have_no_effect() {
         ("heddle replay a --console --to 1", "--to"),
         ("heddle run a --signature-granularity 4", "--signature <FILE>"),
         ("heddle state a --at 1 --virtual", "--memory"),
-        ("heddle archive apply -l a", "--delete-after"),
+        ("heddle archive apply -l a", "--after"),
         ("heddle certificate --ca-dir c --scope a=b d", "--role"),
     ];
     for (line, option) in cases {
@@ -45,7 +45,6 @@ fn released_names_mean_the_same_as_their_replacements() {
     for (line, old, new) in [
         ("heddle up --data d ?", "--offer-planted", "--allow-fault-injection"),
         ("heddle archive apply -l a ? 1G", "--room", "--max-local-size"),
-        ("heddle archive apply -l a --grace 1d ? 2y", "--keep", "--delete-after"),
         ("heddle archive ? file:/a --take-back", "restore", "take-over"),
         ("heddle archive compact ? 1M", "--limit", "--rate-limit"),
         ("heddle certificate ? c d", "--authority", "--ca-dir"),
@@ -54,6 +53,28 @@ fn released_names_mean_the_same_as_their_replacements() {
     ] {
         let [old, new] = [old, new].map(|name| parse(&line.replace('?', name)).unwrap());
         assert_eq!(old, new, "{line}");
+    }
+}
+
+#[test]
+fn only_the_released_name_of_delete_after_accepts_ambiguous_ages() {
+    for (options, expected) in [
+        ("--delete-after 2d --grace 1d", Some(172_800)),
+        ("--keep 2d --grace 1d --max-delete 50%", Some(172_800)),
+        ("--delete-after 6min", Some(360)),
+        ("--delete-after 6m", None),
+        ("--keep 6m", Some(360)),
+        ("--delete-after 3600", None),
+        ("--keep 3600", Some(3600)),
+        ("--keep 1d --delete-after 2d", None),
+        ("--after 1d --grace 1d", None),
+    ] {
+        let line = format!("heddle archive apply -l a {options}");
+        let seconds = Args::try_parse_from(line.split(' ')).ok().map(|args| match args.command {
+            Command::Archive(Archive::Apply(apply)) => apply.delete_after().map_or(0, |age| age.as_secs()),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(seconds, expected, "{line}");
     }
 }
 

@@ -91,8 +91,9 @@ pub fn retention(text: &str) -> Result<Duration, ValueError> {
     }
 }
 
-/// Parses the grace period of the trash. Refuses the two ways to write seconds or minutes while meaning days or months.
-pub fn grace_seconds(text: &str) -> Result<u64, ValueError> {
+/// Parses a period after which data is deleted. Refuses the two ways to write seconds or minutes while meaning days or
+/// months.
+pub fn unambiguous_seconds(text: &str) -> Result<u64, ValueError> {
     match (text.parse::<u64>(), units::parse_duration(text)?.as_secs()) {
         (Ok(number @ 1..), _) => Err(ValueError::MissingUnit(number)),
         (_, 1..) if text.ends_with('m') => {

@@ -400,7 +400,7 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "archive apply",
         effective: "--selector --after --max-local-size --delete-after --max-delete --grace --compact --every \
-                    --dry-run",
+                    --dry-run --keep",
         rules: &[warn(
             "--priority --slots",
             mode("without --after or --max-local-size", "!--after !--max-local-size"),
@@ -524,8 +524,8 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[
             warn(
                 "--rounds",
-                mode("with this --part", "--part !--part=recording !--part=spans !--part=many"),
-                "it applies only to the part recording, spans or many",
+                mode("with this --part", "--part !--part~record !--part=spans !--part=many"),
+                "it applies only to the part recording, unrecorded, spans or many",
             ),
             warn(
                 "--log-rounds",
@@ -539,8 +539,8 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn(
                 "--runs",
-                mode("with this --part", "--part !--part=recording !--part=boot !--part=spans"),
-                "it applies only to the part recording, boot or spans",
+                mode("with this --part", "--part !--part~record !--part=boot !--part=spans"),
+                "it applies only to the part recording, unrecorded, boot or spans",
             ),
         ],
     },

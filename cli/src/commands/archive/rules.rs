@@ -31,7 +31,7 @@ const RULE: &str = "archive apply";
 /// Applies the policy once, or periodically until Ctrl-C.
 pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8> {
     open_cluster(cluster).await?;
-    if command.delete_after.zip(command.after).is_some_and(|(delete_after, after)| delete_after < after) {
+    if command.delete_after().zip(command.after).is_some_and(|(delete_after, after)| delete_after < after) {
         output::eprint_line(format_args!(
             "heddle: --delete-after is shorter than --after, so recordings are deleted before they are archived"
         ));
@@ -40,7 +40,7 @@ pub async fn run(cluster: &Cluster, command: Apply, format: Format) -> Result<u8
 }
 
 async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Result<u8> {
-    let purpose = Purpose::Retention { deletes: command.delete_after.is_some() };
+    let purpose = Purpose::Retention { deletes: command.delete_after().is_some() };
     let selected = recordings::selected_for(cluster, &command.selector, purpose).await?;
     let expiry = decide_expiry(cluster, command, &selected).await?;
     let (expired, kept) =
@@ -66,7 +66,7 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
         return print_dry_run(&plan, format).map(|()| OK);
     }
     let mut code = if expiry.deleted.len() < expiry.expired.len() { UNEXPECTED } else { OK };
-    if command.delete_after.is_some() {
+    if command.delete_after().is_some() {
         move_to_trash(cluster, &to_delete, &expiry).await?;
         // Sweep even if nothing was deleted now, because the cluster may have purged the trash since the last run.
         let options = Options { grace_period: GRACE_PERIOD, ..Options::default() };
@@ -116,7 +116,7 @@ async fn decide_expiry(cluster: &Cluster, command: &Apply, selected: &[Recording
     let policy = Policy {
         name: RULE.into(),
         selector: Some(command.selector.to_string()),
-        delete_after_seconds: command.delete_after.map(|age| age.as_secs()),
+        delete_after_seconds: command.delete_after().map(|age| age.as_secs()),
         max_delete_percent: command.max_delete.map_or(MAX_DELETE_PERCENT, |percent| percent.0),
         ..Policy::default()
     };

@@ -1,7 +1,7 @@
 //! Reads the YAML or JSON file of `heddle policy apply`.
 
 use super::set::to_policy;
-use crate::args::{PolicySettings, grace_seconds, nonzero_seconds, nonzero_size};
+use crate::args::{PolicySettings, nonzero_seconds, nonzero_size, unambiguous_seconds};
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::policy::PolicySpec;
@@ -90,7 +90,7 @@ fn set(settings: &mut PolicySettings, key: &str, text: &str) -> Result<()> {
         "maxLocalSize" => settings.max_local_size = Some(nonzero_size(text)?),
         "deleteAfter" => settings.delete_after = Some(text.parse()?),
         "maxDelete" => settings.max_delete = Some(text.parse()?),
-        "grace" => settings.grace = Some(grace_seconds(text)?),
+        "grace" => settings.grace = Some(unambiguous_seconds(text)?),
         "compact" => settings.compact = flag(text)?,
         "backup" => settings.backup = Some(text.into()),
         "verifyBackupEvery" => settings.verify_backup_every = Some(nonzero_seconds(text)?),

@@ -137,6 +137,8 @@ impl Checker {
             ["heddle"].into_iter().chain(text.split_whitespace()).map(String::from).collect();
         match words.get(1)? {
             first if first.starts_with("--") => old_name(&words, &all_arguments(&self.root)),
+            // A single word, such as the Helm value `policies`, need not be a command.
+            _ if words.len() == 2 => None,
             first => self.root.find_subcommand(first).and_then(|_| self.old_name(&words)),
         }
     }
@@ -153,6 +155,10 @@ fn old_name(words: &[String], arguments: &[&Arg]) -> Option<String> {
         }
     }
     words.iter().filter_map(|word| word.strip_prefix("--")).find_map(|name| {
+        let mut named = arguments.iter().filter(|arg| arg.get_long() == Some(name)).peekable();
+        if named.peek().is_some() && named.all(|arg| arg.is_hide_set()) {
+            return Some(format!("--{name} is a hidden option"));
+        }
         let renamed =
             arguments.iter().find(|arg| arg.get_aliases().is_some_and(|aliases| aliases.contains(&name)))?;
         let is_current = arguments.iter().any(|arg| arg.get_long() == Some(name));
@@ -220,6 +226,7 @@ fn reports_hidden_aliases() {
         ("archive set URL --limit=20M", true),
         ("archive restore URL", true),
         ("restore URL", false),
+        ("policies", false),
         ("archive apply --keep 1y", true),
         ("exec --keep fail", false),
         ("get recording --limit 20", false),
