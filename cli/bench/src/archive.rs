@@ -1,5 +1,8 @@
 //! `heddle bench archive`: measures the archived size of many Linux boots, the upload speed, and replays from
 //! the archive.
+//!
+//! A push is slower than `rclone copy`, because a typical boot adds only a few megabytes, but needs a dozen requests
+//! and three commits, mostly in sequence.
 
 use super::cost::median;
 use super::{Rows, heddle, start_cluster};

@@ -1,4 +1,8 @@
 //! `heddle bench fleet`: measures the scheduling overhead of replaying many recordings on a few nodes.
+//!
+//! Each span is assigned, fetched, restored and reported separately, on cores that the replicas also use, so the
+//! overhead per span misses its target. On two cores, the target against HyperQueue is less than the replays alone
+//! take.
 
 use super::cost::{Cost, Meter, cluster_cpu_seconds, wait_until_cluster_idle};
 use super::{Rows, cluster_config, heddle};

@@ -1,5 +1,8 @@
 //! Simulates the Linux boots of a nightly test run, and compares the store's cost per memory page for the
 //! last boots with that for the first.
+//!
+//! The cost grows once the index outgrows its cache, because each checkpoint writes the whole index, and a restart
+//! reads a row for each pack and recording.
 
 use super::Rows;
 use super::cost::{cluster_cpu_seconds, wait_until_cluster_idle};

@@ -1,4 +1,8 @@
 //! `heddle bench qemu`: measures recording, storing and replaying Debian Linux on QEMU.
+//!
+//! Recording misses its target mostly because of the replicas' Raft heartbeats and the work on the log. A replay of a
+//! boot misses its target because executing the guest already takes nearly that long. Concurrent replays scale less
+//! than linearly, because each guest then needs more CPU time.
 
 use super::cost::{Cost, cluster_cpu_seconds, median, timed, wait_until_cluster_idle};
 use super::{Rows, start_cluster};

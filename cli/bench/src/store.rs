@@ -3,6 +3,11 @@
 //! Heddle's store runs as three replica processes. It indexes each chunk and fsyncs it on a majority before
 //! it acknowledges it. The client sends valid hash chains of chunks with random payloads, so the store
 //! performs all of its checks.
+//!
+//! Small appends write slightly more than their target, because of the chunk and frame headers and sled's catalog.
+//! Flushing less often would meet it, but leave more of the journal to read after a crash. The memory per open
+//! recording misses its target because a chunk is held in the request, the Raft entry, the Raft cache and the
+//! messages to two followers.
 
 use super::Rows;
 use super::growth;

@@ -1,4 +1,9 @@
 //! Compares the web UI's requests for many recordings with those for few, and for a long log with those for a short one.
+//!
+//! Four requests grow with the data. The store indexes only names, labels and ages, so a search by another field
+//! reads recordings. After a restart, the coordinator reads a batch's results once to order them. Guest time depends
+//! on all earlier events, so the first view of a timeline decodes the whole log. A close zoom decodes one compacted
+//! chunk.
 
 use super::fleet::simulated_batch;
 use super::growth::{FEW, command, fill};

@@ -1,4 +1,7 @@
 //! Measures how fast gdb moves from one hit of a watchpoint to the next in a session of `heddle debug`.
+//!
+//! The time starts at an additional first stop, so it excludes seeking, connecting and loading symbols. The target
+//! applies to `reverse-continue`, which is how users search for the cause of a bad value.
 
 use anyhow::{Context, Result, ensure};
 use heddle_cli::exit::{USAGE, coded};
