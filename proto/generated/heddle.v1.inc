@@ -5841,7 +5841,7 @@ pub mod policies_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages the policies that the leading coordinator runs. Policies and their views are JSON; docs/policies.md lists
+    /// Manages the policies that the leading coordinator runs. Policies and their views are JSON; docs/json.md lists
     /// the keys.
     #[derive(Debug, Clone)]
     pub struct PoliciesClient<T> {
@@ -6062,7 +6062,7 @@ pub mod policies_server {
             tonic::Status,
         >;
     }
-    /// Manages the policies that the leading coordinator runs. Policies and their views are JSON; docs/policies.md lists
+    /// Manages the policies that the leading coordinator runs. Policies and their views are JSON; docs/json.md lists
     /// the keys.
     #[derive(Debug)]
     pub struct PoliciesServer<T> {

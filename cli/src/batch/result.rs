@@ -83,8 +83,9 @@ struct ResultView<'a> {
     details: Details<'a>,
     #[serde(flatten)]
     judgement: Option<&'a Judgement>,
-    /// The recording's name.
+    /// The name of the job's recording. If the job recorded a guest, this is the new recording.
     recording: &'a str,
+    /// The id of that recording.
     id: RecordingId,
     /// The command that investigates a failure.
     next: Option<String>,

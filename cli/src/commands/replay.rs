@@ -47,7 +47,7 @@ struct ReportView<'a> {
     url: Option<&'a str>,
 }
 
-/// Runs `heddle replay`. The page `docs/verdicts.md` lists the exit codes.
+/// Runs `heddle replay`. The page `docs/replay.md` lists the exit codes.
 pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
     if let Some(selector) = &command.selector {
         return selected::run(cluster, &command, selector, format).await;

@@ -104,7 +104,7 @@ impl fmt::Display for RunResult {
 pub struct StepReport {
     /// The step.
     pub step: Step,
-    /// The step's result.
+    /// `ok`, `cancelled`, `failed` or `stopped`.
     pub result: RunResult,
     /// The id of the step's batch, or `None` if it needed none.
     pub batch: Option<String>,
@@ -142,7 +142,9 @@ pub struct Run {
     pub confirmed_deletions: u64,
     /// The step that is in progress.
     pub current_step: Option<Step>,
-    /// The reason why the current step waits for a node, if it does. Only views have it; it is not stored.
+    /// The reason why the current step waits for a node, if it does.
+    ///
+    /// Only views have it; it is not stored.
     pub waiting_reason: Option<String>,
     /// The steps that have ended.
     pub steps: Vec<StepReport>,

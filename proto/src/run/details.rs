@@ -66,13 +66,16 @@ pub struct ChangedLines {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunDetails {
-    /// The kind of [`Recorded::failure`].
+    /// The kind of `failure`.
+    ///
+    /// See [`Recorded::failure`].
     pub failure_kind: Option<FailureKind>,
     /// The seed with which `--chaos` repeats this run's schedule.
     pub chaos_seed: Option<u64>,
     /// A fingerprint of the execution. Two runs with different fingerprints executed differently.
     pub execution: Option<String>,
-    /// For a rerun, the comparison of its console output.
+    /// For a rerun, the comparison of its console output. Its `result` is `same`, `changed`, `varies`, `empty` or
+    /// `not-compared`. For a difference, `first` holds the first changed lines.
     pub console_comparison: Option<ConsoleComparison>,
     /// For a rerun that needs notably more instructions than the original run, the ratio of the two counts.
     pub slowdown: Option<f64>,

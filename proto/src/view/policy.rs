@@ -50,6 +50,8 @@ pub struct PolicyDetails {
     /// The other fields.
     #[serde(flatten)]
     pub view: PolicyView,
+    /// The time for which deleted recordings stay in the trash, or `None` for the default.
+    ///
     /// See [`PolicySpec::grace_seconds`].
     pub grace_seconds: Option<u64>,
     /// Whether the deletion limit has stopped a run, and nothing has resolved that since.

@@ -24,7 +24,9 @@ pub struct RecordingView {
     pub name: String,
     /// The recording's unique id.
     pub id: RecordingId,
-    /// The name of the recording's [`RecordingState`](crate::wire::RecordingState).
+    /// `recording` (in progress), `sealed` (complete) or `cut` (truncated).
+    ///
+    /// This is the name of a [`RecordingState`](crate::wire::RecordingState).
     pub state: String,
     /// The number of guest instructions that the committed log covers.
     pub committed_icount: u64,
@@ -36,7 +38,7 @@ pub struct RecordingView {
     pub bytes_stored: u64,
     /// The uncompressed size of the log.
     pub bytes_raw: u64,
-    /// The recording's snapshots.
+    /// The number of snapshots, or their positions in the details of a recording.
     pub snapshots: Snapshots,
     /// The epoch of the recording's writer, which fences off earlier writers.
     pub epoch: u64,
@@ -44,17 +46,21 @@ pub struct RecordingView {
     pub build: String,
     /// The number of harts of the built-in machine, or `None` for a QEMU recording.
     pub harts: Option<u32>,
-    /// The recording's labels, including [`RunOutcome::LABEL`].
+    /// The recording's labels.
+    ///
+    /// They include [`RunOutcome::LABEL`], which JSON has as a key of its own.
     #[serde(flatten, with = "crate::run::beside_labels")]
     pub labels: BTreeMap<String, String>,
     /// The creation time in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
     /// The recording's copy in the archive, if it has one.
     pub archived: Option<ArchivedView>,
-    /// The outcome of the most recent replay. [`RecordingView::set_replay_results`] sets it.
+    /// The result of the most recent replay.
+    ///
+    /// [`RecordingView::set_replay_results`] sets this field and the following ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub result: Option<JobOutcome>,
-    /// The emulator build of the most recent matching replay. [`RecordingView::set_replay_results`] sets it.
+    /// The emulator build of the most recent matching replay.
     #[serde(rename = "proved_by", skip_serializing_if = "Option::is_none")]
     pub verified_by: Option<String>,
     /// The time of the most recent matching replay in milliseconds since the Unix epoch.
@@ -63,14 +69,15 @@ pub struct RecordingView {
     /// The duration of the most recent matching replay.
     #[serde(rename = "proved_seconds", skip_serializing_if = "Option::is_none")]
     pub verified_seconds: Option<f64>,
-    /// Whether the recording's own emulator replays it, or `None` if the replay results were not read.
-    /// [`RecordingView::set_replay_results`] sets it.
+    /// Whether the recording's own emulator replays it: `yes`, `no` or `unreplayable`.
+    ///
+    /// It is `None` if the replay results were not read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified: Option<VerificationState>,
     /// The reason why the recording is unreplayable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreplayable_reason: Option<String>,
-    /// The damage to the archived copy that the last verification could not repair. It is read with the replay results.
+    /// The damage to the archived copy that the last verification could not repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive_damage: Option<String>,
 }

@@ -1,6 +1,8 @@
-//! Checks the figures, links and commands in the manual, and the examples in `--help`.
+//! Checks the figures, links, commands and generated pages of the manual, and the examples in `--help`.
 
+mod json;
 mod markdown;
+mod options;
 mod shell;
 mod syntax;
 
@@ -13,13 +15,13 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(root().join(name)).unwrap()
 }
 
-fn pages(dir: &Path) -> Vec<PathBuf> {
+fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![];
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(pages(&path));
-        } else if path.extension().is_some_and(|extension| extension == "md") {
+            found.extend(files(&path));
+        } else {
             found.push(path);
         }
     }
@@ -27,7 +29,8 @@ fn pages(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn manual() -> Vec<PathBuf> {
-    let mut all = pages(&root().join("docs"));
+    let mut all = files(&root().join("docs"));
+    all.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
     all.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root().join(name)));
     assert!(all.len() > 12, "the manual was not found");
     all
@@ -48,14 +51,57 @@ fn readme_figures_match_benchmarks() {
 
 #[test]
 fn link_targets_exist() {
+    let mut errors = vec![];
     for page in manual() {
         let text = std::fs::read_to_string(&page).unwrap();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next()) {
-            if !link.is_empty() && !link.contains("://") {
-                let to = page.parent().unwrap().join(link);
-                assert!(to.exists(), "{} links to the missing file {link}", page.display());
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let to = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
+            let has_anchor =
+                || markdown::anchors(&std::fs::read_to_string(&to).unwrap()).contains(&anchor.into());
+            if !to.exists() || !(anchor.is_empty() || has_anchor()) {
+                errors.push(format!("{}: {link}", page.display()));
             }
         }
+    }
+    assert!(errors.is_empty(), "these links lead nowhere:\n{}", errors.join("\n"));
+}
+
+/// Alerts, units, scripts and comments name pages of the manual too.
+#[test]
+fn pages_that_other_files_name_exist() {
+    let mut checked = 0;
+    for dir in ["cli", "coordinator", "helm", "node", "proto", "replay-engine", "storage", "tests/tests"] {
+        for file in files(&root().join(dir)) {
+            let Ok(text) = std::fs::read_to_string(&file) else { continue };
+            let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/-.".contains(c));
+            let names = words.filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches('.')));
+            for name in names.filter(|name| name.ends_with(".md")) {
+                assert!(root().join(name).exists(), "{} names the missing page {name}", file.display());
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 50, "only {checked} names were found");
+}
+
+/// With `HEDDLE_UPDATE=1`, this test updates the pages instead of failing.
+#[test]
+fn generated_pages_are_current() {
+    for (name, text) in [("docs/options.md", options::page()), ("docs/json.md", json::page())] {
+        if std::env::var_os("HEDDLE_UPDATE").is_some() {
+            std::fs::write(root().join(name), &text).unwrap();
+        }
+        assert!(read(name) == text, "{name} is out of date; run HEDDLE_UPDATE=1 ./test generated_pages");
+    }
+}
+
+#[test]
+fn command_reference_lists_every_command() {
+    let page = read("docs/commands.md");
+    for command in Args::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+        assert!(page.contains(&format!("`{}`", command.get_name())), "add {command} to docs/commands.md");
     }
 }
 

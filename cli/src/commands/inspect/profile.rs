@@ -25,10 +25,15 @@ const TABLE_ROWS: u64 = 20;
 /// The totals of one recording.
 #[derive(Serialize)]
 struct Totals<'a> {
+    /// The recording's name.
     recording: &'a str,
+    /// The recording's id.
     id: RecordingId,
+    /// The number of instructions that were counted.
     instructions: u64,
+    /// The guest's time in nanoseconds.
     guest_ns: u64,
+    /// The part of that time in which the guest was idle.
     idle_ns: u64,
 }
 
@@ -37,9 +42,12 @@ struct Totals<'a> {
 struct ProfileView<'a> {
     #[serde(flatten)]
     totals: Totals<'a>,
+    /// The cost of each function.
     functions: Vec<FunctionCost>,
+    /// With `--against`, the first five keys for the baseline.
     #[serde(skip_serializing_if = "Option::is_none")]
     baseline: Option<Totals<'a>>,
+    /// With `--against`, the functions whose cost has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     changes: Option<Vec<CostChange>>,
 }

@@ -1,4 +1,4 @@
-//! Extracts the code that may contain shell commands from a Markdown page.
+//! Extracts the anchors of a Markdown page, and the code that may contain shell commands.
 
 /// The languages of the code blocks that are searched. Mark a block as `text` to exclude it.
 const LANGUAGES: [&str; 7] = ["", "sh", "bash", "shell", "console", "yaml", "yml"];
@@ -50,6 +50,21 @@ pub fn snippets(page: &str) -> Vec<Snippet> {
         }
     }
     snippets
+}
+
+/// Returns the anchor that GitHub gives each heading of a page.
+pub fn anchors(page: &str) -> Vec<String> {
+    let outside_code = page.split("```").step_by(2).flat_map(str::lines);
+    let headings =
+        outside_code.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
+    let is_dropped = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
+    headings.map(|heading| heading.to_lowercase().replace(is_dropped, "").replace(' ', "-")).collect()
+}
+
+#[test]
+fn finds_anchors_outside_code() {
+    let page = "# A title\n```sh\n# a comment\n```\n### Late timers with `shift=auto`\n#7\n";
+    assert_eq!(anchors(page), ["a-title", "late-timers-with-shiftauto"]);
 }
 
 #[test]

@@ -12,21 +12,38 @@ use serde::Serialize;
 /// One line of the JSON output. A key is null if it is unknown or does not apply.
 #[derive(Serialize)]
 struct HitView<'a> {
+    /// The recording's name.
     recording: &'a str,
+    /// The recording's id.
     id: RecordingId,
+    /// The number of instructions before the event. For console text, the position at which the text is complete.
     icount: u64,
+    /// `read`, `write`, `device-write`, `call`, `interrupt`, `exception` or `console`.
     kind: HitKind,
+    /// The number of the CPU. Like `pc`, it is `None` for a write that no instruction has caused.
     cpu: Option<u32>,
+    /// The address of the instruction. For a call, this is the function's first instruction.
     pc: Option<Hex>,
+    /// The function at `pc`.
     function: Option<&'a str>,
+    /// The Linux module at `pc`.
     module: Option<&'a str>,
+    /// The source file at `pc`.
     file: Option<&'a str>,
+    /// The source line at `pc`.
     line: Option<u32>,
+    /// The address of an access. For a trap, the faulting address, or RISC-V's trap value unless that is 0.
     address: Option<Hex>,
+    /// The size of an access.
     bytes: Option<u64>,
+    /// The value that was read or written, in the guest's byte order, or the cause of a trap: `mcause`
+    /// on RISC-V, the vector on x86, the ESR or fault status on Arm, and the exception number on a Cortex-M.
     value: Option<Hex>,
+    /// The console line, the cause of a trap, or the source of a write that is not a store.
     text: Option<&'a str>,
+    /// The frame of a call's caller.
     caller: Option<&'a Frame>,
+    /// The frame of a trap's handler.
     handler: Option<&'a Frame>,
     /// The command that opens gdb at the hit.
     next: String,
