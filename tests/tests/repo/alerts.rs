@@ -1,11 +1,7 @@
 //! Checks that every alert has rule tests and a runbook entry. `tests/chart` runs the rule tests.
 
-use heddle_tests::root;
+use crate::tree::read;
 use std::collections::BTreeSet;
-
-fn read(name: &str) -> String {
-    std::fs::read_to_string(root().join(name)).unwrap()
-}
 
 /// Returns the word that follows each occurrence of `marker`, with the text up to the next occurrence.
 fn sections<'a>(text: &'a str, marker: &str) -> Vec<(&'a str, &'a str)> {

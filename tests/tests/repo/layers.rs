@@ -1,6 +1,6 @@
 //! Checks that the modules of a crate import each other in one direction.
 
-use crate::tidy::find_sources;
+use crate::tree::files_with_extension;
 use heddle_tests::root;
 
 /// The top-level modules of each crate, lowest layer first. A module may import itself, modules of earlier layers,
@@ -56,7 +56,7 @@ fn modules_import_only_lower_layers() {
             assert!(exists, "{} has no module {module}", dir.display());
         }
         let layer_of = |module: &str| layers.iter().position(|layer| layer.contains(&module));
-        for path in find_sources(&dir) {
+        for path in files_with_extension(&dir, "rs") {
             let top = path.strip_prefix(&dir).unwrap().iter().next().unwrap().to_str().unwrap();
             let module = top.trim_end_matches(".rs");
             if module == "lib" {

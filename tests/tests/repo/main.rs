@@ -5,3 +5,4 @@ mod alerts;
 mod layers;
 mod manual;
 mod tidy;
+mod tree;

@@ -6,31 +6,14 @@ mod options;
 mod shell;
 mod syntax;
 
+use crate::tree::{files, files_with_extension, read};
 use clap::{Command, CommandFactory};
 use heddle_cli::args::Args;
 use heddle_tests::root;
-use std::path::{Path, PathBuf};
-
-fn read(name: &str) -> String {
-    std::fs::read_to_string(root().join(name)).unwrap()
-}
-
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = vec![];
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            found.push(path);
-        }
-    }
-    found
-}
+use std::path::PathBuf;
 
 fn manual() -> Vec<PathBuf> {
-    let mut all = files(&root().join("docs"));
-    all.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    let mut all = files_with_extension(&root().join("docs"), "md");
     all.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root().join(name)));
     assert!(all.len() > 12, "the manual was not found");
     all

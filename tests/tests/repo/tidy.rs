@@ -1,10 +1,10 @@
 //! Checks the dependencies between crates, the source files, and the generated files in the repository.
 
+use crate::tree::{files_with_extension, read};
 use heddle_tests::{Child, child, is_installed, root, skip};
 use prost::Message;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The packages that each crate must not depend on, directly or indirectly.
@@ -86,7 +86,7 @@ impl Dependencies {
 #[test]
 fn crate_dependencies_match_the_architecture_page() {
     let dependencies = Dependencies::read();
-    let page = std::fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let page = read("docs/architecture.md");
     let diagram = dependencies.diagram();
     assert!(page.contains(&diagram), "docs/architecture.md must contain this diagram:\n{diagram}");
     for (name, forbidden) in FORBIDDEN {
@@ -98,24 +98,9 @@ fn crate_dependencies_match_the_architecture_page() {
     }
 }
 
-/// Returns all Rust files below `dir`, except build output and hidden directories.
-pub fn find_sources(dir: &Path) -> Vec<PathBuf> {
-    let mut sources = vec![];
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_name().unwrap().to_str().unwrap();
-        if path.is_dir() && name != "target" && !name.starts_with('.') {
-            sources.extend(find_sources(&path));
-        } else if path.extension().is_some_and(|e| e == "rs") {
-            sources.push(path);
-        }
-    }
-    sources
-}
-
 #[test]
 fn source_files_are_documented_short_and_finished() {
-    let files = find_sources(&root());
+    let files = files_with_extension(&root(), "rs");
     assert!(files.len() > 50, "the sources were not found");
     let unfinished = ["todo", "unimplemented", "dbg"].map(|word| format!("{word}!("));
     for path in files {

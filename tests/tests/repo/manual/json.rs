@@ -1,5 +1,6 @@
 //! Generates `docs/json.md` from the doc comments of the structs that Heddle prints as JSON.
 
+use crate::tree::read;
 use heddle_tests::surface;
 use syn::{Attribute, Expr, Field, Item, Lit, LitStr, Meta};
 
@@ -138,7 +139,7 @@ impl Table {
 
 fn fields(path: &str) -> syn::Fields {
     let (file, name) = path.split_once(' ').unwrap();
-    let items = syn::parse_file(&super::read(file)).unwrap().items;
+    let items = syn::parse_file(&read(file)).unwrap().items;
     let found = items.into_iter().find_map(|item| match item {
         Item::Struct(item) if item.ident == name => Some(item.fields),
         _ => None,
