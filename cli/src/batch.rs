@@ -179,7 +179,9 @@ async fn report_results(
     let mut recordings: HashMap<RecordingId, Recording> =
         recordings.into_iter().map(|recording| (recording.id(), recording)).collect();
     let mut follower = Follower::batch(&cluster.coordinator, id);
-    let (mut progress, mut results, mut batch) = (None, Vec::<FinishedJob>::new(), v1::BatchRow::default());
+    let mut progress = None;
+    let mut results = Vec::<FinishedJob>::new();
+    let mut batch = v1::BatchRow::default();
     let mut has_cancelled_job = false;
     let mut first_seen = None;
     let has_timed_out = loop {
@@ -431,8 +433,8 @@ fn print_summary(
     let bad = results.iter().filter(|job| job.exit_code() == DIVERGED).count();
     let failed = results.len() - good - bad - known;
     let count = |conclusion| results.iter().filter(|job| job.has_conclusion(conclusion)).count();
-    let (unreplayable, inconclusive) =
-        (count(Conclusion::Unreplayable), count(Conclusion::Inconclusive) + timed_out);
+    let unreplayable = count(Conclusion::Unreplayable);
+    let inconclusive = count(Conclusion::Inconclusive) + timed_out;
     match format {
         Format::Json | Format::Yaml => {
             let findings = findings
@@ -521,7 +523,8 @@ fn test_cases(
             .collect();
     }
     let test_cases = order.iter().filter_map(|id| recordings.get(id)).map(|recording| {
-        let (id, manifest) = (recording.id(), &recording.manifest);
+        let id = recording.id();
+        let manifest = &recording.manifest;
         let (class, name) = name_of(id, &manifest.name, manifest.labels.get("suite"));
         match ended.get(&id) {
             Some(job) => job.test_case((class, name)),

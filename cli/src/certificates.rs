@@ -45,7 +45,8 @@ pub fn run(command: &Certificate) -> Result<()> {
     let scope = describe_scope(&command.scope);
     if is_client(&command.roles) {
         let roles: Vec<String> = command.roles.iter().map(ToString::to_string).collect();
-        let (out, roles) = (command.out.display(), roles.join(", "));
+        let out = command.out.display();
+        let roles = roles.join(", ");
         eprintln!(
             "{out}: issued a user certificate with the role {roles}{scope}, valid for {}; use it with --tls {out}",
             counted(command.days, "day")
@@ -144,7 +145,8 @@ fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
     let key_path = authority.join(AUTHORITY_KEY);
     let signer = if key_path.exists() { read_key(&key_path)?.subject_public_key_info() } else { vec![] };
     let text = |path: &Path| read(path).unwrap_or_default();
-    let (certificate, bundle) = (text(&out.join(CERTIFICATE)), text(&out.join(AUTHORITY)));
+    let certificate = text(&out.join(CERTIFICATE));
+    let bundle = text(&out.join(AUTHORITY));
     let authority_pem = text(&authority.join(AUTHORITY));
 
     let is_our_certificate = SubjectPublicKeyInfo::from_der(&signer).is_ok_and(|(_, signer)| {
@@ -160,7 +162,8 @@ fn refuse_foreign_files(authority: &Path, out: &Path) -> Result<()> {
     {
         let path = out.join(name);
         if !is_ours && path.metadata().is_ok_and(|found| found.len() > 0) {
-            let (path, authority) = (path.display(), authority.display());
+            let path = path.display();
+            let authority = authority.display();
             let text = format!(
                 "{path} does not come from the CA in {authority}, and would be overwritten: move it away, \
                  or use another directory"
@@ -229,9 +232,11 @@ fn is_client(roles: &[Role]) -> bool {
 
 /// Returns the PEM certificate and the issuer of the CA in `dir`. Creates the CA if it does not exist.
 fn load_or_create_ca(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
-    let (certificate_path, key_path) = (dir.join(AUTHORITY), dir.join(AUTHORITY_KEY));
+    let certificate_path = dir.join(AUTHORITY);
+    let key_path = dir.join(AUTHORITY_KEY);
     if certificate_path.exists() && !key_path.exists() {
-        let (certificate, key) = (certificate_path.display(), key_path.display());
+        let certificate = certificate_path.display();
+        let key = key_path.display();
         let text = format!(
             "the private key of the CA {certificate} is missing: put the key back as {key}, or choose \
              another directory for a new CA"
@@ -255,7 +260,8 @@ fn load_or_create_ca(dir: &Path) -> Result<(String, Issuer<'static, KeyPair>)> {
         let certificate = params.self_signed(&key).context("cannot sign the CA's certificate")?;
         write(&certificate_path, &certificate.pem(), false)?;
     }
-    let (certificate, key) = (read(&certificate_path)?, read_key(&key_path)?);
+    let certificate = read(&certificate_path)?;
+    let key = read_key(&key_path)?;
     let issuer = Issuer::from_ca_cert_pem(&certificate, key)
         .with_context(|| format!("{} is not a valid PEM certificate", certificate_path.display()))?;
     Ok((certificate, issuer))
@@ -308,12 +314,14 @@ mod tests {
     #[test]
     fn does_not_replace_a_ca_whose_key_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let (authority, server) = (dir.path().join("secret"), dir.path().join("part"));
+        let authority = dir.path().join("secret");
+        let server = dir.path().join("part");
         let hosts = ["localhost".to_string()];
         issue(&authority, &server, &hosts, &[], 1).unwrap();
         let path = authority.join(AUTHORITY);
         let certificate = std::fs::read(&path).unwrap();
-        let (key, elsewhere) = (authority.join(AUTHORITY_KEY), dir.path().join("elsewhere"));
+        let key = authority.join(AUTHORITY_KEY);
+        let elsewhere = dir.path().join("elsewhere");
         std::fs::rename(&key, &elsewhere).unwrap();
         let error = issue(&authority, &server, &hosts, &[], 1).unwrap_err().to_string();
         assert!(error.contains("put the key back"), "{error}");

@@ -116,7 +116,8 @@ mod tests {
     async fn distinguishes_corrupt_objects_from_unavailable_ones() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Settings { url: format!("file:{}", dir.path().display()), ..Settings::default() };
-        let (settings, reader) = (serde_json::to_vec(&settings).unwrap(), ArchiveReader::default());
+        let settings = serde_json::to_vec(&settings).unwrap();
+        let reader = ArchiveReader::default();
         assert!(matches!(reader.read(&settings, 1, 0, 8).await, Err(ReadError::Unavailable(_))));
 
         let path = dir.path().join(Name::Compacted(1).to_string());

@@ -56,7 +56,8 @@ impl Terminal {
                 read_console(&input_sender, &interrupt_sender, waits_for_prompt.then_some(prompts))
             })
             .context("cannot start the console thread")?;
-        let (outbox, was_terminated) = (outbox_dir.display().to_string(), Arc::<AtomicBool>::default());
+        let outbox = outbox_dir.display().to_string();
+        let was_terminated = Arc::<AtomicBool>::default();
         let stopping =
             stop_on_interrupt(interrupted, stop_sender, outbox, raw.clone(), was_terminated.clone());
         let interrupt = tokio::spawn(stopping);

@@ -56,8 +56,8 @@ pub async fn warn_about_policies(
     if after == before || after.is_empty() {
         return Ok(());
     }
-    let (views, now) =
-        (all_views_for(cluster, &[&before[..], &after].concat()).await?, cluster.store.unix_ms().await?);
+    let views = all_views_for(cluster, &[&before[..], &after].concat()).await?;
+    let now = cluster.store.unix_ms().await?;
     let mut exposed = Exposed::default();
     for view in &views {
         let is_stopped =
@@ -137,14 +137,15 @@ impl<'a> Exposed<'a> {
 
     fn warn(&self, is_dry_run: bool) {
         for ((end, lifetime), names) in &self.0 {
-            let (policy, age) = (plain(lifetime.policy), duration(lifetime.seconds));
+            let policy = plain(lifetime.policy);
+            let age = duration(lifetime.seconds);
             let named = if is_dry_run { names.len() } else { names.len().min(NAMED_MAX) };
             let mut list = Vec::from_iter(names[..named].iter().map(|name| plain(name))).join(", ");
             if named < names.len() {
                 list += &format!(" and {} more", names.len() - named);
             }
-            let (count, will) =
-                (counted(names.len(), "recording"), if is_dry_run { "would" } else { "will" });
+            let count = counted(names.len(), "recording");
+            let will = if is_dry_run { "would" } else { "will" };
             let text = match end {
                 End::Possible => format!("{count} may expire at the age of {age}"),
                 End::Later => format!("{count} {will} expire at the age of {age}"),

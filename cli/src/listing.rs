@@ -167,9 +167,11 @@ async fn add_replay_results(cluster: &Cluster, views: &mut [RecordingView]) -> R
         recording_notes::<VerificationNote>(cluster, notes::VERIFIED, views),
         recording_notes::<Damaged>(cluster, DAMAGED_NOTES, views),
     );
-    let (replays, matches) = (replays?, matches?);
+    let replays = replays?;
+    let matches = matches?;
     // A coordinator of release 0.5.0 has no such notes, and denies unknown prefixes to a label-scoped user.
-    let (verifications, damage) = (empty_if_denied(verifications)?, empty_if_denied(damage)?);
+    let verifications = empty_if_denied(verifications)?;
+    let damage = empty_if_denied(damage)?;
     for view in views {
         let id = &view.id.clone();
         view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
@@ -237,7 +239,8 @@ async fn request_jobs(cluster: &Cluster, request: &v1::JobsRequest) -> Result<v1
 
 /// Returns the finished jobs of `batch`, or all jobs without a batch if `batch` is empty.
 async fn jobs_in_batch(cluster: &Cluster, batch: &str) -> Result<Vec<v1::JobRow>> {
-    let (mut jobs, mut after): (Vec<v1::JobRow>, _) = (vec![], String::new());
+    let mut jobs: Vec<v1::JobRow> = vec![];
+    let mut after = String::new();
     loop {
         let request = v1::JobsRequest { id: String::new(), after, batch: batch.into() };
         let reply = request_jobs(cluster, &request).await?;
@@ -394,7 +397,8 @@ mod tests {
 
     #[test]
     fn query_sorts_then_filters_then_limits() {
-        let (all, selector) = (Query::default(), "slots>1".parse().unwrap());
+        let all = Query::default();
+        let selector = "slots>1".parse().unwrap();
         assert_eq!(slots(Query { sort: Some("slots"), ..all }), Ok(vec![1, 2, 9, 10]));
         assert_eq!(slots(Query { selector: Some(&selector), limit: Some(2), ..all }), Ok(vec![9, 2]));
         assert_eq!(slots(Query { name: Some("a"), ..all }), Ok(vec![2]));

@@ -124,7 +124,8 @@ impl LocalCluster {
         for id in 1..=cluster.config.nodes {
             cluster.start_component(&format!("node-{id}"))?;
         }
-        let (file, nodes) = (cluster.file(), cluster.config.nodes as usize);
+        let file = cluster.file();
+        let nodes = cluster.config.nodes as usize;
         tokio::select! {
             ready = wait_ready(&file, nodes, Duration::from_secs(60)) => ready?,
             failure = cluster.wait_for_failure() => bail!(failure),

@@ -155,7 +155,8 @@ impl Picture {
                     let mut path = PathBuilder::new();
                     for line in lines {
                         for (number, (x, y)) in line.iter().enumerate() {
-                            let (x, y) = (*x as f32, *y as f32);
+                            let x = *x as f32;
+                            let y = *y as f32;
                             if number == 0 { path.move_to(x, y) } else { path.line_to(x, y) }
                         }
                     }
@@ -267,13 +268,15 @@ impl OutlineBuilder for Pen {
     }
 
     fn quad_to(&mut self, x1: f32, y1: f32, x: f32, y: f32) {
-        let ((x1, y1), (x, y)) = (self.to_picture(x1, y1), self.to_picture(x, y));
+        let (x1, y1) = self.to_picture(x1, y1);
+        let (x, y) = self.to_picture(x, y);
         self.path.quad_to(x1, y1, x, y);
     }
 
     fn curve_to(&mut self, x1: f32, y1: f32, x2: f32, y2: f32, x: f32, y: f32) {
-        let ((x1, y1), (x2, y2), (x, y)) =
-            (self.to_picture(x1, y1), self.to_picture(x2, y2), self.to_picture(x, y));
+        let (x1, y1) = self.to_picture(x1, y1);
+        let (x2, y2) = self.to_picture(x2, y2);
+        let (x, y) = self.to_picture(x, y);
         self.path.cubic_to(x1, y1, x2, y2, x, y);
     }
 

@@ -48,7 +48,8 @@ impl Progress {
 
     /// Reports that `bytes` bytes of the total are done, and shows the transfer rate.
     pub fn update_bytes(&mut self, bytes: u64) {
-        let (done, total) = (bytes as f64 / 1e6, self.total as f64 / 1e6);
+        let done = bytes as f64 / 1e6;
+        let total = self.total as f64 / 1e6;
         let rate = done / self.started.elapsed().as_secs_f64().max(0.001);
         self.update(bytes, &format!("{done:.1} of {total:.1} MB, {rate:.1} MB/s{}", self.time_left(bytes)));
     }

@@ -34,7 +34,8 @@ pub async fn store_symbol_files(
     symbols: &ExtraSymbols,
     recordings: &[Recording],
 ) -> Result<Vec<SymbolFile>> {
-    let (files, mut stored) = (read_symbol_files(&symbols.files)?, vec![]);
+    let files = read_symbol_files(&symbols.files)?;
+    let mut stored = vec![];
     for recording in recordings {
         stored = symbol_files::store(&cluster.store, recording.id(), &files)
             .await
@@ -121,7 +122,8 @@ pub async fn profile(
     let mut answers = start(cluster, query, vec![target.clone()], spans)?;
     let end = recording.row.committed_icount;
     let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
-    let (mut notes, mut profile) = (Notes::default(), None);
+    let mut notes = Notes::default();
+    let mut profile = None;
     while let Some((id, answer)) = answers.next().await? {
         match (answer, &mut progress) {
             (Answer::Replayed(verdict), Some(progress)) => {
@@ -160,7 +162,8 @@ pub async fn target(
     if let [Some(after), Some(before)] = icounts
         && after > before
     {
-        let (after, before) = (grouped(after), grouped(before));
+        let after = grouped(after);
+        let before = grouped(before);
         return Err(coded(
             USAGE,
             format!("--after (icount {after}) is later than --before (icount {before})"),
@@ -202,7 +205,8 @@ pub async fn first_hit(
     target: v1::QueryTarget,
     spans: Option<u32>,
 ) -> Result<Option<u64>> {
-    let (mut answers, mut first) = (start(cluster, query, vec![target], spans)?, None);
+    let mut answers = start(cluster, query, vec![target], spans)?;
+    let mut first = None;
     while let Some((id, answer)) = answers.next().await? {
         match answer {
             Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),

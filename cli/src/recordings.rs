@@ -84,7 +84,8 @@ pub(crate) async fn selected_for(
     let matched = list.len();
     list.retain(|recording| recording.row.state != RecordingState::Recording);
     if list.is_empty() && !matches!(purpose, Purpose::Retention { .. }) {
-        let (selector, running) = (quoted(&selector.to_string()), counted(matched, "matching recording"));
+        let selector = quoted(&selector.to_string());
+        let running = counted(matched, "matching recording");
         let text =
             format!("no finished recording matches the selector {selector}; skipped {running} in progress");
         return Err(coded(NOTHING, text));

@@ -43,7 +43,8 @@ impl Replacement {
             return Replacement::by_rename(target);
         };
         if !target.is_file() {
-            let (file, path) = (File::create(target)?, target.to_path_buf());
+            let file = File::create(target)?;
+            let path = target.to_path_buf();
             return Ok(Replacement { file, path, target: target.into(), method: Method::Direct, _dir: None });
         }
         // Open the target for writing, to fail if it is write-protected. The rename in `commit` would replace
@@ -120,9 +121,11 @@ impl Replacement {
     /// disk is full, the copy therefore fails before it overwrites any of the old contents.
     fn copy(&self) -> io::Result<()> {
         let target = File::options().write(true).open(&self.target)?;
-        let (old_bytes, new_bytes) = (target.metadata()?.len(), self.file.metadata()?.len());
+        let old_bytes = target.metadata()?.len();
+        let new_bytes = self.file.metadata()?.len();
         let copy_range = |start: u64, end: u64| {
-            let (mut from, mut to) = (&self.file, &target);
+            let mut from = &self.file;
+            let mut to = &target;
             from.seek(SeekFrom::Start(start))?;
             to.seek(SeekFrom::Start(start))?;
             io::copy(&mut from.take(end - start), &mut to)
@@ -209,7 +212,8 @@ mod tests {
     #[test]
     fn writes_through_a_link() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
+        let path = dir.path().join("file");
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         write(&link, "new").commit().unwrap();
         assert!(link.is_symlink());

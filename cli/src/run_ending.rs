@@ -19,7 +19,8 @@ pub async fn store_options(store: &StoreClient, recording: RecordingId, options:
     if options.original_code.is_some() || options.was_interrupted {
         let mut labels = BTreeMap::new();
         options.write_to(&mut labels);
-        let (recording, set) = (recording.to_vec().into(), labels.into_iter().collect());
+        let recording = recording.to_vec().into();
+        let set = labels.into_iter().collect();
         if let Err(error) = store.label(LabelRequest { recording, set, ..Default::default() }).await {
             warn(&error);
         }

@@ -112,7 +112,8 @@ pub fn warn_if_malformed(option: &str, selector: &Selector) {
 
 /// Returns the messages to print for a diagnosis, or the error that ends the command.
 fn judge(selector: &Selector, diagnosis: &Diagnosis, noun: &str, purpose: Purpose) -> Result<Vec<String>> {
-    let (shown, problems) = (quoted(&selector.to_string()), &diagnosis.problems);
+    let shown = quoted(&selector.to_string());
+    let problems = &diagnosis.problems;
     if let Some(problem) = problems.iter().find(|problem| problem.severity == Severity::Malformed) {
         return Err(coded(USAGE, format!("invalid selector: {}", plain(&problem.text))));
     }

@@ -86,8 +86,8 @@ impl Source {
 
     /// Returns the source of each finding, at its divergence in the shortest recording.
     pub async fn of_findings(cluster: &Cluster, findings: &[Finding], deadline: Instant) -> Vec<Source> {
-        let (deadline, mut sources) =
-            (deadline.min(Instant::now() + TIMEOUT), vec![Source::default(); findings.len()]);
+        let deadline = deadline.min(Instant::now() + TIMEOUT);
+        let mut sources = vec![Source::default(); findings.len()];
         for (finding, source) in
             findings.iter().zip(&mut sources).filter(|(finding, _)| !finding.is_known).take(FINDINGS_MAX)
         {

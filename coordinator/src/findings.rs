@@ -155,10 +155,8 @@ impl Analysis {
             let is_incompatible =
                 incompatible.iter().any(|pair| pair.0 == replay.build && pair.1 == replay.against);
             for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
-                let (icount, evidence) = (
-                    divergence.position.icount,
-                    cause::evidence(divergence, replay.digests.get(from_icount), &replay.against),
-                );
+                let icount = divergence.position.icount;
+                let evidence = cause::evidence(divergence, replay.digests.get(from_icount), &replay.against);
                 let mut case = Case {
                     replay: index,
                     occurrence: Occurrence { id: replay.recording, icount, evidence: Some(evidence) },

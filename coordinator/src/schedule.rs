@@ -246,7 +246,8 @@ impl Scheduler {
     pub fn remaining_seconds(&self, slots: u64) -> Option<f64> {
         let task = |(job, index): &(String, u32)| self.jobs.get(job)?.tasks.get(*index as usize);
         let leased: u64 = self.leases.iter().filter_map(task).map(|task| task.span.instructions).sum();
-        let (left, speed) = (self.queue.cost() + leased, self.speed * slots as f64);
+        let left = self.queue.cost() + leased;
+        let speed = self.speed * slots as f64;
         if left == 0 { Some(0.0) } else { (speed > 0.0).then(|| left as f64 / speed) }
     }
 
@@ -344,7 +345,8 @@ impl Scheduler {
     pub fn take_over_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>, now: u64) {
         // Pause leasing for half a lease period. That is long enough for every node to report its tasks,
         // because nodes send four heartbeats in each lease period.
-        let (id, is_over) = (batch.plan().id.clone(), batch.is_over());
+        let id = batch.plan().id.clone();
+        let is_over = batch.is_over();
         self.held_until.insert(id.clone(), now + self.lease_ms / 2);
         self.submit_batch(batch, planned);
         if !is_over {
@@ -432,7 +434,8 @@ impl Scheduler {
 
     /// Adds a batch. `planned` holds the jobs that the planner has already created, each with its entry's number.
     pub fn submit_batch(&mut self, batch: Batch, planned: Vec<(u32, Job)>) {
-        let (id, queue_key) = (batch.plan().id.clone(), batch.queue_key());
+        let id = batch.plan().id.clone();
+        let queue_key = batch.queue_key();
         if self.batches.contains_key(&id) {
             return;
         }
@@ -468,7 +471,9 @@ impl Scheduler {
     /// Updates the queue so that it holds exactly those tasks of a job that need a node.
     fn queue_tasks(&mut self, id: &str) {
         let Some(job) = self.jobs.get_mut(id) else { return };
-        let (queue_key, required, rank) = (job.queue_key(self.entries.get(id)), job.required(), job.rank);
+        let queue_key = job.queue_key(self.entries.get(id));
+        let required = job.required();
+        let rank = job.rank;
         for (index, task) in (0..).zip(&mut job.tasks) {
             let is_wanted = task.state == TaskState::Waiting && !task.has_failed();
             let waits = is_wanted || (task.is_slow && !task.has_ended());

@@ -140,7 +140,8 @@ impl Summary {
 
     /// Starts a view of these times. The view is complete once it has received the stretch.
     pub fn view(&self, times: RangeInclusive<u64>) -> (View, Stretch) {
-        let (start, end) = (self.cells[0].first, self.clock.now());
+        let start = self.cells[0].first;
+        let end = self.clock.now();
         let to = end.ns.min(*times.end());
         let from = to.min(*times.start());
         // Widen the view to whole cells, so that its counts are exact.

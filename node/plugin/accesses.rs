@@ -84,7 +84,8 @@ impl Accesses {
         unsafe {
             for (index, step) in self.changes.steps(&self.qemu, &instructions) {
                 sites[index].step = step;
-                let (handle, site) = (instructions[index].handle, ptr::from_mut(&mut sites[index]).cast());
+                let handle = instructions[index].handle;
+                let site = ptr::from_mut(&mut sites[index]).cast();
                 qemu::qemu_plugin_register_vcpu_insn_exec_cb(handle, stepping, NO_REGISTERS, site);
             }
             for (instruction, site) in instructions.iter().zip(sites) {
@@ -151,8 +152,8 @@ impl Accesses {
         if !self.filter.overlaps(address, bytes) {
             return;
         }
-        let (kind, end) =
-            (if self.filter.is_write { Kind::Write } else { Kind::Read }, self.qemu.icount_after_block());
+        let kind = if self.filter.is_write { Kind::Write } else { Kind::Read };
+        let end = self.qemu.icount_after_block();
         if self.filter.is_write {
             if qemu::qemu_plugin_mem_size_shift(access) > 0 {
                 self.changes.shadow.is_big_endian = qemu::qemu_plugin_mem_is_big_endian(access);

@@ -249,7 +249,8 @@ impl Blocks {
     #[inline(never)]
     fn synchronize(&mut self, next: &Segment) {
         self.log_offset = Some(self.qemu.log_offset());
-        let (end, traps) = (self.qemu.icount_after_block(), &self.span.traps[self.next_trap..]);
+        let end = self.qemu.icount_after_block();
+        let traps = &self.span.traps[self.next_trap..];
         let due = |icount: u64| traps.partition_point(|[at, _]| *at <= icount);
         // To raise an exception, a replay runs the faulting instruction in a block of its own, which it does not count.
         let is_faulting = next.left() == 1
@@ -267,7 +268,8 @@ impl Blocks {
     /// Counts the guest's time since the last reading. QEMU logs an event whenever it warps the clock or changes the
     /// time per instruction, so any jump of the clock belongs to `icount`.
     fn count_time(&mut self, icount: u64, ns: u64) {
-        let (window, step_ns) = (self.job.window, (self.qemu.icount_to_ns)(1) as i64);
+        let window = self.job.window;
+        let step_ns = (self.qemu.icount_to_ns)(1) as i64;
         let Some(last) = self.clock.replace(ClockReading { icount, ns, step_ns }) else { return };
         self.guest_ns += window.overlap(last.icount, icount) * last.step_ns;
         if window.contains(icount) {
@@ -280,7 +282,8 @@ impl Blocks {
 
     /// Counts the instructions of the current segment up to `icount`, and handles the traps before index `traps_end`.
     fn leave_at(&mut self, icount: u64, next_pc: u64, traps_end: usize) {
-        let (current, executed) = (self.current, icount.wrapping_sub(self.icount) as i64);
+        let current = self.current;
+        let executed = icount.wrapping_sub(self.icount) as i64;
         let is_whole = executed >= current.sizes.len() as i64;
         let stopped_at = current.address_after(executed.max(0) as usize);
         if is_whole {

@@ -140,8 +140,8 @@ impl Changes {
         let since = if self.is_small { step_start } else { self.compared_at };
         let doubt = self.doubts.get(self.doubts.partition_point(|[_, to]| *to < icount)).copied();
         let is_in_doubt = doubt.is_some_and(|[from, _]| from < icount);
-        let (ram, has_trapped) =
-            (self.ram(qemu), self.span.traps.binary_search_by_key(&icount, |[at, _]| *at).is_ok());
+        let ram = self.ram(qemu);
+        let has_trapped = self.span.traps.binary_search_by_key(&icount, |[at, _]| *at).is_ok();
         if has_trapped || (self.countdown == 0 && !is_in_doubt) || self.shadow.differs(&ram) {
             self.shadow.remap(&ram, since);
         }

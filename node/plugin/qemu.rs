@@ -241,7 +241,8 @@ impl Qemu {
                 let page = physical_page((self.cpu)(0), address / PAGE * PAGE);
                 return (page != u64::MAX).then_some((page / PAGE * PAGE) | (address % PAGE));
             }
-            let (physical_address, mut physical) = (self.physical_address?, 0);
+            let physical_address = self.physical_address?;
+            let mut physical = 0;
             let current_cpu: *mut Handle = symbol(c"current_cpu").ok()?;
             let previous = current_cpu.replace((self.cpu)(0));
             let is_mapped = physical_address(address, &mut physical);

@@ -69,7 +69,8 @@ pub fn read(path: &CStr) -> Option<Vec<u8>> {
 }
 
 fn read_to_end(file: c_int) -> Vec<u8> {
-    let (mut contents, mut buffer) = (Vec::new(), [0; 4 << 10]);
+    let mut contents = Vec::new();
+    let mut buffer = [0; 4 << 10];
     // SAFETY: the length is that of the buffer.
     while let count @ 1.. = unsafe { libc::read(file, buffer.as_mut_ptr(), buffer.len()) } {
         contents.extend_from_slice(&buffer[..count as usize]);

@@ -126,7 +126,9 @@ pub(crate) fn index_entries(image: &Image, number: usize, block: &[u8]) -> Resul
 pub(crate) fn image_blocks(image: &Image, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     let mut read = |hash: Hash| source.blocks(&[hash]).map(|blocks| blocks.concat()).map_err(|e| anyhow!(e));
     let indexes = top_entries(image, &read(image.index)?)?;
-    let (mut blocks, mut seen, mut expanded) = (vec![], HashSet::new(), HashSet::new());
+    let mut blocks = vec![];
+    let mut seen = HashSet::new();
+    let mut expanded = HashSet::new();
     for (number, index) in indexes.iter().enumerate() {
         // Read a repeated index block only once, because most index blocks of a sparse disk are equal.
         if expanded.insert(*index) || number == indexes.len() - 1 {

@@ -6,7 +6,8 @@ use heddle_proto::{Manifest, v1};
 /// Returns the snapshots that a replay can start from. A snapshot can be stored before the events leading up
 /// to it, so only snapshots within the committed log qualify.
 pub(crate) fn usable_snapshots(row: &v1::RecordingRow) -> impl Iterator<Item = &v1::SnapshotRow> {
-    let (events, end) = (row.committed_events, row.committed_icount);
+    let events = row.committed_events;
+    let end = row.committed_icount;
     row.snapshots
         .iter()
         .filter(move |snapshot| snapshot.event < events && (1..end).contains(&snapshot.icount))
@@ -44,7 +45,8 @@ pub(crate) fn ending_at(bounds: v1::SpanBounds, snapshot: &v1::SnapshotRow) -> v
 pub(crate) fn growing_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanBounds> {
     let mut snapshots: Vec<_> = usable_snapshots(row).filter(|snapshot| snapshot.icount > first).collect();
     snapshots.sort_by_key(|snapshot| snapshot.icount);
-    let (mut spans, mut start) = (vec![], None);
+    let mut spans = vec![];
+    let mut start = None;
     for (_, end) in snapshots.into_iter().enumerate().filter(|(index, _)| (index + 1).is_power_of_two()) {
         spans.push(ending_at(bounds_from(start.replace(end)), end));
     }

@@ -216,7 +216,8 @@ impl Container {
         let (kind, _, summary) = records.next()?;
         ensure!(kind == SUMMARY, "the file's second record is not a summary");
         let summary: Summary = serde_json::from_slice(&summary).context("cannot parse the file's summary")?;
-        let (mut blocks, mut chunks) = (HashMap::new(), vec![]);
+        let mut blocks = HashMap::new();
+        let mut chunks = vec![];
         let mut previous: Option<ChunkHeader> = None;
         let mut attached = BTreeMap::<String, Vec<u8>>::new();
         let mut attached_bytes = 0;

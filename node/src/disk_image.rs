@@ -124,7 +124,9 @@ impl DiskImage {
         let described = description.clone();
         let tree = Arc::new(spawn_blocking(move || described.tree()).await?);
         let read = |hashes: Vec<Hash>| {
-            let (image, description, tree) = (self.clone(), description.clone(), tree.clone());
+            let image = self.clone();
+            let description = description.clone();
+            let tree = tree.clone();
             let read = move || -> Result<Vec<Bytes>> {
                 let data = |number, hash| Ok(image.unchanged_block(number, hash)?.into());
                 hashes.iter().map(|hash| tree.block(&description, *hash, data)).collect()
@@ -166,7 +168,8 @@ impl DiskImage {
         }
         let mut from = 0;
         while let Some(number) = self.next_block(from).into_iter().chain(other.next_block(from)).min() {
-            let (ours, theirs) = (self.block(number)?, other.block(number)?);
+            let ours = self.block(number)?;
+            let theirs = other.block(number)?;
             if ours != theirs {
                 visit(u64::from(number) * BLOCK, &ours, &theirs);
             }
@@ -300,7 +303,9 @@ impl ImageFile {
 
 /// Copies a stream to an unnamed sparse file. Stops once the file is too large for a disk image.
 fn spool(stream: File) -> io::Result<File> {
-    let (copy, mut at, mut block) = (tempfile::tempfile()?, 0, Vec::with_capacity(ZEROS.len()));
+    let copy = tempfile::tempfile()?;
+    let mut at = 0;
+    let mut block = Vec::with_capacity(ZEROS.len());
     while at <= DISK_BYTES_MAX && (&stream).take(BLOCK).read_to_end(&mut block)? > 0 {
         if !is_zero(&block) {
             copy.write_all_at(&block, at)?;

@@ -126,7 +126,9 @@ impl Script {
     /// Creates a script that repeats the input of a recorded run. `inputs` holds each input with its icount, and
     /// `icounts` holds the icount of each byte of `console`.
     pub fn recorded(inputs: &[(u64, Vec<u8>)], console: &[u8], icounts: &[u64]) -> Script {
-        let (mut steps, mut searched, mut previous_input) = (VecDeque::new(), 0, 0);
+        let mut steps = VecDeque::new();
+        let mut searched = 0;
+        let mut previous_input = 0;
         for (icount, data) in inputs {
             let printed = icounts.partition_point(|at| at < icount).clamp(searched, console.len());
             let (mut cue, last) = cue_at_end_of(&console[searched..printed]);

@@ -41,7 +41,8 @@ impl Slots {
 
     /// Adds a finished task's duration to the moving average.
     pub(crate) fn record_duration(&self, duration: Duration) {
-        let (latest, average) = (duration.as_micros() as u64, self.average_us.load(Ordering::Relaxed));
+        let latest = duration.as_micros() as u64;
+        let average = self.average_us.load(Ordering::Relaxed);
         let average = if average == u64::MAX { latest } else { (average * 3 + latest) / 4 };
         self.average_us.store(average, Ordering::Relaxed);
     }

@@ -83,7 +83,8 @@ pub async fn attach(client: &StoreClient, id: RecordingId, files: &[LocalSymbolF
 
 /// Fetches the files that are attached to a recording. Each result is a file, or the error that names it.
 pub(crate) async fn fetch(blocks: &BlockCache, manifest: &Manifest) -> Vec<Result<LocalSymbolFile>> {
-    let (blocks, mut files) = (blocks.reading(manifest.id), vec![]);
+    let blocks = blocks.reading(manifest.id);
+    let mut files = vec![];
     for SymbolFile { image, address } in
         SymbolFile::from_labels(&manifest.labels).into_iter().take(2 * SymbolFile::COUNT_MAX)
     {

@@ -64,7 +64,9 @@ pub async fn export(
             writer.block(*hash, &block)?;
         }
     }
-    let (mut from, end, window) = (0, row.committed_events, events_per_read(&row));
+    let mut from = 0;
+    let end = row.committed_events;
+    let window = events_per_read(&row);
     while from < end {
         let chunks = store.read(id, from, (from + window).min(end)).await?;
         for chunk in &chunks {
@@ -95,7 +97,8 @@ pub async fn import(
     coordinator: &CoordinatorClient<Channel>,
     mut container: Container,
 ) -> Result<TransferSummary> {
-    let (id, summary) = (container.id, container.summary.clone());
+    let id = container.id;
+    let summary = container.summary.clone();
     let hashes = container.block_hashes();
     let moved =
         TransferSummary { events: summary.events, blocks: hashes.len() as u64, already_stored: false };

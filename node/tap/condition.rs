@@ -49,7 +49,8 @@ pub fn preserve_across_snapshots() -> Option<()> {
 
 extern "C" fn on_state_change(_: *mut c_void, is_running: bool, _state: c_int) {
     let Some(qemu) = QEMU.get().filter(|qemu| !(qemu.cpu)(0).is_null()) else { return };
-    let (seen, saved) = (qemu.mask(), qemu.without_tcg(Qemu::mask));
+    let seen = qemu.mask();
+    let saved = qemu.without_tcg(Qemu::mask);
     if seen == saved {
         return;
     }

@@ -157,7 +157,8 @@ fn are_other_threads_idle() -> bool {
 /// Returns whether the thread with this decimal id is waiting for work.
 fn is_idle(id: &[u8]) -> bool {
     const SYS_READ: c_long = if cfg!(target_arch = "x86_64") { 0 } else { 63 };
-    let (mut path, mut call) = ([0u8; 64], [0u8; 8]);
+    let mut path = [0u8; 64];
+    let mut call = [0u8; 8];
     let parts = b"/proc/self/task/".iter().chain(id).chain(b"/syscall");
     path.iter_mut().take(63).zip(parts).for_each(|(to, from)| *to = *from);
     // SAFETY: `path` is NUL-terminated, and `read` writes at most `call.len()` bytes.

@@ -51,7 +51,8 @@ pub fn start() -> Option<()> {
         return None;
     }
     handles::start();
-    let (mut info, mut entry) = ([0; 4], core::ptr::null());
+    let mut info = [0; 4];
+    let mut entry = core::ptr::null();
     // SAFETY: `clock_start` is an `int64_t`. `info` has the size of `Dl_info`, and the last word of an ELF symbol is
     // its size.
     unsafe {

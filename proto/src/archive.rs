@@ -146,7 +146,8 @@ pub struct Extent {
 impl Extent {
     /// Returns the extent of the store's copy.
     pub fn of_row(row: &v1::RecordingRow) -> Extent {
-        let (events, snapshots) = (row.committed_events, row.snapshots.len() as u64);
+        let events = row.committed_events;
+        let snapshots = row.snapshots.len() as u64;
         Extent { events, snapshots, is_truncated: row.state == RecordingState::Cut }
     }
 

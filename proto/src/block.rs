@@ -48,7 +48,8 @@ impl Block {
     /// concatenation.
     pub fn pack<'a>(all: impl Iterator<Item = &'a Block> + Clone, memory: &mut Slabs) -> (Vec<u32>, Bytes) {
         let bytes = all.clone().map(Block::held_bytes).sum();
-        let (mut lengths, mut compressed) = (vec![], vec![]);
+        let mut lengths = vec![];
+        let mut compressed = vec![];
         let packed =
             memory.joined(bytes, all, |block, out| lengths.push(block.put(&mut compressed, out) as u32));
         (lengths, packed)

@@ -223,7 +223,8 @@ impl Chunk {
     /// Parses a chunk, and checks its header, length and payload hash.
     pub fn parse(bytes: Bytes) -> Result<Chunk, ChunkError> {
         let header = ChunkHeader::decode(&bytes)?;
-        let (need, have) = (header.payload_bytes as usize, bytes.len() - HEADER_BYTES);
+        let need = header.payload_bytes as usize;
+        let have = bytes.len() - HEADER_BYTES;
         if have < need {
             return Err(ChunkError::Truncated { what: "payload", need, have });
         }
@@ -251,8 +252,10 @@ impl Chunk {
         previous: Hash,
         columns: &mut Columns,
     ) -> Chunk {
-        let (events, counts) = (columns.events, columns.counts);
-        let (first_icount, last_icount) = (columns.first_icount, columns.last_icount);
+        let events = columns.events;
+        let counts = columns.counts;
+        let first_icount = columns.first_icount;
+        let last_icount = columns.last_icount;
         assert!(
             events > 0 && events as usize <= EVENTS_MAX,
             "cannot encode a chunk with no events or more than EVENTS_MAX events"

@@ -220,7 +220,8 @@ impl GuestClock {
     fn adjust_shift(&mut self, real_ns: i64) {
         let Pace::Adaptive { lead_ns } = &mut self.pace else { return };
         let lead = real_ns.saturating_sub_unsigned(self.now.ns).saturating_neg();
-        let (before, doubled) = (std::mem::replace(lead_ns, lead), lead.saturating_mul(2));
+        let before = std::mem::replace(lead_ns, lead);
+        let doubled = lead.saturating_mul(2);
         if lead > 0 && doubled > before.saturating_add(TOLERANCE_NS) {
             self.shift = self.shift.saturating_sub(1);
         } else if lead < 0 && doubled < before.saturating_sub(TOLERANCE_NS) {

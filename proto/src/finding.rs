@@ -125,7 +125,8 @@ impl Finding {
         if self.cause != other.cause {
             return false;
         }
-        let (ours, theirs) = (bits(self), bits(other));
+        let ours = bits(self);
+        let theirs = bits(other);
         ours.is_empty() || theirs.is_empty() || !ours.is_disjoint(&theirs)
     }
 

@@ -109,7 +109,8 @@ impl Pack {
         let first = HEAD + length;
         let mut filled = first;
         for (_, place) in &blocks {
-            let (from, end) = (place.from as usize, place.from as usize + place.bytes as usize);
+            let from = place.from as usize;
+            let end = place.from as usize + place.bytes as usize;
             filled += place.bytes as usize;
             if from < first || !place.holds(bytes.get(from..end)?) {
                 return None;

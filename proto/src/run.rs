@@ -241,7 +241,8 @@ mod tests {
     /// Applies a policy to runs that fail (`F`) or pass (`p`), and replaces each deleted run by `-`.
     fn kept(keep: &str, runs: &str) -> String {
         let keep = Keep::from_name(keep).unwrap();
-        let (mut failed, mut passing_kept) = (0, 0);
+        let mut failed = 0;
+        let mut passing_kept = 0;
         let decide = |run| {
             match run {
                 'F' => failed += 1,

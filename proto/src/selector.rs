@@ -99,7 +99,8 @@ fn with_likely_cause(error: BadSelector) -> BadSelector {
     // A single word is a valid term, but it is more likely a mistyped operator, as in `team of kernel`.
     let is_evident_term = |text: &str| text.contains(['=', '<', '>', '!', '(']) && parse_term(text).is_ok();
     let is_joined = term.match_indices([' ', '\t', '\n', ';', '&']).any(|(at, _)| {
-        let (first, rest) = (&term[..at], term[at..].trim_start_matches([' ', '\t', '\n', ';', '&']));
+        let first = &term[..at];
+        let rest = term[at..].trim_start_matches([' ', '\t', '\n', ';', '&']);
         let has_connector = rest.starts_with("and ") || term[at..].trim_start().starts_with([';', '&']);
         parse_term(first).is_ok() && (has_connector || is_evident_term(first) || is_evident_term(rest))
     });
@@ -120,7 +121,9 @@ fn opens_list(before: &str) -> bool {
 
 /// Splits a selector into terms at the commas that are outside of lists.
 fn split_terms(text: &str) -> Vec<&str> {
-    let (mut is_list, mut from, mut terms) = (false, 0, vec![]);
+    let mut is_list = false;
+    let mut from = 0;
+    let mut terms = vec![];
     for (at, c) in text.char_indices() {
         match c {
             '(' if opens_list(&text[from..at]) => is_list = true,

@@ -28,7 +28,9 @@ impl Slabs {
         mut make: impl FnMut(T, &mut Vec<u8>),
     ) -> Vec<Bytes> {
         // Each item is built in a small scratch buffer, which stays in the L1 cache, and is then copied.
-        let (mut scratch, mut lengths, mut made) = (vec![], vec![], vec![]);
+        let mut scratch = vec![];
+        let mut lengths = vec![];
+        let mut made = vec![];
         self.discard_partial();
         for item in all {
             scratch.clear();

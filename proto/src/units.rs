@@ -102,7 +102,8 @@ impl Decimal {
             return None;
         }
         let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-        let (whole, fraction) = (whole.replace('_', ""), fraction.replace('_', ""));
+        let whole = whole.replace('_', "");
+        let fraction = fraction.replace('_', "");
         let is_valid = is_digits(&whole) && is_digits(&fraction) && fraction.len() <= FRACTION_DIGITS_MAX;
         is_valid.then_some(Decimal { whole, fraction, exponent })
     }

@@ -79,7 +79,8 @@ pub fn compress<'a>(page: &[u8; PAGE], buffer: &'a mut [u8; BUFFER_BYTES]) -> &'
 pub fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut buffer = [0; BUFFER_BYTES];
     buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let (mut page, mut at) = (Vec::with_capacity(PAGE), TAGS);
+    let mut page = Vec::with_capacity(PAGE);
+    let mut at = TAGS;
     let mut dictionary = Dictionary([0; 256]);
     for word in 0..PAGE / WORD {
         let tag = buffer[word / TAGS_PER_BYTE] >> (word % TAGS_PER_BYTE * 2) & 3;

@@ -227,7 +227,8 @@ impl Director {
 
     /// Returns the actions to take before the next instruction. Must be called after every run.
     pub(crate) fn decide(&mut self, machine: &mut Machine) -> Vec<ChaosAction> {
-        let (icount, current) = (machine.icount(), machine.current_hart());
+        let icount = machine.icount();
+        let current = machine.current_hart();
         let mut actions = vec![];
         match self.decided_at.replace(icount) {
             None => actions.push(ChaosAction::Start { seed: self.rng.next_u64() }),
@@ -306,7 +307,8 @@ impl Director {
     /// Decides whether an interrupt that is about to arrive does so now.
     fn interrupt(&mut self, machine: &Machine, suspicion: Suspicion) -> Option<ChaosAction> {
         let stall_ns = u32::try_from(machine.stall_until_interrupt()?).ok()?;
-        let (icount, instructions) = (machine.icount(), u64::from(stall_ns) >> machine.clock.shift);
+        let icount = machine.icount();
+        let instructions = u64::from(stall_ns) >> machine.clock.shift;
         let is_chosen = instructions <= STALL_MAX
             && self.is_lucky(self.temperament.interrupt_odds, suspicion)
             && self.stalls.take(instructions, icount)

@@ -76,7 +76,8 @@ impl Supervisor {
         for (icount, byte) in machine.take_printed() {
             script.printed(icount, byte);
         }
-        let (icount, mut has_queued) = (machine.icount(), false);
+        let icount = machine.icount();
+        let mut has_queued = false;
         while let Some(due) = script.due_icount()
             && queue.pending_console_bytes() < SCRIPTED_BYTES_MAX
         {
@@ -105,7 +106,8 @@ impl Supervisor {
         queue: &AsyncQueue,
         check_every: u64,
     ) -> Option<Cutoff> {
-        let (icount, now) = (machine.icount(), machine.virtual_now());
+        let icount = machine.icount();
+        let now = machine.virtual_now();
         let is_at_limit = self.max_instructions.is_some_and(|limit| icount >= limit);
         if is_at_limit || (icount % check_every == 0 && icount > self.inspected_at.0) {
             // Faulting instructions take no virtual time, so a trap loop can keep timers from expiring.

@@ -230,7 +230,8 @@ impl Emulator {
 
     /// Ends the replay with a stall divergence. A watchdog calls this when it sees no progress.
     pub fn stall(&mut self, waiting_for: &str) {
-        let (pc, icount) = (self.machine.hart().pc, self.machine.icount());
+        let pc = self.machine.hart().pc;
+        let icount = self.machine.icount();
         let found = Side { what: waiting_for.into(), role: None, icount };
         if let Log::Replayer(replayer) = &mut self.log {
             replayer.diverge_from_next(DivergenceKind::Stall, found, pc);
@@ -258,7 +259,8 @@ impl Emulator {
 
     /// Returns the verdict of a replay that has ended, or an error if the replay could not reach a verdict.
     pub fn verdict(&mut self) -> Result<Verdict, String> {
-        let (to, from) = (self.position(), self.from);
+        let to = self.position();
+        let from = self.from;
         let digest = self.final_digest.unwrap_or_else(|| self.digest());
         let Log::Replayer(replayer) = &self.log else {
             return Err("cannot get a verdict: the emulator is recording, not replaying".into());
@@ -338,7 +340,8 @@ impl Emulator {
     /// Immediately supplies the random bytes that the entropy device has requested, on the calling thread.
     fn feed_entropy(&mut self, world: &mut dyn World) {
         while let Some(bytes) = self.machine.entropy_wanted() {
-            let (icount, pc) = (self.machine.icount, self.pc());
+            let icount = self.machine.icount;
+            let pc = self.pc();
             let event = match &mut self.log {
                 Log::Recorder(recorder) => {
                     let mut data = vec![0; bytes];
@@ -358,7 +361,8 @@ impl Emulator {
     }
 
     fn next_async(&mut self) -> Option<Event> {
-        let (icount, pc) = (self.machine.icount, self.pc());
+        let icount = self.machine.icount;
+        let pc = self.pc();
         match &mut self.log {
             Log::Recorder(recorder) => {
                 let half = self.machine.bottom_halves.first();
@@ -559,7 +563,8 @@ impl Emulator {
 
     /// Appends `body` to the log in a recording, or compares it with the log's next event in a replay.
     fn record_or_verify(&mut self, body: Body) -> Option<Event> {
-        let (icount, pc) = (self.machine.icount, self.pc());
+        let icount = self.machine.icount;
+        let pc = self.pc();
         match &mut self.log {
             Log::Recorder(recorder) => Some(recorder.event(icount, body)),
             Log::Replayer(replayer) => replayer.expect(icount, &body, pc),

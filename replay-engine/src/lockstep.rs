@@ -76,10 +76,12 @@ impl Pair {
     }
 
     fn registers_equal(&self) -> bool {
-        let (a, b) = (self.a.machine(), self.b.machine());
+        let a = self.a.machine();
+        let b = self.b.machine();
         let traces_equal = a.observer::<RegisterTrace>() == b.observer::<RegisterTrace>();
         let same_hart = a.current_hart() == b.current_hart();
-        let (a, b) = (a.hart(), b.hart());
+        let a = a.hart();
+        let b = b.hart();
         let floats_equal = a.f == b.f && a.fcsr == b.fcsr;
         traces_equal
             && same_hart
@@ -104,7 +106,8 @@ impl Pair {
         };
         self.a.digest();
         self.b.digest();
-        let ((tree_a, control_a), (tree_b, control_b)) = (self.a.state_tree(), self.b.state_tree());
+        let (tree_a, control_a) = self.a.state_tree();
+        let (tree_b, control_b) = self.b.state_tree();
         let machines = [self.a.machine(), self.b.machine()];
         out.extend(tree_a.differences(tree_b, machines, [control_a, control_b]));
         out

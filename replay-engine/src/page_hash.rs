@@ -97,7 +97,8 @@ fn hash_batch(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
     let unfollowed = pages.iter().filter(|page| !page.is_followed);
     let ends: Vec<[u8; CHUNK_LEN]> = unfollowed.map(|page| page.bytes.as_chunks().0[CHUNKS - 1]).collect();
     for (number, values) in chunks.iter_mut().enumerate() {
-        let (mut inputs, mut ends) = ([&[0; CHUNK_LEN]; LANES], ends.iter());
+        let mut inputs = [&[0; CHUNK_LEN]; LANES];
+        let mut ends = ends.iter();
         for (input, page) in inputs.iter_mut().zip(pages) {
             let is_copied = number == CHUNKS - 1 && !page.is_followed;
             let end = if is_copied { ends.next() } else { None };
@@ -105,7 +106,9 @@ fn hash_batch(platform: Platform, pages: &[Page]) -> [Hash; LANES] {
         }
         let out = values.as_flattened_mut();
         let counter = number as u64;
-        let (flags, first, last) = (0, CHUNK_START, CHUNK_END);
+        let flags = 0;
+        let first = CHUNK_START;
+        let last = CHUNK_END;
         platform.hash_many(&inputs[..count], &IV, counter, IncrementCounter::No, flags, first, last, out);
     }
     let [a, b, c, d] = &chunks;

@@ -33,7 +33,8 @@ const WORDS_MAX: u32 = (PAGE / WORD / 2) as u32;
 /// the page, or if more than half of the page has changed.
 pub fn add(ram: &Ram, page: u32, patches: &mut Vec<u8>) -> bool {
     let Some(loaded) = ram.loaded_page(page) else { return false };
-    let (loaded, current) = (loaded.as_chunks::<WORD>().0, ram.page(page).as_chunks::<WORD>().0);
+    let loaded = loaded.as_chunks::<WORD>().0;
+    let current = ram.page(page).as_chunks::<WORD>().0;
     let mut masks = [0_u64; MASKS];
     let mut words = 0;
     for (mask, (loaded, current)) in masks

@@ -104,7 +104,8 @@ impl Emulator {
     /// Runs the log's next event if it is among `offered`, the checkpoints that the calling thread can run
     /// now.
     fn offer(&mut self, offered: &[CheckpointKind]) -> Step {
-        let (icount, pc) = (self.machine.icount, self.pc());
+        let icount = self.machine.icount;
+        let pc = self.pc();
         let Log::Replayer(replayer) = &mut self.log else { return Step::Ended };
         match replayer.checkpoint(offered, icount, pc) {
             Some(kind) => self.run_checkpoint(kind),
@@ -205,7 +206,8 @@ impl Emulator {
     }
 
     fn diverge(&mut self, kind: DivergenceKind, what: &str) -> Step {
-        let (pc, icount) = (self.pc(), self.machine.icount);
+        let pc = self.pc();
+        let icount = self.machine.icount;
         if let Log::Replayer(replayer) = &mut self.log {
             let found = Side { what: what.into(), role: Some(Role::Vcpu), icount };
             replayer.diverge_from_next(kind, found, pc);

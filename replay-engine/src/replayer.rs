@@ -200,7 +200,8 @@ impl Replayer {
     /// Ends the replay with a divergence in which `found` happened instead of the log's next event.
     pub fn diverge_from_next(&mut self, kind: DivergenceKind, found: Side, pc: u64) {
         let Some(next) = self.peek() else { return };
-        let (expected, icount) = (side_of(next), next.icount);
+        let expected = side_of(next);
+        let icount = next.icount;
         let wrong_role = kind == DivergenceKind::WrongRole;
         self.role_mismatches += u64::from(wrong_role);
         self.diverge(kind, icount, expected, found, pc);
@@ -230,7 +231,8 @@ impl Replayer {
     fn diverge_if_blocked(&mut self, icount: u64, pc: u64) {
         let [Some(_), Some(_)] = &self.offers else { return };
         let Some(next) = self.peek() else { return };
-        let (expected_role, body) = (next.role, next.body.clone());
+        let expected_role = next.role;
+        let body = next.body.clone();
         let other = expected_role.other();
         let offers = std::mem::take(&mut self.offers).map(Option::unwrap_or_default);
         let side = |kind: CheckpointKind, role: Role| Side {
@@ -289,7 +291,8 @@ impl Replayer {
     /// Consumes a read of `clock` at `icount`, and returns the event and the recorded value. Reports a
     /// divergence if the next event is not such a read.
     pub fn read_clock(&mut self, clock: ClockKind, icount: u64, pc: u64) -> Option<(Event, i64)> {
-        let (role, is_pinned) = (role::current(), self.is_pinned);
+        let role = role::current();
+        let is_pinned = self.is_pinned;
         let next = self.peek()?;
         let value = match next.body {
             Body::Clock { clock: logged, value } if logged == clock => Some(value),
@@ -312,7 +315,8 @@ impl Replayer {
     /// Consumes and returns an event with `bytes` random bytes at `icount`. Reports a divergence if the next
     /// event does not match.
     pub fn read_entropy(&mut self, bytes: usize, icount: u64, pc: u64) -> Option<Event> {
-        let (role, is_pinned) = (role::current(), self.is_pinned);
+        let role = role::current();
+        let is_pinned = self.is_pinned;
         let next = self.peek()?;
         let logged = match &next.body {
             Body::Qemu(QemuEvent::Random { data, .. }) => Some(data.len()),
@@ -343,7 +347,8 @@ impl Replayer {
 
     /// Consumes and returns the next event if it is an async event of the current checkpoint.
     pub fn next_async(&mut self, icount: u64, pc: u64) -> Option<Event> {
-        let (role, is_pinned) = (role::current(), self.is_pinned);
+        let role = role::current();
+        let is_pinned = self.is_pinned;
         let next = self.peek()?;
         if !next.body.is_async() {
             return None;

@@ -44,7 +44,8 @@ impl Level {
 
     /// Returns the block of node `parent` of the next level.
     fn node_block(&self, parent: usize) -> Vec<u8> {
-        let (first, mut block) = (parent * FANOUT, vec![0; self.children(parent) * 32]);
+        let first = parent * FANOUT;
+        let mut block = vec![0; self.children(parent) * 32];
         for (at, hash) in self.hashes.range(first..first + FANOUT) {
             block[(at - first) * 32..][..32].copy_from_slice(&hash.0);
         }
@@ -148,8 +149,10 @@ mod tests {
     fn has_the_same_root_and_blocks_as_a_page_tree() {
         let mut rng = SeededRng::new(1);
         for pages in [1, 2, 128, 129, 16_384, 16_385, 40_000] {
-            let (mut sparse, mut dense) = (SparseTree::new(pages), PageTree::new(pages));
-            let (mut blocks, mut written) = (Blocks::new(), BTreeMap::new());
+            let mut sparse = SparseTree::new(pages);
+            let mut dense = PageTree::new(pages);
+            let mut blocks = Blocks::new();
+            let mut written = BTreeMap::new();
             for _ in 0..4 {
                 let mut changes = BTreeMap::new();
                 for page in [rng.next_u64() as usize % pages, rng.next_u64() as usize % pages, pages - 1] {

@@ -183,7 +183,8 @@ impl StateTree {
         machine.take_dirty();
         ram.clear_changed();
         let disks = machine.drives.iter().map(|d| SparseTree::new(d.disk.blocks())).collect();
-        let (stored, patches) = (PageTree::new(pages), PageTree::new(groups(pages)));
+        let stored = PageTree::new(pages);
+        let patches = PageTree::new(groups(pages));
         let loaded = Arc::new(ram.clone());
         StateTree {
             ram,
@@ -301,11 +302,14 @@ impl StateTree {
     /// the patch blocks that changed.
     fn update_stored(&mut self, ram: &Ram) -> Vec<(Hash, Bytes)> {
         let zeros = Hash::of(&[0; PAGE]);
-        let (mut stored, mut groups, mut blocks) = (vec![], vec![], vec![]);
+        let mut stored = vec![];
+        let mut groups = vec![];
+        let mut blocks = vec![];
         for changed in self.ram.take_changed_pages().chunk_by(|a, b| a / GROUP == b / GROUP) {
             let group = changed[0] / GROUP;
             let old = self.patch_blocks.remove(&group).unwrap_or_default();
-            let (mut patches, mut old) = (Vec::with_capacity(old.len()), &old[..]);
+            let mut patches = Vec::with_capacity(old.len());
+            let mut old = &old[..];
             for page in changed {
                 old = page_patch::copy_before(old, *page, &mut patches);
                 let hash = match (self.ram.page(*page), self.loaded.page(*page)) {
@@ -350,7 +354,8 @@ impl StateTree {
         if snapshot.ram_pages != (machine.ram.len() / PAGE) as u64 || !disks_agree {
             return Err("the snapshot's RAM size or disks do not match the manifest".into());
         }
-        let (bytes, pages) = (machine.ram.len(), machine.ram.len() / PAGE);
+        let bytes = machine.ram.len();
+        let pages = machine.ram.len() / PAGE;
         if snapshot.loaded == Hash::ZERO {
             // Free the old RAM first, because the host may not have enough memory for both.
             machine.ram = Ram::new(0);
@@ -401,7 +406,8 @@ impl StateTree {
                 Ok(())
             })?);
         }
-        let (shift, count) = (machine.clock.shift, machine.hart_count());
+        let shift = machine.clock.shift;
+        let count = machine.hart_count();
         let is_hart = |name: &str| name == "hart" || name.starts_with("hart-");
         let harts = snapshot.leaves.iter().filter(|(name, _)| is_hart(name)).count();
         if harts != count {
@@ -457,7 +463,8 @@ impl StateTree {
                 out.push(format!("disk {i} block {block}"));
             }
         }
-        let (a, b) = (leaves::encoded(machines[0], controls[0]), leaves::encoded(machines[1], controls[1]));
+        let a = leaves::encoded(machines[0], controls[0]);
+        let b = leaves::encoded(machines[1], controls[1]);
         let [hart, other] = machines.map(|machine| &machine.hart);
         let registers_equal = hart.x == other.x && hart.pc == other.pc && hart.f == other.f;
         let is_same_hart = machines[0].current_hart() == machines[1].current_hart();

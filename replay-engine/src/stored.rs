@@ -192,7 +192,8 @@ mod tests {
     #[test]
     fn new_fields_do_not_change_older_encodings() {
         assert!(!MachineVersion::new(1).unwrap().is_at_least(2) && MachineVersion::NEXT.is_at_least(2));
-        let (old, new) = (MachineVersion::new(1).unwrap(), MachineVersion::NEXT);
+        let old = MachineVersion::new(1).unwrap();
+        let new = MachineVersion::NEXT;
         let device =
             Device { d: [1, 300], new: 9, a: 70_000, b: Some((1 << 60, -5)), c: [1, 2].into(), cache: 3 };
         let before = Before { a: 70_000, b: Some((1 << 60, -5)), c: vec![1, 2], d: [1, 300] };

@@ -34,7 +34,8 @@ impl Assembler {
 
     /// Builds an ELF file from a complete source file, with extra compiler options.
     pub fn link(&self, name: &str, options: &[&str], source: &str) -> PathBuf {
-        let (file, elf) = (self.file(&format!("{name}.S")), self.file(name));
+        let file = self.file(&format!("{name}.S"));
+        let elf = self.file(name);
         std::fs::write(&file, source).unwrap();
         let mut gcc = Command::new("riscv64-unknown-elf-gcc");
         gcc.args(["-march=rv64imac_zicsr", "-mabi=lp64", "-mcmodel=medany", "-nostdlib", "-static"]);

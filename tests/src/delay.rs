@@ -69,8 +69,8 @@ async fn forward(client: TcpStream, port: u16, state: Arc<Mutex<State>>) -> io::
     let server = TcpStream::connect(("127.0.0.1", port)).await?;
     server.set_nodelay(true)?;
     client.set_nodelay(true)?;
-    let ((mut from_client, to_client), (mut from_server, mut to_server)) =
-        (client.into_split(), server.into_split());
+    let (mut from_client, to_client) = client.into_split();
+    let (mut from_server, mut to_server) = server.into_split();
     let to_client = Arc::new(tokio::sync::Mutex::new(to_client));
     let (answers, answered) = mpsc::unbounded_channel();
     let replies = to_client.clone();
@@ -92,7 +92,8 @@ async fn forward(client: TcpStream, port: u16, state: Arc<Mutex<State>>) -> io::
             to_server.write_all(&frame).await?;
             continue;
         }
-        let (stream, mut frames) = (stream_of(&frame), frame.clone());
+        let stream = stream_of(&frame);
+        let mut frames = frame.clone();
         while stream_of(&frame) != stream || frame[4] & END_STREAM == 0 {
             frame = read_frame(&mut from_client).await?;
             frames.extend(&frame);

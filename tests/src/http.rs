@@ -24,7 +24,8 @@ impl Request {
         };
         let first = line()?;
         let mut words = first.split(' ');
-        let (method, target) = (words.next()?.to_string(), words.next()?.to_string());
+        let method = words.next()?.to_string();
+        let target = words.next()?.to_string();
         let headers: Vec<String> = std::iter::from_fn(|| line().filter(|line| line != "\r\n")).collect();
         let mut request = Request { method, target, headers, body: vec![] };
         let length = request.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
@@ -53,7 +54,8 @@ pub(crate) fn serve(
     answers: impl Fn(Request, &TcpStream) -> Option<Vec<u8>> + Send + Sync + 'static,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, answers) = (listener.local_addr().unwrap(), Arc::new(answers));
+    let address = listener.local_addr().unwrap();
+    let answers = Arc::new(answers);
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (Ok(mut stream), answers) = (stream, answers.clone()) else { continue };
@@ -105,7 +107,8 @@ impl FaultProxy {
     /// Starts a proxy for the service at `upstream`.
     pub fn start(upstream: &str, seed: u64) -> FaultProxy {
         let mode = Arc::new(Mutex::new((FaultMode::default(), 0)));
-        let (current, upstream) = (mode.clone(), upstream.to_string());
+        let current = mode.clone();
+        let upstream = upstream.to_string();
         let random = Mutex::new(StdRng::seed_from_u64(seed));
         let address = serve(move |request, mut stream| {
             let fault = {

@@ -330,7 +330,8 @@ pub async fn copy(
     let opened = store.open(id, b"copy", &manifest.encode(), false).await.unwrap();
     let places: Vec<SnapshotPlace> = row.snapshots.iter().map(|place| place.try_into().unwrap()).collect();
     let reads = RecordingId::from_slice(&row.recording).unwrap();
-    let (mut cache, named) = (BlockCache::new(store.reading(reads)), manifest.clone());
+    let mut cache = BlockCache::new(store.reading(reads));
+    let named = manifest.clone();
     let named = tokio::task::spawn_blocking(move || blocks_of(&named, &places, &mut cache).unwrap());
     let named = named.await.unwrap();
     let blocks = store.reading(reads).get_blocks(&named).await.unwrap();

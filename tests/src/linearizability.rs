@@ -157,7 +157,8 @@ impl Timeline {
 
     fn take(&mut self, op: usize) {
         for node in [call_of(op), return_of(op)] {
-            let (before, after) = (self.before[node], self.after[node]);
+            let before = self.before[node];
+            let after = self.after[node];
             self.link(before, after);
         }
     }
@@ -166,7 +167,8 @@ impl Timeline {
     /// keeps its links.
     fn put_back(&mut self, op: usize) {
         for node in [return_of(op), call_of(op)] {
-            let (before, after) = (self.before[node], self.after[node]);
+            let before = self.before[node];
+            let after = self.after[node];
             self.link(before, node);
             self.link(node, after);
         }
@@ -283,11 +285,13 @@ mod tests {
     #[test]
     fn agrees_with_brute_force() {
         let mut random = StdRng::seed_from_u64(1);
-        let (mut right, mut wrong) = (0, 0);
+        let mut right = 0;
+        let mut wrong = 0;
         for history in 0..20_000 {
             let ops: Vec<_> = (0..random.gen_range(1..6))
                 .map(|_| {
-                    let (value, called) = (random.gen_range(0..3), random.gen_range(0..20));
+                    let value = random.gen_range(0..3);
+                    let called = random.gen_range(0..20);
                     let returned = called + random.gen_range(0..10);
                     match random.gen_range(0..5) {
                         0 => lost_write(value, called),

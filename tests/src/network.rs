@@ -49,7 +49,8 @@ impl Network {
             return None;
         }
         output.expect(0);
-        let (address, mac) = (address(HUB), mac(HUB));
+        let address = address(HUB);
+        let mac = mac(HUB);
         network.set(
             HUB,
             &format!(
@@ -67,7 +68,8 @@ impl Network {
     fn add(&self, host: u64) {
         let namespace = self.namespace(host);
         ip(&["netns", "add", &namespace], "").expect(0);
-        let (address, mac) = (address(host), mac(host));
+        let address = address(host);
+        let mac = mac(host);
         self.set(
             HUB,
             &format!(
@@ -175,6 +177,7 @@ fn mac(host: u64) -> String {
 
 /// Returns an `ip` command that sends the packets for `other` to the MAC address of `receiver`.
 fn neighbour(other: u64, receiver: u64) -> String {
-    let (address, mac) = (address(other), mac(receiver));
+    let address = address(other);
+    let mac = mac(receiver);
     format!("neighbour replace {address} lladdr {mac} dev eth0 nud permanent\n")
 }

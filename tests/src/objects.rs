@@ -114,7 +114,8 @@ impl ObjectStore {
 
     /// Starts a mock of Google Cloud Storage, and also returns the handle that controls it.
     pub fn google() -> (ObjectStore, Google) {
-        let (dir, google) = (TempDir::new().unwrap(), Google::start());
+        let dir = TempDir::new().unwrap();
+        let google = Google::start();
         let account = format!(
             r#"{{"gcs_base_url": "http://{}", "disable_oauth": true, "client_email": "", "private_key": "", "private_key_id": ""}}"#,
             google.address
@@ -154,7 +155,8 @@ fn make_container() -> String {
     const ACCOUNT: &str = "devstoreaccount1";
     let mut date = Command::new("date");
     let date = run(date.args(["-u", "+%a, %d %b %Y %H:%M:%S GMT"]).env("LC_ALL", "C"), b"").out;
-    let (date, version) = (date.trim(), "2020-04-08");
+    let date = date.trim();
+    let version = "2020-04-08";
     let signed = format!(
         "PUT\n\n\n\n\n\n\n\n\n\n\n\nx-ms-date:{date}\nx-ms-version:{version}\n\
          /{ACCOUNT}/{ACCOUNT}/{BUCKET}\nrestype:container"

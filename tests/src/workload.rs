@@ -47,7 +47,8 @@ struct Shared {
 impl Workload {
     /// Starts the clients. Each client opens its own connections to the replicas at `addresses`.
     pub fn start(id: RecordingId, addresses: &[String], random: &mut StdRng) -> Workload {
-        let (shared, started) = (Arc::<Shared>::default(), Instant::now());
+        let shared = Arc::<Shared>::default();
+        let started = Instant::now();
         let client = |number: u64| Client {
             id,
             store: StoreClient::new(addresses.to_vec()),
@@ -157,7 +158,8 @@ impl Client {
 
     /// Sends a request and adds it to the history with its response.
     async fn perform(&mut self, input: Input) -> Output {
-        let (called, tried) = (self.now(), self.store.tried(self.id));
+        let called = self.now();
+        let tried = self.store.tried(self.id);
         let output = match tokio::time::timeout(REQUEST_TIMEOUT, self.attempt(&input)).await {
             Ok(Ok(output)) => output,
             Ok(Err(status)) => self.failed(&input, tried, &status),
@@ -189,10 +191,12 @@ impl Client {
         let mut leader = self.store.leader(self.id).unwrap();
         Ok(match input {
             Input::Open { token, fence } => {
-                let (token, manifest) = (token.clone().into(), Bytes::from_static(MANIFEST));
+                let token = token.clone().into();
+                let manifest = Bytes::from_static(MANIFEST);
                 let request = v1::OpenRequest { recording, token, manifest, fence: *fence };
                 let reply = leader.open(request).await?.into_inner();
-                let (epoch, events) = (reply.epoch, reply.committed_events);
+                let epoch = reply.epoch;
+                let events = reply.committed_events;
                 self.resume_at(epoch, events, Hash::from_slice(&reply.last_chunk).unwrap());
                 Output::Opened { epoch, events }
             }
@@ -201,7 +205,8 @@ impl Client {
                 Output::Committed { events: append_once(&self.store, *epoch, &[next]).await? }
             }
             Input::Seal { epoch, events, last_chunk, cut } => {
-                let (last_chunk, cut) = (last_chunk.to_vec().into(), *cut);
+                let last_chunk = last_chunk.to_vec().into();
+                let cut = *cut;
                 let request = v1::SealRequest { recording, epoch: *epoch, events: *events, last_chunk, cut };
                 Output::Committed { events: leader.seal(request).await?.into_inner().committed_events }
             }

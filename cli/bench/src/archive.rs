@@ -116,8 +116,8 @@ async fn bytes_in(url: &str) -> Result<f64> {
 fn boot(home: &Path, command: &BenchArchive, number: u32) -> Result<()> {
     let text =
         |path: &Path| path.to_str().map(String::from).context("the path of a guest file is not valid UTF-8");
-    let (kernel, initrd) =
-        (text(&command.kernel[number as usize % command.kernel.len()])?, text(&command.initrd)?);
+    let kernel = text(&command.kernel[number as usize % command.kernel.len()])?;
+    let initrd = text(&command.initrd)?;
     // Vary the work of the boots, as a nightly test suite would.
     let append = format!("console=ttyS0 noline rounds={}", 2 + number % 7);
     let name = format!("boot-{number}");
@@ -131,12 +131,14 @@ fn boot(home: &Path, command: &BenchArchive, number: u32) -> Result<()> {
 /// instructions in the recordings.
 async fn write_blocks(client: &Cluster, to: &Path) -> Result<u64> {
     let mut out = BufWriter::new(File::create(to)?);
-    let (mut seen, mut instructions) = (HashSet::new(), 0);
+    let mut seen = HashSet::new();
+    let mut instructions = 0;
     for row in client.store.list().await? {
         instructions += row.committed_icount;
         let manifest = Manifest::decode(&row.manifest)?;
         let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from).collect::<Result<Vec<_>, _>>()?;
-        let (id, cache) = (manifest.id, BlockCache::new(client.store.clone()));
+        let id = manifest.id;
+        let cache = BlockCache::new(client.store.clone());
         let mut source = cache.reading(id);
         let named =
             tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, &mut source)).await??;

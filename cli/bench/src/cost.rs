@@ -73,7 +73,8 @@ pub async fn wait_until_cluster_idle() {
 
 /// Runs a command to completion, and returns its cost and its standard output.
 pub fn timed(command: &mut Command) -> Result<(Cost, Vec<u8>)> {
-    let (before, started_at) = (process_cpu_seconds("self", true), Instant::now());
+    let before = process_cpu_seconds("self", true);
+    let started_at = Instant::now();
     let done = command.stdin(Stdio::null()).output().context("cannot start the command")?;
     ensure!(
         done.status.success(),

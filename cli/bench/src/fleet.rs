@@ -93,7 +93,8 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     let client = Cluster::in_dir(dir)?;
     let guest = dir.join("guest");
     std::fs::write(&guest, GUEST.map(u32::to_le_bytes).concat())?;
-    let (guest, count) = (guest.display().to_string(), command.recordings.to_string());
+    let guest = guest.display().to_string();
+    let count = command.recordings.to_string();
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--label", "suite=bench"];
     run_heddle(dir, &[&record[..], &["--on-cluster", "--keep", "all", "--repeat", &count]].concat())?;
@@ -112,7 +113,8 @@ async fn replays(rows: &mut Rows, dir: &Path, command: &BenchFleet) -> Result<()
     );
     let bare = bare(&client, &recordings).await?;
     wait_until_cluster_idle().await;
-    let (before, started_at) = (cluster_cpu_seconds(), Instant::now());
+    let before = cluster_cpu_seconds();
+    let started_at = Instant::now();
     run_heddle(dir, &["replay", "-l", "suite=bench"])?;
     let batch = Cost { cpu: cluster_cpu_seconds() - before, wall: started_at.elapsed().as_secs_f64() };
     let all = recordings.len() as f64;
@@ -133,7 +135,8 @@ async fn bare(client: &Cluster, recordings: &[RecordingId]) -> Result<f64> {
     for id in recordings.iter().take(DIRECT_REPLAYS) {
         spans.push(Span::fetch(&client.store, &blocks, *id, v1::SpanBounds::default()).await?);
     }
-    let (count, meter) = (spans.len() as f64, Meter::start());
+    let count = spans.len() as f64;
+    let meter = Meter::start();
     for span in spans {
         let build = span.build().parse()?;
         let TaskResult::Replay(verdict) = replay(span, build, Control::default()).await?.result else {
@@ -151,7 +154,9 @@ fn hyperqueue(
     recordings: &[RecordingId],
     ours: f64,
 ) -> Result<()> {
-    let (name, peer, target) = ("time of a batch", "HyperQueue, a heddle a task", "<= 0.33");
+    let name = "time of a batch";
+    let peer = "HyperQueue, a heddle a task";
+    let target = "<= 0.33";
     let Some(python) = &command.hyperqueue else {
         rows.skipped(name, peer, target, "pass --hyperqueue to compare with HyperQueue");
         return Ok(());
@@ -195,7 +200,8 @@ async fn spans(rows: &mut Rows, dir: &Path, client: &Cluster, guest: &str) -> Re
     );
     // The baseline replay has two spans instead of one, so that it keeps both nodes busy, as the replay with
     // many spans does.
-    let (two, many) = (took(2)?, took(SPANS)?);
+    let two = took(2)?;
+    let many = took(SPANS)?;
     let each = (many - two) * 2.0 / f64::from(SPANS - 2) * 1e3;
     rows.row("a span beside its instructions", each.max(0.0), "the target", 5.0, "ms", "<= 1");
     Ok(())
@@ -276,9 +282,11 @@ pub(crate) async fn simulated_batch(
     );
     client()?.submit_batch(tokio_stream::iter(parts)).await?;
     let verdict = bytes::Bytes::from(verdict()?);
-    let (started_at, mut nodes) = (Instant::now(), JoinSet::new());
+    let started_at = Instant::now();
+    let mut nodes = JoinSet::new();
     for number in 0..SIMULATED_NODES {
-        let (mut client, verdict) = (client()?, verdict.clone());
+        let mut client = client()?;
+        let verdict = verdict.clone();
         nodes.spawn(async move {
             let node = format!("hand-{number}");
             loop {
@@ -335,7 +343,9 @@ async fn idle_nodes(
     let clients = (0..CONNECTIONS).map(|_| client()).collect::<Result<Vec<_>>>()?;
     let mut nodes = JoinSet::new();
     for (number, client) in (0..count).zip(clients.iter().cycle()) {
-        let (node, mut client, mut beats) = (format!("idle-{number}"), client.clone(), client.clone());
+        let node = format!("idle-{number}");
+        let mut beats = client.clone();
+        let mut client = client.clone();
         let beating = node.clone();
         nodes.spawn(async move {
             while send_heartbeat(&mut beats, &beating, "other").await.is_ok() {

@@ -61,7 +61,8 @@ async fn recordings(rows: &mut Rows, dir: &Path, many: u64) -> Result<()> {
 
 /// Runs a `heddle` command, and returns the elapsed milliseconds.
 pub(crate) async fn command(cluster: &Path, arguments: &[&str]) -> Result<f64> {
-    let (mut heddle, started_at) = (tokio::process::Command::new(crate::heddle()), Instant::now());
+    let mut heddle = tokio::process::Command::new(crate::heddle());
+    let started_at = Instant::now();
     let output = heddle.arg("--cluster").arg(cluster).args(arguments).stdin(Stdio::null()).output().await?;
     ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(started_at.elapsed().as_secs_f64() * 1e3)
@@ -74,7 +75,8 @@ pub(crate) async fn fill(store: &StoreClient, like: &Manifest, numbers: std::ops
         if running.len() >= CONCURRENCY {
             running.join_next().await.context("no task is running")???;
         }
-        let (store, id) = (store.clone(), RecordingId(rand::random()));
+        let store = store.clone();
+        let id = RecordingId(rand::random());
         let manifest =
             Manifest { id, name: format!("night-{number}"), created_unix_ms: number, ..like.clone() };
         running.spawn(async move {
@@ -104,7 +106,8 @@ impl Costs {
             }
             commands.push(super::median(times));
         }
-        let (before, started_at) = (cluster_cpu_seconds(), Instant::now());
+        let before = cluster_cpu_seconds();
+        let started_at = Instant::now();
         tokio::time::sleep(IDLE).await;
         let idle = (cluster_cpu_seconds() - before) * 1e3 / started_at.elapsed().as_secs_f64();
         Ok(Costs { commands, idle })
@@ -126,7 +129,8 @@ async fn bytes(rows: &mut Rows, dir: &Path, gib: u64) -> Result<()> {
     let full = (latency().await?, reopen(&mut cluster, &store).await?);
     let name = |metric: &str| format!("{metric}, {gib} GiB stored");
     rows.row(&name("append of 4 KiB, p50"), full.0, "empty", empty.0, "ms", "<= 1.3");
-    let ((took, memory), (took_empty, memory_empty)) = (full.1, empty.1);
+    let (took, memory) = full.1;
+    let (took_empty, memory_empty) = empty.1;
     rows.row(&name("start after kill -9"), took, "empty", took_empty, "s", "for information");
     rows.row(&name("memory after it"), memory / 1e6, "empty", memory_empty / 1e6, "MB", "for information");
     let events = store.get(id).await?.committed_events;

@@ -76,7 +76,8 @@ impl Load {
 
     /// Rejects a load that exceeds the limits of a baseline.
     fn check(&self) -> Result<()> {
-        let (bytes, window) = (self.payload_bytes, self.window);
+        let bytes = self.payload_bytes;
+        let window = self.window;
         ensure!(
             (1..=PAYLOAD_BYTES_MAX).contains(&bytes),
             "the payload must be 1 to {PAYLOAD_BYTES_MAX} bytes, not {bytes}"

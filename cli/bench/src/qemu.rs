@@ -235,7 +235,8 @@ async fn recording(bench: &mut Bench<'_>) -> Result<()> {
     bench.rows.pairs("record, all CPU", &all, PLAIN_RECORD, "CPU s", "<= 1.10");
     bench.rows.pairs("record, wall", &wall, PLAIN_RECORD, "s", "for information");
     let (without, plain): (Vec<f64>, Vec<f64>) = all.into_iter().unzip();
-    let (without, plain) = (median(without), median(plain));
+    let without = median(without);
+    let plain = median(plain);
     let last = bench.record("computing", workload, &[])?.all.cpu - without;
     bench.rows.row("a snapshot at the end", last, PLAIN_RECORD, plain, "CPU s", "for information");
     let every = bench.record("snapshots", workload, &["--snapshot-every", "2000000000"])?.all.cpu;

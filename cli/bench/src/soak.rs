@@ -58,7 +58,8 @@ async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Re
     }
     let seed = command.seed.unwrap_or_else(|| rand::random::<u32>().into());
     eprintln!("seed {seed}, boots: {}, busy loops: {}", command.boots, command.load);
-    let (mut running, mut outcomes) = (JoinSet::new(), vec![]);
+    let mut running = JoinSet::new();
+    let mut outcomes = vec![];
     for number in 0..command.boots {
         if running.len() >= command.jobs as usize {
             outcomes.extend(running.join_next().await.transpose()?);
@@ -82,7 +83,8 @@ async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Re
 
 /// Records and replays one boot, and returns the replay's conclusion or [`FAILED`].
 async fn boot(driver: Arc<Driver>, command: BenchSoak, variant: Variant) -> String {
-    let (name, started_at) = (format!("soak-{}", variant.seed), Instant::now());
+    let name = format!("soak-{}", variant.seed);
+    let started_at = Instant::now();
     let replayed = async {
         driver.record_boot(&name, &variant).await?;
         driver.replay(&name, variant.snapshots.replay_options()).await

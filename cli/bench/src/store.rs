@@ -133,7 +133,8 @@ pub(crate) async fn append(
     let mut chain = Chain::new(id, load)?;
     let first = chain.next();
     let mut pending = VecDeque::from([(Instant::now(), first)]);
-    let (mut latencies, mut acknowledged) = (vec![], 0u64);
+    let mut latencies = vec![];
+    let mut acknowledged = 0u64;
     for attempt in 0.. {
         let (sender, requests) = mpsc::channel(load.window.max(1));
         let request = |chunk: Bytes| v1::AppendRequest {
@@ -234,7 +235,8 @@ pub async fn store(command: BenchStore, format: Format) -> Result<u8> {
                 continue;
             }
             let load = Load { payload_bytes, window, seconds: command.seconds };
-            let (load_dir, tls) = (dir.path().join(number.to_string()), dir.path().join("tls"));
+            let load_dir = dir.path().join(number.to_string());
+            let tls = dir.path().join("tls");
             against_peers(&mut rows, &load_dir, &tls, &load, target, command.runs).await?;
         }
     }
@@ -311,7 +313,10 @@ async fn against_peers(
     runs: u32,
 ) -> Result<()> {
     let name = load_name(load);
-    let (mut ours, mut etcd, mut ours_tls, mut nats) = (vec![], vec![], vec![], vec![]);
+    let mut ours = vec![];
+    let mut etcd = vec![];
+    let mut ours_tls = vec![];
+    let mut nats = vec![];
     for _ in 0..runs {
         ours.push(measure_ours(dir, load, None).await?);
         if installed("etcd") {
@@ -464,7 +469,8 @@ async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
         times.sort_by(f64::total_cmp);
         anyhow::Ok(times[times.len() / 2])
     };
-    let (near, far) = (seek(10).await?, seek(chunks - 20).await?);
+    let near = seek(10).await?;
+    let far = seek(chunks - 20).await?;
     rows.row("seek near a long recording's end, p50", far, "near its beginning", near, "ms", "<= 1.5");
     // Wait until the index rows are flushed to disk, as they would be in an idle store.
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -57,7 +57,8 @@ impl Guest<'_> {
     async fn measure(&self, runs: u32, rows: &mut Rows) -> Result<()> {
         // The first recording stores the guest's files, and the first replay fills the node's caches.
         self.separately().await?;
-        let (mut recordings, mut verdicts) = (vec![], vec![]);
+        let mut recordings = vec![];
+        let mut verdicts = vec![];
         for run in 0..runs {
             // Alternate the order, so that a drift in the host's speed favors neither.
             let (verified, separate) = if run % 2 == 0 {

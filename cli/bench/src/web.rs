@@ -100,7 +100,8 @@ pub async fn run_timeline(rows: &mut Rows, dir: &Path) -> Result<()> {
 
 /// Stores the simulated log of a guest that sleeps at regular intervals, in chunks as large as a recorder leaves them.
 async fn store_sleeps(client: &Cluster, like: &Manifest, events: u64) -> Result<RecordingId> {
-    let (id, sleeps) = (RecordingId(rand::random()), events / 4);
+    let id = RecordingId(rand::random());
+    let sleeps = events / 4;
     let manifest = Manifest { id, name: format!("log-{events}"), ..like.clone() }.encode();
     let mut writer = ImportWriter::open(&client.store, &client.coordinator, id, b"bench", &manifest).await?;
     let mut builder = ChunkBuilder::new(id);
@@ -143,11 +144,12 @@ impl Site {
 
     /// Returns the milliseconds that these requests take, one after the other.
     async fn load(&self, paths: &[&str]) -> Result<f64> {
-        let (url, started_at) = (self.cluster.file().coordinator, Instant::now());
+        let url = self.cluster.file().coordinator;
+        let started_at = Instant::now();
         for path in paths {
             let path = path.replace("{id}", &self.id.to_string());
-            let (mut stream, mut reply) =
-                (TcpStream::connect(url.trim_start_matches("http://")).await?, String::new());
+            let mut stream = TcpStream::connect(url.trim_start_matches("http://")).await?;
+            let mut reply = String::new();
             stream
                 .write_all(format!("GET /api/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())
                 .await?;

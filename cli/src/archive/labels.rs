@@ -23,7 +23,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Applies a change of labels to each recording, and to its copy in the archive.
 pub async fn change(cluster: &Cluster, ids: &[RecordingId], change: &v1::LabelRequest) -> Result<()> {
-    let (mut labelled, mut result) = (vec![], Ok(()));
+    let mut labelled = vec![];
+    let mut result = Ok(());
     for id in ids {
         let change = v1::LabelRequest { recording: id.to_vec().into(), ..change.clone() };
         result = cluster.store.label(change).await;
@@ -86,7 +87,8 @@ async fn update_entries(cluster: &Cluster, ids: &[RecordingId], is_hold: bool) -
 
 /// Returns the recordings whose archive entries are out of date.
 async fn outdated(cluster: &Cluster, ids: &[RecordingId], is_hold: bool) -> Result<Vec<Recording>> {
-    let (mut outdated, mut can_probe) = (vec![], is_hold);
+    let mut outdated = vec![];
+    let mut can_probe = is_hold;
     for id in ids {
         let recording = Recording::from_row(cluster.store.get(*id).await?)?;
         let row = &recording.row;
@@ -123,7 +125,8 @@ async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording], is_hold: boo
     let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());
     let entries = recordings.iter().map(Entry::for_archive).collect();
     let mut results = submit(&cluster.coordinator, Request::Batch(plan, entries)).await?;
-    let (mut first_error, mut deadline) = (None, tokio::time::Instant::now() + TIMEOUT);
+    let mut first_error = None;
+    let mut deadline = tokio::time::Instant::now() + TIMEOUT;
     while let Some(update) =
         tokio::time::timeout_at(deadline, results.next()).await.context(timed_out.clone())??
     {

@@ -21,11 +21,12 @@ pub async fn show_progress(
     mut waiting: VecDeque<(RecordingId, u64)>,
 ) -> Infallible {
     let label = if step == ArchiveStep::Pull { "pulling" } else { "archiving" };
-    let (mut progress, mut finished_bytes) =
-        (Progress::new(label, waiting.iter().map(|(_, bytes)| bytes).sum()), 0);
+    let mut progress = Progress::new(label, waiting.iter().map(|(_, bytes)| bytes).sum());
+    let mut finished_bytes = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (mut index, mut partial_bytes) = (0, 0);
+        let mut index = 0;
+        let mut partial_bytes = 0;
         while let Some(&(id, bytes)) = waiting.get(index).filter(|_| index < POLLED_MAX) {
             let cost = async { Cost::measure(store, &store.get(id).await?, |_| true).await };
             // Ignore errors here, because the batch that transfers the recordings reports them.

@@ -116,8 +116,8 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
             row.archived.map(|archived| archived.generation),
         );
     }
-    let (mut names, log) =
-        (entries::newest(&archive.bucket).await?, DeletionLog::read(&archive.bucket).await?);
+    let mut names = entries::newest(&archive.bucket).await?;
+    let log = DeletionLog::read(&archive.bucket).await?;
     let mut without_entry = known.clone();
     names.retain(|name| {
         without_entry.remove(&name.recording);
@@ -152,7 +152,8 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
 
 /// Opens the archive at `url`, and takes ownership of it if necessary.
 async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive> {
-    let (catalog, bucket) = (cluster.catalog(), open_source(url).await?);
+    let catalog = cluster.catalog();
+    let bucket = open_source(url).await?;
     let settings = match catalog.settings().await? {
         None => Settings { url: url.into(), owner: new_owner(), ..Settings::default() },
         Some(settings) if location::is_same(&settings.url, url) => {
@@ -184,14 +185,16 @@ async fn claim(cluster: &Cluster, url: &str, takes_back: bool) -> Result<Archive
 
 /// Copies recordings from the backup or archive at `url` into the cluster, and prints a summary.
 pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: Format) -> Result<u8> {
-    let (catalog, bucket) = (&cluster.catalog(), open_source(url).await?);
+    let catalog = &cluster.catalog();
+    let bucket = open_source(url).await?;
     let mut names = entries::newest(&bucket).await?;
     let mut has_notes = true;
     match &command.selector {
         Some(selector) => names = select(&bucket, names, selector).await?,
         None => has_notes = results::import(catalog, &bucket, warn).await?,
     }
-    let (objects, log) = (Objects::new(bucket.clone()), DeletionLog::read(&bucket).await?);
+    let objects = Objects::new(bucket.clone());
+    let log = DeletionLog::read(&bucket).await?;
     let mut counts = restore_each(&bucket, &names, async |history, name, entry| {
         if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
             return Ok(Outcome::Deleted);
@@ -228,8 +231,11 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
 /// Returns the entries that match `selector`. If a QEMU recording matches, the entries of all stored
 /// emulators are included.
 async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> Result<Vec<EntryName>> {
-    let (mut selected, mut emulators, mut needs_emulators) = (vec![], vec![], false);
-    let (mut views, mut has_damaged) = (vec![], false);
+    let mut selected = vec![];
+    let mut emulators = vec![];
+    let mut needs_emulators = false;
+    let mut views = vec![];
+    let mut has_damaged = false;
     for name in names {
         // The selector cannot be evaluated on a damaged entry, but the user may want its recording. Select
         // the entry, so that the restore reports the damage.
@@ -269,7 +275,9 @@ async fn restore_each(
     names: &[EntryName],
     mut restore: impl AsyncFnMut(&History, &EntryName, &Entry) -> Result<Outcome>,
 ) -> Counts {
-    let (total, mut counts, mut failures) = (names.len() as u64, Counts::default(), vec![]);
+    let total = names.len() as u64;
+    let mut counts = Counts::default();
+    let mut failures = vec![];
     let mut is_incomplete = false;
     // Returns a description of the recording for messages, and the outcome.
     let mut restore = async |id: RecordingId| {

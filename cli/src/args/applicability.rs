@@ -79,7 +79,8 @@ pub struct Ignored {
 pub fn find_ignored(root: &Command, matches: &ArgMatches) -> Vec<Ignored> {
     let invocation = Invocation::new(root, matches);
     let entries = table::TABLE.iter().filter(|entry| entry.covers(&invocation.path));
-    let (mut ignored, mut reported) = (vec![], vec![]);
+    let mut ignored = vec![];
+    let mut reported = vec![];
     for rule in entries.flat_map(|entry| entry.rules).filter(|rule| invocation.is_in(rule.mode)) {
         for pattern in rule.options.split_whitespace() {
             let Some(arg) = invocation.given(pattern) else { continue };
@@ -87,7 +88,8 @@ pub fn find_ignored(root: &Command, matches: &ArgMatches) -> Vec<Ignored> {
                 continue;
             }
             reported.push(arg.get_id());
-            let (option, Rule { mode, reason, is_refused, .. }) = (pattern.replace('=', " "), rule);
+            let option = pattern.replace('=', " ");
+            let Rule { mode, reason, is_refused, .. } = rule;
             let verb = if *is_refused { "cannot be used" } else { "has no effect" };
             let message = format!("{option} {verb} {}, because {reason}", mode.phrase);
             ignored.push(Ignored { message, is_refused: *is_refused });

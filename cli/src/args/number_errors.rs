@@ -18,7 +18,8 @@ const HINTS: [(&str, &str); 5] = [
 pub fn explain(error: Error) -> Error {
     let context = |kind| error.get(kind).map(ToString::to_string);
     let message = || {
-        let (option, value) = (context(ContextKind::InvalidArg)?, context(ContextKind::InvalidValue)?);
+        let option = context(ContextKind::InvalidArg)?;
+        let value = context(ContextKind::InvalidValue)?;
         let problem = describe(error.source()?, &option)?;
         Some(format!(
             "invalid value '{value}' for '{option}': {problem}\n\nFor more information, try '--help'.\n"
@@ -44,7 +45,8 @@ fn describe(cause: &(dyn std::error::Error + 'static), option: &str) -> Option<S
     let text = cause.to_string();
     let (value, range) = text.split_once(" is not in ")?;
     let (min, max) = range.split_once("..")?;
-    let (value, min): (i128, i128) = (value.parse().ok()?, min.parse().ok()?);
+    let value: i128 = value.parse().ok()?;
+    let min: i128 = min.parse().ok()?;
     let max: i128 = max.trim_start_matches('=').parse().ok()?;
     // A maximum this large is the limit of the type, which is not worth mentioning for a value that is too small.
     Some(match value < min && max >= i128::from(i32::MAX) {

@@ -22,7 +22,8 @@ pub struct ErrorView {
 impl ErrorView {
     /// Creates the view of a job that failed after `seconds`.
     pub fn new(error: &anyhow::Error, seconds: f64) -> ErrorView {
-        let (error, exit_code) = (format!("{error:#}"), exit_code(error));
+        let exit_code = exit_code(error);
+        let error = format!("{error:#}");
         ErrorView { verdict: (), outcome: JobOutcome::Error, error, exit_code, seconds }
     }
 }
@@ -34,7 +35,8 @@ pub fn from_error(error: &anyhow::Error) -> Option<Judgement> {
             Judgement::from_error(message, *is_incompatible)
         }
         _ => {
-            let (message, code) = (format!("{error:#}"), exit_code(error));
+            let message = format!("{error:#}");
+            let code = exit_code(error);
             let timed_out = || (code == TIMEOUT).then(|| Judgement::new(Conclusion::Inconclusive, &*message));
             Judgement::from_error(&message, code == INCOMPATIBLE).or_else(timed_out)
         }

@@ -89,7 +89,8 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
          <testsuite name=\"{suite}\" {totals} skipped=\"{skipped}\" time=\"{seconds:.3}\">\n"
     );
     for case in cases {
-        let (class, name) = (escape(&case.class), escape(&case.name));
+        let class = escape(&case.class);
+        let name = escape(&case.name);
         let _ = write!(text, "<testcase classname=\"{class}\" name=\"{name}\" time=\"{:.3}\"", case.seconds);
         let _ = match &case.outcome {
             Outcome::Passed => writeln!(text, "/>"),

@@ -196,7 +196,8 @@ impl FinishedJob {
     pub fn apply_findings(&mut self, findings: &[Finding], sources: &[crate::source::Source]) {
         for (finding, source) in findings.iter().zip(sources).filter(|(finding, _)| finding.affects(self.id))
         {
-            let (text, shortest) = (source.text(), finding.recordings.first().map_or("", String::as_str));
+            let text = source.text();
+            let shortest = finding.recordings.first().map_or("", String::as_str);
             if !text.is_empty() {
                 self.source_text += &format!("\nthe same finding in {}:{text}", plain(shortest));
             }
@@ -294,7 +295,8 @@ impl FinishedJob {
             }
             Ok(JobOutput::Archived(_)) if self.against == MAINTAINER => Some(format!("{name}: done")),
             Ok(JobOutput::Archived(archived)) => {
-                let (moved, all) = (grouped(archived.moved_bytes), grouped(archived.bytes));
+                let moved = grouped(archived.moved_bytes);
+                let all = grouped(archived.bytes);
                 let mut text =
                     format!("{name}: done; {all} bytes in the archive, {moved} bytes read or written");
                 if archived.mended > 0 {

@@ -45,7 +45,8 @@ impl RunResult {
     /// Returns everything that is worth reporting about the run, or `None` if it passed without remarks. `next` is
     /// appended to the line about a failure.
     pub fn text(&self, next: &str) -> Option<String> {
-        let (name, none) = (plain(&self.recorded.name), RunDetails::default());
+        let name = plain(&self.recorded.name);
+        let none = RunDetails::default();
         let details = self.details.as_ref().unwrap_or(&none);
         let mut lines = vec![];
         if let Some(reason) = &self.recorded.failure

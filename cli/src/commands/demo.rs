@@ -299,7 +299,8 @@ impl Demonstration {
             Ok::<String, anyhow::Error>(node)
         };
         let (job, node) = tokio::join!(waiting, killing);
-        let (job, node) = (job?, node?);
+        let job = job?;
+        let node = node?;
         let retried = job.tasks.iter().position(|task| task.attempt > 1);
         ensure!(job.outcome == JobOutcome::Match, "the replay did not match after a node was killed");
         let Some(retried) = retried else {

@@ -76,8 +76,8 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
     let seconds = started.elapsed().as_secs_f64();
     let source = match result.as_ref().ok().and_then(|judged| judged.report.divergence.as_ref()) {
         Some(divergence) if !command.bisect => {
-            let (pc, icount) =
-                (Some(divergence.pc).filter(|pc| *pc != 0), Some(noticed_at(&divergence.into())));
+            let pc = Some(divergence.pc).filter(|pc| *pc != 0);
+            let icount = Some(noticed_at(&divergence.into()));
             Source::find(cluster, Point { id: recording.id(), pc, icount }, &[]).await
         }
         _ => Source::default(),

@@ -70,7 +70,8 @@ fn to_replay(job: &FinishedJob) -> Option<Replay> {
 }
 
 async fn run_hunts(coordinator: &Connection, batch: &str, analysis: &mut Analysis, limit: usize) {
-    let (mut running, mut hunts) = (JoinSet::new(), analysis.hunts(limit).into_iter());
+    let mut running = JoinSet::new();
+    let mut hunts = analysis.hunts(limit).into_iter();
     loop {
         while running.len() < CONCURRENT_HUNTS
             && let Some(hunt) = hunts.next()

@@ -101,7 +101,8 @@ pub fn options(policy: &PolicySpec) -> Vec<String> {
 
 /// Lists the options that only one of two policies has.
 pub fn differences(old: &PolicySpec, new: &PolicySpec) -> String {
-    let (old, new) = (options(old), options(new));
+    let old = options(old);
+    let new = options(new);
     let parts = [("removed", &old, &new), ("added", &new, &old)].map(|(verb, these, others)| {
         let only: Vec<&str> = these.iter().filter(|one| !others.contains(one)).map(String::as_str).collect();
         (!only.is_empty()).then(|| format!("{verb} {}", only.join(" ")))
@@ -262,9 +263,11 @@ pub fn grace_sentence(grace_seconds: Option<u64>) -> String {
 
 /// Returns a sentence for each other policy that would delete some of the same recordings at a different age.
 fn overlap_sentences(policy: &Policy, plan: &PolicyPlanView) -> Vec<String> {
-    let (name, own) = (&policy.name, policy.delete_after_seconds.unwrap_or(0));
+    let name = &policy.name;
+    let own = policy.delete_after_seconds.unwrap_or(0);
     let sentence = |overlap: &PolicyOverlapView| {
-        let (other, shared) = (plain(&overlap.policy), counted(overlap.recordings, "recording"));
+        let other = plain(&overlap.policy);
+        let shared = counted(overlap.recordings, "recording");
         let Some(seconds) = overlap.delete_after_seconds else {
             return format!("policy {name} deletes nothing while policy {other} is unreadable");
         };

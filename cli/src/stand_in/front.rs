@@ -93,7 +93,8 @@ fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
 async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Result<Option<ExitStatus>> {
     let socket = Arc::new(socket);
     let (mut messages, mut flushed) = receive(socket.clone());
-    let (mut _terminal, mut signal) = (None, None::<Signal>);
+    let mut _terminal = None;
+    let mut signal = None::<Signal>;
     let by_signal = |signal: Signal| ExitStatus::from_raw(signal.as_raw());
     let status = loop {
         tokio::select! {
@@ -130,12 +131,15 @@ async fn relay(socket: UnixStream, recorder: Pid, mut signals: Signals) -> Resul
 /// Receives the recorder's messages, and writes QEMU's output. Returns the other messages, and a channel that closes
 /// when all output has been written.
 fn receive(socket: Arc<UnixStream>) -> (mpsc::UnboundedReceiver<Message>, oneshot::Receiver<()>) {
-    let ((control, messages), (is_writing, flushed)) = (mpsc::unbounded_channel(), oneshot::channel());
+    let (control, messages) = mpsc::unbounded_channel();
+    let (is_writing, flushed) = oneshot::channel();
     let (writes, pending) = std::sync::mpsc::channel::<(bool, Vec<u8>)>();
     let buffered = Arc::new(AtomicUsize::new(0));
     let unwritten = buffered.clone();
     std::thread::spawn(move || {
-        let (_is_writing, stdout, stderr) = (is_writing, std::io::stdout(), std::io::stderr());
+        let _is_writing = is_writing;
+        let stdout = std::io::stdout();
+        let stderr = std::io::stderr();
         for (is_stdout, bytes) in pending {
             write_all(if is_stdout { stdout.as_fd() } else { stderr.as_fd() }, &bytes);
             unwritten.fetch_sub(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::Relaxed);
@@ -174,7 +178,8 @@ fn write_all(stream: BorrowedFd, mut bytes: &[u8]) {
 
 /// Sends standard input, which may be non-blocking, to the recorder, and then passes on its end.
 fn forward_stdin(mut socket: &UnixStream, used: StdinUse) {
-    let (stdin, mut buffer) = (std::io::stdin(), [0; 4096]);
+    let stdin = std::io::stdin();
+    let mut buffer = [0; 4096];
     loop {
         // Reading a terminal from the background stops the process. Plain QEMU reads only when its guest does.
         while used == StdinUse::Cooked && tcgetpgrp(&stdin).is_ok_and(|group| group != getpgrp()) {

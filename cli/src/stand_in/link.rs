@@ -74,7 +74,8 @@ impl Link {
 
     /// Returns the stand-in's standard input.
     pub fn input(self: &Arc<Self>) -> mpsc::Receiver<Vec<u8>> {
-        let (link, (sender, input)) = (self.clone(), mpsc::channel(16));
+        let link = self.clone();
+        let (sender, input) = mpsc::channel(16);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = (&link.socket).read(&mut buffer)

@@ -184,15 +184,17 @@ impl Recorder {
         arguments: &[String],
         signals: &mut Signals,
     ) -> Result<()> {
-        let (stdin, (stop_sender, stop)) = (planned.plan.stdin, mpsc::unbounded_channel());
+        let stdin = planned.plan.stdin;
+        let (stop_sender, stop) = mpsc::unbounded_channel();
         let has_images = !planned.plan.disks.is_empty();
-        let (request, link) = (self.request(cluster, planned, arguments)?, self.link.clone());
+        let request = self.request(cluster, planned, arguments)?;
+        let link = self.link.clone();
         let output = Box::new(move |bytes: &[u8]| {
             link.start(stdin);
             link.send(Message::Stdout(bytes.into()));
         });
-        let (console, watermarks) =
-            (Console { input: self.link.input(), output, stop }, Watermarks::default());
+        let console = Console { input: self.link.input(), output, stop };
+        let watermarks = Watermarks::default();
         let coordinator = Some(cluster.file.coordinator.clone());
         let mut recording = record::record(&cluster.store, coordinator, request, console, watermarks.clone());
         let starting = async {
@@ -235,8 +237,10 @@ impl Recorder {
         planned: Planned,
         arguments: &[String],
     ) -> Result<QemuRequest> {
-        let (plan, name) = (&planned.plan, self.name());
-        let (stdin, is_daemon) = (plan.stdin, plan.lifecycle.is_daemon);
+        let plan = &planned.plan;
+        let name = self.name();
+        let stdin = plan.stdin;
+        let is_daemon = plan.lifecycle.is_daemon;
         let mut pid = self.front;
         if is_daemon {
             pid = self.daemon.lock().insert(Daemon::start(&self.script.qemu, arguments)?).pid;
@@ -258,7 +262,8 @@ impl Recorder {
 
         let (stderr_reader, stderr) = std::io::pipe().context("cannot create a pipe")?;
         *self.stderr.lock() = Some(self.link.forward_stderr(stderr_reader));
-        let (link, recorder) = (self.link.clone(), self.clone());
+        let link = self.link.clone();
+        let recorder = self.clone();
         let on_ready = move || {
             link.start(stdin);
             if is_daemon {

@@ -76,7 +76,8 @@ impl Script {
     pub fn write(&self, dir: &Path) -> Result<PathBuf> {
         let path = self.path_in(dir)?;
         let heddle = std::env::current_exe().context("cannot find the path of the heddle program")?;
-        let (json, heddle) = (serde_json::to_string(self)?, quoted(&heddle.to_string_lossy()));
+        let json = serde_json::to_string(self)?;
+        let heddle = quoted(&heddle.to_string_lossy());
         let text = format!("{HEADER}# {json}\nexec {heddle} {ENTER} \"$0\" \"$@\"\n");
         // Renaming keeps a running stand-in intact, and does not follow a link.
         let new = dir.join(format!(".heddle-{}", rand::random::<u64>()));

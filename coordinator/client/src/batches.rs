@@ -45,7 +45,9 @@ pub fn is_over(batch: &v1::BatchRow) -> bool {
 pub async fn submitted_jobs(coordinator: &Connection, id: &str) -> Result<Vec<SubmittedJob>> {
     let request = v1::ResultsRequest { batch: id.into(), told: true };
     let mut stream = coordinator.clone().results(request).await.map_err(Error::Coordinator)?.into_inner();
-    let (mut jobs, mut builds, mut succeeded) = (vec![], vec![], HashSet::new());
+    let mut jobs = vec![];
+    let mut builds = vec![];
+    let mut succeeded = HashSet::new();
     while let Some(reply) = stream.message().await.map_err(Error::Coordinator)? {
         let submitted = reply.told.unwrap_or_default();
         builds.extend(submitted.builds);

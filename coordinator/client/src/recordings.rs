@@ -73,7 +73,8 @@ impl Listing {
         request: v1::ListRequest,
         scope: TrashScope,
     ) -> Result<Listing> {
-        let (mut recordings, mut unreadable) = (vec![], vec![]);
+        let mut recordings = vec![];
+        let mut unreadable = vec![];
         let name = request.name.clone();
         for row in store.find_in(request, scope).await? {
             let id = RecordingId::from_slice(&row.recording)?;

@@ -211,7 +211,8 @@ impl Entry {
     }
 
     fn without_emulator(recording: RecordingId, pseudo_build: &str) -> Entry {
-        let (build, against) = (pseudo_build.into(), pseudo_build.into());
+        let build = pseudo_build.into();
+        let against = pseudo_build.into();
         Entry { recording, build, against, instructions: 0, can_split: false, files: 0 }
     }
 }

@@ -74,7 +74,8 @@ fn divergences_of_one_cause_are_one_finding() {
 #[test]
 fn order_of_results_does_not_matter() {
     let replays: Vec<Replay> = (1..=4).map(|number| replay(number, 100, vec![state(50, 7)])).collect();
-    let (forward, backward) = (analyze(replays.clone()), analyze(replays.into_iter().rev().collect()));
+    let forward = analyze(replays.clone());
+    let backward = analyze(replays.into_iter().rev().collect());
     assert_eq!(forward.hunts(2), backward.hunts(2));
     assert_eq!(forward.findings(), backward.findings());
 }
@@ -184,7 +185,8 @@ fn analyze_fault(
 
 #[test]
 fn accepted_finding_covers_only_the_same_fault() {
-    let (bit_5, bits) = (Some((20, "a0 (0x1 / 0x21)")), Some((20, "EAX 00000001 / 000000f7")));
+    let bit_5 = Some((20, "a0 (0x1 / 0x21)"));
+    let bits = Some((20, "EAX 00000001 / 000000f7"));
     for (accepted, replay, difference, is_known, hunts) in [
         (bit_5, (1, "new", "x"), bit_5, true, 0),
         (bit_5, (1, "newer", "x"), bit_5, true, 1),

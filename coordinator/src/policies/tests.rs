@@ -34,7 +34,8 @@ fn run(record: &mut Record, now: u64, work: &[Step], failing: &[Step]) -> String
 
 #[test]
 fn lists_the_archive_only_after_a_change_or_once_a_day() {
-    let (mut record, all) = (retention(), "delete archive save-results sweep compact");
+    let mut record = retention();
+    let all = "delete archive save-results sweep compact";
     assert_eq!(run(&mut record, 0, &[], &[]), all);
     assert_eq!(run(&mut record, HOUR_MS, &[], &[]), "delete archive");
     assert_eq!(run(&mut record, 2 * HOUR_MS, &[Step::Delete], &[]), "delete archive sweep");
@@ -46,7 +47,9 @@ fn lists_the_archive_only_after_a_change_or_once_a_day() {
 
 #[test]
 fn failed_runs_are_retried_with_backoff_up_to_the_interval() {
-    let (mut record, mut now, mut delays) = (retention(), 0, vec![]);
+    let mut record = retention();
+    let mut now = 0;
+    let mut delays = vec![];
     for _ in 0..6 {
         run(&mut record, now, &[], &[Step::Archive]);
         let next = record.next_run(now).unwrap();
@@ -119,7 +122,8 @@ fn runs_again_after_the_clock_was_set_back() {
 #[test]
 fn steps_that_lock_one_location_exclude_each_other() {
     let backup = |url: &str, verifies| Maintenance::Backup { url: url.into(), verifies };
-    let (first, sweep) = (backup("s3://backups/a", false), Maintenance::Sweep);
+    let first = backup("s3://backups/a", false);
+    let sweep = Maintenance::Sweep;
     assert!(must_wait_for(&Maintenance::Compact, &sweep));
     assert!(!must_wait_for(&first, &sweep) && !must_wait_for(&Maintenance::CheckLabels, &sweep));
     assert!(must_wait_for(&first, &backup("s3://backups/a", true)));

@@ -57,7 +57,9 @@ impl Scheduler {
         let mut parts = key.split('/');
         let id = parts.next()?;
         let mut number = || parts.next()?.parse::<u32>().ok();
-        let (index, attempt, until) = (number()?, number()?, now + self.lease_ms);
+        let index = number()?;
+        let attempt = number()?;
+        let until = now + self.lease_ms;
         // A previous coordinator may have split the recording differently, so do not adopt its leases on
         // spans.
         if self.is_split(id) && !self.is_leased(id, index, node, attempt) {
@@ -228,7 +230,8 @@ impl Scheduler {
             *self.slots.entry(node.known_builds()).or_default() += u64::from(node.slots);
         }
         self.held_until.retain(|_, until| now < *until);
-        let (mut gone, mut touched) = (vec![], BTreeSet::new());
+        let mut gone = vec![];
+        let mut touched = BTreeSet::new();
         let is_idle = self.queue.count() == 0;
         for (id, index) in &self.leases {
             let job = self.jobs.get_mut(id);

@@ -219,7 +219,8 @@ impl FairQueue {
             first = known.clone();
         }
         let share = (waiting.count / node.share_count(&required).max(1)).clamp(1, limits.tasks.max(1));
-        let (mut units, mut cost) = (vec![], 0);
+        let mut units = vec![];
+        let mut cost = 0;
         let is_alone = node.must_run_alone(&queue_key, &first.unit);
         let next = pending.range(first..).take(share).map(|(position, cost)| (position.clone(), *cost));
         let next: Vec<(Position, u64)> = next.collect();

@@ -60,7 +60,8 @@ impl Scheduler {
     fn stop_batch(&mut self, id: &str) -> u32 {
         let Some(batch) = self.batches.get_mut(id).filter(|batch| !batch.is_over()) else { return 0 };
         batch.row.state = BatchState::Cancelled.into();
-        let (queue_key, waited) = (batch.queue_key(), batch.waiting().count() as u32);
+        let queue_key = batch.queue_key();
+        let waited = batch.waiting().count() as u32;
         self.queue.clear(&queue_key);
         self.changed_batches.insert(id.into());
         let running: HashSet<String> = self.running_jobs(id).map(|job| job.id.clone()).collect();
@@ -89,7 +90,8 @@ impl Scheduler {
         let Some(job) = self.jobs.get_mut(&report.job) else { return false };
         let against = base_build(&job.against).to_string();
         let is_following = job.is_following();
-        let (is_qemu, needs_snapshot_check) = (job.is_qemu(), job.needs_snapshot_check());
+        let is_qemu = job.is_qemu();
+        let needs_snapshot_check = job.needs_snapshot_check();
         let batch = self.entries.get(&report.job).and_then(|entry| self.batches.get(&entry.batch));
         let keeps_passing_run = batch.is_none_or(Batch::keeps_next_passing_run);
         let Some(task) = job.tasks.get_mut(report.index as usize) else { return false };

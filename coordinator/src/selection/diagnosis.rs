@@ -57,7 +57,8 @@ impl Diagnosis {
     pub fn new<V: Selectable>(selector: &Selector, views: &[V], now_unix_ms: u64) -> Diagnosis {
         let resources = Resources::new(views, now_unix_ms);
         let has_match = views.iter().any(|view| view.matches(selector, now_unix_ms));
-        let (mut problems, mut previous) = (vec![], None);
+        let mut problems = vec![];
+        let mut previous = None;
         for term in selector.terms() {
             if let Some((severity, text)) = resources.examine(term, previous, has_match) {
                 let text = format!("{}: {text}", quoted(&syntax::source(term)));
@@ -185,7 +186,8 @@ impl<'a, V: Selectable> Resources<'a, V> {
         value: &str,
         existing: &BTreeSet<String>,
     ) -> Option<(Severity, String)> {
-        let (key, valid) = (term.key(), V::field_values(term.key()));
+        let key = term.key();
+        let valid = V::field_values(term.key());
         if valid.contains(&value) {
             return None;
         }
@@ -214,7 +216,8 @@ impl<'a, V: Selectable> Resources<'a, V> {
 
     /// Explains why a term with a valid key matches nothing.
     fn describe_no_match(term: &Term, existing: &BTreeSet<String>) -> String {
-        let (key, values) = (term.key(), || existing.iter().map(String::as_str));
+        let key = term.key();
+        let values = || existing.iter().map(String::as_str);
         let text = format!("no {} matches this term", V::NOUN);
         let nearest = term.values().iter().find_map(|value| spelling::nearest(value, values()));
         match nearest {

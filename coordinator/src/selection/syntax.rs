@@ -44,13 +44,15 @@ pub fn split<'a>(text: &'a str, is_key: impl Fn(&str) -> bool, needs_known_key: 
     let starts_term = |text: &str| {
         let (is_negated, text) = text.strip_prefix('!').map_or((false, text), |rest| (true, rest));
         let end = text.find(|c: char| is_separator(c) || "!=<>(),".contains(c)).unwrap_or(text.len());
-        let (key, rest) = (&text[..end], text[end..].trim_start());
+        let key = &text[..end];
+        let rest = text[end..].trim_start();
         let has_operator = ["=", "!=", "<", ">", "in (", "in(", "notin (", "notin("]
             .iter()
             .any(|operator| rest.starts_with(operator));
         !key.is_empty() && (is_key(key) || (!needs_known_key && (is_negated || has_operator)))
     };
-    let (mut joined, mut start) = (Joined { terms: vec![], has_or: false }, 0);
+    let mut joined = Joined { terms: vec![], has_or: false };
+    let mut start = 0;
     for (at, _) in text.match_indices(is_separator) {
         let is_in_list = || text[start..at].contains("in (") && !text[start..at].contains(')');
         if at <= start || is_in_list() {

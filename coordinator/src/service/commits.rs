@@ -153,7 +153,8 @@ impl Commits {
     /// Waits until a group is durable on a majority of the store's replicas. Fails if the coordinator stops
     /// first.
     pub(super) async fn written(&self, group: u64) -> Result<(), Status> {
-        let (mut written, mut stopping) = (self.written.subscribe(), self.stopping.subscribe());
+        let mut written = self.written.subscribe();
+        let mut stopping = self.stopping.subscribe();
         tokio::select! {
             biased;
             _ = written.wait_for(|written| *written >= group) => Ok(()),
@@ -199,7 +200,10 @@ impl Commits {
 
     /// Writes a group, in several requests if it is large. Returns false if this coordinator must stop.
     async fn write_group(&self, rows: BTreeMap<String, Row>) -> bool {
-        let (mut puts, mut deletes, mut bytes, mut keys) = (vec![], vec![], 0, 0);
+        let mut puts = vec![];
+        let mut deletes = vec![];
+        let mut bytes = 0;
+        let mut keys = 0;
         for (key, row) in rows {
             let value = row.encode();
             let more = value.as_ref().map_or(0, Vec::len);

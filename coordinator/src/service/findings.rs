@@ -93,7 +93,8 @@ impl Coordinator {
             while running.len() < CONCURRENT_HUNTS
                 && let Some(hunt) = hunts.next()
             {
-                let (coordinator, plan) = (self.clone(), plan.clone());
+                let coordinator = self.clone();
+                let plan = plan.clone();
                 running.spawn(async move { coordinator.run_hunt(&plan, &hunt).await.map(|job| (hunt, job)) });
             }
             let Some(ended) = running.join_next().await else { break };
@@ -121,7 +122,8 @@ impl Coordinator {
                 priority: plan.priority,
             };
             // The submitter's access to the recording was checked when the batch was submitted.
-            let (caller, against) = (Caller::default(), hunt.against.clone().unwrap_or_default());
+            let caller = Caller::default();
+            let against = hunt.against.clone().unwrap_or_default();
             match self.plan_job(&caller, id.clone(), &submission, hunt.recording, against).await {
                 Ok(job) => self.change(|scheduler| scheduler.submit_hunt(job)).await?,
                 Err(status) if status.code() == Code::Unavailable => return Err(status),
@@ -169,7 +171,9 @@ impl Coordinator {
     /// Returns all replays of the batch that diverged. Also returns one replay that matched, if there is one,
     /// for each combination of the build that recorded and the build that replayed.
     async fn stored_replays(&self, batch: &str, scope: &Scope) -> Result<Vec<Replay>, Status> {
-        let (mut replays, mut matched_builds, mut next_row) = (vec![], HashSet::new(), 0);
+        let mut replays = vec![];
+        let mut matched_builds = HashSet::new();
+        let mut next_row = 0;
         loop {
             let rows = self.stored_results(batch, next_row).await?;
             let Some((last, _)) = rows.last() else { return Ok(replays) };

@@ -119,7 +119,8 @@ pub(crate) async fn stand_by(
     let set_target = |new: ForwardTarget| {
         target.send_if_modified(|known| std::mem::replace(known, new.clone()) != new);
     };
-    let (mut last_change, mut last) = (Instant::now(), None);
+    let mut last_change = Instant::now();
+    let mut last = None;
     loop {
         let mut scan = std::pin::pin!(warn_if_slow(store, store.meta_scan(KEY)));
         let scanned = if let Ok(scanned) = tokio::time::timeout(STORE_TIMEOUT, &mut scan).await {

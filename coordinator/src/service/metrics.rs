@@ -97,7 +97,8 @@ struct Points {
 /// Creates the gauges, which export `points` until it is dropped.
 fn export(points: &Arc<Mutex<Points>>) {
     for (metric, name, unit, description) in GAUGES {
-        let (meter, points) = (meter(), Arc::downgrade(points));
+        let meter = meter();
+        let points = Arc::downgrade(points);
         let gauge = meter.u64_observable_gauge(name).with_unit(unit).with_description(description);
         let gauge = gauge.with_callback(move |observer| {
             let Some(points) = points.upgrade() else { return };
@@ -119,7 +120,8 @@ fn export(points: &Arc<Mutex<Points>>) {
 impl Coordinator {
     /// Updates the metrics until this coordinator stops.
     pub(super) async fn update_metrics(self) {
-        let (work, points) = (WorkMetrics::new(), Arc::<Mutex<Points>>::default());
+        let work = WorkMetrics::new();
+        let points = Arc::<Mutex<Points>>::default();
         export(&points);
         let from_memory = async {
             loop {

@@ -214,7 +214,8 @@ impl Coordinator {
     ) -> Result<PolicyDetails, Status> {
         self.commits.can_write()?;
         let (view, old_batches, group) = {
-            let (mut records, now) = (self.policies.records.lock(), unix_ms());
+            let mut records = self.policies.records.lock();
+            let now = unix_ms();
             let record = records.get_mut(name).ok_or_else(|| not_found(name))?;
             if record.is_unreadable {
                 return Err(unreadable(name));

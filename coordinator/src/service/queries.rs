@@ -105,7 +105,8 @@ impl Queries for Coordinator {
         if let [(id, _)] = &targets[..] {
             asked.caller.touches(id);
         }
-        let ((replies, stream), coordinator) = (mpsc::channel(2), self.clone());
+        let (replies, stream) = mpsc::channel(2);
+        let coordinator = self.clone();
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = coordinator.answer_all(Arc::new(asked), targets, &replies) => result,
@@ -171,11 +172,12 @@ impl Coordinator {
         targets: Vec<(RecordingId, v1::QueryTarget)>,
         replies: &Replies,
     ) -> Result<(), Status> {
-        let (coordinator, ahead) =
-            (self.clone(), CONCURRENT_RECORDINGS_MIN.max(self.scheduler().slots() as usize));
+        let coordinator = self.clone();
+        let ahead = CONCURRENT_RECORDINGS_MIN.max(self.scheduler().slots() as usize);
         let start = move |(id, target): (RecordingId, v1::QueryTarget)| {
-            let ((sender, answers), coordinator, asked) =
-                (mpsc::channel(1), coordinator.clone(), asked.clone());
+            let (sender, answers) = mpsc::channel(1);
+            let coordinator = coordinator.clone();
+            let asked = asked.clone();
             let task = Task::spawn(async move { coordinator.answer(asked, id, target, sender).await });
             std::future::ready((id, answers, task))
         };

@@ -45,7 +45,8 @@ impl Coordinator {
         prefix: &str,
         ids: Option<&[RecordingId]>,
     ) -> Result<HashMap<RecordingId, T>, Status> {
-        let (prefix, mut scans) = (row_key(prefix), JoinSet::new());
+        let prefix = row_key(prefix);
+        let mut scans = JoinSet::new();
         for key in
             ids.map_or(vec![prefix.clone()], |ids| ids.iter().map(|id| format!("{prefix}{id}")).collect())
         {

@@ -32,7 +32,8 @@ pub(crate) fn job_row(job: &Job) -> v1::JobRow {
 
 /// Returns a reply with as many of the rows as fit in one page.
 pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
-    let (mut jobs, mut bytes) = (vec![], 0);
+    let mut jobs = vec![];
+    let mut bytes = 0;
     for row in rows {
         if bytes > PAGE_BYTES {
             return v1::JobsReply { jobs, more: true };

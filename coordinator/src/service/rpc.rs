@@ -121,7 +121,8 @@ impl Coordinator {
     /// Returns the registered nodes, ordered by name.
     pub(super) fn node_rows(&self) -> Vec<v1::NodeRow> {
         let scheduler = self.scheduler();
-        let (now, busy) = (self.now(), scheduler.busy());
+        let now = self.now();
+        let busy = scheduler.busy();
         let mut nodes: Vec<v1::NodeRow> = scheduler
             .nodes
             .iter()
@@ -154,7 +155,8 @@ impl Coordinator {
         rows: &mpsc::Sender<Result<v1::ResultsReply, Status>>,
     ) -> Result<(), Status> {
         let mut written = self.commits.subscribe();
-        let (mut sent, mut at): (HashSet<u32>, usize) = (HashSet::new(), 0);
+        let mut sent: HashSet<u32> = HashSet::new();
+        let mut at: usize = 0;
         let mut must_read_store = true;
         loop {
             written.mark_unchanged();
@@ -264,7 +266,9 @@ impl Service for Coordinator {
         request: Request<Streaming<v1::BatchRequest>>,
     ) -> Result<Response<v1::SubmitReply>, Status> {
         let caller = Caller::of(&request);
-        let (mut parts, mut requests, mut entries) = (request.into_inner(), vec![], 0);
+        let mut parts = request.into_inner();
+        let mut requests = vec![];
+        let mut entries = 0;
         while let Some(part) = parts.message().await? {
             entries += part.entries.len();
             if part.encoded_len() > MESSAGE_BYTES_MAX
@@ -342,7 +346,8 @@ impl Service for Coordinator {
             let reply = page(jobs.iter().map(job_row));
             return Ok(Response::new(v1::JobsReply { more: !is_last, ..reply }));
         }
-        let (mut all, mut after) = (vec![], after);
+        let mut all = vec![];
+        let mut after = after;
         loop {
             let (jobs, more) = self.single_jobs(&after).await?;
             after = jobs.last().map(|job| job.id.clone()).unwrap_or_default();
@@ -363,7 +368,8 @@ impl Service for Coordinator {
         let (sender, rows) = mpsc::channel(4);
         let coordinator = self.clone();
         tokio::spawn(async move {
-            let (mut written, mut last) = (coordinator.commits.subscribe(), None);
+            let mut written = coordinator.commits.subscribe();
+            let mut last = None;
             loop {
                 written.mark_unchanged();
                 let job = match coordinator.job(&id).await {
@@ -470,7 +476,8 @@ impl Service for Coordinator {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
-        let (request, now) = (request.into_inner(), self.now());
+        let request = request.into_inner();
+        let now = self.now();
         let handle = |scheduler: &mut Scheduler| scheduler.handle_heartbeat(&request, now);
         let (cancelled, _) = if request.leaves { self.apply_and_wake(handle) } else { self.apply(handle) };
         Ok(Response::new(v1::HeartbeatReply { epoch: self.epoch, lease_ms: self.lease_ms, cancelled }))

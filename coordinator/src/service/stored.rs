@@ -47,8 +47,8 @@ impl Coordinator {
         id: &str,
         row: u32,
     ) -> Result<Vec<(u32, Vec<Option<Job>>)>, Status> {
-        let (prefix, from) =
-            (batch::results_prefix(id), row.checked_sub(1).map(|row| batch::results_key(id, row)));
+        let prefix = batch::results_prefix(id);
+        let from = row.checked_sub(1).map(|row| batch::results_key(id, row));
         let (rows, _) =
             self.store.meta_page(&prefix, &from.unwrap_or_default()).await.map_err(store_unavailable)?;
         let rows = rows.iter().map(|row| {
@@ -129,7 +129,8 @@ impl Coordinator {
         ended.sort_unstable();
         let oldest = unix_ms().saturating_sub(u64::from(retention.days) * DAY_MS);
         let current_steps = self.current_policy_batches();
-        let (mut of_users, mut of_policies) = (0_u64, 0_u64);
+        let mut of_users = 0_u64;
+        let mut of_policies = 0_u64;
         for (at, id, is_batch, results) in ended.into_iter().rev() {
             let kept = if policy_of_batch(&id).is_some() { &mut of_policies } else { &mut of_users };
             *kept += results;

@@ -74,7 +74,8 @@ impl Coordinator {
         recordings: Vec<(K, RecordingId)>,
         mut each: impl FnMut(K, Result<(v1::RecordingRow, Manifest), Status>) -> Result<(), Status>,
     ) -> Result<(), Status> {
-        let (mut reads, mut recordings) = (JoinSet::new(), recordings.into_iter());
+        let mut reads = JoinSet::new();
+        let mut recordings = recordings.into_iter();
         loop {
             while reads.len() < READS
                 && let Some((key, id)) = recordings.next()
@@ -139,7 +140,8 @@ impl Coordinator {
         if instructions.is_some() {
             ensure_replayable(&row)?;
         }
-        let (files, build) = (files_key(&manifest), manifest.build);
+        let files = files_key(&manifest);
+        let build = manifest.build;
         self.ensure_offered(&build, &build).await?;
         if !self.scheduler().is_offered(&[&build]) {
             return Err(Status::unimplemented(format!(
@@ -235,7 +237,8 @@ impl Coordinator {
         // Store the rewritten plan, which tells nodes to keep every run (see `work/keep.rs`). If a
         // coordinator of an older release takes over, it then keeps too many runs instead of too few.
         requests[0].plan = Some(batch.plan().clone());
-        let (row, id) = (batch.row.clone(), batch.plan().id.clone());
+        let row = batch.row.clone();
+        let id = batch.plan().id.clone();
         self.find_builds(waiting_builds(&batch)).await?;
         let unoffered = self.scheduler().unoffered(&batch);
         let lacks_build =

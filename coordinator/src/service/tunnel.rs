@@ -99,7 +99,8 @@ impl Tunnel for Coordinator {
             Status::unavailable(format!("the coordinator cannot connect to {}: {error}", first.address))
         })?;
         let (replies, stream) = mpsc::channel(2);
-        let (coordinator, mut members) = (self.clone(), self.tunnels.members.clone());
+        let coordinator = self.clone();
+        let mut members = self.tunnels.members.clone();
         tokio::spawn(async move {
             let _slot = slot;
             tokio::select! {

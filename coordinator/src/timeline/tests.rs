@@ -17,8 +17,11 @@ impl Log {
     /// Creates a log in which an instruction takes 2 ns, and a sleep takes up to a second. With `start`, the recording
     /// starts at the event with that index.
     fn new(sleeps: usize, start: Option<usize>) -> Log {
-        let (mut random, mut events, mut times) = (rand::rngs::StdRng::seed_from_u64(1), vec![], vec![]);
-        let (mut icount, mut idle_ns) = (0, 0);
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
+        let mut events = vec![];
+        let mut times = vec![];
+        let mut icount = 0;
+        let mut idle_ns = 0;
         for _ in 0..sleeps {
             icount += random.gen_range(1..5000);
             let length = 1 << random.gen_range(0..30);
@@ -88,7 +91,8 @@ fn finds_the_times_of_an_icount() {
     let log = Log::new(50_000, None);
     let times = |icount| log.complete(log.summary.arrival(icount)).0.times();
     for index in (0..log.events.len()).step_by(4 * 499) {
-        let (icount, asleep_ns) = (log.events[index].icount, log.times[index]);
+        let icount = log.events[index].icount;
+        let asleep_ns = log.times[index];
         assert_eq!(times(icount), [asleep_ns, log.times[index + 3]]);
         if log.events[index + 4].icount > icount + 1 {
             assert_eq!(times(icount + 1), [log.times[index + 3] + 2; 2]);

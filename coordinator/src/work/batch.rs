@@ -170,7 +170,9 @@ impl Batch {
             instructions: entries.iter().fold(0, |sum, entry| sum.saturating_add(entry.instructions)),
             ..Default::default()
         };
-        let (ended, open, changed) = (vec![], BTreeMap::new(), BTreeSet::new());
+        let ended = vec![];
+        let open = BTreeMap::new();
+        let changed = BTreeSet::new();
         Ok(Batch {
             row,
             stage: Stage::Jobs,

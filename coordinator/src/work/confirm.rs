@@ -50,7 +50,8 @@ pub enum Step {
 impl Confirmation<'_> {
     /// Returns the next replay to run, or the judgement.
     pub fn next_step(&self) -> Step {
-        let (total, diverged) = (self.replays.len(), divergences(&self.replays).count());
+        let total = self.replays.len();
+        let diverged = divergences(&self.replays).count();
         let Some(first) = divergences(&self.replays).next() else {
             return Step::Conclude(Conclusion::Match.into());
         };

@@ -207,7 +207,8 @@ fn instructions(task: &Task) -> u64 {
 /// verdict.
 fn repeated(job: &Job, bad: usize) -> Option<Repeated> {
     let again = job.confirming(bad).next()?;
-    let (first, second) = (job.tasks[bad].verdict()?, again.verdict()?);
+    let first = job.tasks[bad].verdict()?;
+    let second = again.verdict()?;
     let is_same = first.divergence() == second.divergence() && first.digest == second.digest;
     Some(Repeated { first: job.tasks[bad].node.clone(), node: again.node.clone(), same: is_same })
 }

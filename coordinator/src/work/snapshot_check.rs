@@ -57,7 +57,8 @@ impl Job {
         // The judgement on the first span is stricter, so that span always gets its own replay.
         let is_shared = index > 0 && self.kind == JobKind::Replay && self.tasks.iter().any(Task::is_replaced);
         let task = &mut self.tasks[index];
-        let (node, elapsed_us) = (task.node.clone(), task.elapsed_us);
+        let node = task.node.clone();
+        let elapsed_us = task.elapsed_us;
         task.requeue(whole, verdict, &node, elapsed_us);
         task.snapshot_attempt.iter_mut().for_each(|attempt| attempt.is_replaced = true);
         if is_shared {

@@ -173,7 +173,10 @@ mod tests {
     #[test]
     fn single_job_and_batch_give_the_same_submission() {
         for kind in ["replay", "hunt", "index"] {
-            let (user, priority, spans, snapshots) = (String::from("ann"), 7, 3, 5);
+            let user = String::from("ann");
+            let priority = 7;
+            let spans = 3;
+            let snapshots = 5;
             let single = v1::SubmitRequest {
                 batch: "b".into(),
                 user: user.clone(),

@@ -28,7 +28,8 @@ impl Job {
 
     /// Creates the job that verifies the recording of this job's run.
     pub fn verification_of_run(&self, run: &Recorded, created_unix_ms: u64) -> Job {
-        let (build, against) = (self.build.clone(), self.build.clone());
+        let build = self.build.clone();
+        let against = self.build.clone();
         let target = Target { recording: run.recording, build, against, files: self.files };
         Job::verification(target, Some(run.instructions), (&self.user, self.priority), created_unix_ms)
     }

@@ -212,7 +212,8 @@ async fn state(call: Call, Path(id): Path<String>) -> Reply {
 
 async fn last_write(call: Call, Path(id): Path<String>) -> Reply {
     let recording = call.inspect(&id, Role::Replayer).await?;
-    let (memory, at) = (parse(&call.parameters.memory.unwrap_or_default())?, call.parameters.at);
+    let memory = parse(&call.parameters.memory.unwrap_or_default())?;
+    let at = call.parameters.at;
     reply::lines(async move |steps| recording.last_write(memory, at.unwrap_or(u64::MAX), &steps).await)
 }
 

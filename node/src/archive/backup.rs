@@ -71,8 +71,11 @@ impl BackupRun<'_> {
         find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>,
         progress: impl FnMut(BackupProgress),
     ) -> Result<BackupReport> {
-        let (catalog, archive, url) = (self.catalog, self.destination, &self.destination.settings.url);
-        let (started, started_unix_ms) = (Instant::now(), unix_ms());
+        let catalog = self.catalog;
+        let archive = self.destination;
+        let url = &self.destination.settings.url;
+        let started = Instant::now();
+        let started_unix_ms = unix_ms();
         let mut backup = Backup::open(catalog, archive, self.verifies).await?;
         results::import_forgotten(catalog, archive, self.warn).await?;
         // Read the results before listing the recordings. Each result then belongs to a recording that is in the
@@ -124,7 +127,8 @@ impl BackupRun<'_> {
     /// Uploads to the cluster each QEMU binary that made a recording and is installed on this machine, so that the
     /// backup includes those binaries.
     async fn store_emulators(&self, find_qemu: impl AsyncFn(&str) -> Option<QemuBuild>) -> Result<()> {
-        let (store, mut known) = (&self.catalog.store, BTreeSet::new());
+        let store = &self.catalog.store;
+        let mut known = BTreeSet::new();
         for row in store.list_with_trash().await? {
             // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
             let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
@@ -145,8 +149,10 @@ impl BackupRun<'_> {
         backup: &mut Backup<'_>,
         mut progress: impl FnMut(BackupProgress),
     ) -> Result<Totals> {
-        let (store, mut totals) = (&self.catalog.store, Totals::default());
-        let (mut rows, blocks) = (store.list_with_trash().await?, BlockCache::new(store.clone()));
+        let store = &self.catalog.store;
+        let mut totals = Totals::default();
+        let mut rows = store.list_with_trash().await?;
+        let blocks = BlockCache::new(store.clone());
         rows.retain(|row| row.state != RecordingState::Recording);
         let size = |row: &v1::RecordingRow| row.bytes_stored.max(1);
         let mut done = BackupProgress { position: 0, total: rows.iter().map(size).sum(), bytes_written: 0 };

@@ -25,7 +25,9 @@ use tracing::{Instrument, Span};
 /// runtime's threads, that work would delay the node's heartbeats.
 pub(crate) async fn run(context: &TaskContext, id: RecordingId, task: Maintenance) -> Result<Archived> {
     let (mut sender, receiver) = oneshot::channel();
-    let (context, runtime, span) = (context.clone(), Handle::current(), Span::current());
+    let context = context.clone();
+    let runtime = Handle::current();
+    let span = Span::current();
     tokio::task::spawn_blocking(move || {
         let performing = Box::pin(perform(&context, id, &task).instrument(span));
         let result = runtime.block_on(async {

@@ -44,7 +44,9 @@ async fn store_entry(
     entry: &Entry,
     residence: Residence,
 ) -> Result<bool> {
-    let (store, id, mut manifest) = (&catalog.store, entry.recording, entry.manifest.clone());
+    let store = &catalog.store;
+    let id = entry.recording;
+    let mut manifest = entry.manifest.clone();
     match store.get(id).await {
         Ok(row) if entry.exceeds(&row) => {
             // The cluster has an incomplete copy of the recording. That copy may be the only usable data, so
@@ -112,7 +114,8 @@ async fn copy_packs(
     entry: &Entry,
     residence: Residence,
 ) -> Result<()> {
-    let (id, parts) = (entry.recording, entry.packs_in_stored_order());
+    let id = entry.recording;
+    let parts = entry.packs_in_stored_order();
     let names: Vec<Hash> = parts.iter().map(|part| part.pack).collect();
     let missing = store.pin_packs(id, &names).await?;
     // Copy a pack not only if it is missing, but also if the store has evicted it to the archive, where it
@@ -139,7 +142,8 @@ pub async fn adopt(
     history: &History,
     entry: &Entry,
 ) -> Result<()> {
-    let (store, id) = (&catalog.store, entry.recording);
+    let store = &catalog.store;
+    let id = entry.recording;
     let is_new = store_entry(catalog, objects, entry, Residence::Archive).await?;
     let before = store.get(id).await?;
     holds::reinstate_from(catalog, history).await?;
@@ -191,7 +195,8 @@ async fn merge_labels(
     history: &History,
     entry: &Entry,
 ) -> Result<()> {
-    let (ours, theirs) = (labels_of(&row.manifest), labels_of(entry.manifest.as_bytes()));
+    let ours = labels_of(&row.manifest);
+    let theirs = labels_of(entry.manifest.as_bytes());
     // The recording's labels at the time when this cluster last archived it, if they are known.
     let has_archived =
         |revision: Hash| row.archived.as_ref().is_some_and(|archived| archived.revision == revision.0[..]);
@@ -206,7 +211,9 @@ async fn merge_labels(
     }
     let is_merged = |key: &&String| *key != HOLD && *key != TrashMark::LABEL;
     for key in ours.keys().chain(theirs.keys()).filter(is_merged).collect::<BTreeSet<_>>() {
-        let (our, their, old) = (ours.get(key), theirs.get(key), base.get(key));
+        let our = ours.get(key);
+        let their = theirs.get(key);
+        let old = base.get(key);
         match their {
             _ if their == our || their == old => {}
             Some(value) if our == old => drop(change.set.insert(key.clone(), value.clone())),

@@ -135,7 +135,8 @@ impl Backend for BuiltinBackend {
     }
 
     async fn icount_at_time(&self, recording: &Recording, time: Duration) -> Result<Option<u64>> {
-        let (origin, end) = (origin(recording).await?, recording.row.committed_icount);
+        let origin = origin(recording).await?;
+        let end = recording.row.committed_icount;
         let time_ns = i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
         tokio::task::spawn_blocking(move || debug::icount_at_time(origin, end, time_ns)).await?
     }

@@ -76,7 +76,8 @@ impl Backend for QemuBackend {
         request: SpanRequest,
         control: Control,
     ) -> Result<Replayed> {
-        let (request, control) = (&request, &control);
+        let request = &request;
+        let control = &control;
         let run = |bounds| async move {
             let is_own = request.build_name(recording) == recording.manifest.build;
             // A replay with the recorded inputs checks a substitute by itself.
@@ -129,9 +130,11 @@ impl Backend for QemuBackend {
         every_instruction: bool,
         control: Control,
     ) -> Result<Comparison> {
-        let (request, control) = (&request, &control);
+        let request = &request;
+        let control = &control;
         let run = |bounds| async move {
-            let (context, control) = (&recording.context, control.clone());
+            let context = &recording.context;
+            let control = control.clone();
             let build = requested_build(recording, request, &control).await?;
             let span = fetch(recording, &build, bounds).await?;
             let end = match request.bounds.to_icount {
@@ -249,12 +252,14 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
     control: Control,
     inspect: impl Fn(&mut Paused) -> Result<T> + Send + Sync + 'static,
 ) -> Result<T> {
-    let (inspect, control) = (&Arc::new(inspect), &control);
+    let inspect = &Arc::new(inspect);
+    let control = &control;
     let run = |bounds| async move {
         let cancel = control.cancel.clone();
         // The user may have moved on while this waited for a slot.
         ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
-        let ((span, build), inspect) = (fetch_to_inspect(recording, bounds, control).await?, inspect.clone());
+        let (span, build) = fetch_to_inspect(recording, bounds, control).await?;
+        let inspect = inspect.clone();
         spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount, cancel)?)).await?
     };
     in_slot(control.clone(), or_from_power_on(&bounds_before(&recording.row, icount), run)).await

@@ -208,7 +208,8 @@ pub(super) async fn qemu(
     if let Some(state) = &spec.state {
         plan.start_state = Some(StateSource::File(write_file("state".into(), state).await?));
     }
-    let (mut build, mut images) = (build.clone(), vec![]);
+    let mut build = build.clone();
+    let mut images = vec![];
     for (number, disk) in spec.disks.iter().enumerate() {
         let slot = format!("drive{number}");
         let image = blocks.disk_file(rerun.image(manifest, &slot, &disk.image)).await?;

@@ -51,7 +51,8 @@ impl AccessFinder {
 
     /// Lists the changes that no hit explains. Returns the icount at which to call this again.
     pub(super) fn compare(&mut self, machine: &Machine) -> u64 {
-        let (ram, icount) = (self.ram(machine), machine.icount());
+        let ram = self.ram(machine);
+        let icount = machine.icount();
         let since = std::mem::replace(&mut self.compared_at, icount);
         self.shadow.remap(&ram, since);
         let comparison = Comparison { icount, since, cause: None, includes_unmapped: false };
@@ -122,8 +123,8 @@ impl Observer for AccessFinder {
     fn access(&mut self, machine: &Machine, access: &MemoryAccess) {
         let &MemoryAccess { is_store, virtual_address, physical_address, value, .. } = access;
         let address = if self.filter.is_physical { physical_address } else { virtual_address };
-        let (hit, bytes) =
-            (hit_at(machine, if is_store { Kind::Write } else { Kind::Read }), access.bytes as u64);
+        let hit = hit_at(machine, if is_store { Kind::Write } else { Kind::Read });
+        let bytes = access.bytes as u64;
         if !self.filter.overlaps(address, bytes) {
             let hit = RawHit { related: virtual_address, ..hit };
             return self.report_physical(machine, hit, physical_address..physical_address + bytes);

@@ -140,7 +140,8 @@ pub(crate) fn icount_at_time(origin: RecordingOrigin, end: u64, time_ns: i64) ->
     if session.machine().virtual_now() < time_ns {
         return Ok(None);
     }
-    let (mut low, mut high) = (0, end);
+    let mut low = 0;
+    let mut high = end;
     while low < high {
         let middle = low + (high - low) / 2;
         session.goto(middle).map_err(|error| anyhow!(error))?;

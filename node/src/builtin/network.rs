@@ -75,7 +75,8 @@ impl Network {
     /// Returns a function that sends a guest frame to the peer. It never blocks, so the recording threads can
     /// call it.
     pub(crate) fn sender(&self) -> impl FnMut(&[u8]) + Send + use<> {
-        let (outgoing, peer) = (self.outgoing.clone(), self.peer.clone());
+        let outgoing = self.outgoing.clone();
+        let peer = self.peer.clone();
         move |frame: &[u8]| {
             if let Some(peer) = &*peer.lock() {
                 let _ = outgoing.send_to(frame, peer);
@@ -90,7 +91,8 @@ impl Network {
         queue: AsyncQueue,
         wake: W,
     ) -> impl Future<Output = ()> + Send + use<W> {
-        let (incoming, peer) = (self.incoming.clone(), self.peer.clone());
+        let incoming = self.incoming.clone();
+        let peer = self.peer.clone();
         let is_fixed = peer.lock().is_some();
         async move {
             // The extra byte makes an oversized frame detectable even though `recv_from` truncates it.
@@ -119,7 +121,8 @@ mod tests {
     #[tokio::test]
     async fn exchanges_frames_and_removes_socket_on_drop() {
         let dir = tempfile::tempdir().unwrap();
-        let (device, peer) = (dir.path().join("device"), dir.path().join("peer"));
+        let device = dir.path().join("device");
+        let peer = dir.path().join("peer");
         let other = UnixDatagram::bind(&peer).unwrap();
         let network = Network::open(&Netdev { path: device.clone(), peer: None }).unwrap();
         let (woken, mut wakes) = tokio::sync::mpsc::unbounded_channel();

@@ -25,7 +25,9 @@ pub(super) type Hits = HitLog<Box<dyn FnMut(&[u8]) + Send>>;
 pub(crate) async fn observe(span: Span, build: Build, job: Arc<Job>, control: Control) -> Result<Observed> {
     let id = span.manifest().id;
     let attempt = move |execution| {
-        let (span, job, control) = (span.clone(), job.clone(), control.clone());
+        let span = span.clone();
+        let job = job.clone();
+        let control = control.clone();
         let run = move || {
             let emulator = span.emulator_with(build, execution).map_err(|error| anyhow!(error))?;
             run(emulator, &span, job, &control)
@@ -45,7 +47,8 @@ fn run(
     control: &Control,
 ) -> Result<Attempt<(Observed, bool)>> {
     let file = tempfile::tempfile().context("cannot create a temporary file for the hits")?;
-    let (mut output, written) = (file.try_clone()?, Arc::new(Mutex::new(Ok(()))));
+    let mut output = file.try_clone()?;
+    let written = Arc::new(Mutex::new(Ok(())));
     let failure = written.clone();
     let write = move |bytes: &[u8]| {
         if let Err(error) = output.write_all(bytes) {

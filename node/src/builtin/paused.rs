@@ -22,7 +22,8 @@ pub(crate) fn unwind_at(
     control: &Control,
 ) -> Result<(Vec<Backtrace>, u32)> {
     let mut session = origin.session_exactly_at(moments.first().map_or(0, Moment::icount), control)?;
-    let (mut backtraces, mut hart) = (vec![], 0);
+    let mut backtraces = vec![];
+    let mut hart = 0;
     for moment in moments {
         session.goto(moment.icount()).map_err(|error| anyhow!(error))?;
         let chosen = match *moment {

@@ -116,8 +116,8 @@ impl Profiler {
     /// parts instead.
     #[cold]
     fn load(&mut self, machine: &Machine, icount: u64, block: &ExecutedBlock) -> Option<[ExecutedBlock; 2]> {
-        let ((function, boundary), end) =
-            (self.job.function_at(block.pc), block.pc.wrapping_add(block.bytes.into()));
+        let (function, boundary) = self.job.function_at(block.pc);
+        let end = block.pc.wrapping_add(block.bytes.into());
         if boundary < end
             && let Some(parts) = split(machine, block, boundary)
         {
@@ -171,7 +171,8 @@ impl Observer for Profiler {
 
     fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
         let hart = machine.current_hart();
-        let (mut cursor, mut counted) = (self.harts[hart].0, icount);
+        let mut cursor = self.harts[hart].0;
+        let mut counted = icount;
         let end_before = |profiler: &Profiler, index: usize| match index.checked_sub(1) {
             Some(last) => blocks[last].pc.wrapping_add(blocks[last].bytes.into()),
             None => profiler.harts[hart].1,

@@ -45,7 +45,8 @@ pub async fn replay_range(span: Span, build: Build, from: u64, to: u64, control:
     ensure!(from <= to, "invalid range {from}..{to}: the start is after the end");
     let id = span.manifest().id;
     let attempt = move |execution| {
-        let (span, control) = (span.clone(), control.clone());
+        let span = span.clone();
+        let control = control.clone();
         let run = move || run_range(span.emulator_with(build, execution)?, from, to, &control);
         async move { tokio::task::spawn_blocking(run).await?.map_err(|error| anyhow!(error)) }
     };
@@ -96,7 +97,8 @@ pub(super) fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) ->
 
 /// Subtracts the counters in `before` from the verdict.
 fn since(before: Counts, mut verdict: Verdict) -> Verdict {
-    let (from, to) = (before.position, verdict.to);
+    let from = before.position;
+    let to = verdict.to;
     verdict.from = from;
     verdict.instructions = to.icount - from.icount;
     verdict.events = to.event - from.event;

@@ -188,7 +188,9 @@ pub async fn record(
     // Creating the emulator takes time, because it hashes the guest's initial RAM. Create it while the
     // guest's files are being uploaded.
     let emulator = tokio::task::spawn_blocking({
-        let (positions, sleep, queue) = (request.positions.clone(), request.sleep, queue.clone());
+        let positions = request.positions.clone();
+        let sleep = request.sleep;
+        let queue = queue.clone();
         let controls = std::mem::take(&mut request.controls);
         move || {
             let mut emulator = Emulator::record(machine, positions, sleep, queue);
@@ -230,7 +232,8 @@ pub async fn record(
         AbortOnDrop(receiving.abort_handle())
     });
     if let Some(address) = coordinator {
-        let (queue, kick) = (queue.clone(), kick.clone());
+        let queue = queue.clone();
+        let kick = kick.clone();
         series.start_heartbeat(address, move || {
             queue.request_shutdown(1);
             wake(&kick);
@@ -256,7 +259,9 @@ pub async fn record(
     };
     watermarks.is_running.store(false, Ordering::Relaxed);
     execution::log_native_instructions(recording.native_instructions);
-    let (end, digest, exit_code) = (recording.position, recording.digest, recording.exit_code);
+    let end = recording.position;
+    let digest = recording.digest;
+    let exit_code = recording.exit_code;
     let cutoff = recording.cutoff.map(|cutoff| match cutoff {
         io::Cutoff::InstructionLimit => Cutoff::InstructionLimit,
         io::Cutoff::TrapLoop(trap_loop) => Cutoff::TrapLoop(trap_loop.to_string()),

@@ -177,13 +177,16 @@ impl PreparedReplay {
     #[boxed]
     pub async fn replay(self, control: Control) -> Result<Replayed> {
         let PreparedReplay { emulator, span, build } = self;
-        let (id, mut prepared) = (span.manifest.id, Some(emulator));
+        let id = span.manifest.id;
+        let mut prepared = Some(emulator);
         let to_digest = match &span.bounds.to_digest[..] {
             [] => None,
             digest => Some(Hash::from_slice(digest)?),
         };
         let attempt = move |execution| {
-            let (prepared, span, mut control) = (prepared.take(), span.clone(), control.clone());
+            let prepared = prepared.take();
+            let span = span.clone();
+            let mut control = control.clone();
             if prepared.is_none() {
                 // A handoff would end the confirmation with a match before it reaches the divergence.
                 control.handoff = Arc::default();

@@ -90,7 +90,8 @@ impl Chunker {
     /// Returns the time at which to call `flush` again. The caller must also call it when [`Chunker::added`]
     /// is notified.
     pub fn flush(&self, force: bool) -> Instant {
-        let (mut inner, now) = (self.lock(), Instant::now());
+        let mut inner = self.lock();
+        let now = Instant::now();
         if force || inner.close_at.is_some_and(|at| at <= now) {
             self.close(&mut inner);
         }

@@ -40,7 +40,8 @@ impl ImportWriter<'_> {
             opened => opened?,
         };
         let _heartbeat = Heartbeat::spawn(coordinator, id, opened.epoch, || {});
-        let (epoch, committed_events) = (opened.epoch, opened.committed_events);
+        let epoch = opened.epoch;
+        let committed_events = opened.committed_events;
         Ok(ImportWriter { store, id, epoch, committed_events, last: Hash::ZERO, batch: vec![], _heartbeat })
     }
 

@@ -63,7 +63,8 @@ impl TailOrigin {
     /// Copies the blocks of the guest's files and of `snapshot` from the previous recording to the recording
     /// `id`.
     async fn copy_blocks(&self, store: &StoreClient, id: RecordingId, snapshot: &NewSnapshot) -> Result<()> {
-        let (other, icount) = (store.reading(self.previous.id), snapshot.row.icount);
+        let other = store.reading(self.previous.id);
+        let icount = snapshot.row.icount;
         while !store.get(self.previous.id).await?.snapshots.iter().any(|stored| stored.icount == icount) {
             tokio::time::sleep(SNAPSHOT_POLL_INTERVAL).await;
         }
@@ -74,8 +75,8 @@ impl TailOrigin {
         let root =
             snapshot.blocks.iter().find(|(hash, _)| *hash == place.root).and_then(|(_, root)| root.plain());
         let root = root.context("the start snapshot has no root block")?;
-        let (manifest, mut source) =
-            (self.previous.clone(), BlockCache::with_blocks(other.clone(), vec![(place.root, root)]));
+        let manifest = self.previous.clone();
+        let mut source = BlockCache::with_blocks(other.clone(), vec![(place.root, root)]);
         let list_blocks = snapshot.list_blocks;
         let hashes = tokio::task::spawn_blocking(move || {
             referenced_blocks(&manifest, &[place], list_blocks, &mut source)
@@ -212,7 +213,9 @@ impl LiveRecording {
             committed: watermarks.committed.clone(),
         };
         let (queue, waiting) = SnapshotQueue::new();
-        let (snapshot_store, epoch, span) = (store.apart(), opened.epoch, tracing::Span::current());
+        let snapshot_store = store.apart();
+        let epoch = opened.epoch;
+        let span = tracing::Span::current();
         let uploading = in_background(move || {
             upload_snapshots(snapshot_store, id, epoch, waiting).instrument(span.clone())
         });
@@ -254,7 +257,8 @@ impl LiveRecording {
 
     /// Returns the writer for the recording's events and snapshots, or `None` if it has already been taken.
     pub(crate) fn take_writer(&mut self, manifest: &Manifest) -> Option<RecordingWriter> {
-        let (manifest, chunker) = (Arc::new(manifest.clone()), self.chunker.clone());
+        let manifest = Arc::new(manifest.clone());
+        let chunker = self.chunker.clone();
         Some(RecordingWriter { manifest, chunker, snapshots: self.snapshots.take()? })
     }
 

@@ -173,7 +173,8 @@ impl Outbox {
     /// Releases the chunks whose events are all below `committed`, the store's commit watermark. Returns the
     /// number and total size of the released chunks.
     pub fn acknowledge(&mut self, committed: u64) -> (usize, u64) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let mut free_to = self.punched;
         while let Some(extent) = self.pending.front().filter(|extent| extent.end_event <= committed) {
             bytes += u64::from(extent.bytes);

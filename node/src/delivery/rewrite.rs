@@ -74,7 +74,8 @@ pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_byt
     let mut compactor = Compactor { builder: ChunkBuilder::resume(id, 0, old), events: vec![], large_bytes };
     let window = events_per_read(&row);
     let mut last = old;
-    let (mut from, end) = (0, row.committed_events);
+    let mut from = 0;
+    let end = row.committed_events;
     while from < end {
         let chunks = store.read(id, from, (from + window).min(end)).await?;
         let next = chunks
@@ -146,7 +147,8 @@ pub(crate) async fn append(
     chunks: Vec<Chunk>,
 ) -> Result<(), StoreError> {
     for part in chunks.chunks(BATCH_CHUNKS) {
-        let (started, mut full_since) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut full_since = None;
         loop {
             let tried = store.tried(id);
             let Err(status) = try_append(store, id, epoch, false, part.to_vec()).await else { break };

@@ -143,8 +143,10 @@ impl Series {
     fn handle_request(&mut self, request: SeriesRequest) {
         match request {
             SeriesRequest::Open => {
-                let (store, manifest) = (self.store.clone(), tail_manifest(&self.manifest));
-                let (dir, bytes) = (self.outbox_dir.clone(), self.outbox_bytes);
+                let store = self.store.clone();
+                let manifest = tail_manifest(&self.manifest);
+                let dir = self.outbox_dir.clone();
+                let bytes = self.outbox_bytes;
                 self.opening = Some(tokio::spawn(async move {
                     let live =
                         LiveRecording::open(&store, &manifest, &dir, bytes, &Watermarks::default()).await?;
@@ -195,7 +197,8 @@ impl Series {
         }
         let next = self.next.take();
         self.discard(next);
-        let (id, token) = (self.main.id(), self.main.token);
+        let id = self.main.id();
+        let token = self.main.token;
         self.main.seal(is_cut, done).await?;
         self.deletions.join_all().await;
         Ok(SealedRecording { id, token, from })

@@ -97,7 +97,9 @@ impl Uploader {
             .map_err(|_| StreamError::Retry(Status::unavailable("timed out opening the append stream")))?;
         let mut replies = response.map_err(StreamError::from_status)?.into_inner();
         // The number and size of the chunks that this stream has sent and the store has not yet acknowledged.
-        let (mut sent, mut sent_bytes, mut credit) = (0usize, 0u64, FIRST_CREDIT_BYTES);
+        let mut sent = 0usize;
+        let mut sent_bytes = 0u64;
+        let mut credit = FIRST_CREDIT_BYTES;
         let mut last_reply = tokio::time::Instant::now();
         loop {
             let next_flush = self.chunker.flush(false);

@@ -157,7 +157,8 @@ async fn download(
             let (numbers, hashes): (Vec<u32>, Vec<Hash>) = batch.iter().copied().unzip();
             let blocks: Vec<_> = numbers.into_iter().zip(store.get_blocks(&hashes).await?).collect();
             for (number, block) in &blocks {
-                let (found, expected) = (block.len(), block_bytes(image.bytes, *number));
+                let found = block.len();
+                let expected = block_bytes(image.bytes, *number);
                 ensure!(found == expected, "block {number} has {found} bytes instead of {expected}");
             }
             let file = file.clone();

@@ -58,7 +58,8 @@ impl Description {
     pub(super) fn read(image: &DiskImage) -> Result<Description, BadFile> {
         let bytes = image.bytes();
         let mut whole = (bytes <= IMAGE_BYTES_MAX).then(blake3::Hasher::new);
-        let (mut data, mut from) = (vec![], 0);
+        let mut data = vec![];
+        let mut from = 0;
         while let Some(number) = image.next_block(from) {
             let block = image.block(number)?;
             if let Some(whole) = &mut whole {

@@ -62,7 +62,8 @@ impl RecordedImage {
 impl ReadImage for RecordedImage {
     fn read_at(&self, mut at: u64, mut out: &mut [u8]) -> io::Result<()> {
         while !out.is_empty() {
-            let (number, offset) = ((at / BLOCK) as u32, at % BLOCK);
+            let number = (at / BLOCK) as u32;
+            let offset = at % BLOCK;
             let (part, rest) = out.split_at_mut(out.len().min((BLOCK - offset) as usize));
             match self.description.data_hash(number) {
                 Some(hash) => self.block(number, hash)?.read_at(offset, part)?,

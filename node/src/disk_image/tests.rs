@@ -40,9 +40,11 @@ fn image_has_the_hash_and_the_blocks_of_an_ordinary_file() {
             let text = format!("<{at}>");
             contents[at..][..text.len()].copy_from_slice(text.as_bytes());
         }
-        let (image, contents) = (open(&file), Bytes::from(contents));
+        let image = open(&file);
+        let contents = Bytes::from(contents);
         let description = image.describe(None).unwrap();
-        let (tree, (top, expected)) = (description.tree(), file_blocks(&contents));
+        let tree = description.tree();
+        let (top, expected) = file_blocks(&contents);
         assert_eq!((description.hash, tree.top), (Hash::of(&contents), top), "{bytes} {offsets:?}");
         let read = |number, hash| Ok(image.unchanged_block(number, hash)?.into());
         let blocks = tree.hashes.iter().map(|hash| (*hash, tree.block(&description, *hash, read).unwrap()));
@@ -67,7 +69,8 @@ fn large_image_has_few_blocks_and_a_hash_of_its_own() {
 #[test]
 fn cached_description_is_used_only_for_the_same_version() {
     let dir = tempfile::tempdir().unwrap();
-    let (cache, file) = (DescriptionCache(dir.path().into()), sparse(2 * BLOCK, &[7]));
+    let cache = DescriptionCache(dir.path().into());
+    let file = sparse(2 * BLOCK, &[7]);
     let version = || FileVersion::of(file.as_file()).unwrap();
     let first = open(&file).describe(Some(&cache)).unwrap();
     assert_eq!(cache.load(&version()).as_ref(), Some(&first));

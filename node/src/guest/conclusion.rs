@@ -52,7 +52,8 @@ async fn weigh_evidence(
     run: &Run,
     notes: &mut Vec<String>,
 ) -> Result<(), Failure> {
-    let (options, expectation) = (&runner.options, &original.expectation);
+    let options = &runner.options;
+    let expectation = &original.expectation;
     let has_semihosting =
         runner.source.manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments));
     let was_refused = has_semihosting

@@ -100,16 +100,19 @@ impl Reference {
         // A removed line and an added line cancel each other if they differ only in varying tokens. Unless the order
         // varies, they must also be in the same hunk.
         let group = |hunk: usize| if self.has_varying_order { 0 } else { hunk };
-        let (none, mut patterns) = (Varying::new(), HashMap::<usize, BTreeSet<&Varying>>::new());
+        let none = Varying::new();
+        let mut patterns = HashMap::<usize, BTreeSet<&Varying>>::new();
         let mut removed: HashMap<_, VecDeque<usize>> = HashMap::new();
         for (hunk, (lines, _)) in hunks.iter().enumerate() {
             for old in lines.clone() {
-                let (line, varying) = (&self.lines[old], self.varying.get(&old).unwrap_or(&none));
+                let line = &self.lines[old];
+                let varying = self.varying.get(&old).unwrap_or(&none);
                 patterns.entry(line.tokens.len()).or_default().insert(varying);
                 removed.entry((group(hunk), without(line, varying))).or_default().push_back(old);
             }
         }
-        let (mut cancelled, mut added) = (HashSet::new(), HashSet::new());
+        let mut cancelled = HashSet::new();
+        let mut added = HashSet::new();
         for (hunk, (_, lines)) in hunks.iter().enumerate() {
             for new in lines.clone() {
                 let mut patterns = patterns.get(&run[new].tokens.len()).into_iter().flatten();
@@ -155,7 +158,8 @@ impl Reference {
             // Compare only as many lines as both runs printed. The last of them may be incomplete.
             let mut count = removed.len().min(added.len());
             if count > 0 {
-                let (a, b) = (old[removed.start + count - 1].concat(), new[added.start + count - 1].concat());
+                let a = old[removed.start + count - 1].concat();
+                let b = new[added.start + count - 1].concat();
                 count -= usize::from(a.starts_with(&b) || b.starts_with(&a));
             }
             hunks.extend(
@@ -213,7 +217,8 @@ mod tests {
 
     #[test]
     fn masks_only_the_words_that_vary_between_good_runs() {
-        let (original, good) = ("t=17 crc 1234|tmp/qwxy made", ["t=19 crc 1234|tmp/zzyk made"]);
+        let original = "t=17 crc 1234|tmp/qwxy made";
+        let good = ["t=19 crc 1234|tmp/zzyk made"];
         assert_eq!(changed(original, &good, "t=250 crc 1234|tmp/mmnn made", false), NONE);
         assert_eq!(
             changed(original, &good, "t=19 crc 9999|tmp/mmnn made", false),
@@ -223,7 +228,8 @@ mod tests {
 
     #[test]
     fn reordered_lines_do_not_make_their_numbers_vary() {
-        let (original, good) = ("t 1 crc 11|t 2 crc 22|t 3 crc 33", ["t 3 crc 33|t 2 crc 22|t 1 crc 11"]);
+        let original = "t 1 crc 11|t 2 crc 22|t 3 crc 33";
+        let good = ["t 3 crc 33|t 2 crc 22|t 1 crc 11"];
         assert_eq!(
             changed(original, &good, "t 1 crc 99|t 2 crc 22|t 3 crc 33", false),
             ["- t 1 crc 11", "+ t 1 crc 99"]

@@ -130,7 +130,8 @@ impl Expectation {
         if is_repeated(masks, expected, &found, !rest.trim_ascii().is_empty()) {
             return Ok(Evidence::LastLine);
         }
-        let (found, expected) = (found.trim(), expected.trim());
+        let found = found.trim();
+        let expected = expected.trim();
         let reason = format!(
             "the guest printed {found:?} where the original run ended with {expected:?}; use --ignore for text that may differ"
         );

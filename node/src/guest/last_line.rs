@@ -31,7 +31,8 @@ pub fn last_line(console: &[u8]) -> Option<String> {
 pub fn split_at_cue<'a>(console: &'a [u8], cue: &Cue, is_finished: bool) -> Option<(&'a [u8], &'a [u8])> {
     let mut counter = TextCounter::lenient(&cue.text);
     let at = console.iter().position(|byte| counter.push(*byte) >= cue.count.max(1))?;
-    let (start, is_break) = (at + 1, |byte: &u8| b"\r\n".contains(byte));
+    let start = at + 1;
+    let is_break = |byte: &u8| b"\r\n".contains(byte);
     let rest = match is_finished && console[at] == b'\n' {
         true => 0,
         false => console[start..].iter().position(is_break).unwrap_or(console.len() - start),
@@ -47,7 +48,8 @@ pub fn is_repeated(masks: &Masks, expected: &str, found: &str, prints_more: bool
         // A decimal point is a token of its own.
         DURATIONS.replace_all(&masked.join(" ").replace(" . ", "."), "\u{fffd}").into_owned()
     };
-    let (old, new) = (tokens(expected), tokens(found));
+    let old = tokens(expected);
+    let new = tokens(found);
     if old == new || expected.ends_with('\n') {
         return old == new;
     }
@@ -66,8 +68,8 @@ mod tests {
     use crate::input_script::cue_at_end_of;
 
     fn repeats(original: &str, rerun: &str) -> bool {
-        let (expected, (cue, _)) =
-            (last_line(original.as_bytes()).unwrap(), cue_at_end_of(original.as_bytes()));
+        let expected = last_line(original.as_bytes()).unwrap();
+        let (cue, _) = cue_at_end_of(original.as_bytes());
         split_at_cue(rerun.as_bytes(), &cue, expected.ends_with('\n')).is_some_and(|(until_cue, rest)| {
             is_repeated(
                 &Masks::default(),

@@ -110,7 +110,8 @@ impl Masks {
 /// Splits text into words and single punctuation marks. Drops the spaces, because the padding of a column depends on
 /// the width of its number.
 fn tokens(text: &str) -> Vec<String> {
-    let (mut tokens, mut is_in_word) = (Vec::<String>::new(), false);
+    let mut tokens = Vec::<String>::new();
+    let mut is_in_word = false;
     for c in text.chars() {
         match tokens.last_mut() {
             Some(word) if is_in_word && c.is_alphanumeric() => word.push(c),

@@ -75,14 +75,17 @@ impl Runner<'_> {
     async fn record(&self, is_control: bool) -> Result<Run> {
         let dir =
             Temporary::new("heddle-guest-").context("cannot create a temporary directory for the guest")?;
-        let ((typed, input), (stop_sender, stop)) = (mpsc::channel(16), mpsc::unbounded_channel());
+        let (typed, input) = mpsc::channel(16);
+        let (stop_sender, stop) = mpsc::unbounded_channel();
         // Only a watched guest takes input from a user. Any other guest must be able to see that none will come.
         let input = if self.plan.guest.is_watched { input } else { mpsc::channel(1).1 };
         let screen = Arc::new(GuestConsole::new(typed, stop_sender.clone()));
         let registration = self.screens.register(self.job, screen.clone());
         let console = Console { input, output: Box::new(move |bytes| screen.print(bytes)), stop };
 
-        let (conditions, typing, watermarks) = (self.conditions(), self.typing(), Watermarks::default());
+        let conditions = self.conditions();
+        let typing = self.typing();
+        let watermarks = Watermarks::default();
         let script = typing.as_ref().filter(|typing| typing.is_exact).map(|typing| typing.script.clone());
         let rerun = Rerun {
             plan: &self.plan.guest,

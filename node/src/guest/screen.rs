@@ -144,7 +144,8 @@ impl GuestConsoles {
                 None => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         };
-        let (keys, stop) = (screen.typed.clone(), screen.stop.clone());
+        let keys = screen.typed.clone();
+        let stop = screen.stop.clone();
         tokio::spawn(async move {
             let mut next = Some(first);
             while let Some(request) = next {

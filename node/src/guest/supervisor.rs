@@ -85,7 +85,8 @@ impl Supervisor {
         watermarks: &Watermarks,
     ) -> (Supervisor, Console) {
         let Console { input: mut user_input, output: mut user_output, stop: user_stop } = console;
-        let ((typed, input), (stop_sender, stop)) = (mpsc::channel(16), mpsc::unbounded_channel());
+        let (typed, input) = mpsc::channel(16);
+        let (stop_sender, stop) = mpsc::unbounded_channel();
         let state = Arc::new(Mutex::new(State {
             judge: Judge::new(conditions),
             typing,
@@ -95,7 +96,8 @@ impl Supervisor {
             is_stopping: false,
             stop: stop_sender,
         }));
-        let (printing, icount) = (state.clone(), watermarks.icount.clone());
+        let printing = state.clone();
+        let icount = watermarks.icount.clone();
         let output = Box::new(move |bytes: &[u8]| {
             user_output(bytes);
             printing.lock().printed(bytes, icount.load(Ordering::Relaxed));
@@ -106,8 +108,8 @@ impl Supervisor {
                 && typed.send(data).await.is_ok()
             {}
         });
-        let (_watching, _forwarding) =
-            (AbortOnDrop(watching.abort_handle()), AbortOnDrop(forwarding.abort_handle()));
+        let _watching = AbortOnDrop(watching.abort_handle());
+        let _forwarding = AbortOnDrop(forwarding.abort_handle());
         (Supervisor { state, _watching, _forwarding }, Console { input, output, stop })
     }
 
@@ -190,7 +192,8 @@ async fn watch(
     typed: mpsc::Sender<Vec<u8>>,
     watermarks: Watermarks,
 ) {
-    let (mut last_tick, mut typed) = (Instant::now(), Some(typed));
+    let mut last_tick = Instant::now();
+    let mut typed = Some(typed);
     loop {
         let is_typing = state.lock().is_typing();
         // Close the input after the last key, so that the emulator can tell that nothing will wake a sleeping guest.
@@ -211,7 +214,8 @@ async fn watch(
         if !watermarks.is_running.load(Ordering::Relaxed) || watermarks.paused.load(Ordering::Relaxed) {
             continue;
         }
-        let (icount, mut state) = (watermarks.icount.load(Ordering::Relaxed), state.lock());
+        let icount = watermarks.icount.load(Ordering::Relaxed);
+        let mut state = state.lock();
         if state.is_stopping {
             continue;
         }

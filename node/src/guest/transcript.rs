@@ -158,7 +158,8 @@ impl Transcript {
     /// Returns the inputs, with the keys of each line joined. QEMU takes its input one byte at a time and at the
     /// host's pace, so the timing within a line is not worth repeating.
     pub fn input_lines(&self) -> Vec<(u64, Vec<u8>)> {
-        let (mut lines, mut previous) = (Vec::<(u64, Vec<u8>)>::new(), 0);
+        let mut lines = Vec::<(u64, Vec<u8>)>::new();
+        let mut previous = 0;
         for (icount, data) in &self.inputs {
             match lines.last_mut() {
                 Some((start, line))
@@ -194,7 +195,8 @@ impl Transcript {
 
     /// Returns the number of instructions, without those that the guest executed while it waited for input.
     pub fn busy_instructions(&self) -> u64 {
-        let (mut waited, mut previous) = (0, 0);
+        let mut waited = 0;
+        let mut previous = 0;
         for (icount, _) in self.inputs.iter().take_while(|(icount, _)| *icount <= self.instructions) {
             let last_output =
                 self.printed_before(*icount).checked_sub(1).map_or(0, |last| self.icounts[last]);

@@ -145,8 +145,8 @@ impl SpanCounts {
         let node = |&[kind, other, address, is_named, instructions, calls]: &[u64; 6]| {
             let links =
                 [Link::Start, Link::Callee, Link::Sibling, Link::Caller, |_| Link::Resumed, |_| Link::Root];
-            let (link, function) =
-                (links.get(kind as usize)?(other as u32), FunctionId { address, is_named: is_named != 0 });
+            let link = links.get(kind as usize)?(other as u32);
+            let function = FunctionId { address, is_named: is_named != 0 };
             Some(Node { link, function, instructions, calls })
         };
         let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
@@ -181,7 +181,8 @@ impl Cursor {
     /// Creates the cursor of a CPU that has not run yet.
     pub fn new(cpu: u32, is_at_power_on: bool) -> Cursor {
         // Any exit other than a jump takes the first block off the fast path.
-        let (exit, interrupted) = (Exit::Halt, Exit::Jump);
+        let exit = Exit::Halt;
+        let interrupted = Exit::Jump;
         Cursor {
             exit,
             function: NO_FUNCTION,
@@ -299,7 +300,8 @@ impl CallTree {
 
     #[inline]
     fn follow(&mut self, cursor: &mut Cursor, exit: Exit, pc: u64, function: u64) -> bool {
-        let (is_entry, is_same) = (pc == function, function == cursor.function);
+        let is_entry = pc == function;
+        let is_same = function == cursor.function;
         if is_same && matches!(exit, Exit::Jump | Exit::Halt) {
             return false;
         }
@@ -474,7 +476,8 @@ mod tests {
 
     /// Follows blocks, each given by the exit that leads to it, its pc and its function. Returns the final depth.
     fn depth_after(blocks: impl IntoIterator<Item = (Exit, u64, u64)>) -> u32 {
-        let (mut tree, mut cursor) = (CallTree::new(Window::ALL), Cursor::new(0, true));
+        let mut tree = CallTree::new(Window::ALL);
+        let mut cursor = Cursor::new(0, true);
         tree.enter(&mut cursor, 100, 100, 0);
         for (exit, pc, function) in blocks {
             cursor.exit = exit;
@@ -504,7 +507,8 @@ mod tests {
 
     #[test]
     fn span_that_starts_with_a_trap_counts_the_handler() {
-        let (mut tree, mut cursor) = (CallTree::new(Window::ALL), Cursor::new(0, false));
+        let mut tree = CallTree::new(Window::ALL);
+        let mut cursor = Cursor::new(0, false);
         cursor.trap();
         assert!(tree.enter(&mut cursor, 200, 200, 0));
     }

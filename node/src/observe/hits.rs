@@ -94,8 +94,9 @@ impl RawHit {
             LateWrite,
             TrapReturn,
         ];
-        let (kind, cpu, value) =
-            (*kinds.get(usize::from(bytes[0]))?, bytes[1], (bytes[2] != 0).then_some(value));
+        let kind = *kinds.get(usize::from(bytes[0]))?;
+        let cpu = bytes[1];
+        let value = (bytes[2] != 0).then_some(value);
         Some(RawHit {
             kind,
             icount,

@@ -66,7 +66,8 @@ pub fn parse(text: &str) -> Vec<Logged> {
             };
             traps.extend((!is_repeated).then_some(trap));
         } else if let Some(kind) = number_after(line, "Taking exception ", 10) {
-            let (is_interrupt, is_return) = (ARM_INTERRUPTS.contains(&kind), kind == CORTEX_M_RETURN);
+            let is_interrupt = ARM_INTERRUPTS.contains(&kind);
+            let is_return = kind == CORTEX_M_RETURN;
             traps.push(Logged { is_interrupt, is_return, detail: kind as u32, ..Logged::default() });
         } else if let Some(trap) = traps.last_mut().filter(|_| line.starts_with("...")) {
             let number = number_after(line, "secure exception ", 10);

@@ -56,7 +56,8 @@ impl Inputs {
     /// Compares the files and disks of two replays.
     fn new(a: &Side, b: &Side) -> Result<Inputs> {
         let mut inputs = Inputs { lines: vec![], is_replaced: vec![false; 1 << 16], fields: BTreeSet::new() };
-        let (x, y) = (&a.span.contents, &b.span.contents);
+        let x = &a.span.contents;
+        let y = &b.span.contents;
         let slots = slots(&a.span.manifest);
         for (slot, (x, y)) in slots.iter().zip(x.files.iter().zip(&y.files)).filter(|(_, (x, y))| x != y) {
             inputs.lines.push(replaced_file::describe(&slot.image.name, x, y));
@@ -122,7 +123,8 @@ pub fn first_effect(
     let inputs = Inputs::new(a, b)?;
     let from = a.span.from.icount;
     let (printed, has_baseline_stalled, mut replayed) = {
-        let (mut x, mut y) = (start(a)?, start(b)?);
+        let mut x = start(a)?;
+        let mut y = start(b)?;
         advance_both(&mut x, &mut y, to)?;
         (console_difference(a, &x, &y)?, x.has_stalled, (x.icount - from) + y.icount.saturating_sub(from))
     };
@@ -184,7 +186,8 @@ fn narrow(
 /// Returns the icount of the first console write whose output differs between the two replays.
 fn console_difference(a: &Side, x: &Stepper, y: &Stepper) -> Result<Option<u64>> {
     let from = a.span.from.icount;
-    let (p, q) = (x.console()?, y.console()?);
+    let p = x.console()?;
+    let q = y.console()?;
     let Some(at) = p.iter().zip(&q).position(|(p, q)| p != q) else { return Ok(None) };
     let mut printed = 0u64;
     for event in &a.span.events {
@@ -211,7 +214,8 @@ fn search_pass(
     let is_short = lo == 0 && hi <= EVERY_INSTRUCTION_MAX;
     let checks_all = is_short && !compares_snapshots && !inputs.lines.is_empty();
     let step = if checks_all { 1 } else { (hi - lo).div_ceil(probes).max(1) };
-    let (mut x, mut y) = (start(a)?, start(b)?);
+    let mut x = start(a)?;
+    let mut y = start(b)?;
     let from = x.icount;
     advance_both(&mut x, &mut y, lo)?;
     let mut equal_at = lo;
@@ -288,7 +292,8 @@ fn classify_differences(
     y: &Captured,
     inputs: &Inputs,
 ) -> Result<(Difference, Vec<String>)> {
-    let (mut copies, mut effects) = (vec![], vec![]);
+    let mut copies = vec![];
+    let mut effects = vec![];
     let mut found = compare_pages(a, x, y, |(block, address), p, q| {
         if inputs.explain(p, q) {
             copies.push(format!("page {block} {address:#x}"));
@@ -315,13 +320,15 @@ fn compare_pages(
     let found = difference(&x.root, &y.root, &mut source)?;
     let mut hashes: BTreeMap<&str, [Vec<Hash>; 2]> = BTreeMap::new();
     for place in &found.pages {
-        let (block, page) = (place.0.as_str(), (place.1 / PAGE as u64) as usize);
+        let block = place.0.as_str();
+        let page = (place.1 / PAGE as u64) as usize;
         if !hashes.contains_key(block) {
             let both = [ram_page_hashes(x, block, &mut source)?, ram_page_hashes(y, block, &mut source)?];
             hashes.insert(block, both);
         }
         let [x_hashes, y_hashes] = &hashes[block];
-        let (p, q) = (read_page(x_hashes[page], &mut source)?, read_page(y_hashes[page], &mut source)?);
+        let p = read_page(x_hashes[page], &mut source)?;
+        let q = read_page(y_hashes[page], &mut source)?;
         if !visit(place, &p, &q) {
             break;
         }
@@ -353,7 +360,8 @@ fn read_page(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<u8>> {
 
 /// Replays both sides again, pausing before and after instruction `hi`, and builds the divergence report.
 fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64) -> Result<Finding> {
-    let (mut x, mut y) = (start(a)?, start(b)?);
+    let mut x = start(a)?;
+    let mut y = start(b)?;
     let from = x.icount;
     let (_, reached_b) = advance_both(&mut x, &mut y, hi - 1)?;
     let before = x.registers()?;

@@ -68,7 +68,8 @@ pub(crate) async fn serve(
     options: DebugOptions,
 ) -> Result<GdbServer> {
     let socket = GdbSocket::new()?;
-    let (listener, address) = (socket.listen()?, socket.path().to_path_buf());
+    let listener = socket.listen()?;
+    let address = socket.path().to_path_buf();
     listener.set_nonblocking(true)?;
     let manifest = Manifest::decode(&row.manifest)?;
     let stop = Arc::new(AtomicBool::new(false));

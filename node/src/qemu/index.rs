@@ -29,7 +29,10 @@ pub async fn index(
     let row = store.get(span.manifest.id).await?;
     let existing: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
     let wanted = choose_icounts(&span, count as usize, &existing);
-    let (store, runtime, id, epoch) = (store.clone(), Handle::current(), span.manifest.id, row.epoch);
+    let store = store.clone();
+    let runtime = Handle::current();
+    let id = span.manifest.id;
+    let epoch = row.epoch;
     let done = tokio::task::spawn_blocking(move || {
         let mut icounts = vec![];
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
@@ -51,10 +54,12 @@ pub async fn index(
 /// replay continues. At most one snapshot is taken between the same two events, because QEMU's saved state
 /// already accounts for all of the instructions between them.
 fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
-    let (events, begin) = (&span.events, span.from.icount);
+    let events = &span.events;
+    let begin = span.from.icount;
     let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
     let is_free = |at: &usize| {
-        let (from, to) = (events[*at].icount, events[at + 1].icount);
+        let from = events[*at].icount;
+        let to = events[at + 1].icount;
         // Take no snapshot between a shutdown event and the next event. QEMU logs a shutdown before it logs
         // the instructions that led up to the shutdown.
         let is_shutdown = matches!(events[*at].body, Body::Qemu(QemuEvent::Shutdown { .. }));
@@ -69,7 +74,8 @@ fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u6
         let first = gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1).max(next);
         // In a long gap, choose the icount closest to the ideal split point.
         let icount_in_gap = |at: &usize| {
-            let (from, to) = (events[*at].icount, events[at + 1].icount);
+            let from = events[*at].icount;
+            let to = events[at + 1].icount;
             let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
             (begin + inside).clamp(from + 1, to - 1)
         };

@@ -54,7 +54,8 @@ pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -
     if let EmulatorSpec::Qemu(spec) = &mut manifest.emulator {
         spec.roles = RoleSource::ByRule;
     }
-    let (id, name) = (manifest.id, manifest.name.clone());
+    let id = manifest.id;
+    let name = manifest.name.clone();
     let mut live =
         LiveRecording::open(store, &manifest, outbox_dir, OUTBOX_BYTES, &Watermarks::default()).await?;
     drop(live.snapshots.take());
@@ -111,7 +112,8 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
         "the recording uses semihosting, so plain QEMU would repeat the guest's file writes and commands on this host; run `heddle export` without --qemu-log"
     );
     let dialect = dialect_for_version(&spec.version)?;
-    let (mut log, mut icount) = (header(dialect).to_vec(), 0);
+    let mut log = header(dialect).to_vec();
+    let mut icount = 0;
     encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;
     Ok(log)
 }

@@ -49,7 +49,8 @@ impl Paused {
             Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),
             Reached::Exited(output) => format!("QEMU ended before icount {icount}: {output}"),
             Reached::Target | Reached::Stuck(_) => {
-                let (target, blocks) = (build.arch.clone(), span.blocks().clone());
+                let target = build.arch.clone();
+                let blocks = span.blocks().clone();
                 return Ok(Paused {
                     registers: stepper.registers()?,
                     stepper,
@@ -131,8 +132,8 @@ impl Paused {
         if !self.stepper.hmp(&format!("memsave {address:#x} {bytes} \"memory\""))?.is_empty() {
             bail!(unmapped());
         }
-        let (path, mut read) =
-            (self.stepper.started().scratch.path().join("memory"), vec![0; bytes as usize]);
+        let path = self.stepper.started().scratch.path().join("memory");
+        let mut read = vec![0; bytes as usize];
         let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
         std::fs::File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)
             .read_exact(&mut read)?;

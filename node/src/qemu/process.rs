@@ -514,13 +514,15 @@ impl Process {
 
     /// Connects to QEMU's monitor on a new thread, which gives up when `is_alive` becomes false.
     pub fn connect_in_background(&self, is_alive: Arc<AtomicBool>) -> JoinHandle<Result<Qmp>> {
-        let (path, stopwatch) = (self.qmp_path.clone(), self.stopwatch());
+        let path = self.qmp_path.clone();
+        let stopwatch = self.stopwatch();
         std::thread::spawn(move || Qmp::connect(&path, stopwatch, || is_alive.load(Ordering::Relaxed)))
     }
 
     /// Returns a function with which another thread can connect to QEMU's monitor.
     pub fn connector(&self) -> impl FnOnce() -> Result<Qmp> + Send + use<> {
-        let (path, stopwatch) = (self.qmp_path.clone(), self.stopwatch());
+        let path = self.qmp_path.clone();
+        let stopwatch = self.stopwatch();
         move || Qmp::connect(&path, stopwatch.clone(), || stopwatch.has_process())
     }
 

@@ -101,7 +101,8 @@ pub async fn record(
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
     // Open the user's connections last, because a caller may run plain QEMU instead after an earlier error.
     let chardevs = open_chardevs(&request).await?;
-    let (id, name) = (manifest.id, manifest.name.clone());
+    let id = manifest.id;
+    let name = manifest.name.clone();
     let mut series =
         Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
     let _ = watermarks.recording.set(id);

@@ -221,7 +221,8 @@ fn disk_clusters(
     if !image.snapshot_names()?.iter().any(|found| found == name) && !image.has_clusters()? {
         return Ok(vec![]);
     }
-    let (snapshot, mut count) = (image.snapshot(name)?, 0u64);
+    let snapshot = image.snapshot(name)?;
+    let mut count = 0u64;
     image.visit_clusters(&snapshot, |_, _| {
         count += 1;
         ensure!(

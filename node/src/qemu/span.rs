@@ -126,7 +126,8 @@ impl QemuSpan {
                 digest.transpose()?,
             )?;
         }
-        let (to, end) = (span.to, span.end);
+        let to = span.to;
+        let end = span.end;
         let beyond = (to.event + SAVING_READS_MAX).min(row.committed_events);
         let mut events = read_events(store, id, bounds.from_event, beyond).await?;
         let mut skipped = BTreeSet::new();
@@ -290,7 +291,8 @@ impl QemuSpan {
     /// after the first differing event are adjusted by the number of events that `other` has gained or lost.
     #[boxed]
     pub async fn replace_log(&mut self, store: &StoreClient, other: RecordingId) -> Result<()> {
-        let (a, b) = (store.get(self.manifest.id).await?, store.get(other).await?);
+        let a = store.get(self.manifest.id).await?;
+        let b = store.get(other).await?;
         let shift = b.committed_events as i64 - a.committed_events as i64;
         let to = self.to.event;
         let read_to = to.saturating_add_signed(shift).max(to).min(b.committed_events);
@@ -298,7 +300,8 @@ impl QemuSpan {
         let other_events = read_events(store, other, 0, read_to).await?;
         let same = own_events.iter().zip(&other_events).take_while(|(x, y)| x == y).count() as u64;
         let at = |event: u64| if same >= event { event } else { event.saturating_add_signed(shift) };
-        let (from, to) = (at(self.from.event), at(to).min(other_events.len() as u64));
+        let from = at(self.from.event);
+        let to = at(to).min(other_events.len() as u64);
         self.skipped = self.skipped.iter().map(|event| at(*event)).collect();
         self.events = other_events.get(from as usize..to as usize).unwrap_or_default().to_vec();
         Ok(())

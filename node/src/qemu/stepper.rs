@@ -89,7 +89,8 @@ impl Stepper {
             self.qmp.command("replay-break", json!({ "icount": icount }))?;
             self.qmp.command("cont", json!({}))?;
         }
-        let (mut last, mut last_progress) = (self.icount, self.started.process.stopwatch());
+        let mut last = self.icount;
+        let mut last_progress = self.started.process.stopwatch();
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
@@ -103,7 +104,8 @@ impl Stepper {
             if let Some(status) = self.started.process.try_wait()? {
                 return Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())));
             }
-            let (at, waited) = (self.qmp.icount()?, last_progress.elapsed()?);
+            let at = self.qmp.icount()?;
+            let waited = last_progress.elapsed()?;
             if at != last {
                 last = at;
                 last_progress.restart();
@@ -170,7 +172,8 @@ impl Stepper {
     /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
     /// Fails with [`Stalled`] if the guest neither stops nor makes progress.
     pub(crate) fn gdb_reply(&mut self, interrupts: &mut dyn FnMut() -> Result<bool>) -> Result<Vec<u8>> {
-        let (mut last, mut last_progress) = (None, self.started.process.stopwatch());
+        let mut last = None;
+        let mut last_progress = self.started.process.stopwatch();
         let mut checked_at = Instant::now();
         loop {
             let gdb = self.gdb_link()?;
@@ -245,7 +248,8 @@ impl Stepper {
         if !self.qmp.try_save(&name)? {
             return Ok(None);
         }
-        let (vm_state, overlays) = (self.started.scratch.vm_state(), &self.started.scratch.overlays);
+        let vm_state = self.started.scratch.vm_state();
+        let overlays = &self.started.scratch.overlays;
         let captured = read(&name, &vm_state, overlays)?;
         discard(&name, &vm_state)?;
         Ok(Some(captured))
@@ -326,7 +330,8 @@ pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
     if a == b {
         return vec![];
     }
-    let (a, b) = (parse_registers(a), parse_registers(b));
+    let a = parse_registers(a);
+    let b = parse_registers(b);
     let differing = a.iter().zip(&b).filter(|(x, y)| x != y);
     let lines: Vec<String> = differing.map(|((name, x), (_, y))| format!("{name} {x} / {y}")).collect();
     if lines.is_empty() { vec!["registers, in their number".into()] } else { lines }

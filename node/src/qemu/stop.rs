@@ -61,7 +61,9 @@ pub(super) fn last_icount_before_exit(
     to: u64,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(u64, u64)> {
-    let (mut reached, mut missed, mut replayed) = (span.from.icount, to, 0);
+    let mut reached = span.from.icount;
+    let mut missed = to;
+    let mut replayed = 0;
     while missed > reached + 1 {
         let step = (missed - reached).div_ceil(PROBES);
         let mut replay = Stepper::start(span, build, false)?;

@@ -49,7 +49,8 @@ pub(super) async fn complete(
     let pc = inner.frames.first().map_or(0, |frame| frame.pc.0);
     let mut history =
         History { recording, symbols, control, cpu, end: (icount, pc), events: vec![], start: None };
-    let (mut frames, mut is_guess) = (vec![], false);
+    let mut frames = vec![];
+    let mut is_guess = false;
     for _ in 0..NESTING_MAX {
         let crossing = if inner.is_complete { Ok(None) } else { history.cross(&inner).await };
         let crossing =
@@ -169,7 +170,8 @@ impl History<'_> {
     /// Returns the traps, the latest first.
     fn handlers(&self) -> Vec<Handler> {
         // The earliest call that has been seen at each level of nesting.
-        let (mut handlers, mut calls) = (vec![], vec![None]);
+        let mut handlers = vec![];
+        let mut calls = vec![None];
         for (index, event) in self.events.iter().enumerate().rev() {
             match event.kind {
                 Kind::TrapReturn => calls.push(None),
@@ -206,7 +208,8 @@ impl History<'_> {
             observed =
                 observe(self.recording, bounds.clone(), job(), &self.symbols, self.control.clone()).await;
         }
-        let (file, mut events) = (HitFile::new(observed?.hits)?, vec![]);
+        let file = HitFile::new(observed?.hits)?;
+        let mut events = vec![];
         for done in (0..file.count).step_by(HITS_PER_ANSWER) {
             events.extend(file.read(done, false)?);
         }

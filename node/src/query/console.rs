@@ -55,7 +55,8 @@ pub(super) async fn replay(recording: &Recording, control: Control) -> Result<Co
 }
 
 async fn piece(recording: &Recording, replayed: &Replayed, verdict: &Verdict, is_last: bool) -> ConsolePiece {
-    let (text, mut icounts) = (replayed.console.clone(), replayed.console_icounts.clone());
+    let text = replayed.console.clone();
+    let mut icounts = replayed.console_icounts.clone();
     // A QEMU that has followed a growing log has not kept its events.
     if icounts.len() != text.len() && is_last && verdict.from.icount == recording.first_icount() {
         icounts = recording.backend().console_icounts(recording, replayed).await.unwrap_or_default();
@@ -64,13 +65,17 @@ async fn piece(recording: &Recording, replayed: &Replayed, verdict: &Verdict, is
     if is_approximate {
         icounts = vec![verdict.to.icount; text.len()];
     }
-    let (from, to, end) = (verdict.from.icount, verdict.to.icount, recording.row.committed_icount);
+    let from = verdict.from.icount;
+    let to = verdict.to.icount;
+    let end = recording.row.committed_icount;
     ConsolePiece { from, to, end, is_last, is_approximate, text, icounts }
 }
 
 async fn send(coordinator: &QueriesClient<Channel>, recording: &Recording, piece: &ConsolePiece) {
     let Some(stored) = piece.encode() else { return };
-    let (recording, from_icount, to_icount) = (recording.manifest.id.to_vec().into(), piece.from, piece.to);
+    let recording = recording.manifest.id.to_vec().into();
+    let from_icount = piece.from;
+    let to_icount = piece.to;
     let request = v1::IndexConsoleRequest { recording, from_icount, to_icount, piece: stored.into() };
     let sent = tokio::time::timeout(INDEX_TIMEOUT, coordinator.clone().index_console(request)).await;
     if !matches!(sent, Ok(Ok(_))) {

@@ -32,7 +32,8 @@ pub enum Location {
 /// first icount that was kept.
 #[boxed]
 pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> {
-    let (first, end) = (recording.first_icount(), recording.row.committed_icount);
+    let first = recording.first_icount();
+    let end = recording.row.committed_icount;
     let icount = match location {
         Location::Icount(icount) => *icount,
         Location::End(back) => end.checked_sub(*back).ok_or_else(|| {
@@ -55,7 +56,8 @@ pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> 
 /// Returns the icount of a location like [`resolve`], but fails if it is past the end of the recording.
 #[boxed]
 pub async fn resolve_within(recording: &Recording, location: &Location) -> Result<u64> {
-    let (icount, end) = (resolve(recording, location).await?, recording.row.committed_icount);
+    let icount = resolve(recording, location).await?;
+    let end = recording.row.committed_icount;
     if icount > end {
         bail!(QueryError::Invalid(format!(
             "icount {icount} is out of range: the recording ends at icount {end}"
@@ -78,7 +80,8 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
 /// Replays one span after another until the guest calls the function.
 async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
     let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
-    let (question, target) = (Question::Search(search), v1::QueryTarget::default());
+    let question = Question::Search(search);
+    let target = v1::QueryTarget::default();
     let options = QueryOptions::default();
     let ask = |bounds| span::answer(recording, (&question, &options), &target, bounds, Control::default());
     for bounds in growing_spans(&recording.row, recording.first_icount()) {

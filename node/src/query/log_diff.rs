@@ -171,8 +171,10 @@ fn compare_buffered([a, b]: &mut [Buffer; 2], equal_events: &mut u64) -> Option<
 
 /// Describes the difference between two sequences whose first events differ and have the given `index` in the log.
 fn classify(index: u64, a: &[Event], b: &[Event]) -> Difference {
-    let (x, y) = (a.first(), b.first());
-    let (next_x, next_y) = (a.get(1), b.get(1));
+    let x = a.first();
+    let y = b.first();
+    let next_x = a.get(1);
+    let next_y = b.get(1);
     let is_equal_after = |skip_a: usize, skip_b: usize| {
         a.iter().skip(skip_a).zip(b.iter().skip(skip_b)).take(MATCHING_EVENTS).all(|(x, y)| x == y)
     };
@@ -214,7 +216,8 @@ mod tests {
     /// Compares two logs that are read `batch` events at a time.
     fn compare_in_batches(a: &[Event], b: &[Event], with_digests: bool, batch: usize) -> LogDiff {
         let mut logs = [a, b].map(|log| (0..).step_by(batch).zip(log.chunks(batch).map(<[Event]>::to_vec)));
-        let (mut buffers, mut equal_events) = ([Buffer::default(), Buffer::default()], 0);
+        let mut buffers = [Buffer::default(), Buffer::default()];
+        let mut equal_events = 0;
         loop {
             if let Some(result) = compare_buffered(&mut buffers, &mut equal_events) {
                 return result;
@@ -243,7 +246,8 @@ mod tests {
         assert_eq!(change(compare(&a, &b)), Some((Change::Dropped, 7)));
         assert_eq!(change(compare(&b, &a)), Some((Change::Added, 7)));
         let mut b = log();
-        let (x, y) = (b[3].body.clone(), b[4].body.clone());
+        let x = b[3].body.clone();
+        let y = b[4].body.clone();
         (b[3].body, b[4].body) = (y, x);
         assert_eq!(change(compare(&a, &b)), Some((Change::Swapped, 3)));
         let mut b = log();
@@ -277,7 +281,8 @@ mod tests {
             role: Role::Vcpu,
             body: Body::Digest { root: Hash::ZERO, history: Hash::of(&[1]) },
         };
-        let (mut a, b) = (log(), log());
+        let mut a = log();
+        let b = log();
         a.insert(5, digest(4));
         a.insert(11, digest(9));
         assert!(change(compare_in_batches(&a, &b, true, 3)).is_some());

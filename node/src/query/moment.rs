@@ -63,7 +63,8 @@ pub(super) async fn at(
         memory: resolved.as_ref().ok().copied().flatten().map(range),
         unwinds: !request.only_code && !symbols.table.is_empty(),
     };
-    let (shared, own_control) = (symbols.clone(), control.clone());
+    let shared = symbols.clone();
+    let own_control = control.clone();
     let (mut moment, inner) = if recording.manifest.qemu().is_some() {
         let read = move |paused: &mut Paused| read_qemu(paused, wanted, &shared.table);
         with_paused_qemu(recording, icount, own_control, read).await?
@@ -191,7 +192,8 @@ fn listing(
     mut disassemble: impl FnMut(u64) -> Vec<(u64, String)>,
 ) -> Vec<Instruction> {
     let function = symbols.function_at(pc);
-    let (mut start, mut earlier) = (function.map_or(pc, |function| function.address), vec![]);
+    let mut start = function.map_or(pc, |function| function.address);
+    let mut earlier = vec![];
     while start < pc && pc - start <= FUNCTION_BYTES_MAX {
         let mut batch = disassemble(start);
         let end =

@@ -119,9 +119,11 @@ impl Builder<'_> {
     fn add_all_lines(&mut self) {
         // The first line of each function by name and file, and an address of that line.
         let mut first_lines: BTreeMap<(String, String), (u32, u64)> = BTreeMap::new();
-        let (symbols, mut lines) = (self.symbols, HashSet::new());
+        let symbols = self.symbols;
+        let mut lines = HashSet::new();
         for range in symbols.function_ranges() {
-            let (mut has_lines, mut new_lines) = (false, vec![]);
+            let mut has_lines = false;
+            let mut new_lines = vec![];
             symbols.visit_statements(range.clone(), |statement| {
                 has_lines = true;
                 if lines.insert((self.file(statement.file), statement.line)) {
@@ -161,7 +163,10 @@ impl Builder<'_> {
         *self.functions.entry(id).or_insert_with(|| {
             let frame =
                 id.is_named.then(|| self.symbols.frames(id.address).pop()).flatten().unwrap_or_default();
-            let (address, name, file, line) = (Hex(id.address), frame.function, frame.file, frame.line);
+            let address = Hex(id.address);
+            let name = frame.function;
+            let file = frame.file;
+            let line = frame.line;
             self.profile.functions.push(Function { address, name, file, line, first_icount: None });
             self.profile.functions.len() as u32 - 1
         })

@@ -159,7 +159,8 @@ pub fn diff([a, b]: [&Run; 2], bad: &Run, symbols: &Symbols) -> RunDiff {
     let in_both: Vec<String> =
         b.lines.iter().filter(|line| in_a.contains(&normalize(line))).cloned().collect();
     let only_good = unique_lines(&in_both, &[&bad.lines]).into_iter().next();
-    let (mut functions, good_functions) = (bad.functions(), [a.functions(), b.functions()]);
+    let mut functions = bad.functions();
+    let good_functions = [a.functions(), b.functions()];
     functions.retain(|name, _| good_functions.iter().all(|good| !good.contains_key(name)));
     let executed =
         bad.profile.lines.iter().flat_map(|(file, lines)| lines.iter().map(move |line| (file, line)));

@@ -51,7 +51,8 @@ pub(super) async fn search(
         limit: search.limit.unwrap_or(u64::MAX),
         keeps_last: search.is_backward,
     };
-    let (mut doubts, mut narrowings) = (vec![], 0);
+    let mut doubts = vec![];
+    let mut narrowings = 0;
     let (verdict, file) = loop {
         let job = (goal.clone(), window, doubts.clone());
         let observed = observe(recording, bounds.clone(), job, &symbols, control.clone()).await?;
@@ -85,7 +86,8 @@ fn add_doubts(
     filter: &AccessFilter,
     window: Window,
 ) -> Result<Vec<[u64; 2]>> {
-    let (mut late, mut instructions_left) = (known.to_vec(), COMPARED_BYTES_MAX / filter.bytes.max(1024));
+    let mut late = known.to_vec();
+    let mut instructions_left = COMPARED_BYTES_MAX / filter.bytes.max(1024);
     for done in (0..file.count).step_by(HITS_PER_ANSWER) {
         for hit in file.read(done, window.keeps_last)?.iter().filter(|hit| hit.kind == Kind::LateWrite) {
             if let Some(left) = instructions_left.checked_sub((hit.icount + 1).saturating_sub(hit.related)) {
@@ -160,7 +162,8 @@ fn goal(
                         .into(),
                 );
             }
-            let (clips, bytes) = (bytes.is_some(), bytes.unwrap_or(1).max(1));
+            let clips = bytes.is_some();
+            let bytes = bytes.unwrap_or(1).max(1);
             let filter = AccessFilter { address, bytes, clips, is_write, is_physical, value };
             notes.extend(blind_spot(&recording.manifest, &filter).map(String::from));
             Goal::Accesses(filter)

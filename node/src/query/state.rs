@@ -181,7 +181,8 @@ pub(super) fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
 }
 
 fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineState> {
-    let (digest, leaves) = (session.digest(), read_leaves(session));
+    let digest = session.digest();
+    let leaves = read_leaves(session);
     let machine = session.machine();
     let number = request.hart.unwrap_or(machine.current_hart());
     let view = machine.hart_view(number).with_context(|| format!("the machine has no hart {number}"))?;

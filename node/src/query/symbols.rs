@@ -22,7 +22,8 @@ const KERNEL_SEARCH_INSTRUCTIONS: u64 = 2_000_000_000;
 #[boxed]
 pub async fn load(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbols>> {
     let Recording { context, row, manifest } = recording;
-    let (attached, local) = (manifest.labels.get(SymbolFile::LABEL), context.symbol_files.len());
+    let attached = manifest.labels.get(SymbolFile::LABEL);
+    let local = context.symbol_files.len();
     let key =
         format!("{} {} {} {local} {attached:?}", manifest.id, row.committed_events, row.snapshots.is_empty());
     let slot = context.symbols.slot(Hash::of(key.as_bytes()));
@@ -87,7 +88,8 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
         }
     }
 
-    let (mut elf_files, mut sources) = (vec![], vec![]);
+    let mut elf_files = vec![];
+    let mut sources = vec![];
     for (elf, file, role) in parsed {
         match elf {
             Ok(elf) => {
@@ -144,7 +146,8 @@ impl GuestSymbols {
                 (symbol.address, Some(symbol.bytes.saturating_sub(memory.offset)).filter(|bytes| *bytes > 0))
             }
         };
-        let (address, bytes) = (base.checked_add(memory.offset), memory.bytes.or(size));
+        let address = base.checked_add(memory.offset);
+        let bytes = memory.bytes.or(size);
         let address = address.filter(|address| address.checked_add(bytes.unwrap_or(1).max(1) - 1).is_some());
         Ok((
             address.ok_or_else(|| QueryError::Invalid(format!("{memory} extends past the last address")))?,

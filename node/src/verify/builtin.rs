@@ -49,7 +49,8 @@ async fn follow_once(
     let build = context.builtin_build(&manifest.build)?;
     let (spec, positions) = manifest.builtin().context("the recording was made with QEMU")?;
     let images = context.blocks.reading(manifest.id).images(spec).await?;
-    let (spec, positions) = (spec.clone(), positions.clone());
+    let spec = spec.clone();
+    let positions = positions.clone();
     let replay = move || {
         log.take_slot()?;
         let mut machine = build_machine(build.machine, &spec, &images).map_err(|error| anyhow!("{error}"))?;
@@ -85,7 +86,8 @@ async fn follow_once(
 
 /// Runs the replay until it ends, and returns the start of its console output.
 fn run(emulator: &mut Emulator, control: &Control) -> Result<Vec<u8>> {
-    let (mut console, mut idle_turns) = (vec![], 0);
+    let mut console = vec![];
+    let mut idle_turns = 0;
     while !emulator.has_ended() {
         ensure!(!control.cancel.load(Ordering::Relaxed), "the task was cancelled");
         let before = emulator.position();

@@ -34,7 +34,8 @@ pub(super) struct LiveLog {
 impl LiveLog {
     /// Opens the log at its first event.
     pub(super) async fn open(recording: &Recording, control: &Control) -> Result<LiveLog> {
-        let (store, id) = (recording.context.store.clone(), recording.manifest.id);
+        let store = recording.context.store.clone();
+        let id = recording.manifest.id;
         let reader = LogReader::open(&store, id).await.map_err(|error| explain(id, error))?;
         let row = look_up(&store, id).await?;
         Ok(LiveLog {

@@ -36,7 +36,8 @@ pub(super) async fn follow(recording: &Recording, log: LiveLog, control: Control
     let span = QemuSpan::fetch_without_log(&context.blocks, manifest).await?;
     let attempt = |log, waits_for_snapshots| {
         let feeder = Feeder::new(recording.clone(), span.clone(), log, waits_for_snapshots);
-        let (build, control) = (build.clone(), control.clone());
+        let build = build.clone();
+        let control = control.clone();
         spawn_blocking(move || replay(feeder, &build, &control))
     };
     let (replayed, is_certain) = attempt(log, false).await??;

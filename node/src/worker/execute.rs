@@ -32,8 +32,8 @@ impl Worker {
                 }
                 let span = span_request(task)?;
                 let is_own_build = task.build.is_empty() || task.build == recording.manifest.build;
-                let (has_recorded_inputs, is_last) =
-                    (is_own_build && span.overrides.is_empty(), span.bounds.to_event == 0);
+                let has_recorded_inputs = is_own_build && span.overrides.is_empty();
+                let is_last = span.bounds.to_event == 0;
                 let replayed = recording.backend().replay(&recording, span, control).await?;
                 if has_recorded_inputs && replayed.handoff_snapshot.is_none() {
                     console::index(&self.console_index, &recording, &replayed, is_last).await;

@@ -88,7 +88,8 @@ impl Worker {
         let Some(first) = tasks.first() else { return Ok(()) };
         if takes_no_slot(first) {
             // These tasks run in the background, so this loop goes on leasing.
-            let (worker, groups) = (self.clone(), u32::from(first.build == MAINTAINER));
+            let worker = self.clone();
+            let groups = u32::from(first.build == MAINTAINER);
             self.maintenance_groups.fetch_add(groups, Ordering::Relaxed);
             tokio::spawn(async move {
                 let (reports, span) = worker.run_tasks(tasks).await;
@@ -126,7 +127,8 @@ impl Worker {
             }
             controls.push(control);
         }
-        let (mut reports, mut first_span) = (vec![], None);
+        let mut reports = vec![];
+        let mut first_span = None;
         for (task, control) in tasks.into_iter().zip(controls) {
             let key = lease_key(&task.job, task.index, task.attempt);
             let span = match task.traceparent.is_empty() {
@@ -156,7 +158,8 @@ impl Worker {
         }
         let ticket = self.slots.ticket();
         let execution = {
-            let (worker, task) = (self.clone(), task.clone());
+            let worker = self.clone();
+            let task = task.clone();
             let control = Control { slot: Some(ticket.clone()), ..control.clone() };
             async move { worker.execute(&task, control).await }
         };

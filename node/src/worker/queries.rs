@@ -33,7 +33,8 @@ impl SpanQueries for Worker {
 impl Worker {
     async fn serve_span(self, request: v1::SpanQueryRequest, replies: Replies) {
         let control = Control { slot: Some(self.slots.ticket()), ..Control::default() };
-        let (cancel, replay) = (control.cancel.clone(), self.replay_span(request, control));
+        let cancel = control.cancel.clone();
+        let replay = self.replay_span(request, control);
         tokio::pin!(replay);
         let replayed = tokio::select! {
             replayed = &mut replay => replayed,
@@ -68,7 +69,8 @@ impl Worker {
             serde_json::from_slice(&request.query).context("cannot parse the query; upgrade this node")?;
         let options =
             serde_json::from_slice(&request.query).context("cannot parse the options of the query")?;
-        let (target, bounds) = (request.target.unwrap_or_default(), request.span.unwrap_or_default());
+        let target = request.target.unwrap_or_default();
+        let bounds = request.span.unwrap_or_default();
         let id = RecordingId::from_slice(&target.recording)?;
         let (mut recording, _memory) = self.admit(id).await?;
         if !query.symbol_files.is_empty() {

@@ -141,8 +141,10 @@ pub fn skip() {
             |bytes: usize| (0..bytes).fold(0u64, |number, _| number << 8 | u64::from(read_byte() as u8));
         number(PREFIX.len());
         let length = number(4) as usize;
-        let (call, error, result, count) =
-            (number(1) as u8, number(1) as u8, number(8) as i64, number(1) as usize);
+        let call = number(1) as u8;
+        let error = number(1) as u8;
+        let result = number(8) as i64;
+        let count = number(1) as usize;
         let Some(bytes) = length.checked_sub(FIXED_BYTES + count).filter(|_| count <= HANDLES_MAX) else {
             super::diverge()
         };

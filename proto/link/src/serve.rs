@@ -107,7 +107,8 @@ pub async fn serve_standing_by(
     service: &'static str,
     ready: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    let (target, can_lead) = (watch::channel(ForwardTarget::Unknown).1, watch::channel(Ok(())).1);
+    let target = watch::channel(ForwardTarget::Unknown).1;
+    let can_lead = watch::channel(Ok(())).1;
     serve_forwarding(listener, routes, service, ready, target, can_lead).await
 }
 
@@ -303,7 +304,8 @@ async fn identify(connection: Option<&Connection>, headers: &axum::http::HeaderM
 /// from `ready`.
 fn deferred_routes(routes: watch::Receiver<Option<Routes>>, ready: watch::Receiver<Ready>) -> Routes {
     let answer = move |request: Request| {
-        let (routes, ready) = (routes.borrow().clone(), ready.borrow().clone());
+        let routes = routes.borrow().clone();
+        let ready = ready.borrow().clone();
         async move {
             match routes {
                 Some(mut routes) => routes.call(request).await.into_response(),

@@ -282,13 +282,15 @@ mod tests {
 
     #[test]
     fn scrape_omits_removed_series_that_another_reader_observed() {
-        let (ours, other) = (Registry::new(), Registry::new());
+        let ours = Registry::new();
+        let other = Registry::new();
         let reader = |registry: &Registry| {
             opentelemetry_prometheus::exporter().with_registry(registry.clone()).build().unwrap()
         };
         let provider =
             SdkMeterProvider::builder().with_reader(reader(&ours)).with_reader(reader(&other)).build();
-        let (meter, is_removed) = (provider.meter("test"), Arc::new(AtomicBool::new(false)));
+        let meter = provider.meter("test");
+        let is_removed = Arc::new(AtomicBool::new(false));
         let observed = is_removed.clone();
         let gauge = meter.u64_observable_gauge("policies").with_callback(move |gauge| {
             let name = if observed.load(Ordering::Relaxed) { "current" } else { "removed" };

@@ -78,7 +78,8 @@ impl Credentials {
         if let Some(error) = problems.files.into_iter().next() {
             return Err(error);
         }
-        let (tokens, last_checked) = (Arc::new(tokens), Instant::now());
+        let tokens = Arc::new(tokens);
+        let last_checked = Instant::now();
         let mut loaded = Loaded { files, configs, tokens, versions, errors: vec![], last_checked };
         loaded.report(&problems.grants);
         Ok(Credentials { dir: dir.to_path_buf(), loaded: Arc::new(Mutex::new(loaded)) })
@@ -136,7 +137,8 @@ impl Credentials {
     /// Returns why this process's certificate is not valid now, or `None` if it is valid. The text is meant
     /// to follow the words "the certificate", as in "has been revoked".
     fn certificate_fault(&self) -> Option<String> {
-        let (loaded, now) = (self.now(), ASN1Time::now().timestamp());
+        let loaded = self.now();
+        let now = ASN1Time::now().timestamp();
         let validity = loaded.configs.validity.as_ref()?;
         if now > validity.not_after.timestamp() {
             Some(format!("expired on {}", validity.not_after))

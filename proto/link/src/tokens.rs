@@ -118,9 +118,11 @@ impl Tokens {
     /// keys, which is usually downloaded. If that file is unreadable, the issuer keeps the keys that it has
     /// in `previous`. Fetched keys are also kept, as long as their source is unchanged.
     pub(crate) fn read(dir: &Path, previous: &Tokens) -> (Tokens, Problems) {
-        let (mut tokens, mut problems) = (Tokens::default(), Problems::default());
+        let mut tokens = Tokens::default();
+        let mut problems = Problems::default();
         let mut text = |name| read_optional(dir, name).map_err(|error| problems.files.push(error)).ok()?;
-        let (fixed, issuers) = (text(TOKENS), text(ISSUERS));
+        let fixed = text(TOKENS);
+        let issuers = text(ISSUERS);
         for (number, line) in (1..).zip(fixed.unwrap_or_default().lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -396,7 +398,8 @@ mod tests {
     #[test]
     fn an_invalid_grant_refuses_the_tokens_that_it_may_be_meant_for() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, other) = (json!({ "repository": "acme/kernel" }), json!({ "repository": "acme/other" }));
+        let ours = json!({ "repository": "acme/kernel" });
+        let other = json!({ "repository": "acme/other" });
         for (first, errors, expected) in [
             (json!({ "roles": ["admin"] }), 1, Some(Role::Reader)),
             (json!({ "claims": {}, "roles": ["admin"] }), 1, Some(Role::Reader)),
@@ -470,7 +473,8 @@ mod tests {
     #[test]
     fn jwt_gets_the_roles_of_its_grant() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, other) = (rcgen::KeyPair::generate().unwrap(), rcgen::KeyPair::generate().unwrap());
+        let ours = rcgen::KeyPair::generate().unwrap();
+        let other = rcgen::KeyPair::generate().unwrap();
         let part = |from| URL_SAFE_NO_PAD.encode(&ours.public_key_raw()[from..from + 32]);
         let keys = json!({ "keys": [
             { "kty": "none of ours" },

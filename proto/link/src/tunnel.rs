@@ -275,7 +275,8 @@ impl Tunnel {
 
     async fn open_tunnel(&self, address: &str, target: &Target) -> io::Result<Io> {
         // Only an answer proves that the tunnel works, because a frozen replica still accepts connections.
-        let (known, key) = (self.known.clone(), address.to_string());
+        let known = self.known.clone();
+        let key = address.to_string();
         let on_answer = move || known.lock().remember(&key, Path::Tunneled);
         let started = Instant::now();
         let io = stream::open(&self.coordinator, address, on_answer).await?;

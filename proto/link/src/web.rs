@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn only_a_component_acts_for_a_user() {
-        let (ann, mut headers) = (user("Ann \"é\"\n", Role::Reader, &[("team", "a")]), HeaderMap::new());
+        let ann = user("Ann \"é\"\n", Role::Reader, &[("team", "a")]);
+        let mut headers = HeaderMap::new();
         act_for(&ann, &mut headers).unwrap();
         assert_eq!(resolve_user(&user("standby", Role::Part, &[]), &headers), Ok(ann));
         for sender in [user("bob", Role::Admin, &[]), user("c", Role::Part, &[("team", "b")]), Peer::Nobody] {

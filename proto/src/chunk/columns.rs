@@ -124,7 +124,8 @@ pub(super) fn decode(raw: &[u8], header: &ChunkHeader) -> Result<Vec<Event>, Chu
     let mut counts = [0u32; KINDS];
     for _ in 0..header.events {
         let [kind] = kinds.array()?;
-        let (code, role) = (kind & 0x7f, if kind >> 7 == 0 { Role::Vcpu } else { Role::Iothread });
+        let code = kind & 0x7f;
+        let role = if kind >> 7 == 0 { Role::Vcpu } else { Role::Iothread };
         let delta = icounts.varint()?;
         icount = icount.checked_add(delta).ok_or(ChunkError::Malformed("icount overflows"))?;
         let count = counts.get_mut(code as usize).ok_or(ChunkError::Malformed("unknown event kind"))?;

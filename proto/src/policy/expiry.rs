@@ -120,7 +120,8 @@ impl Retention {
         recordings: &[(&'r RecordingView, bool)],
         now_unix_ms: u64,
     ) -> (u64, Vec<&'r RecordingView>) {
-        let (mut selected, mut expired) = (0, vec![]);
+        let mut selected = 0;
+        let mut expired = vec![];
         for (recording, is_expired) in recordings.iter().filter(|(view, _)| self.selects(view, now_unix_ms)) {
             selected += 1;
             expired.extend((*is_expired && self.may_delete(recording)).then_some(*recording));
@@ -188,7 +189,8 @@ impl Expiry {
             let under_policies = with_expiry(None);
             for other in policies.iter().filter(|other| other.name() != rule.name()) {
                 let (selected, expired) = other.find_expired(&under_policies, now_unix_ms);
-                let (count, before) = (expired.len() as u64, deleted.len());
+                let count = expired.len() as u64;
+                let before = deleted.len();
                 if count > other.unconfirmed_limit(selected) {
                     deleted.retain(|recording| !other.selects(recording, now_unix_ms));
                 }
@@ -239,7 +241,8 @@ fn lifetime_under<'a>(
     selecting: impl Iterator<Item = &'a Retention>,
     recording: &RecordingView,
 ) -> Option<Lifetime<'a>> {
-    let (mut seconds, mut deleter) = (0, None);
+    let mut seconds = 0;
+    let mut deleter = None;
     for rule in selecting {
         seconds = seconds.max(rule.seconds()?);
         if rule.may_delete(recording) {

@@ -183,7 +183,8 @@ impl ConsolePiece {
         search: &Search,
         target: &v1::QueryTarget,
     ) -> impl Iterator<Item = Answer> + use<> {
-        let (length, window) = (wanted.len(), target.from_icount..target.before_icount.unwrap_or(u64::MAX));
+        let length = wanted.len();
+        let window = target.from_icount..target.before_icount.unwrap_or(u64::MAX);
         let is_within =
             |end: &usize| end.checked_sub(1).is_some_and(|last| window.contains(&self.icounts[last]));
         let found = memchr::memmem::find_iter(&self.text, wanted.as_bytes()).map(|start| start + length);

@@ -126,10 +126,12 @@ impl Profile {
 
     /// Returns the cost of each function that has run, the most expensive first.
     pub fn costs(&self) -> Vec<FunctionCost> {
-        let (mut costs, mut by_name) = (vec![], HashMap::new());
+        let mut costs = vec![];
+        let mut by_name = HashMap::new();
         let mut row_of = |function: &Function| {
             *by_name.entry(function.label()).or_insert_with_key(|name: &String| {
-                let (file, line) = (function.file.clone(), function.line);
+                let file = function.file.clone();
+                let line = function.line;
                 costs.push(FunctionCost { function: name.clone(), file, line, ..FunctionCost::default() });
                 costs.len() - 1
             })

@@ -93,7 +93,8 @@ impl RunDetails {
     /// Removes the details from a result. Returns `None` if an older node made the result.
     pub fn take_from(recorded: &mut Recorded) -> Option<RunDetails> {
         let (console, json) = recorded.console.rsplit_once(SEPARATOR)?;
-        let (length, details) = (console.len(), serde_json::from_str(json).ok()?);
+        let length = console.len();
+        let details = serde_json::from_str(json).ok()?;
         recorded.console.truncate(length);
         Some(details)
     }

@@ -96,7 +96,8 @@ impl Jit {
     pub fn compile(&mut self, page: u32, mut blocks: Vec<Block>) -> Result<(), Error> {
         assert!(blocks.is_sorted_by(|a, b| a.start < b.start), "the blocks are not in ascending order");
         for block in &mut blocks {
-            let (start, count) = (usize::from(block.start), block.instructions.len());
+            let start = usize::from(block.start);
+            let count = block.instructions.len();
             assert!(start < PAGE && start % 2 == 0 && (1..=BLOCK_MAX).contains(&count), "invalid {block:?}");
             peephole::simplify(&mut block.instructions);
         }

@@ -128,7 +128,8 @@ impl Tlb {
         if self.mmu_index(access) == MmuIndex::Uncached {
             return;
         }
-        let (slot, tag) = (self.slot(va, access), va & !(PAGE as u64 - 1));
+        let slot = self.slot(va, access);
+        let tag = va & !(PAGE as u64 - 1);
         let addend = self.host_address(page).wrapping_sub(tag);
         let tag = if is_watched { tag | WATCHED } else { tag };
         let old = std::mem::replace(&mut self.tables[access as usize][slot], Entry { tag, addend });
@@ -156,7 +157,8 @@ impl Tlb {
 
     /// Invalidates all entries for one kind of access.
     pub fn flush_table(&mut self, access: Access) {
-        let (table, filled) = (&mut self.tables[access as usize], &mut self.filled[access as usize]);
+        let table = &mut self.tables[access as usize];
+        let filled = &mut self.filled[access as usize];
         if filled.len() < TABLE_ENTRIES / 2 {
             filled.iter().for_each(|slot| table[usize::from(*slot)] = EMPTY);
         } else {
@@ -215,11 +217,13 @@ mod tests {
     #[test]
     fn flush_removes_all_entries() {
         let mut tlb = Tlb::new(&[0; RAM_PAGES * PAGE]);
-        let (half, all) = (TABLE_ENTRIES / 2, TABLE_ENTRIES);
+        let half = TABLE_ENTRIES / 2;
+        let all = TABLE_ENTRIES;
         for count in [0, 1, 100, half - 1, half, half + 1, all - 1, all, all + 1, 3 * all] {
             for invalidates_first in [false, true] {
                 for n in 0..count {
-                    let (mmu_index, vpn) = (TRANSLATED[n % 3], (n * 37 % (2 * TLB_ENTRIES)) as u64);
+                    let mmu_index = TRANSLATED[n % 3];
+                    let vpn = (n * 37 % (2 * TLB_ENTRIES)) as u64;
                     if invalidates_first {
                         tlb.flush_entry(vpn);
                         assert_eq!(TRANSLATED.map(|set| lookup(&mut tlb, set, vpn << 12)), [[None; 3]; 3]);

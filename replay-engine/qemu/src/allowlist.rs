@@ -114,7 +114,9 @@ pub fn check(recorded: &[String]) -> Result<(), Refused> {
 
 /// Returns all violations in a recorded command line.
 pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
-    let (mut networks, mut filtered, mut refused) = (vec![], vec![], vec![]);
+    let mut networks = vec![];
+    let mut filtered = vec![];
+    let mut refused = vec![];
     let mut refuse = |option: String, reason: &str| refused.push(Refused { option, reason: reason.into() });
     let mut arguments = recorded.iter();
     while let Some(argument) = arguments.next() {
@@ -180,7 +182,8 @@ fn is_allowed(name: &str, value: &str) -> bool {
     // QEMU also accepts JSON for some options, which would bypass the checks below.
     let is_json = value.starts_with('{');
     let properties = pairs(value);
-    let (kind, rest) = (properties[0].0.as_str(), &properties[1..]);
+    let kind = properties[0].0.as_str();
+    let rest = &properties[1..];
     let is_kind = |wanted: &str| kind == wanted && properties[0].1.is_empty();
     match name {
         "append" => !has_placeholder(value),

@@ -345,7 +345,8 @@ impl<'a> Planner<'a> {
         option: impl Into<String>,
         reason: impl Into<String>,
     ) -> Result<(), Refused> {
-        let (option, reason) = (option.into(), reason.into());
+        let option = option.into();
+        let reason = reason.into();
         if self.target.mode == PlanMode::Strict {
             return refuse(option, reason);
         }

@@ -114,7 +114,8 @@ pub fn stray_reads(events: &[Event], from_icount: u64) -> Vec<usize> {
     let mut stray = vec![];
     // `cause` is the icount of the last event that could make QEMU's main loop read the clock. `reset` is the
     // icount of the last reset request.
-    let (mut cause, mut reset) = (Some(from_icount), None);
+    let mut cause = Some(from_icount);
+    let mut reset = None;
     for (at, event) in events.iter().enumerate() {
         match (&event.body, event.role) {
             (Body::Clock { clock: ClockKind::Host, .. }, Role::Iothread) => {
@@ -356,8 +357,8 @@ mod tests {
     fn detects_host_clock_reads_without_cause() {
         use CheckpointKind::*;
         let main = |body| Event { role: Role::Iothread, ..event(5, body) };
-        let (read, vcpu) =
-            (Body::Clock { clock: ClockKind::Host, value: 1 }, event(5, Body::Checkpoint(ClockWarpAccount)));
+        let read = Body::Clock { clock: ClockKind::Host, value: 1 };
+        let vcpu = event(5, Body::Checkpoint(ClockWarpAccount));
         let checkpoint = |kind| main(Body::Checkpoint(kind));
         for (before, is_stray) in [
             (vec![], true),

@@ -307,7 +307,8 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
         }
         0x08 => event(Body::Async(AsyncEvent::Block { id: u64_at(bytes, 1)? }), 9),
         0x09 => {
-            let (filter, flags) = (*bytes.get(1)?, u32_at(bytes, 2)?);
+            let filter = *bytes.get(1)?;
+            let flags = u32_at(bytes, 2)?;
             let (data, len) = array!(6);
             qemu(QemuEvent::Net { filter, flags, data }, len)
         }

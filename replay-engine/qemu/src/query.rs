@@ -21,7 +21,8 @@ const TEXTS: [&str; 12] = [
 /// Returns whether QEMU answers these arguments without running a guest: a request for help, for its version or for a
 /// device tree, or a monitor session with the empty machine.
 pub fn is_query(arguments: &[String]) -> bool {
-    let (mut is_empty_machine, mut has_program) = (false, false);
+    let mut is_empty_machine = false;
+    let mut has_program = false;
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {
         let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else { continue };

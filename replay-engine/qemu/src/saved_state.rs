@@ -107,9 +107,11 @@ pub fn remove_log_position(state: &mut Vec<u8>) {
 /// has loaded the shift.
 pub fn hold_timers(sections: &mut Vec<u8>) -> Option<()> {
     let timer = find(sections, TIMER)?;
-    let (head, subsections_at) = (timer.checked_sub(HEAD)?, timer + TIMER.len() + TIMER_BYTES);
+    let head = timer.checked_sub(HEAD)?;
+    let subsections_at = timer + TIMER.len() + TIMER_BYTES;
     sections.get(subsections_at..)?.starts_with(ICOUNT).then_some(())?;
-    let (bias, inner) = (subsections_at + ICOUNT.len(), subsections_at + ICOUNT.len() + ICOUNT_BYTES);
+    let bias = subsections_at + ICOUNT.len();
+    let inner = subsections_at + ICOUNT.len() + ICOUNT_BYTES;
     let footer = [&[END], &sections[head + 1..timer]].concat();
     let last = [sections.get(head..inner)?, &footer].concat();
     if let Some(shift) = find(&sections[inner..sections.len().min(inner + 256)], SHIFT) {
@@ -160,7 +162,8 @@ mod tests {
 
     #[test]
     fn resets_icount_and_preserves_clock() {
-        let (cpu, vapic) = (section(3, b"\x03cpu\0\0\0\0", b"regs"), section(9, VAPIC, b"\0\0\0\x01patched"));
+        let cpu = section(3, b"\x03cpu\0\0\0\0", b"regs");
+        let vapic = section(9, VAPIC, b"\0\0\0\x01patched");
         let expected = |bias| state(&[timer(5, &icount(bias, 0)), cpu.clone()]);
         let with_icount = state(&[timer(5, &icount(100, 7)), vapic.clone(), cpu.clone()]);
         assert_eq!(reset_icount(with_icount.clone(), Some(5)), Ok(expected(100 + (7 << 5))));
@@ -176,8 +179,8 @@ mod tests {
 
     #[test]
     fn sets_clock_back_until_timers_are_loaded() {
-        let (timers, shift) =
-            (b"\x05\x13timer/icount/timers...".to_vec(), [SHIFT, &[9; SHIFT_BYTES]].concat());
+        let timers = b"\x05\x13timer/icount/timers...".to_vec();
+        let shift = [SHIFT, &[9; SHIFT_BYTES]].concat();
         let pit = section(3, b"\x05i8254\0\0\0\0", b"due");
         let saved =
             [timer(5, &[icount(100, 7), timers.clone(), shift.clone()].concat()), pit.clone(), vec![0]]

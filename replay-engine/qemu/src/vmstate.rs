@@ -239,7 +239,8 @@ impl<'a> VmState<'a> {
                 other => return r.error(format!("unknown section kind {other:#x}")),
             };
             if is_new {
-                let (name, instance) = (r.name()?, r.u32()?);
+                let name = r.name()?;
+                let instance = r.u32()?;
                 r.u32()?;
                 sections.insert(id, (name, instance));
             }
@@ -279,7 +280,8 @@ impl<'a> VmState<'a> {
         loop {
             let word = r.u64()?;
             let low = self.page_size as u64 - 1;
-            let (address, flags) = (word & !low, word & low);
+            let address = word & !low;
+            let flags = word & low;
             match flags & !0x20 {
                 0x04 => {
                     let mut total = address;
@@ -288,7 +290,8 @@ impl<'a> VmState<'a> {
                         return r.error(format!("the RAM size of {total} bytes exceeds the limit"));
                     }
                     while total > 0 {
-                        let (name, bytes) = (r.name()?, r.u64()?);
+                        let name = r.name()?;
+                        let bytes = r.u64()?;
                         if bytes == 0 || bytes > total || self.ram.len() >= BLOCKS_MAX {
                             return r.error(format!("RAM block {name} has an invalid size ({bytes} bytes), or there are too many blocks"));
                         }
@@ -321,7 +324,8 @@ impl<'a> VmState<'a> {
     /// Records that the guest page at `address` has its contents at offset `from` of the state, or is all
     /// zeros if `from` is `None`. Returns false if the page is outside the RAM block.
     fn put_page(&mut self, block: usize, address: u64, from: Option<usize>) -> bool {
-        let (index, within) = ((address / PAGE as u64) as usize, address as usize % PAGE);
+        let index = (address / PAGE as u64) as usize;
+        let within = address as usize % PAGE;
         let pages = &mut self.ram[block].pages;
         if self.page_size >= PAGE {
             let count = self.page_size / PAGE;

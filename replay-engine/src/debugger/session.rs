@@ -182,7 +182,8 @@ impl Session {
         // Search backwards, one range of icounts (a window) at a time. Everything from `end` onwards has been
         // searched without a hit. Each window requires restoring a snapshot, so the window size doubles each
         // time to keep the number of windows small.
-        let (mut end, mut window) = (self.icount(), 1);
+        let mut end = self.icount();
+        let mut window = 1;
         let mut stop = (to, Stop::Reached);
         while end > to && !self.points.is_empty() {
             let nearest = self.nearest(end.saturating_sub(window));

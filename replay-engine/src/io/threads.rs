@@ -269,7 +269,8 @@ pub fn record(
     if let Some(failure) = state.emulator.failure() {
         return Err(failure.into());
     }
-    let (position, digest) = (state.emulator.position(), state.emulator.digest());
+    let position = state.emulator.position();
+    let digest = state.emulator.digest();
     let exit_code = state.emulator.machine().shutdown().unwrap_or(0);
     let cutoff = state.emulator.cutoff();
     let sink = state.sink.take().ok_or("the recording has no output sink")?;
@@ -312,7 +313,8 @@ fn record_vcpu(shared: &Shared) {
             state = shared.wait(state);
         }
         state = pause_while_full(shared, state);
-        let (start_position, alarm) = (state.emulator.position(), state.emulator.deadline(TimerClock::Host));
+        let start_position = state.emulator.position();
+        let alarm = state.emulator.deadline(TimerClock::Host);
         let (step, has_new_alarm) = loop {
             let State { emulator, clocks, .. } = &mut *state;
             let step = emulator.record_vcpu(clocks, RECORD_RUN);
@@ -481,7 +483,8 @@ fn replay_to(
 /// Monitors a replay that started at `from` until both threads have exited. Returns a stall verdict if a thread
 /// is stuck inside a step. Such a thread cannot be stopped or joined.
 fn run_watchdog(shared: &Shared, options: &ReplayOptions, from: Position) -> Result<Option<Verdict>, String> {
-    let (mut watchdog, mut cancelled_checks) = (Watchdog::default(), 0);
+    let mut watchdog = Watchdog::default();
+    let mut cancelled_checks = 0;
     loop {
         // Count the finished threads instead of calling `JoinHandle::is_finished`. A thread wakes the
         // watchdog just before it exits, so that method could still return false, and the watchdog would

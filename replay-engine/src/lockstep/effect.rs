@@ -25,7 +25,9 @@ pub fn first_effect<E>(
     has_replaced_disk: bool,
     check_cancelled: impl Fn() -> Result<(), E>,
 ) -> Result<(Option<Finding>, u64), E> {
-    let (mut equal_at, mut end, mut replayed) = (0, to, 0);
+    let mut equal_at = 0;
+    let mut end = to;
+    let mut replayed = 0;
     for stride in STRIDES {
         let mut pair = make()?;
         let comparer = Comparer::new(&mut pair, !has_replaced_disk);
@@ -84,7 +86,8 @@ impl Comparer {
             effects.push("console output".into());
         }
         if self.compares_memory {
-            let (a, b) = (pair.a.machine.ram(), pair.b.machine.ram());
+            let a = pair.a.machine.ram();
+            let b = pair.b.machine.ram();
             // `differing_devices` has brought the page hashes up to date.
             let pages = pair.a.state_tree().0.differing_pages(pair.b.state_tree().0, a.len() / PAGE);
             let written = pages.into_iter().filter_map(|page| first_written_difference(a, b, page));
@@ -112,7 +115,8 @@ fn differing_devices(pair: &mut Pair) -> Vec<String> {
 fn first_written_difference(a: &Ram, b: &Ram, page: u32) -> Option<u64> {
     let loaded = [a, b].map(|ram| ram.loaded_page(page));
     let [old_a, old_b] = loaded.each_ref().map(|bytes| bytes.as_deref().unwrap_or(&[0; PAGE]));
-    let (a, b) = (a.page(page), b.page(page));
+    let a = a.page(page);
+    let b = b.page(page);
     if (a, b) == (old_a, old_b) {
         return None;
     }

@@ -80,7 +80,8 @@ impl Observer for DebugHook {
     }
 
     fn stops_before_instruction(&mut self, machine: &Machine) -> bool {
-        let (icount, hart) = (machine.icount(), machine.hart());
+        let icount = machine.icount();
+        let hart = machine.hart();
         let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == machine.current_hart());
         let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
         let is_watching = is_selected && !self.watchpoints.is_empty();
@@ -124,7 +125,8 @@ impl Machine {
 /// This follows `Machine::fetch_bits`: it tries `fetch_page`, then the TLB, and only then the page table. The
 /// hart keeps using a cached translation after the guest has changed the page table, until the guest flushes it.
 fn next_instruction_bits(machine: &Machine) -> Option<u32> {
-    let (hart, fetch) = (machine.hart(), page_table::Access::Fetch);
+    let hart = machine.hart();
+    let fetch = page_table::Access::Fetch;
     // The hart replaces a `fetch_page` of any other page before it fetches the upper half.
     let fetch_page = hart.fetch_page.filter(|(vpn, _)| *vpn == hart.pc >> 12);
     let halfword = |va: u64| {
@@ -206,7 +208,8 @@ mod tests {
     fn reads_the_instruction_through_the_harts_cached_translations() {
         const ROOT: u64 = 0x4000;
         const VA: u64 = 0x4000_0000;
-        let (vpn, first_ppn) = (VA >> 12, RAM_BASE >> 12);
+        let vpn = VA >> 12;
+        let first_ppn = RAM_BASE >> 12;
         // Each of the first three pages of RAM starts with a different instruction.
         let code: [u32; 3] = [0x00a5_0533, 0xff85_3783, 0xfef5_2e23];
         let mut ram = Ram::new(1 << 20);

@@ -152,8 +152,11 @@ fn all_leaves<F: LeafFormat>(
 
 /// Decodes `leaves` into `machine`, and returns the emulator state that does not belong to the machine.
 pub(super) fn restore(machine: &mut Machine, leaves: &[(String, Vec<u8>)]) -> Result<ControlState, String> {
-    let (mut control, mut turn, version) = (None, None, machine.version());
-    let (mut chaos, count) = (None, machine.hart_count());
+    let mut control = None;
+    let mut turn = None;
+    let version = machine.version();
+    let mut chaos = None;
+    let count = machine.hart_count();
     let harts: Vec<String> = (0..count).map(|number| hart_leaf_name(count, number)).collect();
     for (name, bytes) in leaves {
         if let Some(number) = harts.iter().position(|hart| hart == name) {

@@ -167,7 +167,8 @@ fn check_limits(dwarf: &gimli::Dwarf<Bytes>) -> Result<Vec<Range<usize>>, ElfErr
     let mut is_too_deep = |header: &gimli::UnitHeader<Bytes>| -> gimli::Result<bool> {
         let abbreviations = dwarf.abbreviations(header)?;
         let mut entries = header.entries_raw(&abbreviations, None)?;
-        let (start, earlier) = (header.offset().0, units.len());
+        let start = header.offset().0;
+        let earlier = units.len();
         while !entries.is_empty() && entries.next_depth() <= ENTRY_DEPTH_MAX {
             if let Some(abbreviation) = entries.read_abbreviation()? {
                 entries.skip_attributes(abbreviation.attributes())?;
@@ -197,7 +198,8 @@ fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result
     if table.len() > SYMBOLS_MAX {
         return Err(ElfError::TooLarge("4 million symbols"));
     }
-    let (mut symbols, mut names_bytes) = (vec![], 0);
+    let mut symbols = vec![];
+    let mut names_bytes = 0;
     let mut source_file: Option<Arc<str>> = None;
     for entry in table.iter() {
         // The static symbols of each source file follow that file's name.

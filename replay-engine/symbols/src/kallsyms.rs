@@ -78,7 +78,8 @@ fn find_per_cpu_areas(memory: &PhysicalMemory, table: u64, symbols: &mut [Symbol
     let section = mark_per_cpu(symbols)?;
     let address_of =
         |name: &str| symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address);
-    let (offsets, code) = (address_of("__per_cpu_offset")?, address_of("_stext")?);
+    let offsets = address_of("__per_cpu_offset")?;
+    let code = address_of("_stext")?;
     let (base, ram) = memory.regions.iter().rfind(|(base, _)| *base <= table)?;
     let is_image =
         |distance: &u64| (table - base).wrapping_add(*distance).wrapping_sub(code) < IMAGE_BYTES_MAX;
@@ -147,7 +148,9 @@ fn find_names<'a>(ram: &'a [u8], tokens: &Tokens) -> Option<(usize, Vec<&'a [u8]
     // The words after a zero word, among which the second marker must be. They rule out most wrong counts early.
     let mut markers = HashSet::new();
     let mut read = |start: usize, count: usize, markers: &HashSet<usize>| {
-        let (mut rest, mut names, mut marker) = (ram.get(start..tokens.start)?, vec![], 0);
+        let mut rest = ram.get(start..tokens.start)?;
+        let mut names = vec![];
+        let mut marker = 0;
         while names.len() < count {
             steps_left = steps_left.checked_sub(1)?;
             names.push(next_name(&mut rest)?);

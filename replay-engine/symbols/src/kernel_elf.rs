@@ -27,8 +27,10 @@ pub(crate) fn write(symbols: &[&Symbol], qemu_target: &str) -> Option<Vec<u8>> {
         _ => (abi::EM_RISCV, 5),
     };
     let functions = || symbols.iter().filter(|symbol| symbol.kind == SymbolKind::Function);
-    let (start, end) = (functions().map(|f| f.address).min()?, functions().map(|f| f.end()).max()?);
-    let (mut table, mut names) = (vec![0; SYMBOL_BYTES as usize], SECTION_NAMES.to_vec());
+    let start = functions().map(|f| f.address).min()?;
+    let end = functions().map(|f| f.end()).max()?;
+    let mut table = vec![0; SYMBOL_BYTES as usize];
+    let mut names = SECTION_NAMES.to_vec();
     for symbol in symbols {
         let (kind, section) = match symbol.kind {
             SymbolKind::Function => (abi::STT_FUNC, 1),
@@ -63,7 +65,8 @@ pub(crate) fn write(symbols: &[&Symbol], qemu_target: &str) -> Option<Vec<u8>> {
         ],
     );
     put(&mut file, &[(HEADER_BYTES, 2), (0, 4), (HEADER_BYTES, 2), (SECTIONS, 2), (SECTIONS - 1, 2)]);
-    let (table_at, table_bytes) = (HEADER_BYTES * (1 + SECTIONS), table.len() as u64);
+    let table_at = HEADER_BYTES * (1 + SECTIONS);
+    let table_bytes = table.len() as u64;
     let code = u64::from(abi::SHF_ALLOC | abi::SHF_EXECINSTR);
     // Each row has the name, type, flags, address, offset, size, link, info, alignment and entry size.
     for header in [

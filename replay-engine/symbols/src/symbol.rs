@@ -88,7 +88,8 @@ impl Write for BoundedText {
 
 /// Removes the return type, the parameters and the generic arguments from a demangled name.
 fn without_arguments(name: &str) -> String {
-    let (mut plain, mut depth) = (String::new(), 0u32);
+    let mut plain = String::new();
+    let mut depth = 0u32;
     for c in name.chars() {
         match c {
             '<' | '(' => depth += 1,
@@ -148,7 +149,8 @@ mod tests {
             ("parse.cold", "parse", false),
             ("parser", "parse", false),
         ] {
-            let (kind, raw_name) = (SymbolKind::Function, raw_name.into());
+            let kind = SymbolKind::Function;
+            let raw_name = raw_name.into();
             let symbol = Symbol {
                 address: 0,
                 bytes: 1,

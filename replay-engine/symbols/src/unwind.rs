@@ -85,8 +85,8 @@ impl Cpu {
 
     /// Returns the caller's frame, in which only these registers are known.
     fn caller(&self, pc: u64, sp: Option<u64>, fp: Option<u64>) -> Cpu {
-        let ([sp_number, fp_number, _], mut caller) =
-            (self.architecture.special_registers(), Cpu::new(self.architecture, pc, []));
+        let [sp_number, fp_number, _] = self.architecture.special_registers();
+        let mut caller = Cpu::new(self.architecture, pc, []);
         (caller.registers[sp_number], caller.registers[fp_number]) = (sp, fp);
         caller.cortex_m = self.cortex_m;
         caller
@@ -189,8 +189,11 @@ impl Symbols {
             is_exact: true,
         };
         let crosses_traps = cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc);
-        let (mut found, mut is_innermost, mut has_unwound) = (Backtrace::default(), true, false);
-        let (mut is_hidden, mut steps) = (false, 0);
+        let mut found = Backtrace::default();
+        let mut is_innermost = true;
+        let mut has_unwound = false;
+        let mut is_hidden = false;
+        let mut steps = 0;
         let has_root = loop {
             // A return address may already belong to the next line or the next function.
             let pc = cpu.pc.wrapping_sub(u64::from(!is_innermost));
@@ -288,7 +291,8 @@ impl Unwinder<'_> {
     }
 
     fn word(&mut self, address: u64) -> Option<u64> {
-        let (mut bytes, size) = ([0; 8], self.architecture.word_bytes() as usize);
+        let mut bytes = [0; 8];
+        let size = self.architecture.word_bytes() as usize;
         self.stack.read(address, &mut bytes[..size])?;
         if self.symbols.is_big_endian() {
             bytes[..size].reverse();
@@ -343,7 +347,8 @@ impl Unwinder<'_> {
         let CfaRule::RegisterAndOffset { register, offset } = row.cfa() else { return None };
         let value = |register: &gimli::Register| *cpu.registers.get(usize::from(register.0))?;
         let frame = value(register)?.wrapping_add_signed(*offset);
-        let ([sp, _, ra], mut caller) = (self.architecture.special_registers(), cpu.clone());
+        let [sp, _, ra] = self.architecture.special_registers();
+        let mut caller = cpu.clone();
         if !is_innermost {
             caller.registers[ra] = None;
         }

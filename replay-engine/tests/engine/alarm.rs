@@ -164,7 +164,8 @@ fn is_host_clock(event: &Event) -> bool {
 
 #[test]
 fn replays_under_any_interleaving() {
-    let (mut by_timer, mut at_once) = (0, 0);
+    let mut by_timer = 0;
+    let mut at_once = 0;
     for seed in SEEDS {
         let recorded = record(seed);
         let alarms = recorded.alarms();

@@ -163,7 +163,9 @@ fn check_leaves(session: &mut Session) -> (BTreeMap<String, Value>, Option<i64>)
 
 #[test]
 fn state_leaves_reflect_device_state() {
-    let (mut in_flight, mut typed, mut armed) = (0, 0, 0);
+    let mut in_flight = 0;
+    let mut typed = 0;
+    let mut armed = 0;
     for seed in 1..=4 {
         let recorded = record(seed, 0);
         let mut session = session(&recorded);
@@ -276,7 +278,8 @@ fn breakpoints_are_hit_at_the_same_icounts_forwards_and_backwards() {
         assert_eq!(session.machine().hart().pc, trap_entry);
     }
     // Compare breakpoint hits with single steps around one of the interrupts.
-    let (from, to) = (entered[2] - 150, entered[2] + 150);
+    let from = entered[2] - 150;
+    let to = entered[2] + 150;
     session.points = StopPoints::default();
     let pcs = stepped(&mut session, from, to);
     for pc in [trap_entry, pcs[3], pcs[100], pcs[220]] {
@@ -305,7 +308,9 @@ fn watchpoint_stops_before_access_forwards_and_after_it_backwards() {
         "no interrupt occurs in the second half of the recording"
     );
     // The handler allocates a stack frame and then saves ra.
-    let (entry, sp, ra) = (session.icount(), session.machine().hart().x[2], session.machine().hart().x[1]);
+    let entry = session.icount();
+    let sp = session.machine().hart().x[2];
+    let ra = session.machine().hart().x[1];
     let watchpoint = Watchpoint { address: sp - 136, bytes: 8, kind: AccessKind::Write };
     let read = Watchpoint { kind: AccessKind::Read, ..watchpoint };
     session.points = StopPoints { watchpoints: vec![watchpoint], ..StopPoints::default() };

@@ -235,7 +235,8 @@ fn comparisons_and_classes() {
 }
 
 fn expected_comparisons(layout: Layout, a: u64, b: u64) -> [(u64, u8); 5] {
-    let (x, y) = (layout.to_host(a), layout.to_host(b));
+    let x = layout.to_host(a);
+    let y = layout.to_host(b);
     let is_signaling = [a, b].iter().any(|bits| layout.parse(*bits).1 == Datum::Signaling);
     let raised = |is_invalid: bool| if is_invalid { flag::NV } else { 0 };
     let is_nan = x.is_nan() || y.is_nan();
@@ -280,7 +281,8 @@ fn expected_class(layout: Layout, bits: u64) -> u64 {
 /// Checks explicit expected flags for edge cases in which implementations often differ.
 #[test]
 fn flags_at_the_edges() {
-    let (most, least) = (f64::MAX.to_bits(), f64::MIN_POSITIVE.to_bits());
+    let most = f64::MAX.to_bits();
+    let least = f64::MIN_POSITIVE.to_bits();
     let half = 0.5f64.to_bits();
     let cases = [
         // Overflow raises OF even if the rounded result is finite.

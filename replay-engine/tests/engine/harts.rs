@@ -148,7 +148,8 @@ fn splitting_a_run_does_not_change_execution() {
         let mut rng = SeededRng::new(seed);
         let make = || counting_guest(2 + seed as usize % 4, 3, 4000);
         let (end, last) = run_to_end(make());
-        let (mut whole, mut split) = (Standalone::new(make(), 0), Standalone::new(make(), 0));
+        let mut whole = Standalone::new(make(), 0);
+        let mut split = Standalone::new(make(), 0);
         let mut icounts: Vec<u64> = (0..16).map(|_| 1 + rng.below(end - 1)).collect();
         // Also stop at the end of a time slice, and one instruction before and after it.
         icounts.extend([QUANTUM - 1, QUANTUM, QUANTUM + 1]);

@@ -363,7 +363,8 @@ fn mutated_log_never_panics_or_hangs() {
     let recorded = record(6, 2);
     let changes = seeds(if is_full() { 2000 } else { 150 }).count();
     let mut rng = SeededRng::new(4242);
-    let (mut diverged, mut matched) = (0, 0);
+    let mut diverged = 0;
+    let mut matched = 0;
     for change in 0..changes {
         let mut events = recorded.events.clone();
         let at = rng.below(events.len() as u64) as usize;

@@ -124,7 +124,8 @@ fn replay_that_gets_no_cpu_time_is_not_a_stall() {
 
 #[test]
 fn replay_that_is_blocked_on_its_log_can_be_cancelled() {
-    let (options, (release, released)) = (impatient(), std::sync::mpsc::channel::<()>());
+    let options = impatient();
+    let (release, released) = std::sync::mpsc::channel::<()>();
     let cancel = options.cancel.clone();
     let (emulator, _) = interrupted_replay(move || {
         cancel.store(true, Ordering::Relaxed);

@@ -206,7 +206,9 @@ fn wfi_wakes_for_enabled_interrupt_even_if_globally_masked() {
 
 #[test]
 fn sv39_translates_sets_accessed_bit_and_caches_in_tlb() {
-    let (root, middle, leaf) = (0x4000u64, 0x5000u64, 0x6000u64);
+    let root = 0x4000u64;
+    let middle = 0x5000u64;
+    let leaf = 0x6000u64;
     let pte = |to: u64, bits: u64| (RAM_BASE + to) >> 12 << 10 | bits;
     // Enter S-mode with paging, and read virtual address 0x40000000 three times: first normally, then after
     // changing its page-table entry through an identity mapping, and then after sfence.vma.

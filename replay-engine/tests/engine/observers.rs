@@ -77,7 +77,8 @@ fn watch(address: u64, bytes: u64, is_physical: bool, kind: AccessKind) -> Inter
 
 #[test]
 fn blocks_cover_every_instruction_once() {
-    let (mut traps, mut native) = (0, 0);
+    let mut traps = 0;
+    let mut native = 0;
     for seed in 0..40 {
         let (steps, _) = observe(seed, EAGER, Interest { instructions: true, ..Interest::default() });
         let interest = Interest { blocks: true, ..Interest::default() };
@@ -102,8 +103,8 @@ fn watched_range_reports_its_accesses_and_no_others() {
     for seed in 0..40 {
         // Watch all data pages, so that no access to them can take the fast path.
         let (all, _) = observe(seed, Execution::Interpreter, watch(DATA, 3 * 4096, true, AccessKind::Any));
-        let (is_physical, kind) =
-            (seed % 2 == 0, [AccessKind::Read, AccessKind::Write][seed as usize / 2 % 2]);
+        let is_physical = seed % 2 == 0;
+        let kind = [AccessKind::Read, AccessKind::Write][seed as usize / 2 % 2];
         let start_of = |access: &MemoryAccess| {
             if is_physical { access.physical_address } else { access.virtual_address }
         };
@@ -114,7 +115,8 @@ fn watched_range_reports_its_accesses_and_no_others() {
             page.contains(&start_of(access)) && access.is_store == (kind == AccessKind::Write)
         });
         if let Some(access) = in_page.next_back() {
-            let (first, end) = (start_of(access), start_of(access) + access.bytes as u64);
+            let first = start_of(access);
+            let end = start_of(access) + access.bytes as u64;
             ranges.extend([first - 1, first, end - 1, end].map(|byte| byte..byte + 1));
         }
         for range in ranges {
@@ -144,7 +146,9 @@ fn accesses_next_to_a_watched_byte_run_as_native_code() {
             .sum::<u64>()
     };
     // A watch that extends into the next page makes the interpreter handle every access to both pages.
-    let (unwatched, byte, pages) = (native(0), native(1), native(4096));
+    let unwatched = native(0);
+    let byte = native(1);
+    let pages = native(4096);
     assert!(
         10 * (unwatched - byte) < unwatched - pages || Execution::check_jit().is_err(),
         "{unwatched} {byte} {pages}"

@@ -51,10 +51,12 @@ fn run(
     execution: Execution,
     mut step_size: impl FnMut() -> u64,
 ) -> Result<u64, String> {
-    let (mut machine, mut reference) = (machine(before), before.clone());
+    let mut machine = machine(before);
+    let mut reference = before.clone();
     machine.set_execution(execution);
     loop {
-        let (pc, from) = (reference.pc, reference.icount);
+        let pc = reference.pc;
+        let from = reference.icount;
         let to = (from + step_size()).min(STEPS_MAX);
         let mut is_over = to == STEPS_MAX;
         while reference.icount < to {
@@ -67,7 +69,8 @@ fn run(
         let found =
             if exit == Exit::Budget { difference(&machine, &reference) } else { Some(format!("{exit:?}")) };
         if let Some(found) = found {
-            let (to, text) = (reference.icount, machine.instruction_at(pc));
+            let to = reference.icount;
+            let text = machine.instruction_at(pc);
             return Err(format!("after {from} instructions and up to {to}, from {pc:#x}  {text}\n{found}"));
         }
         if is_over {
@@ -89,7 +92,8 @@ fn machine(reference: &Interpreter) -> Machine {
 }
 
 fn difference(machine: &Machine, reference: &Interpreter) -> Option<String> {
-    let (hart, memory) = (machine.hart(), machine.ram().slice(0, RAM_BYTES).unwrap());
+    let hart = machine.hart();
+    let memory = machine.ram().slice(0, RAM_BYTES).unwrap();
     let others = [
         ("pc", hart.pc, reference.pc),
         ("icount", machine.icount(), reference.icount),

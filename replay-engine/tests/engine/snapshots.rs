@@ -39,7 +39,8 @@ fn ram(fill: u8) -> Ram {
         file.extend(bytes);
     }
     // Register the file as two images that share a page, as ELF segments may.
-    let (from, middle) = (FILE.start * PAGE as u64, (CHANGED - FILE.start) as usize * PAGE + 100);
+    let from = FILE.start * PAGE as u64;
+    let middle = (CHANGED - FILE.start) as usize * PAGE + 100;
     ram.write(from, &file).unwrap();
     ram.keep_loaded_image(from, Bytes::copy_from_slice(&file[..middle]));
     ram.keep_loaded_image(from + middle as u64, Bytes::copy_from_slice(&file[middle..]));

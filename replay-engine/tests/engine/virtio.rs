@@ -179,7 +179,8 @@ fn record(seed: u64) -> Recorded {
     assert!(emulator.has_ended(), "seed {seed}: the guest did not end");
     let digest = emulator.digest();
     let machine = emulator.machine_mut();
-    let (console, frames) = (machine.take_console(), machine.take_frames());
+    let console = machine.take_console();
+    let frames = machine.take_frames();
     Recorded { events, digest, console, frames, ram: emulator.machine().ram().clone() }
 }
 
@@ -197,7 +198,9 @@ fn replay(events: Vec<Event>, seed: u64) -> (Verdict, Emulator) {
 #[test]
 fn devices_work_and_external_input_is_logged() {
     let recorded = record(1);
-    let (mut random, mut frames, mut typed) = (vec![], vec![], vec![]);
+    let mut random = vec![];
+    let mut frames = vec![];
+    let mut typed = vec![];
     let mut checkpoint_role = None;
     for event in &recorded.events {
         match &event.body {

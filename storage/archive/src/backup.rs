@@ -57,10 +57,13 @@ impl<'a> Backup<'a> {
     /// Opens the backup: reads its entries, and checks that their objects exist and are long enough. With
     /// `verifies`, also reads the data.
     pub async fn open(catalog: &'a Catalog, archive: &'a Archive, verifies: bool) -> Result<Backup<'a>> {
-        let (bucket, lock) = (&archive.bucket, Lock::take(archive).await?);
-        let (names, log) = (entries::newest(bucket).await?, DeletionLog::read(bucket).await?);
+        let bucket = &archive.bucket;
+        let lock = Lock::take(archive).await?;
+        let names = entries::newest(bucket).await?;
+        let log = DeletionLog::read(bucket).await?;
         let generations = names.iter().map(|name| (name.recording, name.generation)).collect();
-        let (mut read, mut damage) = (vec![], HashMap::new());
+        let mut read = vec![];
+        let mut damage = HashMap::new();
         entries::read(bucket, names, |name, entry| match entry {
             Ok(entry) if log.has_entry(&name, entry.archived_unix_ms) => {}
             Ok(entry) => read.push((entry, name.owner == archive.settings.owner)),
@@ -70,7 +73,8 @@ impl<'a> Backup<'a> {
         // Sort the entries by the time at which they were written, so that verification rarely has to read an
         // object twice.
         read.sort_by_key(|(entry, _)| entry.archived_unix_ms);
-        let (copies, packs) = (HashMap::new(), HashMap::new());
+        let copies = HashMap::new();
+        let packs = HashMap::new();
         let runs = Runs::start(catalog).await?;
         let mut backup = Backup { catalog, archive, lock, runs, generations, copies, packs, damage };
         backup.check(read, verifies).await?;
@@ -89,7 +93,8 @@ impl<'a> Backup<'a> {
             let is_there = length.is_some_and(|length| u64::from(from) + u64::from(bytes) <= *length);
             is_there.then_some(()).ok_or_else(|| format!("object {object} is missing or truncated"))
         };
-        let (reader, mut checked) = (Objects::new(bucket.clone()), HashMap::new());
+        let reader = Objects::new(bucket.clone());
+        let mut checked = HashMap::new();
         for (entry, is_ours) in entries {
             let mut log =
                 entry.log.iter().try_for_each(|part| check_length(&part.object, part.from, part.bytes));
@@ -99,7 +104,8 @@ impl<'a> Backup<'a> {
             {
                 log = Err(bucket.damage(error).await?);
             }
-            let (mut faults, mut damaged_objects) = (Vec::from_iter(log.clone().err()), HashSet::new());
+            let mut faults = Vec::from_iter(log.clone().err());
+            let mut damaged_objects = HashSet::new();
             for part in entry.packs_in_stored_order() {
                 if !checked.contains_key(part) {
                     let mut pack = check_length(&part.object, part.from, part.bytes);
@@ -135,7 +141,8 @@ impl<'a> Backup<'a> {
 
     /// Backs up a recording that has ended. All its blocks must be in packs. After an error the previous copy remains.
     pub async fn add(&mut self, row: &v1::RecordingRow) -> Result<BackupResult> {
-        let (store, id) = (&self.catalog.store, RecordingId::from_slice(&row.recording)?);
+        let store = &self.catalog.store;
+        let id = RecordingId::from_slice(&row.recording)?;
         let mut is_current = self.has(row);
         if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
             ensure!(
@@ -174,8 +181,11 @@ impl<'a> Backup<'a> {
         }
         let read_unix_ms = unix_ms();
         let row = &store.get(id).await?;
-        let (source, bucket, mut bytes) = (Source { store, id, copies: &[] }, &self.archive.bucket, 0);
-        let (mut parts, mut missing) = (vec![], vec![]);
+        let source = Source { store, id, copies: &[] };
+        let bucket = &self.archive.bucket;
+        let mut bytes = 0;
+        let mut parts = vec![];
+        let mut missing = vec![];
         for pack in store.packs(id).await?.0 {
             match self.packs.get(&Hash::from_slice(&pack.pack)?) {
                 Some(part) => parts.push(part.clone()),

@@ -29,8 +29,9 @@ pub(crate) async fn layouts(
     roots: &HashSet<u64>,
 ) -> Result<HashMap<u64, Option<Layout>>> {
     let mut seen: HashSet<u64> = roots.intersection(compacted).copied().collect();
-    let (mut waiting, mut running, mut found) =
-        (Vec::from_iter(seen.clone()), JoinSet::new(), HashMap::new());
+    let mut waiting = Vec::from_iter(seen.clone());
+    let mut running = JoinSet::new();
+    let mut found = HashMap::new();
     loop {
         while running.len() < READERS
             && let Some(object) = waiting.pop()
@@ -57,7 +58,8 @@ pub(crate) fn all_bases(layouts: &HashMap<u64, Option<Layout>>) -> impl Iterator
 
 /// Reads the head of a compacted object and the offset at which it ends. Returns `None` if it is damaged.
 pub(crate) async fn head(bucket: &Bucket, object: u64) -> Result<Option<(Head, u64)>> {
-    let (name, front) = (Name::Compacted(object), FRONT as u64);
+    let name = Name::Compacted(object);
+    let front = FRONT as u64;
     for _ in 0..READS {
         if let Ok(bytes) = Head::bytes(&bucket.get_range(&name, 0, front).await?)
             && let Ok(head) = Head::decode(&bucket.get_range(&name, front, bytes as u64).await?)

@@ -97,7 +97,8 @@ impl Bucket {
     /// Creates an object and checks that it was stored correctly. Never overwrites: returns false if the object
     /// already exists with the same bytes, and an error if it has other bytes.
     pub async fn create(&self, name: &Name, bytes: Bytes) -> Result<bool> {
-        let (key, upload) = (name.to_string(), self.throttle(bytes.clone()).await);
+        let key = name.to_string();
+        let upload = self.throttle(bytes.clone()).await;
         let (created, is_checked) = match &self.backend {
             Backend::Directory(directory) => {
                 (blocking(directory, move |dir| dir.create(&key, &upload)).await, false)
@@ -177,9 +178,11 @@ impl Bucket {
             Backend::Directory(directory) => blocking(directory, move |dir| dir.list(&key)).await,
             Backend::Service(service) => service.list(&key).await,
         };
-        let (mut listing, now) = (Listing::default(), SystemTime::now());
+        let mut listing = Listing::default();
+        let now = SystemTime::now();
         for item in found.with_context(|| format!("cannot list the folder {folder}/"))? {
-            let (bytes, age) = (item.bytes, now.duration_since(item.modified).unwrap_or_default());
+            let bytes = item.bytes;
+            let age = now.duration_since(item.modified).unwrap_or_default();
             match Name::parse(&item.name).filter(|_| item.is_file) {
                 Some(name @ Name::Temporary(..)) => listing.temporary.push(ListedObject { name, bytes, age }),
                 Some(name) => listing.objects.push(ListedObject { name, bytes, age }),

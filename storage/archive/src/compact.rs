@@ -121,7 +121,8 @@ pub async fn compact(
             index_of(&objects, recording.keys().filter(is_compacted).filter(is_own), OWN_DEPTH_MAX).await;
         for &object in recording.keys() {
             let Some(before) = plain.remove(&object) else { continue };
-            let (has_compacted, is_base) = (compacted.contains(&object), bases.contains(&object));
+            let has_compacted = compacted.contains(&object);
+            let is_base = bases.contains(&object);
             let plain = Plain { object, parts: &parts[&object], has_compacted, is_base };
             match replace(&lock, plain, (&reference.1, &mut own), level).await {
                 Ok(Some(after)) => {
@@ -143,7 +144,8 @@ pub async fn compact(
 
 /// Returns all recordings in the order in which they were archived, and the packs in each object.
 async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, HashSet<PackPart>>)> {
-    let (mut all, mut parts) = (BTreeMap::new(), HashMap::<u64, HashSet<PackPart>>::new());
+    let mut all = BTreeMap::new();
+    let mut parts = HashMap::<u64, HashSet<PackPart>>::new();
     entries::read(&archive.bucket, entries::newest(&archive.bucket).await?, |_, entry| {
         let Ok(entry) = entry else { return };
         let objects: &mut Recording = all.entry((entry.archived_unix_ms, entry.recording)).or_default();
@@ -161,7 +163,8 @@ async fn recordings(archive: &Archive) -> Result<(Vec<Recording>, HashMap<u64, H
 /// Pairs each recording with its reference, the earlier recording that it is compressed against. In the
 /// result, recordings with the same reference are adjacent and follow that reference.
 fn with_references(recordings: &[Recording]) -> impl Iterator<Item = (Option<&Recording>, &Recording)> {
-    let (mut first, mut order) = (HashMap::new(), vec![]);
+    let mut first = HashMap::new();
+    let mut order = vec![];
     for (number, recording) in recordings.iter().enumerate() {
         let mut shared: BTreeMap<usize, u64> = BTreeMap::new();
         for (object, bytes) in recording {
@@ -199,7 +202,8 @@ async fn replace(
     (reference, own): (&Arc<Index>, &mut Index),
     level: i32,
 ) -> Result<Option<u64>> {
-    let (bucket, object) = (&lock.archive.bucket, plain.object);
+    let bucket = &lock.archive.bucket;
+    let object = plain.object;
     let mut existing = None;
     if plain.has_compacted {
         match read_back(lock.archive, &plain).await {
@@ -212,7 +216,8 @@ async fn replace(
     }
     let bytes = bucket.get(&Name::Data(object)).await?;
     let has_part = |part: &PackPart| {
-        let (from, length) = (part.from as usize, part.bytes as usize);
+        let from = part.from as usize;
+        let length = part.bytes as usize;
         bytes.get(from..from + length).is_some_and(|pack| Hash::of(pack) == part.pack)
     };
     if !plain.parts.iter().all(has_part) {
@@ -281,7 +286,8 @@ fn rewrite(
     indexes: Option<(Arc<Index>, Index)>,
     level: i32,
 ) -> Result<Option<(Bytes, Index)>> {
-    let (mut writer, uses_bases) = (Writer::default(), indexes.is_some());
+    let mut writer = Writer::default();
+    let uses_bases = indexes.is_some();
     let (reference, mut own) = indexes.unwrap_or_default();
     while (writer.end() as usize) < bytes.len() {
         let from = writer.end();

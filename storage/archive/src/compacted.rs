@@ -73,7 +73,8 @@ impl Head {
             front.len() >= FRONT && front.copy_to_bytes(4) == MAGIC[..],
             "not a compacted object: the magic number is missing"
         );
-        let (version, bytes) = (front.get_u32_le(), front.get_u32_le() as usize);
+        let version = front.get_u32_le();
+        let bytes = front.get_u32_le() as usize;
         ensure!(
             version == VERSION,
             "the compacted object has version {version}; this release reads {VERSION}"
@@ -125,9 +126,10 @@ impl Writer {
             all.extend_from_slice(bytes);
             ((all.len() - bytes.len()) as u32, bytes.len() as u32)
         };
-        let (directory, body) =
-            (append(&mut self.directories, &pack.directory), append(&mut self.bodies, body));
-        let (from, bytes) = (self.end(), pack.bytes);
+        let directory = append(&mut self.directories, &pack.directory);
+        let body = append(&mut self.bodies, body);
+        let from = self.end();
+        let bytes = pack.bytes;
         self.head.packs.push(PackInfo { pack: pack.name, from, bytes, directory, body, depth, bases });
     }
 
@@ -155,7 +157,9 @@ impl SplitPack {
         let length = pack::directory_bytes(head)?;
         let mut places = pack::directory(head, rest.get(..length)?)?;
         places.sort_unstable_by_key(|(_, place)| place.from);
-        let (mut end, mut all, mut recompressed) = (pack::HEAD + length, vec![], vec![]);
+        let mut end = pack::HEAD + length;
+        let mut all = vec![];
+        let mut recompressed = vec![];
         for (_, place) in places {
             let block = bytes.get(end..end + place.bytes as usize).filter(|block| place.holds(block))?;
             end += block.len();
@@ -172,7 +176,8 @@ impl SplitPack {
                 return None;
             }
         }
-        let (directory, contents) = (bytes.slice(..pack::HEAD + length), Contents::parse(all)?);
+        let directory = bytes.slice(..pack::HEAD + length);
+        let contents = Contents::parse(all)?;
         Some(SplitPack { name: Hash::of(&bytes[..end]), bytes: end as u32, directory, contents })
     }
 }
@@ -199,9 +204,11 @@ pub struct Contents {
 
 impl Contents {
     fn parse(all: Vec<u8>) -> Option<Contents> {
-        let (mut rest, mut offsets) = (&all[..], vec![0]);
+        let mut rest = &all[..];
+        let mut offsets = vec![0];
         while !rest.is_empty() {
-            let (is_unpacked, bytes) = (rest.try_get_u8().ok()? != 0, rest.try_get_u32_le().ok()? as usize);
+            let is_unpacked = rest.try_get_u8().ok()? != 0;
+            let bytes = rest.try_get_u32_le().ok()? as usize;
             rest = rest.get(bytes..).filter(|_| !is_unpacked || bytes <= SMALL_BYTES_MAX)?;
             offsets.push(all.len() - rest.len());
         }
@@ -217,7 +224,8 @@ impl Contents {
     }
 
     pub(crate) fn run(&self, first: u16, blocks: u16) -> Option<&[u8]> {
-        let (first, end) = (usize::from(first), usize::from(first) + usize::from(blocks));
+        let first = usize::from(first);
+        let end = first + usize::from(blocks);
         Some(&self.all[*self.offsets.get(first)?..*self.offsets.get(end)?])
     }
 
@@ -274,7 +282,8 @@ impl Contents {
         let bytes = bytes
             .filter(|bytes| *bytes <= CONTENTS_BYTES_MAX as u64)
             .context("the compacted pack has a missing or invalid decompressed length")?;
-        let (mut context, mut all) = (DCtx::create(), Vec::with_capacity(bytes as usize));
+        let mut context = DCtx::create();
+        let mut all = Vec::with_capacity(bytes as usize);
         context.ref_prefix(&prefix).map_err(zstd_error)?;
         context.decompress(&mut all, body).map_err(zstd_error)?;
         Contents::parse(all).context("the compacted pack ends in the middle of a block")

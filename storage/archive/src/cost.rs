@@ -32,7 +32,8 @@ impl Cost {
         row: &v1::RecordingRow,
         mut include_pack: impl FnMut(Hash) -> bool,
     ) -> Result<Cost> {
-        let (mut cost, archived) = (Cost::default(), row.archived.as_ref());
+        let mut cost = Cost::default();
+        let archived = row.archived.as_ref();
         cost.add(row.bytes_stored, archived.is_some(), archived.is_some_and(|archived| archived.shelved));
         for pack in store.packs(RecordingId::from_slice(&row.recording)?).await?.0 {
             if include_pack(Hash::from_slice(&pack.pack)?) {
@@ -45,7 +46,8 @@ impl Cost {
     /// Returns the size of each recording. A pack that several recordings share counts only for the first of
     /// them.
     pub async fn measure_each(store: &StoreClient, recordings: Vec<&Recording>) -> Result<Vec<Cost>> {
-        let (mut seen, mut costs) = (HashSet::new(), vec![]);
+        let mut seen = HashSet::new();
+        let mut costs = vec![];
         for recording in recordings {
             costs.push(Cost::measure(store, &recording.row, |pack| seen.insert(pack)).await?);
         }

@@ -61,7 +61,8 @@ pub(crate) async fn data(
         // Create the deletion lease before checking that the objects may be deleted. If another process
         // starts to use the objects after that check, it sees the lease and waits until the deletion has
         // ended (see the module `fence`).
-        let (lease, deadline) = (rand::random(), Instant::now() + LEASE_DURATION);
+        let lease = rand::random();
+        let deadline = Instant::now() + LEASE_DURATION;
         bucket.create(&Name::Lease(lease), lock.archive.settings.owner.clone().into()).await?;
         let in_use = match check(lock, store, batch).await {
             Ok(in_use) => in_use,

@@ -24,7 +24,8 @@ pub(crate) async fn read(
     names: Vec<EntryName>,
     mut each: impl FnMut(EntryName, Result<Entry, String>),
 ) -> Result<()> {
-    let (mut running, mut waiting) = (JoinSet::new(), names.into_iter());
+    let mut running = JoinSet::new();
+    let mut waiting = names.into_iter();
     loop {
         while running.len() < READERS
             && let Some(name) = waiting.next()

@@ -41,7 +41,8 @@ pub(crate) struct Lock<'a> {
 impl Lock<'_> {
     pub(crate) async fn take(archive: &Archive) -> Result<Lock<'_>> {
         archive.ensure_ours().await?;
-        let (bucket, nonce) = (&archive.bucket, format!("{:020}", rand::random::<u64>()));
+        let bucket = &archive.bucket;
+        let nonce = format!("{:020}", rand::random::<u64>());
         let number = claim(bucket, TURNS, Name::Lock, nonce.into()).await?;
         remove_old_markers(bucket, number).await?;
         Ok(Lock { archive, number })
@@ -132,7 +133,8 @@ async fn wait_at_most(bucket: &Bucket, timeout: Duration) -> Result<()> {
     if leases.is_empty() {
         return Ok(());
     }
-    let (ended, deadline) = (ended_leases(bucket).await?, Instant::now() + timeout);
+    let ended = ended_leases(bucket).await?;
+    let deadline = Instant::now() + timeout;
     for listed in leases {
         let Name::Lease(lease) = listed.name else { continue };
         if ended.contains(&lease) {
@@ -161,7 +163,8 @@ mod tests {
         let unneeded = [(Name::Data(1), Evidence::RecordedDeletion)];
         let delete = async |lock: &Lock<'_>| delete::data(lock, None, &unneeded).await;
         archive.bucket.create(&Name::Data(1), "a".into()).await.unwrap();
-        let (first, second) = (Lock::take(&archive).await.unwrap(), Lock::take(&archive).await.unwrap());
+        let first = Lock::take(&archive).await.unwrap();
+        let second = Lock::take(&archive).await.unwrap();
         assert!(delete(&first).await.unwrap_err().to_string().contains("another sweep"));
         let new = take_over(&archive).await;
         assert!(delete(&second).await.unwrap_err().to_string().contains("another cluster"));

@@ -74,7 +74,8 @@ pub fn is_same(a: &str, b: &str) -> bool {
 /// Returns whether one of two different locations is inside the other. Follows the symbolic links of this machine.
 pub fn is_nested(a: &str, b: &str) -> bool {
     let (Ok(a), Ok(b)) = (Location::parse(a), Location::parse(b)) else { return false };
-    let (a, b) = (a.resolved(), b.resolved());
+    let a = a.resolved();
+    let b = b.resolved();
     a != b && (a.contains(&b) || b.contains(&a))
 }
 

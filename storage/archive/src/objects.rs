@@ -131,7 +131,8 @@ impl Objects {
     async fn read_compacted(&self, object: u64, from: u64, bytes: u64) -> Result<Bytes> {
         let opened = self.head(object).await?;
         let piece = opened.head.at(from)?;
-        let (start, end) = (from - u64::from(piece.from), from + bytes - u64::from(piece.from));
+        let start = from - u64::from(piece.from);
+        let end = from + bytes - u64::from(piece.from);
         ensure!(end <= u64::from(piece.bytes), "byte {end} is past the end of pack {}", piece.pack.short());
         // If only the pack's directory is requested, do not rebuild the whole pack. Finding one block reads
         // the directories of all of a recording's packs.
@@ -301,7 +302,9 @@ impl Objects {
             Form::Plain => (&self.plain, Name::Data(object)),
             Form::Compacted => (&self.compacted, Name::Compacted(object)),
         };
-        let (mut found, mut at, to) = (BytesMut::new(), from, from + bytes);
+        let mut found = BytesMut::new();
+        let mut at = from;
+        let to = from + bytes;
         while at < to {
             let first = at - at % REGION;
             let fetch = async { self.bucket.get_range(&name, first, REGION).await };

@@ -145,7 +145,8 @@ impl Archive {
 
     async fn owner_object(&self) -> Result<Bytes> {
         let notes = Some(notes::current(&self.bucket).await?.map_or(0, |(number, _)| number));
-        let (owner, is_backup) = (self.settings.owner.clone(), Some(self.settings.is_backup));
+        let owner = self.settings.owner.clone();
+        let is_backup = Some(self.settings.is_backup);
         Ok(serde_json::to_vec(&Owner { epoch: 0, owner, is_backup, notes })?.into())
     }
 }
@@ -161,7 +162,8 @@ mod tests {
 
     #[tokio::test]
     async fn another_cluster_with_the_same_epoch_is_not_the_owner() {
-        let ((one, _first), (other, _second)) = (archive().await, archive().await);
+        let (one, _first) = archive().await;
+        let (other, _second) = archive().await;
         assert_eq!(one.settings.epoch, other.settings.epoch);
         let swapped = Archive { bucket: other.bucket, ..one };
         assert_eq!(swapped.ownership().await.unwrap(), Ownership::Fenced);

@@ -42,8 +42,8 @@ pub async fn replicas_can_read(store: &StoreClient, names: &[Name]) -> Result<()
     let objects: Vec<String> = names.iter().map(ToString::to_string).collect();
     let mut probes = JoinSet::new();
     for replica in store.replicas().await.into_iter().filter(|row| row.role != ReplicaRole::Unreachable) {
-        let (store, request) =
-            (store.clone(), v1::ProbeArchiveRequest { objects: objects.clone(), ..Default::default() });
+        let store = store.clone();
+        let request = v1::ProbeArchiveRequest { objects: objects.clone(), ..Default::default() };
         probes.spawn(async move {
             (store.probe_archive(&replica.address, request, REPLICA_TIMEOUT).await, replica)
         });

@@ -64,7 +64,8 @@ pub async fn push(
     // Verify a previously archived copy before evicting the local data, because it may have been damaged
     // since and is about to become the only copy.
     let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
-    let (mut moved_bytes, mut mended) = (0, 0);
+    let mut moved_bytes = 0;
+    let mut mended = 0;
     if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
         // The archive entry that the store refers to was lost, or a sweep deleted it. The archived log may be
         // gone too. `verify` repairs the archived copy and writes a new entry.
@@ -143,7 +144,8 @@ async fn upload(
     id: RecordingId,
     reservation: Option<quota::Reservation>,
 ) -> Result<(Archived, Entry)> {
-    let (source, damage) = (Source { store: &catalog.store, id, copies: &[] }, Damage::default());
+    let source = Source { store: &catalog.store, id, copies: &[] };
+    let damage = Damage::default();
     let writing = write(catalog, &source, archive, &damage);
     let Some(reservation) = reservation else { return writing.await };
     let written = tokio::select! {
@@ -157,7 +159,8 @@ async fn upload(
 
 /// Returns the names of an entry and its objects, or `None` if any of them is missing.
 async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -> Result<Option<Vec<Name>>> {
-    let (bucket, name) = (&archive.bucket, own_entry(archive, id, generation));
+    let bucket = &archive.bucket;
+    let name = own_entry(archive, id, generation);
     let entry = match entries::read_one(bucket, &name).await {
         Ok(entry) => entry,
         Err(error) => return bucket.damage(error).await.map(|_| None),
@@ -179,7 +182,8 @@ async fn existing_objects(archive: &Archive, id: RecordingId, generation: u64) -
 async fn shared_packs_are_intact(archive: &Archive, entry: &Entry, before: &[v1::PackPlace]) -> bool {
     let here = before.iter().filter(|pack| !pack.shelved);
     let was_archived: HashMap<&[u8], bool> = here.map(|pack| (&pack.pack[..], pack.object > 0)).collect();
-    let (objects, seen) = (Objects::new(archive.bucket.clone()), || SEEN.lock());
+    let objects = Objects::new(archive.bucket.clone());
+    let seen = || SEEN.lock();
     for part in &entry.packs {
         let is_known = seen().get(part).is_some_and(|at| at.elapsed() < SEEN_VALID_FOR);
         let Some(&was_archived) = was_archived.get(&part.pack.0[..]).filter(|_| !is_known) else { continue };

@@ -87,7 +87,8 @@ struct Usage {
 
 impl Usage {
     async fn read(catalog: &Catalog) -> Result<Usage> {
-        let (mut reservations, notes) = (vec![], catalog.notes(RESERVED_NOTES).await?);
+        let mut reservations = vec![];
+        let notes = catalog.notes(RESERVED_NOTES).await?;
         for note in notes {
             let Ok(stored) = serde_json::from_slice::<Reservation>(&note.value) else { continue };
             let has_ended =

@@ -23,7 +23,8 @@ pub struct Incomplete {
 /// Returns the recordings for which `copy` lacks the entry or an object, or has a truncated object. This does not read
 /// the data itself.
 pub async fn incomplete_recordings(catalog: &Catalog, copy: &Archive) -> Result<Vec<Incomplete>> {
-    let (objects, rows) = (Inventory::read(copy).await?, catalog.store.list_with_trash().await?);
+    let objects = Inventory::read(copy).await?;
+    let rows = catalog.store.list_with_trash().await?;
     let listed: HashSet<_> = entries::all(&copy.bucket).await?.into_iter().collect();
     let mut names = vec![];
     for row in &rows {
@@ -71,7 +72,8 @@ impl Inventory {
                     .collect::<HashMap<_, _>>(),
             )
         };
-        let (plain_bytes, compacted_bytes) = (lengths(DATA).await?, lengths(DENSE).await?);
+        let plain_bytes = lengths(DATA).await?;
+        let compacted_bytes = lengths(DENSE).await?;
         let all = compacted_bytes.keys().copied().collect();
         let layouts = layouts(&archive.bucket, &all, &all).await?;
         let mut compacted = all;

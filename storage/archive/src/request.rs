@@ -107,7 +107,8 @@ pub(crate) async fn with_retries<T, R>(mut request: impl FnMut() -> R) -> Result
 where
     R: Future<Output = Result<T, Error>>,
 {
-    let (mut pause, started) = (PAUSE, Instant::now());
+    let mut pause = PAUSE;
+    let started = Instant::now();
     for _ in 1..ATTEMPTS {
         let error = match request().await {
             Ok(value) => return Ok(value),

@@ -54,7 +54,9 @@ impl Index {
 /// Chooses the bases to compress a pack against, and the blocks to use from them. If several indexes have a
 /// feature, the first index wins.
 pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec<BlockRange>) {
-    let (mut similar, mut scores, mut all) = (vec![], BTreeMap::new(), 0);
+    let mut similar = vec![];
+    let mut scores = BTreeMap::new();
+    let mut all = 0;
     for block in contents.blocks() {
         let mut shared = BTreeMap::new();
         for feature in features(block) {
@@ -76,7 +78,9 @@ pub(crate) fn choose(contents: &Contents, indexes: &[&Index]) -> (Vec<Base>, Vec
     let chosen = top_counts(scores, BASES_MAX);
     let bases: Vec<Base> =
         chosen.iter().map(|((index, base), _)| indexes[*index].bases[*base].clone()).collect();
-    let (mut uses, mut used, mut bytes) = (Vec::<BlockRange>::new(), HashSet::new(), 0);
+    let mut uses = Vec::<BlockRange>::new();
+    let mut used = HashSet::new();
+    let mut bytes = 0;
     for (base, first) in similar.into_iter().filter(|block| used.insert(*block)) {
         let Some(base) = chosen.iter().position(|(known, _)| *known == base) else { continue };
         bytes += bases[base].contents.run(first, 1).map_or(0, <[u8]>::len);
@@ -102,7 +106,8 @@ fn top_counts<K: Ord>(counts: BTreeMap<K, usize>, keys: usize) -> Vec<(K, usize)
 
 fn features(block: &[u8]) -> Vec<u64> {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
-    let (mut hash, mut found) = (0u64, vec![]);
+    let mut hash = 0u64;
+    let mut found = vec![];
     for byte in block {
         // Each byte shifts the hash by two bits, so only the last 32 bytes affect it.
         hash = (hash << 2).wrapping_add((u64::from(*byte) + 1).wrapping_mul(ODD).rotate_left(29));

@@ -76,8 +76,10 @@ impl Source<'_> {
         }
         let bytes_per_event = (row.bytes_raw / row.committed_events.max(1)).max(1);
         let window = (LOG_BYTES / bytes_per_event).max(1);
-        let (mut upload, mut parts) = (Upload::new(to), vec![]);
-        let (mut from, end) = (0, row.committed_events);
+        let mut upload = Upload::new(to);
+        let mut parts = vec![];
+        let mut from = 0;
+        let end = row.committed_events;
         while from < end {
             let chunks = self.store.read(self.id, from, (from + window).min(end)).await?;
             upload.add_chunks(&chunks, &mut parts).await?;
@@ -103,7 +105,9 @@ async fn copy_log_of(
     row: &v1::RecordingRow,
     to: Option<&Bucket>,
 ) -> Result<Vec<LogPart>> {
-    let (mut log, mut upload, mut parts) = (objects.log(entry), to.map(Upload::new), vec![]);
+    let mut log = objects.log(entry);
+    let mut upload = to.map(Upload::new);
+    let mut parts = vec![];
     let mut previous = Hash::from_slice(&row.rewritten_from)?;
     while let Some(mut chunks) = log.next().await? {
         for chunk in &mut chunks {

@@ -116,7 +116,8 @@ pub(crate) struct Sweep<'a> {
 impl Sweep<'_> {
     /// Runs the sweep. Without a lock, this is a dry run.
     pub(crate) async fn run(&self, lock: Option<&Lock<'_>>) -> Result<SweepReport> {
-        let (bucket, mut swept) = (&self.archive.bucket, SweepReport::default());
+        let bucket = &self.archive.bucket;
+        let mut swept = SweepReport::default();
         // List the objects first, then the entries, then the store's rows. In this order, a recording that is
         // archived during the sweep can make the sweep keep more objects, but cannot make it delete a needed
         // object.
@@ -182,7 +183,8 @@ impl Sweep<'_> {
             return Ok(vec![]);
         }
         let bucket = &self.archive.bucket;
-        let (mut plain, mut compacted) = (HashSet::new(), HashSet::new());
+        let mut plain = HashSet::new();
+        let mut compacted = HashSet::new();
         for object in &objects {
             match object.name {
                 Name::Data(number) => plain.insert(number),
@@ -295,7 +297,8 @@ fn finished_records<'a>(
     entries: &Entries,
     left: impl Iterator<Item = &'a ListedObject>,
 ) -> Vec<(Name, Evidence)> {
-    let (mut pending_entries, mut pending_objects) = (HashSet::new(), HashSet::new());
+    let mut pending_entries = HashSet::new();
+    let mut pending_objects = HashSet::new();
     for object in left {
         match &object.name {
             Name::Entry(name) if entries.deleted.contains_key(name) => {

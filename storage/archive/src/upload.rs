@@ -45,7 +45,8 @@ impl Upload<'_> {
     pub(crate) async fn add_chunks(&mut self, chunks: &[Chunk], parts: &mut Vec<LogPart>) -> Result<()> {
         for chunk in chunks {
             let (object, from) = self.add(&chunk.bytes).await?;
-            let (object, bytes) = (object_name(object), chunk.bytes.len() as u32);
+            let object = object_name(object);
+            let bytes = chunk.bytes.len() as u32;
             match parts.last_mut().filter(|last| last.object == object) {
                 Some(last) => {
                     last.bytes += bytes;
@@ -66,8 +67,9 @@ impl Upload<'_> {
     }
 
     fn send(&mut self) {
-        let (bucket, name, bytes) =
-            (self.bucket.clone(), Name::Data(self.number), self.open.split().freeze());
+        let bucket = self.bucket.clone();
+        let name = Name::Data(self.number);
+        let bytes = self.open.split().freeze();
         self.sending.spawn(async move { bucket.create(&name, bytes).await.map(drop) });
         self.number = new_object_number();
     }

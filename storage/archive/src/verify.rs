@@ -47,9 +47,12 @@ async fn check_and_repair(
     id: RecordingId,
     always_writes: bool,
 ) -> Result<Archived> {
-    let (store, bucket) = (&catalog.store, &archive.bucket);
+    let store = &catalog.store;
+    let bucket = &archive.bucket;
     let archived = store.get(id).await?.archived.context("the recording is not in the archive")?;
-    let (objects, mut damage, mut faults) = (Objects::new(bucket.clone()), Damage::default(), vec![]);
+    let objects = Objects::new(bucket.clone());
+    let mut damage = Damage::default();
+    let mut faults = vec![];
     // The first fault of the log, and of each object with packs.
     let mut warnings = vec![];
     // A server error is a reason to try a repair, but the object may be readable again later.
@@ -89,7 +92,8 @@ async fn check_and_repair(
         }
         parts.insert(part);
     }
-    let (generation, bytes) = (archived.generation, archived.bytes);
+    let generation = archived.generation;
+    let bytes = archived.bytes;
     let mut done = Archived { generation, bytes, ..Archived::default() };
     if always_writes || !faults.is_empty() || !entry_packs.iter().all(|part| parts.contains(part)) {
         // If the archive is completely empty, fail instead of repairing it. Its disk may only be unmounted,

@@ -39,7 +39,8 @@ pub(crate) async fn write(
     archive: &Archive,
     damage: &Damage,
 ) -> Result<(Archived, Entry)> {
-    let (store, id) = (source.store, source.id);
+    let store = source.store;
+    let id = source.id;
     archive.ensure_ours().await?;
     // Read the existing entries before reading the recording's row from the store. Otherwise an entry built
     // from an outdated row could get a higher generation than an entry built from a newer row. If another
@@ -101,13 +102,15 @@ async fn write_packs(
     archive: &Archive,
     damage: &Damage,
 ) -> Result<(Vec<PackPart>, u64)> {
-    let (store, id) = (source.store, source.id);
+    let store = source.store;
+    let id = source.id;
     let lacks = |pack: &&v1::PackPlace| pack.object == 0 || damage.objects.contains(&pack.object);
     let mut sent = 0;
     loop {
         let (packs, _) = store.packs(id).await?;
         let all: u64 = packs.iter().map(|pack| u64::from(pack.bytes)).sum();
-        let (until, mut step) = (sent + STEP_BYTES.max(all / STEPS_MAX), vec![]);
+        let until = sent + STEP_BYTES.max(all / STEPS_MAX);
+        let mut step = vec![];
         for pack in packs.iter().filter(lacks) {
             if sent < until {
                 sent += u64::from(pack.bytes);

@@ -54,7 +54,8 @@ impl LogReader {
         if self.next_event >= self.end {
             return Ok(None);
         }
-        let (id, first) = (self.id, self.next_event);
+        let id = self.id;
+        let first = self.next_event;
         let chunks = self.store.read(id, first, self.end.min(first + EVENTS_PER_READ)).await?;
         let mut events: Vec<Event> = vec![];
         for chunk in &chunks {

@@ -436,7 +436,8 @@ impl Journal {
     }
 
     fn start_preparing_next(&mut self) {
-        let (segments, number) = (self.segments.clone(), self.number + 1);
+        let segments = self.segments.clone();
+        let number = self.number + 1;
         let thread = std::thread::Builder::new().name("segment".into());
         if let Ok(thread) = thread.spawn(move || segments.prepare(number)) {
             self.next = NextSegment::Preparing(thread);

@@ -124,7 +124,8 @@ pub(super) fn open(
     };
     let mut next_lsn = 0;
     for pair in to_scan.windows(2) {
-        let ((number, _), (_, limit)) = (pair[0], pair[1]);
+        let (number, _) = pair[0];
+        let (_, limit) = pair[1];
         let (following_lsn, bytes) = scan_closed(&*disk, number, limit, next_lsn, &mut take)?;
         next_lsn = following_lsn;
         lock(&segments.files).insert(number, bytes, None);
@@ -208,7 +209,8 @@ pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String)
 /// Returns the segment at which recovery starts. `first` is the value in the newest segment's opening frame.
 /// The `ScanFrom` frames in the newest segment may raise that value.
 fn scan_from(newest: &mut Window, first: u64) -> Result<u64, Error> {
-    let (mut at, mut found) = (BLOCK, first);
+    let mut at = BLOCK;
+    let mut found = first;
     while let Some(head) = newest.head(at)?.filter(|head| head.end(at) <= newest.len)
         && let Some(frames) = newest.frames(&head, at, ReadData::Short)?
     {

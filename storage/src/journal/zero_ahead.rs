@@ -60,7 +60,8 @@ mod tests {
     /// Writes batches of the given sizes, and returns the end offset and the zeros of each batch that has
     /// zeros. All numbers are in KiB.
     fn zeros(limit: u64, batches: impl IntoIterator<Item = u64>) -> Vec<(u64, u64)> {
-        let (mut ahead, mut end) = (ZeroAhead::default(), 0);
+        let mut ahead = ZeroAhead::default();
+        let mut end = 0;
         ahead.start_segment(limit << 10);
         let write = |kib: u64| {
             end += kib;

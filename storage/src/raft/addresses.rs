@@ -136,8 +136,8 @@ mod tests {
         let addresses = Addresses::new(BTreeMap::from([(1, text("a")), (2, text("b"))]));
         addresses.record_announced(2, "c");
         let row = |wish| MemberRow { address: text("b"), desired_state: wish };
-        let (rows, members) =
-            (BTreeMap::from([(2, row(DesiredState::Member))]), Some(BTreeSet::from([1, 2])));
+        let rows = BTreeMap::from([(2, row(DesiredState::Member))]);
+        let members = Some(BTreeSet::from([1, 2]));
         addresses.update(&rows, members.clone());
         assert_eq!(addresses.candidates()[&2], ["b", "c"]);
         assert_eq!(addresses.get(2), Some(text("b")), "the old address is used until the new one works");

@@ -59,7 +59,8 @@ impl Core {
         let is_old = self.now - self.last_flush >= self.config.flush_ticks && rows > 0;
         let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * self.checkpoint_size);
         let is_last = self.wants_last_checkpoint();
-        let (mut reclaims, mut releases_pool) = (false, false);
+        let mut reclaims = false;
+        let mut releases_pool = false;
         if self.now >= self.reclaiming.next_check {
             // Do not reclaim space while handing over leadership for a shutdown, because that would delay a
             // rolling restart.
@@ -137,7 +138,8 @@ impl Core {
         if !self.may_recycle() {
             return false;
         }
-        let (budget, mut usage) = (self.budget(), self.usage());
+        let budget = self.budget();
+        let mut usage = self.usage();
         let current = usage.get(&self.newest_segment).copied();
         let first_kept = |group: &Group| {
             group.node.store().segment_from(self.truncation_index(group, group.applied.0) + 1)

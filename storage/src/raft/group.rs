@@ -73,7 +73,9 @@ pub struct Group {
 impl Group {
     /// Creates a group from its recovered log. `row` holds the applied index and the membership.
     pub fn new(id: u32, config: &CoreConfig, mut log: RaftLog, row: &GroupRow) -> Result<Group, Error> {
-        let (me, planted, first_read) = (config.id, config.injected_fault, config.seed >> 1);
+        let me = config.id;
+        let planted = config.injected_fault;
+        let first_read = config.seed >> 1;
         let level = config.level;
         let message_bytes = config.message_bytes;
         let mut conf = raft::eraftpb::ConfState::default();
@@ -350,7 +352,8 @@ impl Group {
                     round.frames.push(hard_state_frame(self.id, hard_state));
                 }
             }
-            let (number, mut after) = (ready.number(), ready.take_persisted_messages());
+            let number = ready.number();
+            let mut after = ready.take_persisted_messages();
             if snapshot > 0 {
                 self.adopted = Some((number, snapshot));
             }
@@ -448,7 +451,8 @@ impl Group {
         let before = self.applied;
         let mut rows = catalog.begin();
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             if index <= self.applied.0 {
                 continue;
             }
@@ -519,7 +523,8 @@ impl Group {
             (None, InjectedFault::AckBeforeFsync) => Location::NONE,
             (None, _) => return Err(raft::Error::Store(raft::StorageError::Unavailable).into()),
         };
-        let (group, index) = (self.id, entry.index);
+        let group = self.id;
+        let index = entry.index;
         let apply = |(proposal, bulk_from): (Proposal, usize)| {
             let bulk = proposal.bulk.clone();
             ApplyContext {
@@ -538,7 +543,8 @@ impl Group {
 
     /// Replaces the group's state with a snapshot that has been fetched completely.
     fn adopt(&mut self, metadata: &raft::eraftpb::SnapshotMetadata, catalog: &Catalog) -> Result<(), Error> {
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         // `self.fetch` still holds the fetch of this snapshot. Raft sees a snapshot only after it has been
         // fetched, and no other fetch starts until the snapshot is installed.
         let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;

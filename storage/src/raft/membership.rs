@@ -36,7 +36,8 @@ impl Core {
         }
         let mut is_moving = false;
         for id in 0..self.groups.len() {
-            let (now, must_step_down) = (self.now, self.is_full || leaves);
+            let now = self.now;
+            let must_step_down = self.is_full || leaves;
             let group = &mut self.groups[id];
             if group.is_leader() {
                 let level = self.catalog.level(id as u32)?;

@@ -318,7 +318,8 @@ mod tests {
     fn flip(dir: &Path, at: Location) {
         let path = dir.join(format!("{:016x}.seg", at.segment));
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
-        let (mut byte, at) = ([0], u64::from(at.offset));
+        let mut byte = [0];
+        let at = u64::from(at.offset);
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
     }

@@ -123,7 +123,8 @@ pub struct Fetch {
 impl Fetch {
     /// Starts fetching the snapshot that `message` announces.
     pub fn new(message: Message, serial: u64) -> Fetch {
-        let (rows, writing) = (vec![], vec![]);
+        let rows = vec![];
+        let writing = vec![];
         Fetch { message, rows, writing, requested_at: 0, total: None, is_installing: false, serial }
     }
 

@@ -39,7 +39,8 @@ impl Core {
     /// Proposes raising a group's feature level, if this replica is the leader and all members support the
     /// new level.
     pub(crate) fn raise_level(&mut self, id: u32) -> Result<(), Error> {
-        let (now, supported) = (self.now, self.config.level);
+        let now = self.now;
+        let supported = self.config.level;
         let group = &mut self.groups[id as usize];
         if group.upgrade.is_done || !group.is_leader() || now < group.upgrade.next {
             return Ok(());

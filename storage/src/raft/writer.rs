@@ -75,8 +75,10 @@ impl<T> Writer<T> {
     /// Dequeues the writes that fit in the current segment. The core's writes keep their order, but they may
     /// overtake other writes that do not fit.
     fn take_what_fits(&mut self) -> Vec<QueuedWrite<T>> {
-        let (mut taken, mut left) = (vec![], VecDeque::new());
-        let (mut bytes, mut is_blocked) = (0, false);
+        let mut taken = vec![];
+        let mut left = VecDeque::new();
+        let mut bytes = 0;
+        let mut is_blocked = false;
         for part in self.queue.drain(..) {
             let total = bytes + bytes_of(&part);
             if !is_blocked && total <= COMMIT_BYTES && (total == 0 || self.journal.fits(total)) {

@@ -156,7 +156,8 @@ impl Reader {
     }
 
     async fn store_copy(&self, key: &[u8], at: Location, bytes: Bytes) -> Result<(), Error> {
-        let (mut writer, row) = (self.writer.clone(), key.to_vec());
+        let mut writer = self.writer.clone();
+        let row = key.to_vec();
         let stored = tokio::task::spawn_blocking(move || store(&mut writer, row, at, bytes));
         self.replica.send(stored.await.map_err(|_| Error::Stopped)??);
         Ok(())

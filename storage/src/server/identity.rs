@@ -63,7 +63,8 @@ pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> 
         return Err(bad(message));
     }
     if (found.cluster, number(found.replica)) != (config.cluster, number(config.id)) {
-        let (cluster, id) = (found.cluster, number(found.replica));
+        let cluster = found.cluster;
+        let id = number(found.replica);
         return Err(bad(format!(
             "the directory belongs to replica {id} of cluster {cluster:x}, not replica {} of cluster {:x}",
             number(config.id),

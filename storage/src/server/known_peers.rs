@@ -47,7 +47,8 @@ struct Known {
 impl KnownPeers {
     /// Loads the records that are stored in the data directory `dir`.
     pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
-        let (incarnations, runs) = (read(&dir.join(INCARNATIONS))?, read(&dir.join(RUNS))?);
+        let incarnations = read(&dir.join(INCARNATIONS))?;
+        let runs = read(&dir.join(RUNS))?;
         let known = Known { incarnations, runs, greeted: BTreeMap::new(), is_closed: false };
         Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
     }

@@ -48,7 +48,8 @@ pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
 pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     let remove = |path: &Path| ignore_missing(fs::remove_file(path)).at("remove", path);
     let sync = |path: &Path| fs::File::open(path).and_then(|dir| dir.sync_all()).at("sync", path);
-    let (catalog, journal) = (dir.join(CATALOG), dir.join(JOURNAL));
+    let catalog = dir.join(CATALOG);
+    let journal = dir.join(JOURNAL);
     ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
     // Remove the newest segment first, so that a crash cannot leave a gap, which would keep the journal from
     // opening.

@@ -110,7 +110,8 @@ impl Replica {
         let groups = shards + 1;
         let opened = threads::open(&dir, CoreConfig::new(id, rand::random()), groups, &voters)?;
         let handle = opened.handle();
-        let (rows, members) = (opened.catalog().members()?, opened.active_members());
+        let rows = opened.catalog().members()?;
+        let members = opened.active_members();
         let is_gone =
             |other: &u64| rows.get(other).is_some_and(|row| row.desired_state == DesiredState::Removed);
         let others = members.iter().flatten().chain(peers.keys()).copied();

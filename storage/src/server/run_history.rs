@@ -126,7 +126,8 @@ impl Run {
     /// replicas. `trusted` means that the operator guarantees that nothing was written since the directory
     /// was copied.
     pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<Run, Error> {
-        let (path, journal) = (dir.join(FILE), dir.join("journal"));
+        let path = dir.join(FILE);
+        let journal = dir.join("journal");
         if others.is_empty() && !path.exists() {
             // A replica without peers needs no run history, because no other replica relies on its votes or
             // acknowledgements.

@@ -191,7 +191,8 @@ impl Opened {
         let mut threads = vec![];
         let mut spawn = |name: &str, run: Box<dyn FnOnce() -> Result<(), Error> + Send>| {
             let stopped = stopped.clone();
-            let (name, handle) = (name.to_string(), handle.clone());
+            let name = name.to_string();
+            let handle = handle.clone();
             let thread = std::thread::Builder::new().name(name.clone()).spawn(move || {
                 // A panic in any thread stops the whole replica, so that it never runs partially.
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
@@ -227,7 +228,10 @@ impl Opened {
         };
         let write_inputs = handle.clone();
         spawn("writer", Box::new(move || write_loop(journal, &writes, &write_inputs, raise_version)))?;
-        let (sink, results, job_catalog, job_segments) = (writer, handle.clone(), catalog.clone(), segments);
+        let sink = writer;
+        let results = handle.clone();
+        let job_catalog = catalog.clone();
+        let job_segments = segments;
         spawn(
             "maintenance",
             Box::new(move || {

@@ -425,7 +425,9 @@ impl TransportService {
         if (cluster, to) == (self.cluster, self.me) {
             return Ok(());
         }
-        let (own_cluster, me, to) = (self.cluster, number(self.me), number(to));
+        let own_cluster = self.cluster;
+        let me = number(self.me);
+        let to = number(to);
         if (cluster, to) == (own_cluster, me) {
             return Err(Status::unavailable(format!("replica {me} was replaced")));
         }
@@ -450,7 +452,8 @@ pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<
             let is_short = row.value.len() <= VALUE_BYTES_MAX
                 && row.parts.iter().all(|part| part.len() <= DATA_BYTES_MAX);
             let is_of_group = Key::group_of(&row.key) == group && is_short;
-            let (key, value) = (row.key.to_vec(), row.value.to_vec());
+            let key = row.key.to_vec();
+            let value = row.value.to_vec();
             is_of_group.then_some(PageRow { key, value, parts: row.parts })
         };
         let rows: Option<Vec<PageRow>> = page.rows.into_iter().map(row).collect();

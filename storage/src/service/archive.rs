@@ -55,7 +55,8 @@ impl StoreService {
         &self,
         request: v1::ListPacksRequest,
     ) -> Result<v1::ListPacksReply, Status> {
-        let (shard, id) = (self.shard(request.shard)?, recording_id(&request.recording)?);
+        let shard = self.shard(request.shard)?;
+        let id = recording_id(&request.recording)?;
         self.read_index(shard).await?;
         self.require_archive(shard).await?;
         let mut packs = vec![];
@@ -149,7 +150,8 @@ impl StoreService {
     }
 
     pub(crate) async fn handle_shelve(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
-        let (shard, recording) = (self.shard(request.shard)?, recording_id(&request.recording)?);
+        let shard = self.shard(request.shard)?;
+        let recording = recording_id(&request.recording)?;
         self.require_archive(shard).await?;
         let home = self.shard_of(recording, false).await?;
         self.read_index(home).await?;

@@ -27,7 +27,8 @@ impl StoreService {
         r: v1::PinRequest,
         may_share: bool,
     ) -> Result<v1::PinReply, Status> {
-        let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
+        let shard = self.shard(r.shard)?;
+        let owner = recording_id(&r.owner)?;
         let hashes = self.parse_hashes(shard, &r.hashes)?;
         if r.packs {
             self.require_packs().await?;
@@ -51,7 +52,8 @@ impl StoreService {
         &self,
         r: v1::PutBlocksRequest,
     ) -> Result<v1::PutBlocksReply, Status> {
-        let (shard, owner) = (self.shard(r.shard)?, recording_id(&r.owner)?);
+        let shard = self.shard(r.shard)?;
+        let owner = recording_id(&r.owner)?;
         if r.data.len() > BULK_BYTES_MAX {
             let message = format!("the blocks have {} bytes; the limit is {BULK_BYTES_MAX}", r.data.len());
             return Err(Status::invalid_argument(message));
@@ -66,7 +68,8 @@ impl StoreService {
             return Err(Status::invalid_argument(message));
         }
         let mut rows = Vec::with_capacity(hashes.len());
-        let (mut rest, mut raw_bytes) = (&r.data[..], 0);
+        let mut rest = &r.data[..];
+        let mut raw_bytes = 0;
         for (name, length) in hashes.into_iter().zip(r.lengths) {
             let Some((data, tail)) = rest.split_at_checked(length as usize) else {
                 return Err(Status::invalid_argument(format!(
@@ -140,7 +143,8 @@ impl StoreService {
             ));
         }
         let (replies, stream) = mpsc::channel(64);
-        let (service, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let service = self.clone();
+        let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             for hash in hashes {
                 let block = runtime.block_on(service.block(recording, is_strict, hash));

@@ -66,7 +66,8 @@ impl StoreService {
         let row = self.describe(shard, recording, row)?;
         let (generation, archived_unix_ms) =
             row.archived.as_ref().map_or((0, 0), |archived| (archived.generation, archived.unix_ms));
-        let (at_unix_ms, extent) = (clock::unix_ms(), Extent::of_row(&row));
+        let at_unix_ms = clock::unix_ms();
+        let extent = Extent::of_row(&row);
         let deletion = Deletion { recording, at_unix_ms, generation, archived_unix_ms, extent };
         match self.write_record(format!("{DELETED_NOTES}{recording}"), &deletion).await {
             // Delete the recording even if the disk is too full to write the record of its deletion. Without

@@ -42,7 +42,8 @@ impl StoreService {
         if policies.is_empty() {
             return Ok(());
         }
-        let (before, after) = (self.view(row, &row.manifest).await?, self.view(row, new).await?);
+        let before = self.view(row, &row.manifest).await?;
+        let after = self.view(row, new).await?;
         if shortened_lifetime(&policies, Some(&before), &after, unix_ms()).is_none() {
             return Ok(());
         }
@@ -70,7 +71,8 @@ impl StoreService {
 
     /// Reads the coordinator's rows whose keys start with `prefix`, and skips those that cannot be parsed.
     async fn read_rows<T: DeserializeOwned>(&self, prefix: &str) -> Result<Vec<T>, Status> {
-        let (mut values, mut after) = (vec![], String::new());
+        let mut values = vec![];
+        let mut after = String::new();
         loop {
             let page = self.catalog.meta(prefix, &after).map_err(internal)?;
             let Some((last, _)) = page.last() else { return Ok(values) };

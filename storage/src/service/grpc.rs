@@ -35,7 +35,8 @@ impl LogStore for StoreService {
         let service = self.for_attempt(&request);
         let clock = clock_of(request.metadata());
         let mut request = request.into_inner();
-        let (recording, is_new) = (recording_id(&request.recording)?, !request.fence);
+        let recording = recording_id(&request.recording)?;
+        let is_new = !request.fence;
         self.authorize(&caller, recording).await?;
         if is_new {
             self.authorize_manifest(&caller, &request.manifest)?;
@@ -96,7 +97,8 @@ impl LogStore for StoreService {
     async fn adopt(&self, request: Request<v1::AdoptRequest>) -> Result<Response<v1::AdoptReply>, Status> {
         let caller = Caller::of(&request);
         let r = request.into_inner();
-        let (recording, epoch) = (recording_id(&r.recording)?, r.epoch);
+        let recording = recording_id(&r.recording)?;
+        let epoch = r.epoch;
         self.authorize(&caller, recording).await?;
         let command = Command::Adopt { recording, epoch, old: hash(&r.old)?, new: hash(&r.new)? };
         let shard = self.shard_of(recording, false).await?;
@@ -111,7 +113,8 @@ impl LogStore for StoreService {
         let caller = Caller::of(&request);
         let r = request.into_inner();
         let row = r.snapshot.ok_or_else(|| Status::invalid_argument("the request contains no snapshot"))?;
-        let (recording, root) = (recording_id(&r.recording)?, hash(&row.root)?);
+        let recording = recording_id(&r.recording)?;
+        let root = hash(&row.root)?;
         self.authorize(&caller, recording).await?;
         let shard = self.shard_of(recording, false).await?;
         // A recording keeps its blocks until it is deleted, so the root block cannot disappear between this
@@ -123,7 +126,9 @@ impl LogStore for StoreService {
                 return Err(Status::invalid_argument(message));
             }
         }
-        let (icount, event, digest) = (row.icount, row.event, hash(&row.digest)?);
+        let icount = row.icount;
+        let event = row.event;
+        let digest = hash(&row.digest)?;
         let command = Command::AddSnapshot { recording, epoch: r.epoch, icount, event, root, digest };
         self.propose(shard, command, Bytes::new()).await?;
         Ok(Response::new(v1::AddSnapshotReply {}))
@@ -136,14 +141,16 @@ impl LogStore for StoreService {
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
-        let (caller, service) = (Caller::of(&request), self.for_attempt(&request));
+        let caller = Caller::of(&request);
+        let service = self.for_attempt(&request);
         let is_purge = TrashScope::of(request.metadata()) == TrashScope::Only;
         service.handle_delete(&caller, request.into_inner(), is_purge).await?;
         Ok(Response::new(v1::DeleteReply {}))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
-        let (caller, scope) = (Caller::of(&request), TrashScope::of(request.metadata()));
+        let caller = Caller::of(&request);
+        let scope = TrashScope::of(request.metadata());
         let mut request = request.into_inner();
         for (key, value) in caller.only().into_iter().flatten() {
             let asked = request.labels.insert(key.clone(), value.clone());
@@ -154,7 +161,8 @@ impl LogStore for StoreService {
         let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
         self.read_index_all().await?;
         let found = self.name_index.find(&self.reader, request, scope, after).await.map_err(internal)?;
-        let (mut recordings, mut bytes) = (vec![], 0);
+        let mut recordings = vec![];
+        let mut bytes = 0;
         for (id, shard) in found {
             if bytes > LISTED_BYTES {
                 return Ok(Response::new(v1::ListReply { recordings, more: true }));
@@ -215,7 +223,8 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::FindRequest>,
     ) -> Result<Response<v1::FindReply>, Status> {
-        let (service, caller) = (self.clone(), Caller::of(&request));
+        let service = self.clone();
+        let caller = Caller::of(&request);
         let request = request.into_inner();
         self.authorize(&caller, recording_id(&request.owner)?).await?;
         let may_share = caller.only().is_none();
@@ -334,7 +343,8 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::MetaScanReply>, Status> {
         self.read_index(0).await?;
         let v1::MetaScanRequest { prefix, mut after } = request.into_inner();
-        let (mut rows, mut bytes) = (vec![], 0);
+        let mut rows = vec![];
+        let mut bytes = 0;
         loop {
             let found = self.catalog.meta(&prefix, &after).map_err(internal)?;
             let Some((last, _)) = found.last() else {

@@ -88,7 +88,9 @@ impl NameIndex {
         reader: &Reader,
         query: impl FnOnce(&Index) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (index, catalog, segments) = (self.0.clone(), reader.catalog.clone(), reader.segments.clone());
+        let index = self.0.clone();
+        let catalog = reader.catalog.clone();
+        let segments = reader.segments.clone();
         let task = tokio::task::spawn_blocking(move || {
             let mut index = index.lock();
             index.update(&catalog, &segments)?;

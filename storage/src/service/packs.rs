@@ -378,7 +378,9 @@ impl StoreService {
     }
 
     pub(crate) async fn handle_put_pack(&self, r: v1::PutPackRequest) -> Result<v1::PutPackReply, Status> {
-        let (shard, owner, name) = (self.shard(r.shard)?, recording_id(&r.owner)?, Hash::of(&r.pack));
+        let shard = self.shard(r.shard)?;
+        let owner = recording_id(&r.owner)?;
+        let name = Hash::of(&r.pack);
         let bad = |message: String| Err(Status::invalid_argument(message));
         if block_shard(name, self.shards) != shard {
             return bad(format!("pack {name} does not belong to shard {shard}"));
@@ -389,7 +391,8 @@ impl StoreService {
         let Some(pack) = Pack::parse(r.pack.clone()) else {
             return bad("invalid pack; the client may be from an incompatible release".into());
         };
-        let (mut hashes, mut raw_bytes) = (vec![], 0);
+        let mut hashes = vec![];
+        let mut raw_bytes = 0;
         for (hash, block) in pack.blocks() {
             let raw = decompress(&block, BLOCK_BYTES_MAX).filter(|raw| Hash::of(raw) == hash);
             let Some(raw) = raw else {

@@ -58,7 +58,8 @@ impl StoreService {
         &self,
         request: v1::DropOwnerRequest,
     ) -> Result<v1::DropOwnerReply, Status> {
-        let (shard, owner) = (self.shard(request.shard)?, recording_id(&request.owner)?);
+        let shard = self.shard(request.shard)?;
+        let owner = recording_id(&request.owner)?;
         let until = self.applied(shard).await?;
         // Confirm against the committed state that the recording is deleted, because a live recording must
         // keep its block references.

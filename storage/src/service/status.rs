@@ -53,7 +53,8 @@ impl StoreService {
         let removed = removed.map(|(id, row)| (*id, row.address.clone()));
         let peers = removed.chain(addresses.clone()).filter(|(id, _)| *id != status.id);
         let peers = peers.map(|(id, address)| row(id, address)).collect();
-        let (cluster, shards) = (self.cluster, self.shards);
+        let cluster = self.cluster;
+        let shards = self.shards;
         let mut reply = Response::new(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards });
         reply.metadata_mut().insert(STAMP_KEY, status.stamp.into());
         reply.metadata_mut().insert(CLOCK_KEY, heddle_link::clock::unix_ms().into());

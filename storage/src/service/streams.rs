@@ -56,7 +56,8 @@ impl StoreService {
     ) -> ReplyStream<v1::AppendReply> {
         let (replies, stream) = mpsc::channel(UNREAD_MAX);
         let (sender, proposed) = mpsc::channel::<Pending>(IN_FLIGHT);
-        let (service, failed) = (self.clone(), replies.clone());
+        let service = self.clone();
+        let failed = replies.clone();
         tokio::spawn(async move {
             let mut requests = requests;
             let share = Arc::new(Semaphore::new(CREDIT_BYTES as usize));

@@ -299,7 +299,8 @@ impl ApplyContext<'_, '_> {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
         };
-        let (all, all_from) = (self.bulk.clone(), self.bulk_from);
+        let all = self.bulk.clone();
+        let all_from = self.bulk_from;
         if lengths.iter().map(|length| *length as usize).sum::<usize>() != all.len() {
             return refused(Refusal::Invalid("the chunk lengths do not match the data size".into()));
         }

@@ -181,7 +181,8 @@ impl Catalog {
     pub fn event_at(&self, group: u32, id: RecordingId, icount: u64) -> Result<u64, Error> {
         // Chunks are ordered by icount as well as by event, so a binary search over events finds the chunk.
         let row: Option<RecordingRow> = self.get(&Key::recording(group, id))?;
-        let (mut low, mut high) = (0, row.map_or(0, |row| row.chain.events));
+        let mut low = 0;
+        let mut high = row.map_or(0, |row| row.chain.events);
         while low < high {
             let middle = low + (high - low) / 2;
             let (_, page) = self.chunks_at(group, id, middle)?;

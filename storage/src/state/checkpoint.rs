@@ -43,7 +43,8 @@ pub fn decode_rows(bytes: &[u8]) -> Result<Vec<Row>, Error> {
         let (lengths, tail) = rest.split_first_chunk::<8>().ok_or_else(short)?;
         let length =
             |at: usize| u32::from_le_bytes(lengths[at..at + 4].try_into().expect("4 bytes")) as usize;
-        let (key, value) = (length(0), length(4));
+        let key = length(0);
+        let value = length(4);
         let bytes = tail.get(..key + value).ok_or_else(short)?;
         rows.push((bytes[..key].to_vec(), bytes[key..].to_vec()));
         rest = &tail[key + value..];

@@ -347,7 +347,8 @@ pub fn decode(data: &Bytes) -> Result<Vec<(Proposal, usize)>, DecodeError> {
     let mut proposals = vec![];
     let mut at = PREFIX;
     for _ in 0..u32_at(4)? {
-        let (head_bytes, bulk_bytes) = (u32_at(at)?, u32_at(at + 4)?);
+        let head_bytes = u32_at(at)?;
+        let bulk_bytes = u32_at(at + 4)?;
         let bulk_at = at + 8 + head_bytes;
         let head = data.get(at + 8..bulk_at).ok_or(DecodeError::Truncated)?;
         let command = match version {

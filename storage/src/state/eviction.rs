@@ -68,11 +68,13 @@ impl ApplyContext<'_, '_> {
             self.rows.drop_row(key, &page)?;
         }
         let mut parts = log.into_iter();
-        let (mut object, mut at, mut left) = (0, 0, 0);
+        let mut object = 0;
+        let mut at = 0;
+        let mut left = 0;
         for (key, page) in self.rows.scan(Key::span_of(self.group, b'c', &id.0))? {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
-            let (mut archived_page, mut current_page) =
-                (Vec::with_capacity(page.len()), Vec::with_capacity(page.len()));
+            let mut archived_page = Vec::with_capacity(page.len());
+            let mut current_page = Vec::with_capacity(page.len());
             for chunk in chunks_of(&page) {
                 while left == 0 {
                     // The check above ensures that the extents cover all chunks, so the default is never
@@ -307,10 +309,13 @@ mod tests {
             let catalog = Catalog::new(Arc::new(MemRows::default()));
             apply(&catalog, 1, Command::Level { level: 2 }, b"");
             let mut owners: BTreeMap<usize, BTreeSet<u8>> = BTreeMap::new();
-            let (mut shelved, mut archived) = (BTreeSet::new(), BTreeSet::new());
+            let mut shelved = BTreeSet::new();
+            let mut archived = BTreeSet::new();
             for index in 2..60 {
-                let (owner, pack) = (random.gen_range(0..4u8), random.gen_range(0..PACKS.len()));
-                let (id, name) = (RecordingId([owner; 16]), Hash::of(PACKS[pack]));
+                let owner = random.gen_range(0..4u8);
+                let pack = random.gen_range(0..PACKS.len());
+                let id = RecordingId([owner; 16]);
+                let name = Hash::of(PACKS[pack]);
                 let exists = owners.get(&pack).is_some_and(|owners| !owners.is_empty());
                 match random.gen_range(0..6) {
                     0 => {

@@ -166,7 +166,8 @@ fn write_checkpoint(
         sink.write(frames).map(drop)
     };
     for (group, row) in &checkpoint.groups {
-        let (mut dump, mut frames) = (CheckpointEncoder::new(*group, row), vec![]);
+        let mut dump = CheckpointEncoder::new(*group, row);
+        let mut frames = vec![];
         visit(rows, Key::span_of_group(*group), |key, value| {
             frames.extend(dump.add((key, value)));
             if frames.len() < CHECKPOINT_BATCH_FRAMES { Ok(()) } else { write(std::mem::take(&mut frames)) }

@@ -236,7 +236,8 @@ mod tests {
     const ID: RecordingId = RecordingId([7; 16]);
 
     fn apply(catalog: &Catalog, group: u32, index: u64, command: Command, bulk: &'static [u8]) -> Outcome {
-        let (bulk, planted) = (Bytes::from_static(bulk), InjectedFault::None);
+        let bulk = Bytes::from_static(bulk);
+        let planted = InjectedFault::None;
         let entry_at = Location { segment: 1, offset: 4096, bytes: 100, crc: 0 };
         let rows = &mut catalog.begin();
         let entry = ApplyContext {
@@ -298,7 +299,9 @@ mod tests {
     #[test]
     fn pack_and_hints_are_removed_with_the_last_owner() {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
-        let (other, first, second) = (RecordingId([8; 16]), Hash::of(b"first"), Hash::of(b"second"));
+        let other = RecordingId([8; 16]);
+        let first = Hash::of(b"first");
+        let second = Hash::of(b"second");
         let hint = |number| [number; 8];
         let put = |pack, hints: &[u8]| Command::PutPack {
             owner: ID,

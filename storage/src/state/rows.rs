@@ -144,7 +144,8 @@ impl Rows for SledRows {
 
     /// Flushes sled and then syncs its file, because sled's flush alone is not durable.
     fn sync(&self) -> Result<(), Error> {
-        let (tree, (flushed, is_flushed)) = (self.tree.clone(), channel());
+        let tree = self.tree.clone();
+        let (flushed, is_flushed) = channel();
         // Flush on another thread, because the flush may hang.
         let flushing = std::thread::spawn(move || drop(flushed.send(tree.flush())));
         let flush = self.with(|tree| {

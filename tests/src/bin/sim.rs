@@ -24,7 +24,10 @@ fn parse_fault(name: &str) -> Option<InjectedFault> {
 }
 
 fn main() -> std::process::ExitCode {
-    let (mut seeds, mut from, mut fault, mut threads) = (100, 0, InjectedFault::None, 2);
+    let mut seeds = 100;
+    let mut from = 0;
+    let mut fault = InjectedFault::None;
+    let mut threads = 2;
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
         let value = arguments.next().unwrap_or_default();
@@ -48,7 +51,8 @@ fn main() -> std::process::ExitCode {
     }
     let started = Instant::now();
     let next = AtomicU64::new(from);
-    let (answered, failed) = (AtomicU64::new(0), Mutex::new(vec![]));
+    let answered = AtomicU64::new(0);
+    let failed = Mutex::new(vec![]);
     let seen: Mutex<BTreeMap<&str, u64>> = Mutex::default();
     std::thread::scope(|scope| {
         for _ in 0..threads {

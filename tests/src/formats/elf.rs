@@ -33,7 +33,8 @@ fn section(kind: u64, at: u64, bytes: usize, link: u64, entry_bytes: u64) -> Vec
 /// Returns the ELF file, linked at address `at`.
 pub(super) fn test_at(at: u64) -> Vec<u8> {
     let code: Vec<u8> = CODE.iter().flat_map(|word| word.to_le_bytes()).collect();
-    let (mut symbols, mut names) = (vec![0_u8; SYMBOL_BYTES as usize], vec![0_u8]);
+    let mut symbols = vec![0_u8; SYMBOL_BYTES as usize];
+    let mut names = vec![0_u8];
     for (name, offset) in SYMBOLS {
         // A global object symbol with an absolute address.
         let symbol = [(names.len() as u64, 4), (0x11, 1), (0, 1), (0xfff1, 2), (at + offset, 8), (0, 8)];

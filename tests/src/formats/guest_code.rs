@@ -30,7 +30,8 @@ pub(super) fn check(code: &[u8]) -> bool {
             .map(|execution| start(code, execution));
     for icount in [77, 500, 2000] {
         assert_eq!(interpreted.run(icount), compiled.run(icount));
-        let (a, b) = (interpreted.machine(), compiled.machine());
+        let a = interpreted.machine();
+        let b = compiled.machine();
         assert_eq!((a.icount(), a.virtual_now(), a.hart()), (b.icount(), b.virtual_now(), b.hart()));
         assert!(a.ram().pages() == b.ram().pages(), "RAM differs at icount {icount}");
     }

@@ -168,7 +168,8 @@ fn loaded_group() -> Ram {
 pub(super) fn check_patches(bytes: &[u8]) -> bool {
     let mut ram = loaded_group();
     let Ok(pages) = page_patch::apply(&mut ram, 0, bytes) else { return false };
-    let (mut again, mut patches) = (loaded_group(), vec![]);
+    let mut again = loaded_group();
+    let mut patches = vec![];
     // Pages that differ in most of their bytes are stored whole, not as patches.
     let patched: Vec<u32> =
         pages.into_iter().filter(|page| page_patch::add(&ram, *page, &mut patches)).collect();
@@ -179,7 +180,8 @@ pub(super) fn check_patches(bytes: &[u8]) -> bool {
 
 pub(super) fn patches_seeds() -> Vec<Vec<u8>> {
     let changed = |changed: &[(u32, usize)]| {
-        let (mut ram, mut patches) = (loaded_group(), vec![]);
+        let mut ram = loaded_group();
+        let mut patches = vec![];
         for (page, words) in changed {
             ram.write(u64::from(*page) * PAGE as u64 + 80, &vec![0xee; words * 8])
                 .expect("the write is within RAM");
@@ -275,7 +277,8 @@ fn run_async(machine: &mut Machine) {
 /// buffer's length and whether the device may write to it.
 fn virtio_seed(device: u8, chains: [&[(u32, bool)]; 2]) -> Vec<u8> {
     const BUFFERS: usize = 0x400;
-    let (mut head, mut memory) = (vec![device], vec![0; BUFFERS]);
+    let mut head = vec![device];
+    let mut memory = vec![0; BUFFERS];
     for (number, chain) in chains.into_iter().enumerate() {
         let at = number * 0x200;
         head.extend(8u16.to_le_bytes());

@@ -97,7 +97,8 @@ pub(super) fn check_console(bytes: &[u8]) -> bool {
 pub(super) fn console_seeds() -> Vec<Vec<u8>> {
     let piece = |from: u64, text: &str, is_last: bool| {
         let icounts = (1..=text.len() as u64).map(|index| from + index.pow(4)).collect();
-        let (to, end) = (from + (1 << 30), 1 << 40);
+        let to = from + (1 << 30);
+        let end = 1 << 40;
         ConsolePiece { from, to, end, is_last, is_approximate: from > 0, text: text.into(), icounts }
     };
     let pieces =

@@ -32,7 +32,8 @@ const ID: RecordingId = RecordingId([7; 16]);
 pub(super) fn check_id(bytes: &[u8]) -> bool {
     let _ = (Hash::from_slice(bytes), RecordingId::from_slice(bytes));
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
-    let (hash, id) = (text.parse::<Hash>(), text.parse::<RecordingId>());
+    let hash = text.parse::<Hash>();
+    let id = text.parse::<RecordingId>();
     let printed = [hash.as_ref().ok().map(Hash::to_string), id.as_ref().ok().map(RecordingId::to_string)];
     for printed in printed.iter().flatten() {
         assert_eq!(*printed, text.to_lowercase());
@@ -138,7 +139,8 @@ pub(super) fn check_columns(raw: &[u8]) -> bool {
         let bytes = raw.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
         bytes.map_or(0, u32::from_le_bytes) as usize
     };
-    let (kinds, icounts) = (length(0), length(4));
+    let kinds = length(0);
+    let icounts = length(4);
     let Some(kinds) = raw.get(16..16 + kinds) else { return false };
     let from = 16 + kinds.len();
     let Some(icounts) = raw.get(from..from + icounts) else { return false };
@@ -163,7 +165,9 @@ pub(super) fn check_columns(raw: &[u8]) -> bool {
 }
 
 fn sum_of_varints(bytes: &[u8]) -> u64 {
-    let (mut sum, mut value, mut shift) = (0u64, 0u64, 0);
+    let mut sum = 0u64;
+    let mut value = 0u64;
+    let mut shift = 0;
     for byte in bytes {
         value |= u64::from(byte & 0x7f).checked_shl(shift).unwrap_or(0);
         shift += 7;
@@ -392,7 +396,8 @@ fn container(manifest: &Manifest, snapshots: Vec<SnapshotPlace>, blocks: Vec<Vec
     let all = events();
     let first = Chunk::encode(ID, 0, Hash::ZERO, &all[..6]);
     let second = Chunk::encode(ID, 6, first.id(), &all[6..]);
-    let (events, icount) = (second.header.end_event(), second.header.last_icount);
+    let events = second.header.end_event();
+    let icount = second.header.last_icount;
     let summary = Summary { is_cut: false, events, icount, anchor: Hash::ZERO, snapshots };
     let mut writer = Writer::new(vec![], &manifest.encode(), &summary, &Default::default()).unwrap();
     // A container stores each block only once.

@@ -130,7 +130,8 @@ pub(super) fn check_commands(bytes: &[u8]) -> bool {
     let mut rows = catalog.begin();
     let entry_at = Location { segment: 1, offset: 4096, bytes: bytes.len() as u32, crc: 0 };
     for (proposal, bulk_from) in decoded {
-        let (bulk, fault) = (proposal.bulk.clone(), InjectedFault::None);
+        let bulk = proposal.bulk.clone();
+        let fault = InjectedFault::None;
         let entry = ApplyContext {
             group: 0,
             index: 7,
@@ -153,7 +154,10 @@ fn chunk() -> Chunk {
 }
 
 pub(super) fn commands_seeds() -> Vec<Vec<u8>> {
-    let (recording, owner, epoch, hash) = (ID, ID, 1, Hash::of(b"block"));
+    let recording = ID;
+    let owner = ID;
+    let epoch = 1;
+    let hash = Hash::of(b"block");
     let chunk = chunk();
     let last_chunk = chunk.id();
     let one = |command, bulk: &[u8]| Proposal { command, bulk: Bytes::copy_from_slice(bulk) };
@@ -316,7 +320,8 @@ pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
 
 pub(super) fn check_raft(bytes: &[u8]) -> bool {
     let Ok(batch) = v1::RaftBatch::decode(bytes) else { return false };
-    let (from, to) = (batch.from, batch.to);
+    let from = batch.from;
+    let to = batch.to;
     let mut is_accepted = true;
     for message in batch.messages {
         let group = message.group;

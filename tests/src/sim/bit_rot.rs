@@ -43,7 +43,8 @@ impl BitRot {
     /// Returns the bit rot state for a seed, or `None` if the seed injects no bit rot.
     pub(super) fn for_seed(seed: u64) -> Option<BitRot> {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
-        let (victim, is_data_only) = (rng.gen_range(0..3), rng.gen_bool(0.5));
+        let victim = rng.gen_range(0..3);
+        let is_data_only = rng.gen_bool(0.5);
         (seed % SEEDS == SEEDS - 1).then_some(BitRot {
             rng,
             victim,
@@ -64,7 +65,8 @@ impl World {
     /// failed. Returns the delay until the next step.
     pub(super) fn rot(&mut self, rng: &mut ChaCha8Rng) -> u64 {
         let Some(rot) = &mut self.rot else { return UNTIL };
-        let (delay, is_scrubbed) = (rot.rng.gen_range(100..1000), rot.rng.gen_bool(0.3));
+        let delay = rot.rng.gen_range(100..1000);
+        let is_scrubbed = rot.rng.gen_bool(0.3);
         if let Some(lost) = self.removed.first().copied() {
             self.replace(lost, rng);
             return delay;

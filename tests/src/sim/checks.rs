@@ -58,7 +58,8 @@ impl Checks {
             _ => return None,
         };
         let first = *self.votes.entry((id, group, message.term)).or_insert(candidate);
-        let (term, is_other) = (message.term, first != candidate);
+        let term = message.term;
+        let is_other = first != candidate;
         is_other.then(|| {
             format!("replica {id} voted for {first} and {candidate} in term {term} of group {group}")
         })

@@ -210,7 +210,8 @@ impl SimClient {
             Step::Write => {
                 let events = self.chunks.last().map_or(0, |chunk| chunk.header.end_event());
                 let last_chunk = self.chunks.last().map_or(Hash::ZERO, Chunk::id);
-                let (epoch, cut) = (self.epoch, false);
+                let epoch = self.epoch;
+                let cut = false;
                 let command = Command::Seal { recording, epoch, events, last_chunk, cut };
                 (home, command, Bytes::new(), Request::Seal { epoch, events, last_chunk, cut })
             }

@@ -148,7 +148,8 @@ impl World {
     }
 
     pub(super) fn start(&mut self, index: usize, rng: &mut ChaCha8Rng) {
-        let (groups, planted) = (self.groups, self.injected_fault);
+        let groups = self.groups;
+        let planted = self.injected_fault;
         match self.replicas[index].start(rng, groups, planted) {
             Ok(()) => {
                 self.exchange_levels(index);

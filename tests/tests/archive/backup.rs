@@ -6,7 +6,9 @@ use std::cell::Cell;
 
 #[test]
 fn backup_is_complete_and_incremental() {
-    let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
+    let one = Embedded::default();
+    let other = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let to = dir.path().join("copy");
     let to = to.to_str().unwrap();
     for name in ["warp", "weft"] {
@@ -41,7 +43,9 @@ fn backup_is_complete_and_incremental() {
 
 #[test]
 fn backup_belongs_to_one_cluster() {
-    let (one, other, dir) = (Embedded::default(), Embedded::default(), tempfile::tempdir().unwrap());
+    let one = Embedded::default();
+    let other = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let to = dir.path().to_str().unwrap();
     for name in ["warp", "weft"] {
         one.heddle(&["record", "builtin", "--name", name]).expect(0);
@@ -69,7 +73,8 @@ fn backup_belongs_to_one_cluster() {
 
 #[test]
 fn retention_rules_apply_by_age_and_respect_legal_holds() {
-    let (one, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let one = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     for name in ["warp", "weft", "selvedge"] {
         one.heddle(&["record", "builtin", "--name", name, "--label", "suite=nightly"]).expect(0);
     }
@@ -119,7 +124,8 @@ fn retention_rules_apply_by_age_and_respect_legal_holds() {
 /// Creates a cluster with these recordings and an empty archive. Returns the cluster, a temporary directory
 /// that contains the archive, and the archive's URL.
 fn with_archive(names: &[&str]) -> (Embedded, tempfile::TempDir, String) {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     for name in names {
         heddle.heddle(&["record", "builtin", "--name", name, "--snapshot-every", "50M"]).expect(0);
     }
@@ -144,7 +150,8 @@ fn corrupt_files(dir: &std::path::Path) {
 #[test]
 fn damage_is_repaired_from_replicas_or_backup_or_reported() {
     let (heddle, dir, url) = with_archive(&["warp"]);
-    let (archive, backup) = (dir.path().join("archive"), dir.path().join("backup"));
+    let archive = dir.path().join("archive");
+    let backup = dir.path().join("backup");
     let repairs = |command: &[&str]| heddle.heddle(command).expect(0).out.contains("; repaired ");
     heddle.heddle(&["archive", "push", "warp", "--keep-here"]).expect(0);
     // A push must repair a corrupt archived copy before the replicas evict their own copy.
@@ -226,8 +233,10 @@ async fn audits_reach_every_recording() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_is_consistent_during_recording_and_deletion() {
-    let (p, dir) = (Processes::start(0, 10_000).await, tempfile::tempdir().unwrap());
-    let (to, is_done) = (dir.path().to_str().unwrap(), Cell::new(false));
+    let p = Processes::start(0, 10_000).await;
+    let dir = tempfile::tempdir().unwrap();
+    let to = dir.path().to_str().unwrap();
+    let is_done = Cell::new(false);
     let record = async |name: &str| {
         p.heddle(&["record", "builtin", "--name", name, "--until", "round 1"]).await.expect(0)
     };

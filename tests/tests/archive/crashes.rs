@@ -76,7 +76,8 @@ async fn recordings(p: &Processes, count: usize, random: &mut StdRng) -> Vec<Exp
 /// Returns the data objects in the archive, the objects that its entries refer to, and the number of archived
 /// recordings.
 async fn stored_and_referenced(bucket: &Bucket) -> (BTreeSet<String>, BTreeSet<String>, usize) {
-    let (mut referenced, mut entries) = (BTreeSet::new(), HashSet::new());
+    let mut referenced = BTreeSet::new();
+    let mut entries = HashSet::new();
     for name in entries::all(bucket).await.unwrap() {
         let entry = entries::read_one(bucket, &name).await.unwrap();
         entries.insert(name.recording);

@@ -203,14 +203,16 @@ async fn new_cluster_takes_over_archive() {
     let new = Processes::start(1, 3000).await;
     archive(&new, &objects, &["set", &objects.url]).await.expect(2);
     // A restore that cannot find the log fails, and must not leave a partial recording.
-    let (data, hidden) = (objects.dir.path().join("archive/data"), objects.dir.path().join("away"));
+    let data = objects.dir.path().join("archive/data");
+    let hidden = objects.dir.path().join("away");
     std::fs::rename(&data, &hidden).unwrap();
     archive(&new, &objects, &["restore", &objects.url]).await.expect(1);
     std::fs::rename(&hidden, &data).unwrap();
     assert!(new.row("loom").await.is_none());
     // A restore that is killed leaves a partial recording in the cluster. Pushing that recording must not
     // overwrite the complete one in the archive.
-    let (row, store) = (old.row("loom").await.unwrap(), &new.client.store);
+    let row = old.row("loom").await.unwrap();
+    let store = &new.client.store;
     let id = heddle_proto::RecordingId::from_slice(&row.recording).unwrap();
     let epoch = store.open(id, b"killed", &row.manifest, false).await.unwrap().epoch;
     store.seal(id, epoch, 0, heddle_proto::Hash::ZERO, true).await.unwrap();
@@ -320,7 +322,8 @@ fn check_replay_without_installed_qemu(qemu: &str) {
     if unshared.code != 0 {
         return leave_out("this host does not allow mount namespaces");
     }
-    let (dir, old) = (tempfile::tempdir().unwrap(), Embedded::default());
+    let dir = tempfile::tempdir().unwrap();
+    let old = Embedded::default();
     boot_sector::write(dir.path());
     let guests = root().join("target/guests");
     let linux = format!(

@@ -110,7 +110,8 @@ fn file_count(dir: &Path) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn unattended_backup_refuses_doubtful_locations() {
     let site = Site::start(1, &["warp"]).await;
-    let (path, policy) = (site.path("backup"), json!({ "backup": site.url("backup") }));
+    let path = site.path("backup");
+    let policy = json!({ "backup": site.url("backup") });
     site.expect_failure(policy.clone(), "does not exist on this node").await;
     assert!(!path.exists());
 
@@ -147,7 +148,8 @@ async fn long_task_takes_no_slot_and_survives_crashes() {
     let mut site = Site::start(1, &["warp"]).await;
     site.heddle(&["backup", &site.url("backup")]).await;
     // A backup takes the next lock, and then waits for this deletion lease to end.
-    let (lease, locks) = (site.path("backup/rounds/0000000000000001"), site.path("backup/turns"));
+    let lease = site.path("backup/rounds/0000000000000001");
+    let locks = site.path("backup/turns");
     fs::create_dir_all(lease.parent().unwrap()).unwrap();
     fs::write(&lease, "0123456789ab").unwrap();
     let restarted = async |count: usize| {
@@ -189,24 +191,28 @@ async fn long_task_takes_no_slot_and_survives_crashes() {
 async fn nodes_enforce_the_quota_but_update_labels() {
     let names = ["a", "b", "c", "d"];
     let site = Site::start(2, &names).await;
-    let (url, catalog) = (site.url("archive"), site.processes.client.catalog());
+    let url = site.url("archive");
+    let catalog = site.processes.client.catalog();
     site.heddle(&["archive", "set", &url]).await;
     site.heddle(&["archive", "push", "a"]).await;
-    let (archive, mut rest, mut sizes) = (catalog.archive().await.unwrap(), vec![], vec![]);
+    let archive = catalog.archive().await.unwrap();
+    let mut rest = vec![];
+    let mut sizes = vec![];
     for name in &names[1..] {
         let recording = site.recording(name).await;
         sizes.push(Cost::measure(&catalog.store, &recording.row, |_| true).await.unwrap().unarchived);
         rest.push(Entry::for_archive(&recording));
     }
     // Any one of the remaining recordings fits, but no two do.
-    let (smallest, largest) = (*sizes.iter().min().unwrap(), *sizes.iter().max().unwrap());
+    let smallest = *sizes.iter().min().unwrap();
+    let largest = *sizes.iter().max().unwrap();
     assert!(largest < 2 * smallest, "{sizes:?}");
     let limit = archive.bytes().await.unwrap() + largest;
     site.heddle(&["archive", "set", &url, "--quota", &limit.to_string()]).await;
 
     let plan = Work::new(JobSpec::Archive(ArchiveStep::Push { keeps_here: false })).batch_plan("test".into());
-    let (mut results, mut refused) =
-        (submit(&catalog.coordinator, Request::Batch(plan, rest)).await.unwrap(), 0);
+    let mut results = submit(&catalog.coordinator, Request::Batch(plan, rest)).await.unwrap();
+    let mut refused = 0;
     while let Some(update) = results.next().await.unwrap() {
         refused +=
             update.ended.iter().filter(|job| String::from_utf8_lossy(&job.result).contains("quota")).count();

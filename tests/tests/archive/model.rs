@@ -161,7 +161,8 @@ fn plan(random: &mut StdRng, single_steps: u64) -> Vec<Step> {
     for _ in 0..single_steps {
         // Insert most of the random steps between two episodes (fixed sequences of steps), and some in the
         // middle of an episode.
-        let (step, at) = (*SINGLE_STEPS.choose(random).unwrap(), random.gen_range(0..episodes.len()));
+        let step = *SINGLE_STEPS.choose(random).unwrap();
+        let at = random.gen_range(0..episodes.len());
         match random.gen_bool(0.1) {
             true => {
                 let position = random.gen_range(0..episodes[at].len());

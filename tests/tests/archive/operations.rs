@@ -44,7 +44,8 @@ fn archive_moves_to_a_complete_copy_only() {
 
 #[test]
 fn drill_only_reads_and_a_takeover_can_be_reversed() {
-    let (site, drill) = (Site::archived(&["warp", "weft"]), Embedded::default());
+    let site = Site::archived(&["warp", "weft"]);
+    let drill = Embedded::default();
     let before = files(&site.path("archive"));
     assert_prints(site.heddle_in(&drill, "restore DIR/archive -l name=weft"), 0, "restored 1 of 1");
     site.heddle_in(&drill, "restore DIR/archive -l name=woof").expect(4);
@@ -129,7 +130,8 @@ fn unreferenced_recordings_are_removed_only_on_request() {
 
 #[test]
 fn sweep_frees_duplicate_objects_and_keeps_unexplained_ones() {
-    let (site, other) = (Site::archived(&["warp"]), Site::archived(&["weft"]));
+    let site = Site::archived(&["warp"]);
+    let other = Site::archived(&["weft"]);
     for (number, bytes) in files(&site.path("archive/data")).into_values().enumerate() {
         fs::write(site.path(&format!("archive/data/{number:016x}")), bytes).unwrap();
     }
@@ -270,8 +272,9 @@ fn offline_object_is_reported_and_not_repaired() {
 #[tokio::test(flavor = "multi_thread")]
 async fn push_evicts_nothing_unless_every_replica_can_read_the_archive() {
     // The third replica's credentials lead to another, empty bucket.
-    let ((objects, _), (elsewhere, _), dir) =
-        (ObjectStore::google(), ObjectStore::google(), TempDir::new().unwrap());
+    let (objects, _) = ObjectStore::google();
+    let (elsewhere, _) = ObjectStore::google();
+    let dir = TempDir::new().unwrap();
     let with = |name: &str, objects: &ObjectStore| (name.to_string(), objects.environment.clone());
     let mut environment: BTreeMap<_, _> =
         ["node-1", "replica-1", "replica-2"].map(|name| with(name, &objects)).into();

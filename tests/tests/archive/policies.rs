@@ -32,7 +32,8 @@ impl Site {
     }
 
     async fn open(dir: TempDir, pauses_policies: bool) -> Site {
-        let (data, qemu) = (dir.path().join("cluster"), vec!["/bin/false".into()]);
+        let data = dir.path().join("cluster");
+        let qemu = vec!["/bin/false".into()];
         let config = LocalConfig { replicas: 1, nodes: 1, shards: 1, qemu, ..three_replicas(&data) };
         let cluster = LocalCluster::start_with(config, pauses_policies).await.unwrap();
         Site { cluster, client: Cluster::in_dir(&data).unwrap(), dir }
@@ -124,10 +125,8 @@ async fn deletion_limit_stops_a_run_until_a_user_confirms() {
     assert_eq!(site.names("recordings"), "r1 r2 new");
 
     // The longest age applies, even if its policy is not stored yet or is paused.
-    let (wide, keep) = (
-        "{name: wide, selector: name, deleteAfter: 1d}",
-        "{name: keep, selector: keep=yes, deleteAfter: 200y}",
-    );
+    let wide = "{name: wide, selector: name, deleteAfter: 1d}";
+    let keep = "{name: keep, selector: keep=yes, deleteAfter: 200y}";
     let planned_deletions = |items: &str| {
         let output =
             site.with_input("policy apply -f - --prune --dry-run -o json", &format!("policies: [{items}]"));
@@ -204,7 +203,8 @@ async fn apply_changes_all_or_nothing_and_prunes_only_its_own_policies() {
         let text = |change: &Value| format!("{} {}", change["action"], change["name"]).replace('"', "");
         Vec::from_iter(changes.as_array().unwrap().iter().map(text)).join(", ")
     };
-    let (a, b) = ("{name: a, selector: suite=nightly, deleteAfter: 2y}", "{name: b, audit: 20}");
+    let a = "{name: a, selector: suite=nightly, deleteAfter: 2y}";
+    let b = "{name: b, audit: 20}";
     apply("--prune", &[a, "{name: b, archiveAfter: 7d}"]).expect(2);
     apply("--prune", &[a, "{name: b, audit: 20, selecter: x}"]).expect(2);
     let nested =

@@ -427,7 +427,8 @@ async fn invalid_credentials_are_named(users: &Users<'_>) {
 
 /// Replaces the cluster's certificate with one that expires at once, and then renews it.
 async fn expired_component_is_not_ready(users: &Users<'_>, replica: &str) {
-    let (tls, url) = (users.dir.join(TLS_DIR), format!("{replica}/readyz"));
+    let tls = users.dir.join(TLS_DIR);
+    let url = format!("{replica}/readyz");
     for (days, status, text) in [(0, 503, "cert.pem expired on"), (1, 200, "ready")] {
         issue(&tls.join("authority"), &tls, &["127.0.0.1".into()], &[], days).unwrap();
         until(text, async || {

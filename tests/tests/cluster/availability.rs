@@ -114,7 +114,8 @@ async fn standby_forwards_tls_and_takes_over_from_a_stopped_leader() {
 
     // A browser stays on the standby, which asks the leader with the user's role instead of its own.
     let source = format!("{}/api/recordings/{}/source?pc=0x0", standby.url, new_id());
-    let (overview, ann) = (format!("{}/api/overview", standby.url), site.dir.path().join("ann"));
+    let overview = format!("{}/api/overview", standby.url);
+    let ann = site.dir.path().join("ann");
     assert!(page(&overview, Some(&ann)).await.1.contains(r#""nodes":[{"name":"n""#));
     assert_eq!(page(&source, Some(&ann)).await, (403, "this query needs the role replayer\n".into()));
     assert_eq!((page(&overview, None).await.0, page(&standby.url, None).await.0), (401, 200));
@@ -210,7 +211,8 @@ async fn standby_that_has_lost_the_store_is_unavailable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_is_available_only_as_a_voter_that_has_caught_up() {
     let mut p = Processes::start(0, 3_600_000).await;
-    let (replicas, store) = (p.cluster.file().replicas, p.client.store.clone());
+    let replicas = p.cluster.file().replicas;
+    let store = p.client.store.clone();
     for url in &replicas {
         wait_for(url, "/availablez", 200, "available").await;
     }

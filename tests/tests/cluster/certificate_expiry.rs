@@ -37,7 +37,8 @@ fn leaders(rows: &[v1::ReplicaRow]) -> Option<Vec<u64>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_expired_certificate_is_replaced_and_rejoins_after_renewal() {
     let dir = tempfile::tempdir().unwrap();
-    let (authority, tls) = (dir.path().join("ca"), |id: u64| dir.path().join(format!("tls-{id}")));
+    let authority = dir.path().join("ca");
+    let tls = |id: u64| dir.path().join(format!("tls-{id}"));
     let renew = |id| issue(&authority, &tls(id), &[HOST.into()], &[], 1).unwrap();
     (0..=3).for_each(renew);
     Credentials::load(&tls(0)).unwrap().adopt();

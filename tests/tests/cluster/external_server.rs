@@ -53,7 +53,8 @@ pub async fn add_tls(plain: &str, credentials: &Path, requires_client_certificat
     let url = format!("https://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, backend) = (acceptor.clone(), backend.clone());
+            let acceptor = acceptor.clone();
+            let backend = backend.clone();
             tokio::spawn(async move {
                 let mut client = acceptor.accept(stream).await?;
                 tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(backend).await?).await
@@ -74,7 +75,8 @@ impl Replica {
     /// Starts the replica with `command`, which has no subcommand yet. `scheme` says whether it has credentials.
     pub fn start(command: &mut Command, dir: &Path, scheme: &str) -> Replica {
         let address = format!("127.0.0.1:{}", heddle_tests::stores::free_port());
-        let (url, log) = (format!("{scheme}://{address}"), dir.join("replica.log"));
+        let url = format!("{scheme}://{address}");
+        let log = dir.join("replica.log");
         command.args(["serve", "storage", "--id", "1", "--listen", &address, "--peer", &format!("1={url}")]);
         command.arg("--dir").arg(dir.join("replica")).env_remove("RUST_LOG");
         Replica { url, _child: Child::spawn(command.stderr(std::fs::File::create(&log).unwrap())), log }

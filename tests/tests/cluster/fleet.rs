@@ -9,7 +9,8 @@ fn is_full() -> bool {
 #[test]
 fn every_recording_gets_one_result_despite_failures() {
     let seeds = if is_full() { 500 } else { 25 };
-    let (mut twice, mut replaced) = (0, 0);
+    let mut twice = 0;
+    let mut replaced = 0;
     for seed in 0..seeds {
         let plan = Plan { seed, nodes: 20, recordings: 1500, lost_percent: 300.0, injects_faults: true };
         let outcome = run(plan);

@@ -15,7 +15,8 @@ async fn every_injected_fault_is_found_or_reported_as_masked() {
         .await
         .expect(0);
     let end = recorded.json()["instructions"].as_u64().unwrap();
-    let (mut exact, mut masked) = (0, 0);
+    let mut exact = 0;
+    let mut masked = 0;
     let first = std::env::var("HEDDLE_SEED").ok().and_then(|s| s.parse::<u64>().ok());
     let seeds = first.map_or(1..count(8, 100) + 1, |seed| seed..seed + 1);
     for seed in seeds {

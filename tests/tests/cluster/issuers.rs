@@ -58,11 +58,13 @@ struct Setup {
 impl Setup {
     async fn new() -> Setup {
         let dir = TempDir::new().unwrap();
-        let (tls, server) = (credentials(dir.path(), "component"), credentials(dir.path(), "issuer"));
+        let tls = credentials(dir.path(), "component");
+        let server = credentials(dir.path(), "issuer");
         std::fs::copy(server.join("ca.pem"), tls.join("issuer-ca.pem")).unwrap();
         let documents: Arc<Mutex<BTreeMap<String, Value>>> = Arc::default();
         let requests: Arc<Mutex<Vec<String>>> = Arc::default();
-        let (served, log) = (documents.clone(), requests.clone());
+        let served = documents.clone();
+        let log = requests.clone();
         let answer = move |uri: Uri| {
             log.lock().push(uri.path().into());
             std::future::ready(match served.lock().get(uri.path()) {
@@ -126,7 +128,9 @@ async fn refusal(replica: &Replica, token: &str) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotated_key_works_at_the_first_request() {
     let setup = Setup::new().await;
-    let (issuer, old, new) = (&setup.url, Key::new("old"), Key::new("new"));
+    let issuer = &setup.url;
+    let old = Key::new("old");
+    let new = Key::new("new");
     setup.configure(json!([{ "issuer": issuer, "discovery": true, "ca_file": "issuer-ca.pem" }]));
     // The component starts while the issuer is down.
     let replica = setup.start().await;
@@ -156,12 +160,14 @@ async fn a_rotated_key_works_at_the_first_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetched_keys_outlast_an_outage_but_not_their_withdrawal() {
     let setup = Setup::new().await;
-    let (key, url) = (Key::new("key"), format!("{}/keys", setup.url));
+    let key = Key::new("key");
+    let url = format!("{}/keys", setup.url);
     setup.publish("/keys", key.set());
     setup.configure(
         json!([{ "issuer": "ci", "jwks_uri": url, "ca_file": "issuer-ca.pem", "refresh_seconds": 1 }]),
     );
-    let (replica, token) = (setup.start().await, key.token("ci"));
+    let replica = setup.start().await;
+    let token = key.token("ci");
     assert_eq!(refusal(&replica, &token).await, None);
 
     setup.publish("/keys", json!({ "error": "maintenance" }));
@@ -180,8 +186,10 @@ async fn fetched_keys_outlast_an_outage_but_not_their_withdrawal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_from_an_unsafe_source_are_not_used() {
-    let (setup, key) = (Setup::new().await, Key::new("key"));
-    let (keys, plain_keys) = (format!("{}/keys", setup.url), format!("{}/keys", setup.plain_url));
+    let setup = Setup::new().await;
+    let key = Key::new("key");
+    let keys = format!("{}/keys", setup.url);
+    let plain_keys = format!("{}/keys", setup.plain_url);
     let mut large = key.set();
     large["padding"] = json!("x".repeat(1 << 20));
     setup.publish("/keys", key.set());
@@ -220,7 +228,8 @@ async fn keys_from_an_unsafe_source_are_not_used() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_an_invalid_key_source() {
     let setup = Setup::new().await;
-    let (secure, plain) = (&setup.url, &setup.plain_url);
+    let secure = &setup.url;
+    let plain = &setup.plain_url;
     for (entry, expected) in [
         (json!({ "issuer": secure }), "set exactly one of"),
         (json!({ "issuer": secure, "discovery": true, "keys": "keys.json" }), "set exactly one of"),

@@ -67,10 +67,12 @@ fn assert_series_exist(file: &str, scrape: &Scrape) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn maintenance_metrics_follow_changes_and_survive_a_failover() {
-    let (dir, archive) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let archive = tempfile::tempdir().unwrap();
     let config = LocalConfig { replicas: 1, nodes: 0, ..three_replicas(dir.path()) };
     let mut cluster = LocalCluster::start(config).await.unwrap();
-    let (url, catalog) = (cluster.file().coordinator, Cluster::in_dir(dir.path()).unwrap().catalog());
+    let url = cluster.file().coordinator;
+    let catalog = Cluster::in_dir(dir.path()).unwrap().catalog();
     let heddle = |line: &str| {
         run(Command::new(program()).arg("--cluster").arg(dir.path()).args(line.split(' ')), b"").expect(0)
     };
@@ -78,7 +80,8 @@ async fn maintenance_metrics_follow_changes_and_survive_a_failover() {
         heddle(&format!("record builtin --name {name} --until order"));
         heddle(&format!("describe recording {name} -o json")).json()["id"].as_str().unwrap().parse().unwrap()
     };
-    let (kept, deleted) = (record("kept"), record("deleted"));
+    let kept = record("kept");
+    let deleted = record("deleted");
     let set_quota =
         |size: &str| heddle(&format!("archive set file:{} --quota {size}", archive.path().display()));
     set_quota("1M");

@@ -55,7 +55,8 @@ async fn mutual_tls_admits_only_authorized_clients() {
     let plaintext = coordinator.replace("https", "http");
     let output = heddle(&[&["--cluster", &plaintext], &get[..]].concat()).await.expect(7);
     assert!(output.err.contains("https://"), "{}", output.err);
-    let (authority, other) = (dir.path().join("other-authority"), dir.path().join("other"));
+    let authority = dir.path().join("other-authority");
+    let other = dir.path().join("other");
     heddle(&["certificate", "--authority", text(&authority), text(&other)]).await.expect(0);
     let output = get_with(&other).await.expect(7);
     assert!(output.err.contains("certificate"), "{}", output.err);
@@ -81,7 +82,8 @@ async fn mutual_tls_admits_only_authorized_clients() {
 
 /// Checks that the roles in a certificate decide which commands its holder may run.
 async fn check_roles(cluster: &LocalCluster, dir: &Path) {
-    let (authority, coordinator) = (dir.join(TLS_DIR).join("authority"), cluster.file().coordinator);
+    let authority = dir.join(TLS_DIR).join("authority");
+    let coordinator = cluster.file().coordinator;
     let certificate = async |name: &str, more: &[&str]| {
         let out = dir.join(name);
         let authority = authority.to_str().unwrap();
@@ -122,8 +124,10 @@ async fn check_roles(cluster: &LocalCluster, dir: &Path) {
 
 /// Checks that a label-scoped user cannot list or access other recordings, even by id or block hash.
 async fn check_label_scopes(cluster: &LocalCluster, dir: &Path) {
-    let (tls, file) = (dir.join(TLS_DIR), cluster.file());
-    let (authority, holder) = (tls.join("authority"), dir.join("holder"));
+    let tls = dir.join(TLS_DIR);
+    let file = cluster.file();
+    let authority = tls.join("authority");
+    let holder = dir.join("holder");
     std::fs::create_dir(&holder).unwrap();
     std::fs::copy(tls.join("ca.pem"), holder.join("ca.pem")).unwrap();
     let operator = ["--tls", text(&tls), "--cluster", &file.coordinator];
@@ -175,7 +179,8 @@ async fn check_label_scopes(cluster: &LocalCluster, dir: &Path) {
         let manifest = rows.iter().map(|row| (row, Manifest::decode(&row.manifest).unwrap()));
         manifest.into_iter().find(|(_, manifest)| manifest.name == name).unwrap()
     };
-    let ((theirs, manifest), (own, _)) = (row("firmware"), row("kernel"));
+    let (theirs, manifest) = row("firmware");
+    let (own, _) = row("kernel");
     let id = |row: &v1::RecordingRow| RecordingId::from_slice(&row.recording).unwrap().to_string();
     for args in
         [&["events", &id(theirs)][..], &["replay", &id(theirs)], &["describe", "recording", &id(theirs)]]
@@ -275,7 +280,8 @@ const ALLOWED: [(&str, &[&str], &str); 13] = [
 
 /// Calls every gRPC method with every role, and compares the result with [`ALLOWED`].
 async fn check_every_method(cluster: &LocalCluster, dir: &Path) {
-    let (authority, file) = (dir.join(TLS_DIR).join("authority"), cluster.file());
+    let authority = dir.join(TLS_DIR).join("authority");
+    let file = cluster.file();
     let methods = FileDescriptorSet::decode(heddle_proto::DESCRIPTORS).unwrap().file.into_iter();
     let methods = methods.flat_map(|file| file.service).flat_map(|service| {
         let name = service.name.unwrap();

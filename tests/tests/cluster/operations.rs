@@ -155,7 +155,8 @@ async fn standby_coordinator_takes_over() {
     assert_eq!(jobs.as_array().unwrap().len(), 3, "{jobs}");
     // Imitate a Kubernetes Service that still sends the first connection to the former leader, and breaks the second.
     let service = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, backends) = (format!("http://{}", service.local_addr().unwrap()), addresses.clone());
+    let url = format!("http://{}", service.local_addr().unwrap());
+    let backends = addresses.clone();
     tokio::spawn(async move {
         for backend in [Some(0), None].into_iter().chain(std::iter::repeat(Some(1))) {
             let (mut caller, _) = service.accept().await.unwrap();
@@ -253,7 +254,8 @@ async fn readiness_probe_reports_the_reason() {
         LocalCluster::start(LocalConfig { nodes: 1, ..three_replicas(dir.path()) }).await.unwrap();
     let home = dir.path().to_str().unwrap();
     let nodes = heddle(&[], &["--cluster", home, "get", "nodes", "-o", "json"]).await.expect(0).json();
-    let (file, node) = (cluster.file(), nodes[0]["address"].as_str().unwrap());
+    let file = cluster.file();
+    let node = nodes[0]["address"].as_str().unwrap();
     let wait_for_readiness = async |url: &str, wanted: u16, why: &str| {
         until(why, async || {
             let (status, text) = page(&format!("{url}/readyz"), None).await;

@@ -57,7 +57,8 @@ fn ignored_option_warns_or_is_refused() {
 
 #[test]
 fn interpret_turns_the_jit_off() {
-    let (site, has_jit) = (Site::new(), Execution::check_jit().is_ok());
+    let site = Site::new();
+    let has_jit = Execution::check_jit().is_ok();
     // This loop counts down from 0x100000.
     let code = [0x0010_02b7, 0xfff2_8293, 0xfe02_9ee3].into_iter().chain(GUEST);
     std::fs::write(site.dir.path().join("guest"), Vec::from_iter(code.flat_map(u32::to_le_bytes))).unwrap();

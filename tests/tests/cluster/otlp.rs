@@ -113,7 +113,8 @@ async fn traces_and_metrics_arrive_over_both_protocols_with_and_without_tls() {
     let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| tls.join(name));
     let [ca, certificate, key] = [&ca, &certificate, &key].map(|path| path.to_str().unwrap());
     let (collector, plain) = Collector::start().await;
-    let (secure, mutual) = (add_tls(&plain, &tls, false).await, add_tls(&plain, &tls, true).await);
+    let secure = add_tls(&plain, &tls, false).await;
+    let mutual = add_tls(&plain, &tls, true).await;
     let mut instances = BTreeSet::new();
     for (protocol, paths) in [("", GRPC_PATHS), ("http/protobuf", HTTP_PATHS)] {
         let identity = [("_CERTIFICATE", ca), ("_CLIENT_CERTIFICATE", certificate), ("_CLIENT_KEY", key)];

@@ -113,11 +113,13 @@ async fn recorded(processes: &Processes) -> Vec<(RecordingId, Manifest, u64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batch_results_are_correct_when_components_are_killed() {
-    let (total, faults) = (count(60, 300) as usize, count(10, 30) as usize);
+    let total = count(60, 300) as usize;
+    let faults = count(10, 30) as usize;
     let mut processes = Processes::interpreting(2, 2000).await;
     let guest = processes.cluster.dir().join("guest");
     std::fs::write(&guest, countdown(0x4c5)).unwrap();
-    let (guest, repeat) = (guest.display().to_string(), total.to_string());
+    let guest = guest.display().to_string();
+    let repeat = total.to_string();
     let record =
         ["record", "builtin", "--bios", &guest, "--memory", "4M", "--sleep", "off", "--label", "suite=s"];
     processes
@@ -294,7 +296,8 @@ async fn hunts_locate_faults_in_little_more_than_one_pass() {
     processes.heddle(&[&record[..], &["--snapshot-every", "20000000"]].concat()).await.expect(0);
     let instructions = processes.row("long").await.unwrap().committed_icount;
     let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let (mut passes, mut max_passes) = (0.0, 0.0f64);
+    let mut passes = 0.0;
+    let mut max_passes = 0.0f64;
     for _ in 0..faults {
         let icount = rng.gen_range(1_000..instructions - 1_000);
         let against = format!("+flip:{icount}:x{}:{}", rng.gen_range(5..32), rng.gen_range(0..32));
@@ -326,7 +329,8 @@ async fn replay_resumes_on_another_node() {
     let dir = TempDir::new().unwrap();
     let config = LocalConfig { nodes: 0, lease_ms: 10_000, ..three_replicas(&dir.path().join("cluster")) };
     let cluster = LocalCluster::start(config).await.unwrap();
-    let (at, file) = (cluster.dir().to_path_buf(), cluster.file());
+    let at = cluster.dir().to_path_buf();
+    let file = cluster.file();
     let node = |name: &str| {
         let mut command = Command::new(heddle_tests::program());
         let address = format!("127.0.0.1:{}", free_port());
@@ -373,8 +377,8 @@ async fn replay_resumes_on_another_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patched_emulator_diverges_on_affected_recordings() {
-    let (original, modules) =
-        (Path::new("/usr/bin/qemu-system-x86_64"), Path::new("/usr/lib/x86_64-linux-gnu/qemu"));
+    let original = Path::new("/usr/bin/qemu-system-x86_64");
+    let modules = Path::new("/usr/lib/x86_64-linux-gnu/qemu");
     let Ok(mut program) = std::fs::read(original) else {
         return skip(format_args!("{} is missing", original.display()));
     };
@@ -404,7 +408,8 @@ async fn patched_emulator_diverges_on_affected_recordings() {
         .await
         .expect(0);
     // Lay out the files like an unpacked QEMU package.
-    let (bin, lib) = (dir.path().join("bin"), dir.path().join("lib/x86_64-linux-gnu/qemu"));
+    let bin = dir.path().join("bin");
+    let lib = dir.path().join("lib/x86_64-linux-gnu/qemu");
     std::fs::create_dir_all(&bin).unwrap();
     std::fs::create_dir_all(&lib).unwrap();
     // Debian's QEMU has its TCG accelerator in a module.
@@ -415,7 +420,8 @@ async fn patched_emulator_diverges_on_affected_recordings() {
     let patched = bin.join("qemu-system-x86_64");
     std::fs::copy(original, &patched).unwrap();
     std::fs::write(&patched, program).unwrap();
-    let (patched, original) = (patched.display().to_string(), original.display().to_string());
+    let patched = patched.display().to_string();
+    let original = original.display().to_string();
     let refused = heddle(&["replay", "tick", "--against", &original]).await.expect(1);
     assert!(refused.err.contains("team=compiler"), "{}", refused.err);
     let team_flags = ["--label", "team=compiler", "-o", "json"];

@@ -52,7 +52,8 @@ impl Site<'_> {
 
     /// Starts a coordinator. The election of a standby takes seconds, so only the full run uses standbys.
     fn coordinator(&self, index: usize) -> Child {
-        let (listen, standby) = (COORDINATORS[index], if count(0, 1) == 1 { "--standby" } else { "" });
+        let listen = COORDINATORS[index];
+        let standby = if count(0, 1) == 1 { "--standby" } else { "" };
         let line =
             format!("coordinator --listen {listen} --replica {FOUNDER} {standby} --audit-log audit.log");
         self.serve(INSIDE, &line)

@@ -21,7 +21,8 @@ fn sample(name: &str) -> PathBuf {
 /// Imports an exported recording and replays it. Then archives it, and replays it in a cluster restored from
 /// that archive.
 fn check_exported(file: &Path, name: &str, spans: u32) {
-    let (heddle, archive) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let archive = tempfile::tempdir().unwrap();
     heddle.heddle(&["import", file.to_str().unwrap()]).expect(0);
     replays(&heddle, name, &[1, spans]);
     replays(&restored(|| heddle.command(), name, archive.path()), name, &[spans]);
@@ -29,7 +30,8 @@ fn check_exported(file: &Path, name: &str, spans: u32) {
 
 /// Archives a recording with `heddle`, and returns a new cluster that has taken over the archive.
 fn restored(heddle: impl Fn() -> Command, name: &str, archive: &Path) -> Embedded {
-    let (new, url) = (Embedded::default(), format!("file:{}", archive.display()));
+    let new = Embedded::default();
+    let url = format!("file:{}", archive.display());
     for step in [&["set", &url][..], &["push", name]] {
         run(heddle().arg("archive").args(step), b"").expect(0);
     }
@@ -123,7 +125,8 @@ fn data_directory_of_0_4_0_opens() {
 
 #[test]
 fn data_directory_of_0_4_0_can_be_archived_and_restored() {
-    let (heddle, new) = (Embedded::default(), Embedded::default());
+    let heddle = Embedded::default();
+    let new = Embedded::default();
     unpack(&sample("0.4.0/embedded-store.tar.zst"), heddle.path().parent().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file:{}", dir.path().display());

@@ -107,11 +107,13 @@ async fn wait_until_listening(port: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_fails_if_its_port_is_in_use() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let _first = Store::start(&dir.path().join("1"), 1, &[port], &[], &[]);
     wait_until_listening(port).await;
     let mut second = Store::start(&dir.path().join("2"), 1, &[port], &[], &[]);
-    let (status, output) = (second.ended().await, second.stderr());
+    let status = second.ended().await;
+    let output = second.stderr();
     assert!(
         !status.success() && output.contains("in use") && output.contains(&port.to_string()),
         "{status}: {output}"
@@ -136,7 +138,8 @@ async fn coordinator_and_node_fail_if_their_port_is_in_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_reports_and_survives_file_descriptor_exhaustion() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let mut store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:64"], &[]);
     let client = || StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
     client().open(new_id(), b"writer", b"{}", false).await.unwrap();
@@ -181,7 +184,8 @@ async fn leases_expire_when_the_clock_is_set_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_raises_its_open_file_limit() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let store = Store::start(dir.path(), 1, &[port], &["prlimit", "--nofile=64:3000"], &[]);
     wait_until_listening(port).await;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", store.child.id())).unwrap();
@@ -209,8 +213,10 @@ fn serve_rejects_invalid_arguments_with_a_reason() {
 #[tokio::test(flavor = "multi_thread")]
 async fn coordinator_logs_that_it_waits_for_the_store() {
     for more in [&[][..], &["--standby"]] {
-        let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
-        let (log, store) = (dir.path().join("log"), format!("http://127.0.0.1:{port}"));
+        let dir = tempfile::tempdir().unwrap();
+        let port = free_port();
+        let log = dir.path().join("log");
+        let store = format!("http://127.0.0.1:{port}");
         let listen = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new(program());
         command.args(["serve", "coordinator", "--listen", &listen, "--replica", &store]).args(more);
@@ -232,7 +238,8 @@ async fn coordinator_logs_that_it_waits_for_the_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_warns_that_the_shard_count_is_fixed() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     for (shards, is_warned) in [("2", false), ("5", true), ("2", false)] {
         let mut store = Store::start(dir.path(), 1, &[port], &[], &["--shards", shards]);
         StoreClient::new(vec![format!("http://127.0.0.1:{port}")]).list().await.unwrap();
@@ -281,7 +288,8 @@ fn cpu(pid: u32) -> Duration {
 async fn wait_until_idle(pids: &[u32], share: f64) {
     let all = || pids.iter().map(|pid| cpu(*pid)).sum::<Duration>();
     until("the processes to be idle for a second", async || {
-        let (before, started) = (all(), Instant::now());
+        let before = all();
+        let started = Instant::now();
         tokio::time::sleep(Duration::from_secs(1)).await;
         ((all() - before).as_secs_f64() < share * started.elapsed().as_secs_f64()).then_some(())
     })
@@ -312,7 +320,8 @@ async fn record_idle_guest(heddle: &Embedded, dir: &Path, name: &str, open: usiz
 
 #[tokio::test(flavor = "multi_thread")]
 async fn command_exits_while_others_use_its_embedded_cluster() {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
     let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
     let warning = heddle.heddle(&["replay", "missing", "--interpret"]).expect(4).err;
@@ -335,7 +344,8 @@ async fn command_exits_while_others_use_its_embedded_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_ends_normally_after_the_server_of_the_embedded_cluster_is_killed() {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let mut first = record_idle_guest(&heddle, dir.path(), "first", 1).await;
     let mut second = record_idle_guest(&heddle, dir.path(), "second", 2).await;
     first.kill();
@@ -366,8 +376,10 @@ fn concurrent_commands_succeed_while_the_embedded_cluster_changes_hands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_guests_use_little_cpu_and_memory() {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
-    let (count, mut children) = (count(10, 100), vec![]);
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
+    let count = count(10, 100);
+    let mut children = vec![];
     for number in 1..=count as usize {
         children.push(record_idle_guest(&heddle, dir.path(), &format!("waits-{number}"), number).await);
     }

@@ -335,7 +335,8 @@ async fn state_and_partial_replay_agree_with_the_recording() {
     p.heddle(&["state", NAME, "--at", &past]).await.expect(2);
 
     // Replay a range that neither starts nor ends at a snapshot.
-    let (from, to) = (AT.to_string(), (AT + 25_000_000).to_string());
+    let from = AT.to_string();
+    let to = (AT + 25_000_000).to_string();
     let range =
         p.heddle(&["replay", NAME, "--from", &from, "--to", &to, "-o", "json"]).await.expect(0).json();
     assert_eq!(range["verdict"], "match");

@@ -48,7 +48,8 @@ impl Walk {
         seek(replay, from);
         let page = replay.machine().hart().x[SP] & !(PAGE as u64 - 1);
         let mut walk = Walk { from, steps: vec![], changes: BTreeMap::new() };
-        let (mut before, mut now): (Option<[u8; PAGE]>, [u8; PAGE]) = (None, [0; PAGE]);
+        let mut before: Option<[u8; PAGE]> = None;
+        let mut now: [u8; PAGE] = [0; PAGE];
         for icount in from..to {
             let machine = replay.machine();
             walk.steps.push((machine.hart().pc, machine.hart().mode == Mode::Supervisor));
@@ -127,7 +128,8 @@ impl Plan {
             .iter()
             .filter_map(|(word, changes)| {
                 let after = changes.partition_point(|change| *change < snapshot);
-                let (first, second) = (*changes.get(after.checked_sub(1)?)?, *changes.get(after)?);
+                let first = *changes.get(after.checked_sub(1)?)?;
+                let second = *changes.get(after)?;
                 // gdb starts one instruction before the first write, so that earlier instruction must not
                 // also change the word.
                 let is_alone = after < 2 || changes[after - 2] + 1 < first;

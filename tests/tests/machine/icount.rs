@@ -49,7 +49,8 @@ struct Files {
 impl Files {
     fn new() -> Option<Files> {
         let guest = root().join("target/guests/riscv");
-        let (gcc, qemu) = ("riscv64-unknown-elf-gcc", "qemu-system-riscv64");
+        let gcc = "riscv64-unknown-elf-gcc";
+        let qemu = "qemu-system-riscv64";
         if !guest.join("stamp").exists() || !is_installed(gcc) || !is_installed(qemu) {
             skip(format_args!("{gcc}, {qemu} or {} is missing", guest.display()));
             return None;
@@ -96,7 +97,8 @@ impl Files {
         let dtb = self.path("theirs.dtb");
         run(&mut self.qemu(&format!("virt,dumpdtb={}", dtb.display())), b"").expect(0);
 
-        let (log, console) = (self.path("log"), self.path("console"));
+        let log = self.path("log");
+        let console = self.path("console");
         let mut qemu = self.qemu("virt");
         qemu.args(["-rtc", "base=2026-01-01T00:00:00,clock=vm"]);
         qemu.arg("-serial").arg(format!("file:{}", console.display()));
@@ -183,7 +185,10 @@ impl Twin {
 fn boots_as_on_qemu(files: &Files, shift: u32) {
     let events = files.record(shift);
     let mut twin = Twin { guest: files.machine(shift), skipped: 0 };
-    let (mut printed, mut sleeps, mut end, mut asleep_at) = (vec![], 0, None, None);
+    let mut printed = vec![];
+    let mut sleeps = 0;
+    let mut end = None;
+    let mut asleep_at = None;
     for Located { icount, body, .. } in &events {
         match body {
             Body::Qemu(QemuEvent::CharWrite { .. }) => {

@@ -179,7 +179,8 @@ poweroff -f
 #[test]
 fn linux_replays_network_entropy_and_virtio_console() {
     let embedded = Embedded::default();
-    let (nic_socket, peer) = (embedded.path().with_extension("card"), embedded.path().with_extension("peer"));
+    let nic_socket = embedded.path().with_extension("card");
+    let peer = embedded.path().with_extension("peer");
     let netdev = format!("unix:{},peer={}", nic_socket.display(), peer.display());
     let devices = ["--netdev", &netdev, "--rng", "--virtio-console"];
     let mut record = embedded.command();

@@ -56,10 +56,8 @@ async fn diff_and_hunt_locate_changed_events() {
         let diff = p.heddle(&["diff", "good", name, "-o", "json"]).await.expect(3).json();
         assert_eq!((diff["event"].as_u64(), diff["kind"].as_str()), (Some(at as u64), Some(kind)), "{diff}");
         let hunt = p.heddle(&["hunt", name, "-o", "json"]).await.expect(3).json();
-        let (from, to) = (
-            hunt["interval"]["from"]["event"].as_u64().unwrap(),
-            hunt["interval"]["to"]["event"].as_u64().unwrap(),
-        );
+        let from = hunt["interval"]["from"]["event"].as_u64().unwrap();
+        let to = hunt["interval"]["to"]["event"].as_u64().unwrap();
         assert!(from <= at as u64 && at as u64 <= to, "{name}: event {at} is not in {from}..={to}");
         assert!(to - from < 200, "{name}: the interval {from}..={to} is too wide");
         let listed: Vec<u64> =

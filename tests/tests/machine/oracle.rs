@@ -40,7 +40,9 @@ fn run_builtin(code: &[u8], before: &State) -> Result<State, String> {
     let exit = machine.run(INSTRUCTIONS_MAX, &mut NullHost);
     let hart = machine.hart();
     if exit != Exit::Idle || hart.pc != CODE + code.len() as u64 + 4 {
-        let (cause, at, value) = (hart.mcause, hart.mepc, hart.mtval);
+        let cause = hart.mcause;
+        let at = hart.mepc;
+        let value = hart.mtval;
         return Err(format!("{exit:?} at {:#x}; mcause {cause}, mepc {at:#x}, mtval {value:#x}", hart.pc));
     }
     Ok(State {

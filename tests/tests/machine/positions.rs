@@ -66,7 +66,8 @@ const SLEEPER: &str = "
 #[test]
 fn time_position_on_qemu_uses_the_guest_clock() {
     let Some(assembler) = Assembler::new() else { return };
-    let (heddle, elf) = (Embedded::default(), assembler.elf("sleeper", 0x8000_0000, SLEEPER));
+    let heddle = Embedded::default();
+    let elf = assembler.elf("sleeper", 0x8000_0000, SLEEPER);
     let line =
         "record qemu --name g -- qemu-system-riscv64 -M virt -bios none -nographic -icount shift=10 -kernel";
     heddle.heddle(&Vec::from_iter(line.split(' ').chain([elf.to_str().unwrap()]))).expect(0);

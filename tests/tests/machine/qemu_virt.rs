@@ -67,8 +67,10 @@ fn console_output_matches_qemu() {
         qemu.arg(format!("-{option}")).arg(files.join(file));
         ours.arg(format!("--{option}")).arg(files.join(file));
     }
-    let (theirs, ours) = (run(&mut qemu, b"").expect(0).out, run(&mut ours, b"").expect(0).out);
-    let (theirs, ours) = (comparable(&theirs), comparable(&ours));
+    let theirs = run(&mut qemu, b"").expect(0).out;
+    let ours = run(&mut ours, b"").expect(0).out;
+    let theirs = comparable(&theirs);
+    let ours = comparable(&ours);
     let only = |console: &[String], other: &[String]| {
         let lines = console.iter().filter(|line| !other.contains(line)).cloned();
         lines.collect::<Vec<_>>().join("\n")

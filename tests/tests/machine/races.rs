@@ -33,7 +33,9 @@ fn check_race(file: &str, harts: u32, options: &[&str]) {
     let Some(racy) = compile(file, harts, options) else { return };
     assert_eq!(racy.record(controls(None)).exit_code, 0, "{file} fails without chaos");
     let first = seed();
-    let (tries, mut found, mut runs) = (count(1, 10), 0, 0);
+    let tries = count(1, 10);
+    let mut found = 0;
+    let mut runs = 0;
     for attempt in 0..tries {
         let seeds = (0..SEEDS).map(|number| first.wrapping_add(attempt * SEEDS + number));
         let mut recordings = seeds.inspect(|_| runs += 1).map(|seed| racy.record(controls(Some(seed))));

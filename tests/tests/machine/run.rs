@@ -127,7 +127,8 @@ fn recording_exits_with_the_guest_exit_code() {
 #[test]
 fn unnamed_recording_is_named_after_its_id() {
     let Some(assembler) = Assembler::new() else { return };
-    let (embedded, elf) = (Embedded::default(), assembler.elf("nameless", BASE, &finisher(0x5555)));
+    let embedded = Embedded::default();
+    let elf = assembler.elf("nameless", BASE, &finisher(0x5555));
     let record = ["record", "builtin", "--kernel", elf.to_str().unwrap()];
     let first = embedded.heddle(&[&record[..], &["-o", "json"]].concat()).expect(0).json();
     let name = first["recording"].as_str().unwrap();
@@ -240,7 +241,8 @@ fn hour_of_sleep_takes_few_instructions_and_events() {
         finisher(0x5555),
         finisher(0x1_3333)
     );
-    let (embedded, elf) = (Embedded::default(), assembler.elf("sleeper", BASE, &code));
+    let embedded = Embedded::default();
+    let elf = assembler.elf("sleeper", BASE, &code);
     let record = ["record", "builtin", "--name", "sleeper", "--sleep", "off", "-o", "json", "--kernel"];
     let recorded = embedded.heddle(&[&record[..], &[elf.to_str().unwrap()]].concat()).expect(0).json();
     let replayed = embedded.heddle(&["replay", "sleeper", "-o", "json"]).expect(0).json();
@@ -287,7 +289,8 @@ fn runs_the_requested_number_of_harts() {
     let harts = state["harts"].as_array().unwrap();
     let waits: Vec<bool> = harts.iter().map(|hart| hart["waits"].as_bool().unwrap()).collect();
     assert_eq!(waits, [false, true, true], "{state}");
-    let (waiting, turn) = (&state["leaves"]["hart-2"], &state["leaves"]["turn"]);
+    let waiting = &state["leaves"]["hart-2"];
+    let turn = &state["leaves"]["turn"];
     assert!(waiting["hash"].is_string() && turn["hash"].is_string(), "{state}");
     assert_eq!(waiting["value"]["is_idle"], true, "{state}");
     assert_eq!(turn["value"]["hart"], 0, "{state}");
@@ -316,7 +319,8 @@ fn seed_reaches_the_device_tree_in_record_and_replay() {
     heddle(&elf, &["--seed", "7"], b"").expect(0);
     heddle(&elf, &["--seed", "8"], b"").expect(42);
     heddle(&elf, &[], b"").expect(42);
-    let (embedded, path) = (Embedded::default(), elf.to_str().unwrap());
+    let embedded = Embedded::default();
+    let path = elf.to_str().unwrap();
     let record = ["record", "builtin", "--name", "seeded", "--seed", "7", "--kernel", path];
     embedded.heddle(&record).expect(0);
     let described = embedded.heddle(&["describe", "recording", "seeded", "-o", "json"]).expect(0).json();
@@ -326,12 +330,14 @@ fn seed_reaches_the_device_tree_in_record_and_replay() {
 
 #[test]
 fn seed_conflicts_with_a_custom_device_tree() {
-    let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
+    let embedded = Embedded::default();
+    let dir = TempDir::new().unwrap();
     let file = |name: &str| dir.path().join(name).to_str().unwrap().to_string();
     let builtin = |option: &str, value: &str, more: &[&str]| {
         embedded.heddle(&[&["record", "builtin", option, value][..], more].concat())
     };
-    let (plain, seeded) = (file("plain.dtb"), file("seeded.dtb"));
+    let plain = file("plain.dtb");
+    let seeded = file("seeded.dtb");
     builtin("--dump-dtb", &plain, &[]).expect(0);
     builtin("--dump-dtb", &seeded, &["--seed", "7"]).expect(0);
     let has = |path: &str, bytes: &[u8]| {
@@ -352,7 +358,8 @@ fn seed_conflicts_with_a_custom_device_tree() {
 
 #[test]
 fn bundled_guest_rejects_machine_options() {
-    let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
+    let embedded = Embedded::default();
+    let dir = TempDir::new().unwrap();
     let tree = dir.path().join("tree.dtb");
     for option in [["--harts", "2"], ["--memory", "1G"], ["--append", "quiet"], ["--initrd", "initrd"]] {
         let record = ["record", "builtin", "--dump-dtb", tree.to_str().unwrap()];
@@ -364,7 +371,8 @@ fn bundled_guest_rejects_machine_options() {
 
 #[test]
 fn invalid_machine_options_are_rejected_before_recording() {
-    let (embedded, dir) = (Embedded::default(), TempDir::new().unwrap());
+    let embedded = Embedded::default();
+    let dir = TempDir::new().unwrap();
     let file = dir.path().join("zeros");
     std::fs::write(&file, [0; 64]).unwrap();
     let zeros = file.to_str().unwrap();

@@ -93,8 +93,10 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
 
 fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
     let (arch, line) = line.split_once(' ').unwrap();
-    let (qemu, guest) = (qemu_program(arch, line, true)?, linux_dir(name));
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let qemu = qemu_program(arch, line, true)?;
+    let guest = linux_dir(name);
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     std::fs::File::create(dir.path().join("disk.img")).unwrap().set_len(16 << 20).unwrap();
     let mut record = heddle.command_with_qemu(&qemu);
     record.current_dir(dir.path()).args([
@@ -126,8 +128,10 @@ fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
 /// same addresses.
 fn check_reverse_steps(heddle: &Embedded, qemu: &Path, at: u64) {
     let session = Session::start(heddle.command_with_qemu(qemu), "guest", at, &[]);
-    let (on, back) = (["stepi", "p/x $pc"].repeat(STEPS), ["reverse-stepi", "p/x $pc"].repeat(STEPS));
-    let (output, pc) = (session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat()), session.pc());
+    let on = ["stepi", "p/x $pc"].repeat(STEPS);
+    let back = ["reverse-stepi", "p/x $pc"].repeat(STEPS);
+    let output = session.gdb_after(&[], &[vec!["p/x $pc"], on, back].concat());
+    let pc = session.pc();
     let pcs = values(&output);
     assert!(pcs.len() == 2 * STEPS + 1 && pcs[0] == pc, "{qemu:?} at {pc}: {output}");
     assert!(pcs.iter().any(|next| *next != pc) && pcs.iter().eq(pcs.iter().rev()), "{qemu:?}: {output}");
@@ -136,8 +140,10 @@ fn check_reverse_steps(heddle: &Embedded, qemu: &Path, at: u64) {
 /// Checks rows of a table: the quick rows by default, all rows with `--full`, or the rows that `HEDDLE_ROWS`
 /// names.
 fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() -> Option<Replays>)>) {
-    let (is_full, named) = (std::env::var_os("HEDDLE_FULL").is_some(), std::env::var("HEDDLE_ROWS").ok());
-    let (mut mismatches, mut tried) = (vec![], 0);
+    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
+    let named = std::env::var("HEDDLE_ROWS").ok();
+    let mut mismatches = vec![];
+    let mut tried = 0;
     for (name, expected, is_quick, found) in rows {
         if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;

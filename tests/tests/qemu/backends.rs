@@ -47,7 +47,8 @@ async fn check_backend(dir: &Path, record: &str) {
         emulators,
     );
     let recording = Recording::open(&context, id).await.unwrap();
-    let (backend, end) = (recording.backend(), recording.row.committed_icount);
+    let backend = recording.backend();
+    let end = recording.row.committed_icount;
 
     let replayed = recording
         .replay(None, Control { collect_console_icounts: true, ..Control::default() })
@@ -81,7 +82,8 @@ async fn check_backend(dir: &Path, record: &str) {
     std::io::Write::write_all(&mut gdb, b"+$k#6b").unwrap();
     server.serve_until(std::future::pending()).await.unwrap();
 
-    let ((_typing, input), (_stopping, stop)) = (mpsc::channel(1), mpsc::unbounded_channel());
+    let (_typing, input) = mpsc::channel(1);
+    let (_stopping, stop) = mpsc::unbounded_channel();
     let console = Console { input, output: Box::new(|_| {}), stop };
     let scratch = tempfile::tempdir().unwrap();
     let rerun = Rerun {

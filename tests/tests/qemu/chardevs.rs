@@ -106,7 +106,8 @@ fn retry<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
 
 /// Reads from a non-blocking source up to the end of `text`, and returns what it has read.
 fn read_until(source: &mut impl Read, text: &str) -> String {
-    let (mut read, mut byte) = (String::new(), [0]);
+    let mut read = String::new();
+    let mut byte = [0];
     retry(text, || {
         while !read.ends_with(text) && source.read(&mut byte).ok()? == 1 {
             read.push(byte[0].into());
@@ -127,7 +128,8 @@ fn multiplexed_pipe_records_input_and_has_a_monitor() {
     let guest = Guest::new(SERIAL_ECHO);
     let mut mkfifo = Command::new("mkfifo");
     run(mkfifo.args(["con.in", "con.out"]).current_dir(guest.dir.path()), b"").expect(0);
-    let (mut input, mut output) = (open(guest.path("con.in")), open(guest.path("con.out")));
+    let mut input = open(guest.path("con.in"));
+    let mut output = open(guest.path("con.out"));
     let options = "-chardev pipe,id=con,mux=on,path=con,logfile=log -serial chardev:con -mon chardev=con \
                    -device isa-debugcon,chardev=con -echr 0x14";
     let mut recorder = guest.start("pipe", options);
@@ -209,7 +211,8 @@ fn testdev_ends_the_guest_with_its_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stand_in_has_the_keys_of_nographic() {
-    let (guest, cluster) = (Guest::new(SERIAL_ECHO), Processes::start(1, 60_000).await);
+    let guest = Guest::new(SERIAL_ECHO);
+    let cluster = Processes::start(1, 60_000).await;
     let line = format!("{QEMU} -nographic -kernel {}", guest.path("k.elf").display());
     let line: Vec<String> = line.split(' ').map(String::from).collect();
     let request = QemuRequest {
@@ -225,7 +228,8 @@ async fn stand_in_has_the_keys_of_nographic() {
         caller: Default::default(),
         writes_back: false,
     };
-    let ((keyboard, input), (_stopper, stop)) = (mpsc::channel(1), mpsc::unbounded_channel());
+    let (keyboard, input) = mpsc::channel(1);
+    let (_stopper, stop) = mpsc::unbounded_channel();
     let screen = Arc::new(Mutex::new(String::new()));
     let printed = screen.clone();
     let output = Box::new(move |bytes: &[u8]| printed.lock().push_str(&String::from_utf8_lossy(bytes)));
@@ -250,7 +254,8 @@ async fn stand_in_has_the_keys_of_nographic() {
 /// module support. Unless the copy `is_stripped`, its symbol table still has them. Returns the copy's path.
 fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String {
     const INSTALLED: &str = "/usr/bin/qemu-system-x86_64";
-    let (prefix, mut bytes) = (guest.path(name), std::fs::read(INSTALLED).unwrap());
+    let prefix = guest.path(name);
+    let mut bytes = std::fs::read(INSTALLED).unwrap();
     std::fs::create_dir_all(prefix.join("bin")).unwrap();
     for dir in ["lib", "share"] {
         std::os::unix::fs::symlink(format!("/usr/{dir}"), prefix.join(dir)).unwrap();
@@ -264,7 +269,8 @@ fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String 
         let address = exported.lines().find_map(|line| line.strip_suffix(&format!(" T {symbol}"))).unwrap();
         objcopy.args((!is_stripped).then(|| format!("--add-symbol={symbol}=0x{address},function")));
     }
-    let (patched, program) = (prefix.join("patched"), prefix.join("bin/qemu-system-x86_64"));
+    let patched = prefix.join("patched");
+    let program = prefix.join("bin/qemu-system-x86_64");
     std::fs::write(&patched, bytes).unwrap();
     run(objcopy.arg(patched).arg(&program), b"").expect(0);
     std::fs::set_permissions(&program, std::fs::metadata(INSTALLED).unwrap().permissions()).unwrap();

@@ -107,7 +107,8 @@ fn typical_command_line_records_with_warnings() {
     monitor.read_exact(&mut greeting).unwrap();
     let _ = monitor.write_all(b"info status\n");
     let ended = recorder.wait_with_output();
-    let (out, err) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
+    let out = String::from_utf8_lossy(&ended.stdout);
+    let err = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success() && out.contains(DONE), "{out} {err}");
     for option in ["-smp 2:", "-cpu host:", "-enable-kvm:", "-display gtk:", "-snapshot:"] {
         assert!(err.contains(option), "no warning about {option} in {err}");
@@ -347,7 +348,8 @@ fn directory_drive_and_flash_replay_without_changing_host_files() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_to_a_forwarded_port_is_recorded() {
-    let (guests, port) = (Guests::new(), free_port());
+    let guests = Guests::new();
+    let port = free_port();
     multiboot(guests.dir.path(), ECHO);
     let line = format!(
         "record qemu --name port -- {X86} -m 16 -no-reboot -serial stdio -kernel k.elf \
@@ -493,7 +495,8 @@ async fn no_timer_fires_while_a_snapshot_is_saved() {
     recorder.stop().await;
     // While the guest runs, QEMU logs `ClockWarpAccount` before it fires timers. If a timer has no such event
     // at its icount, it fired during a pause.
-    let (mut running_at, mut fired) = (None, 0);
+    let mut running_at = None;
+    let mut fired = 0;
     for event in guests.run("events guest --role vcpu").expect(0).out.lines() {
         let icount = event.split_whitespace().nth(1);
         if event.ends_with("ClockWarpAccount") {

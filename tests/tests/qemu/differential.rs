@@ -74,7 +74,8 @@ fn compare_files(case: &Case, original: &Path, plain: &Path, ours: &Path) {
 
 fn check(case: &Case, guest: &Path) {
     let dir = TempDir::new().unwrap();
-    let (dir, heddle) = (dir.path(), Embedded::default());
+    let dir = dir.path();
+    let heddle = Embedded::default();
     shell(dir, &format!("mkdir original tmp; cd original; {}", case.setup.join("; ")));
     // Both runs use the same directory, because QEMU's messages can contain paths.
     let run_as = |side: &str, sh: Command| {

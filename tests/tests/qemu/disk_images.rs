@@ -81,7 +81,9 @@ impl Workspace {
 
 #[test]
 fn large_qemu_disk_is_replayed_rerun_hunted_and_exported() {
-    let (heddle, other, workspace) = (Embedded::default(), Embedded::default(), Workspace::for_qemu());
+    let heddle = Embedded::default();
+    let other = Embedded::default();
+    let workspace = Workspace::for_qemu();
     let run = |line: &str| workspace.run(heddle.command(), line);
     let recorded = run(&format!("record qemu --name large -- {QEMU}")).expect(0);
     assert!(recorded.out.contains("disk: ok"), "{}", recorded.out);
@@ -110,7 +112,8 @@ fn large_qemu_disk_is_replayed_rerun_hunted_and_exported() {
 
 #[test]
 fn large_builtin_disk_is_replayed_in_spans_and_hunted() {
-    let (heddle, workspace) = (Embedded::default(), Workspace::for_builtin());
+    let heddle = Embedded::default();
+    let workspace = Workspace::for_builtin();
     let run = |line: &str| workspace.run(heddle.command(), line);
     // The guest spins until the host completes its first read, so no icount is sure to follow its first write. It
     // prints "round" after that write.
@@ -134,7 +137,8 @@ fn large_builtin_disk_is_replayed_in_spans_and_hunted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unchanged_image_is_read_only_if_the_store_lacks_it() {
-    let (p, workspace) = (Processes::start(1, 3000).await, Workspace::for_builtin());
+    let p = Processes::start(1, 3000).await;
+    let workspace = Workspace::for_builtin();
     let record = |name: &str| workspace.bytes_read(&p.command(), &format!("{BUILTIN} 1M --name {name}"));
     assert!(record("first") > DATA_BYTES);
     let read = record("second");
@@ -150,10 +154,12 @@ async fn unchanged_image_is_read_only_if_the_store_lacks_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builtin_guest_sees_the_stored_image_after_its_file_is_overwritten() {
-    let (p, workspace) = (Processes::start(1, 3000).await, Workspace::for_builtin());
+    let p = Processes::start(1, 3000).await;
+    let workspace = Workspace::for_builtin();
     let request = request(workspace.0.path());
     // The guest prints "round" after it has read its disk.
-    let ((stop_sender, stop), mut printed) = (mpsc::unbounded_channel(), String::new());
+    let (stop_sender, stop) = mpsc::unbounded_channel();
+    let mut printed = String::new();
     let output = move |bytes: &[u8]| {
         printed.push_str(&String::from_utf8_lossy(bytes));
         if printed.contains("round") {
@@ -228,7 +234,8 @@ impl RecordSink for Events {
 fn unreadable_image_ends_the_recording_with_an_error() {
     let images = Images { drives: vec![BaseImage::new(1 << 20, Unreadable)], ..guest::images() };
     let machine = loader::build(MachineVersion::NEWEST, &guest::spec(), &images).unwrap();
-    let (queue, (sender, events)) = (AsyncQueue::default(), std::sync::mpsc::channel());
+    let queue = AsyncQueue::default();
+    let (sender, events) = std::sync::mpsc::channel();
     let emulator = Emulator::record(machine, POSITIONS, Sleep::Off, queue.clone());
     let error = io::record(emulator, queue, Box::new(Events(sender)), |_| {}).err();
     assert_eq!(error.as_deref(), Some("cannot read the image of disk 0: the medium is gone"));

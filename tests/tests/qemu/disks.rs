@@ -158,7 +158,8 @@ fn written_disk() -> Vec<u8> {
 #[test]
 fn raw_image_and_flash_change_only_with_write_back() {
     let site = Site::new();
-    let (drives, original) = (format!("{VIRTIO},file=disk.img,format=raw {FLASH}"), site.read("disk.img"));
+    let drives = format!("{VIRTIO},file=disk.img,format=raw {FLASH}");
+    let original = site.read("disk.img");
     let err = site.record("", &drives);
     assert!(err.contains("wrote to disk.img, but") && err.contains("wrote to variables, but"), "{err}");
     site.record("--write-back", &format!("{drives} -snapshot"));

@@ -16,7 +16,8 @@ const PRINT_MODULES: &str = "mov 24(%ebx),%ebx\nmov $0x3f8,%dx\nmov 8(%ebx),%esi
 
 #[test]
 fn modules_and_firmware_tables_are_stored() {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     multiboot(dir.path(), &format!("{HEADER}{PRINT_MODULES}"));
     for (name, text) in [("first", "1"), ("second", "|second module\n"), ("oem", "text")] {
         std::fs::write(dir.path().join(name), text).unwrap();
@@ -38,7 +39,8 @@ fn modules_and_firmware_tables_are_stored() {
 
 #[test]
 fn monitor_commands_use_the_working_directory() {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     multiboot(dir.path(), &format!("{HEADER}1: hlt\njmp 1b\n"));
     let listener = UnixListener::bind(dir.path().join("monitor")).unwrap();
     let monitor = std::thread::spawn(move || {

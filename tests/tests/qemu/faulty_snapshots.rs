@@ -12,7 +12,8 @@ const GUEST: [u32; 17] = [
 /// Saving a snapshot changes the timer of this board, so no replay reaches the state of the next snapshot.
 #[test]
 fn recording_that_replays_from_power_on_matches() {
-    let (embedded, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let embedded = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("z.bin"), GUEST.map(u32::to_le_bytes).concat()).unwrap();
     let heddle =
         |line: &str| run(embedded.command().current_dir(&dir).args(line.split_whitespace()), b"").expect(0);

@@ -189,7 +189,8 @@ struct Follower {
 impl Follower {
     async fn start(processes: &Processes, id: RecordingId) -> Follower {
         let control = Control { stall_timeout: Some(STALL_TIMEOUT), ..Control::default() };
-        let (recording, own) = (open(processes, id).await, control.clone());
+        let recording = open(processes, id).await;
+        let own = control.clone();
         let task = tokio::spawn(async move {
             follow(&recording, own).await.map(verdict).map_err(|error| {
                 match error.downcast::<Inconclusive>() {
@@ -250,7 +251,8 @@ impl Original {
 
     /// Stores the first half of `events` as an open recording, and follows it until the replay has advanced.
     async fn follow_first_half(&self, events: &[Event]) -> (Growing<'_>, Follower) {
-        let (store, id) = (&self.processes.client.store, new_id());
+        let store = &self.processes.client.store;
+        let id = new_id();
         let manifest = Manifest { id, name: "copy".into(), ..self.recording.manifest.clone() };
         let epoch = store.open(id, b"copy", &manifest.encode(), false).await.unwrap().epoch;
         store.put_blocks(id, self.blocks.clone()).await.unwrap();
@@ -279,7 +281,8 @@ impl Original {
 
         let (copy, follower) = self.follow_first_half(&self.events).await;
         copy.truncate().await;
-        let (cut, row) = (follower.verdict().await, self.processes.client.store.get(copy.id).await.unwrap());
+        let cut = follower.verdict().await;
+        let row = self.processes.client.store.get(copy.id).await.unwrap();
         assert!(cut.is_match() && cut.to.event == row.committed_events, "{cut:?}");
 
         let (copy, follower) = self.follow_first_half(&self.events).await;
@@ -310,7 +313,8 @@ impl Growing<'_> {
 
     /// Adds the snapshots and seals the recording. The second half must have been appended.
     async fn seal(&self) {
-        let (store, last) = (&self.processes.client.store, self.second_half.last().unwrap());
+        let store = &self.processes.client.store;
+        let last = self.second_half.last().unwrap();
         for snapshot in &self.snapshots {
             store.add_snapshot(self.id, self.epoch, snapshot.clone()).await.unwrap();
         }

@@ -137,7 +137,8 @@ fn relative_source_paths_travel_twice() {
     let Some(ci) = Machine::ci() else { return };
     ci.sh("heddle exec -- make test FAILS='-DFAILS -fdebug-prefix-map=\"$$PWD\"=.'").expect(2);
     ci.sh("cd build; heddle export bad --with-emulator --with-sources > ../bad.heddle").expect(0);
-    let (first, second) = (Machine::laptop(), Machine::laptop());
+    let first = Machine::laptop();
+    let second = Machine::laptop();
     ci.send("bad.heddle", &first);
     drop(ci);
     first.sh("heddle import bad.heddle --trust-emulator").expect(0);
@@ -163,7 +164,8 @@ fn import_continues_after_a_bad_file() {
 
 #[test]
 fn editor_steps_backwards() {
-    let (gdb, tools) = (root().join("target/gdb16/gdb"), root().join("target/web"));
+    let gdb = root().join("target/gdb16/gdb");
+    let tools = root().join("target/web");
     if !gdb.exists() || !tools.join("node_modules/@vscode/debugadapter-testsupport").exists() {
         return skip("gdb 16 or VS Code's debug client is not installed");
     }

@@ -9,7 +9,8 @@ const PRINT_SLACK: &str = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start
 
 #[test]
 fn guest_reads_zeros_after_its_kernel() {
-    let (cluster, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let cluster = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     // With these sizes, glibc leaves 15 bytes of slack after the kernel.
     for bytes in [73, 345] {
         multiboot(dir.path(), &format!("{PRINT_SLACK}.org {bytes}\nend:\n"));

@@ -232,7 +232,8 @@ async fn qemu_hunt_without_a_candidate_finds_where_the_replay_stops() {
     let kernel = site.tools.elf("print.elf", RAM, &code);
     let p = Processes::with_qemu(1, 10_000, vec![site.tools.file(RISCV)]).await;
     p.heddle(&record_riscv(kernel.to_str().unwrap()).split(' ').collect::<Vec<_>>()).await.expect(0);
-    let (store, row) = (&p.client.store, p.row("g").await.unwrap());
+    let store = &p.client.store;
+    let row = p.row("g").await.unwrap();
     let id = RecordingId::from_slice(&row.recording).unwrap();
     let events = heddle_store::log::read_all(store, id).await.unwrap();
     let is_write = |event: &Event| matches!(event.body, Body::Qemu(QemuEvent::CharWrite { .. }));

@@ -33,7 +33,8 @@ async fn only_the_tail_is_kept_and_replays() {
     let Some(guest) = GatedGuest::new() else { return };
     let heddle = Embedded::default();
     let output = record_until_rotated(&heddle, &guest, "soak", "60M").await;
-    let (begin, end) = (output["begins_at"].as_u64().unwrap(), output["instructions"].as_u64().unwrap());
+    let begin = output["begins_at"].as_u64().unwrap();
+    let end = output["instructions"].as_u64().unwrap();
     assert!(end - begin >= 60_000_000 && begin >= 60_000_000, "{output}");
     assert_eq!(count(&heddle), 1);
 

@@ -75,7 +75,8 @@ int putc(int byte, FILE *file) {
 fn files() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     multiboot(dir.path(), GUEST);
-    let (library, script) = (dir.path().join("slow.so"), dir.path().join("slow-qemu"));
+    let library = dir.path().join("slow.so");
+    let script = dir.path().join("slow-qemu");
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"]).arg(&library);
     run(&mut compiler, SLOW_VCPU.as_bytes()).expect(0);
@@ -95,7 +96,8 @@ fn succeed(mut command: Command, dir: &TempDir, line: &str) {
 
 #[test]
 fn recording_fires_timers_on_time_when_shift_rises() {
-    let (heddle, dir) = (Embedded::default(), files());
+    let heddle = Embedded::default();
+    let dir = files();
     let qemu = dir.path().join("slow-qemu").display().to_string();
     succeed(
         heddle.command(),

@@ -107,7 +107,8 @@ fn no_commit_changes_an_image_without_write_back() {
         r#"{"execute": "quit"}"#,
     ];
     for (format, snapshot) in [("raw", "off"), ("raw", "on"), ("qcow2", "off"), ("qcow2", "on")] {
-        let (dir, embedded) = (TempDir::new().unwrap(), Embedded::default());
+        let dir = TempDir::new().unwrap();
+        let embedded = Embedded::default();
         let image = dir.path().join("image");
         run(Command::new("qemu-img").args(["create", "-f", format]).arg(&image).arg("1M"), b"").expect(0);
         let original = std::fs::read(&image).unwrap();
@@ -149,7 +150,8 @@ fn users_files_are_not_taken_for_those_of_heddle() {
 
 #[test]
 fn snapshot_from_before_a_resize_is_left_to_plain_qemu() {
-    let (dir, embedded) = (TempDir::new().unwrap(), Embedded::default());
+    let dir = TempDir::new().unwrap();
+    let embedded = Embedded::default();
     let qemu = format!("{QEMU} -drive file=d.qcow2,if=virtio");
     let setup = format!(
         "qemu-img create -f qcow2 d.qcow2 2M; printf 'savevm mine\nquit\n' | {qemu} -icount shift=auto

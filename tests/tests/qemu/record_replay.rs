@@ -51,7 +51,8 @@ fn linux(files: &Files, append: &str) -> Vec<String> {
     let mut line: Vec<String> =
         [X86, "-M", "pc", "-m", "256", "-nographic", "-nic", "none"].map(String::from).into();
     let disk = format!("file={},if=virtio,format=raw", files.path("disk.img"));
-    let (kernel, initrd) = (guests.join("vmlinuz"), guests.join("initrd"));
+    let kernel = guests.join("vmlinuz");
+    let initrd = guests.join("initrd");
     for part in ["-kernel", kernel.to_str().unwrap(), "-initrd", initrd.to_str().unwrap(), "-drive", &disk] {
         line.push(part.into());
     }
@@ -114,7 +115,8 @@ fn qemu_pids(cluster_dir: &str) -> Vec<u32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
-    let (p, files) = (Processes::start(2, 10_000).await, Files::new());
+    let p = Processes::start(2, 10_000).await;
+    let files = Files::new();
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
     let output = record(&p, "linux", &options, &linux(&files, "quiet"), b"hello\n").await.expect(0);
     for part in ["guest: block 3", "guest: you typed hello", "guest: done"] {
@@ -167,7 +169,8 @@ async fn check_hunt_with_changed_initrd(p: &Processes, files: &Files) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn committed_prefix_replays_after_qemu_or_recorder_is_killed() {
-    let (p, files) = (Processes::start(1, 1500).await, Files::new());
+    let p = Processes::start(1, 1500).await;
+    let files = Files::new();
     let dir = p.cluster.dir().display().to_string();
     // If QEMU is killed, the recorder stores the events that QEMU had logged.
     let mut child = recorder(&p, "killed", &[], &linux(&files, "quiet"));
@@ -200,8 +203,10 @@ async fn committed_prefix_replays_after_qemu_or_recorder_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_without_events_is_verified_by_instruction_count() {
-    let (p, files) = (Processes::start(1, 10_000).await, Files::new());
-    let (source, image) = (files.path("still.S"), files.path("still.elf"));
+    let p = Processes::start(1, 10_000).await;
+    let files = Files::new();
+    let source = files.path("still.S");
+    let image = files.path("still.elf");
     let program = ".globl _start\n_start: li t0, 40000000\n1: addi t0, t0, -1\n bnez t0, 1b\n li t0, 0x100000\n li t1, 0x5555\n sw t1, 0(t0)\n2: j 2b\n";
     std::fs::write(&source, program).unwrap();
     let built = Child::spawn(Command::new("riscv64-unknown-elf-gcc").args([
@@ -284,7 +289,8 @@ async fn check_newer_qemu(version: u32) {
         return leave_out("HEDDLE_FULL is not set");
     }
     let program = root().join(format!("target/qemu{version}")).join(X86);
-    let (p, files) = (Processes::with_qemu(2, 10_000, vec![program.clone()]).await, Files::new());
+    let p = Processes::with_qemu(2, 10_000, vec![program.clone()]).await;
+    let files = Files::new();
     let mut line = linux(&files, "quiet");
     line[0] = program.display().to_string();
     let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
@@ -343,7 +349,8 @@ async fn roles_can_be_inferred_without_the_tap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn index_debug_plot_and_doctor_work_on_qemu() {
-    let (p, files) = (Processes::start(2, 10_000).await, Files::new());
+    let p = Processes::start(2, 10_000).await;
+    let files = Files::new();
     record(&p, "tick", &["--label", "suite=tick"], &files.tick(), b"").await.expect(0);
     let value = p.heddle(&["index", "tick", "--snapshots", "3", "-o", "json"]).await.expect(0).json();
     assert_eq!(value["snapshots"].as_array().unwrap().len(), 3, "{value}");
@@ -419,7 +426,8 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
 /// once, so that the host preempts the threads at many different points.
 #[tokio::test(flavor = "multi_thread")]
 async fn short_recordings_match_every_time() {
-    let (p, files) = (Processes::start(2, 10_000).await, Files::new());
+    let p = Processes::start(2, 10_000).await;
+    let files = Files::new();
     for round in 0..count(3, 40) {
         let one = async |number: usize| {
             let name = format!("tick-{round}-{number}");
@@ -434,7 +442,8 @@ async fn short_recordings_match_every_time() {
 
 /// Records a guest with plain QEMU, without Heddle's preloaded library, and returns the log.
 fn plain_log(dir: &Path, program: &str, line: &[&str], image: &[u8]) -> Vec<u8> {
-    let (log, kernel): (PathBuf, PathBuf) = (dir.join("log"), dir.join("guest.elf"));
+    let log: PathBuf = dir.join("log");
+    let kernel: PathBuf = dir.join("guest.elf");
     std::fs::File::create(&kernel).unwrap().write_all(image).unwrap();
     let icount = format!("shift=auto,rr=record,rrfile={}", log.display());
     let status = Child::spawn(
@@ -475,7 +484,8 @@ async fn real_logs_round_trip_and_match_the_inferred_roles() {
     }
     // The thread roles that the preloaded library observed must equal those inferred from the log, except for
     // clock reads, which either thread can make.
-    let (p, files) = (Processes::start(1, 10_000).await, Files::new());
+    let p = Processes::start(1, 10_000).await;
+    let files = Files::new();
     record(&p, "tick", &[], &files.tick(), b"").await.expect(0);
     let events = events_of(&p, "tick").await;
     let mut compared = 0;
@@ -492,10 +502,13 @@ async fn real_logs_round_trip_and_match_the_inferred_roles() {
 /// it.
 #[tokio::test(flavor = "multi_thread")]
 async fn imported_recording_cannot_access_host_files() {
-    let (p, files) = (Processes::start(1, 10_000).await, Files::new());
+    let p = Processes::start(1, 10_000).await;
+    let files = Files::new();
     record(&p, "tick", &["--until", "tick: done"], &files.tick(), b"").await.expect(0);
-    let (row, events) = (p.row("tick").await.unwrap(), events_of(&p, "tick").await);
-    let (elsewhere, home) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let row = p.row("tick").await.unwrap();
+    let events = events_of(&p, "tick").await;
+    let elsewhere = Embedded::default();
+    let home = tempfile::tempdir().unwrap();
     let target = home.path().join("written");
     // This relative path reaches the target from any working directory of up to five levels.
     let up = format!("../../../../..{}", target.display());

@@ -110,7 +110,8 @@ fn guest_reads_the_input_that_it_shares_with_a_serial_port() {
             "exec --strict --verify -- qemu-system-riscv32 -M virt -bios none -semihosting -kernel guest.elf {console}"
         );
         let output = workspace.run(&line, text.as_bytes()).expect(7);
-        let (read, mut sent) = (output.out.strip_prefix('>').unwrap(), text.bytes());
+        let read = output.out.strip_prefix('>').unwrap();
+        let mut sent = text.bytes();
         assert!(read.bytes().all(|byte| sent.any(|next| next == byte)), "{console}: the guest read {read}");
         assert!(text.len() - read.len() <= taken_max, "{console}: the guest read only {read}");
         assert!(output.err.contains("verified 1 recording"), "{}", output.err);

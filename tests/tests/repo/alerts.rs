@@ -13,7 +13,8 @@ fn sections<'a>(text: &'a str, marker: &str) -> Vec<(&'a str, &'a str)> {
 
 #[test]
 fn every_alert_is_tested_firing_and_not_firing() {
-    let (rules, tests) = (read("helm/heddle/files/rules.yaml"), read("helm/tests/rules.yaml"));
+    let rules = read("helm/heddle/files/rules.yaml");
+    let tests = read("helm/tests/rules.yaml");
     let fires = |case: &str| !case.split_once("exp_alerts:").unwrap().1.trim_start().starts_with("[]");
     let cases: BTreeSet<(&str, bool)> =
         sections(&tests, "alertname: ").into_iter().map(|(name, case)| (name, fires(case))).collect();
@@ -28,8 +29,10 @@ fn every_alert_is_tested_firing_and_not_firing() {
 
 #[test]
 fn every_alert_links_to_its_runbook_entry() {
-    let (rules, runbook) = (read("helm/heddle/files/rules.yaml"), read("docs/runbook.md"));
-    let (alerts, entries) = (sections(&rules, "- alert: "), sections(&runbook, "\n## "));
+    let rules = read("helm/heddle/files/rules.yaml");
+    let runbook = read("docs/runbook.md");
+    let alerts = sections(&rules, "- alert: ");
+    let entries = sections(&runbook, "\n## ");
     let names =
         |sections: &[(&str, &str)]| BTreeSet::from_iter(sections.iter().map(|(name, _)| name.to_string()));
     assert_eq!(names(&alerts), names(&entries), "the alerts and the entries of docs/runbook.md differ");

@@ -22,7 +22,8 @@ fn manual() -> Vec<PathBuf> {
 /// Every decimal figure in the README must come from the benchmarks page, which explains how it was measured.
 #[test]
 fn readme_figures_match_benchmarks() {
-    let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
+    let readme = read("README.md");
+    let benchmarks = read("docs/benchmarks.md");
     let figures = readme.split("## Figures").nth(1).unwrap().split("[Benchmarks]").next().unwrap();
     let numbers = figures.split(|c: char| !c.is_ascii_digit() && c != '.').map(|part| part.trim_matches('.'));
     let decimals: Vec<&str> = numbers.filter(|number| number.contains('.')).collect();
@@ -92,7 +93,8 @@ fn command_reference_lists_every_command() {
 #[test]
 fn manual_commands_parse_and_use_current_names() {
     let parser = syntax::Checker::new();
-    let (mut errors, mut checked) = (vec![], 0);
+    let mut errors = vec![];
+    let mut checked = 0;
     for page in manual() {
         let name = page.strip_prefix(root()).unwrap().display().to_string();
         for snippet in markdown::snippets(&std::fs::read_to_string(&page).unwrap()) {

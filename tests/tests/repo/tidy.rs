@@ -54,7 +54,8 @@ impl Dependencies {
     }
 
     fn transitive(&self, name: &str) -> BTreeSet<String> {
-        let (mut all, mut next) = (BTreeSet::new(), vec![name.to_string()]);
+        let mut all = BTreeSet::new();
+        let mut next = vec![name.to_string()];
         while let Some(name) = next.pop() {
             let new = self.direct[&name].iter().filter(|below| !all.contains(*below)).cloned();
             let new: Vec<String> = new.collect();
@@ -75,7 +76,8 @@ impl Dependencies {
         let mut members: Vec<&String> = self.members.iter().collect();
         members.sort_by_key(|name| (height(name), name.to_string()));
         let line = |name: &&String| {
-            let (short, below) = (name.trim_start_matches("heddle-"), ours(name).join(" "));
+            let short = name.trim_start_matches("heddle-");
+            let below = ours(name).join(" ");
             if below.is_empty() { format!("{short}\n") } else { format!("{short:<14} > {below}\n") }
         };
         members.iter().map(line).collect()
@@ -136,8 +138,9 @@ fn with_default_bodies(mut code: String) -> String {
 /// With `HEDDLE_UPDATE=1`, this test updates the generated files instead of failing.
 #[test]
 fn generated_grpc_code_is_current() {
-    let (source, checked_in, fresh) =
-        (root().join("proto/proto"), root().join("proto/generated"), tempfile::tempdir().unwrap());
+    let source = root().join("proto/proto");
+    let checked_in = root().join("proto/generated");
+    let fresh = tempfile::tempdir().unwrap();
     let files = ["store", "raft", "coordinator", "node"].map(|name| format!("heddle/v1/{name}.proto"));
     let descriptors = protox::compile(files, [&source]).unwrap();
     std::fs::write(fresh.path().join("heddle.fds"), descriptors.encode_to_vec()).unwrap();
@@ -145,7 +148,8 @@ fn generated_grpc_code_is_current() {
     let code = fresh.path().join("heddle.v1.rs");
     std::fs::write(&code, with_default_bodies(std::fs::read_to_string(&code).unwrap())).unwrap();
     for (new, old) in [("heddle.fds", "heddle.fds"), ("heddle.v1.rs", "heddle.v1.inc")] {
-        let (new, old) = (fresh.path().join(new), checked_in.join(old));
+        let new = fresh.path().join(new);
+        let old = checked_in.join(old);
         if std::env::var_os("HEDDLE_UPDATE").is_some() {
             std::fs::copy(&new, &old).unwrap();
         }

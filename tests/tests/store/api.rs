@@ -123,7 +123,8 @@ async fn writer_that_ignores_responses_does_not_block_others() {
             }
         };
         until("the chunk to be committed", async || {
-            let (recording, chunk) = (id.to_vec().into(), chunk.clone());
+            let recording = id.to_vec().into();
+            let chunk = chunk.clone();
             let request = v1::AppendRequest { recording, epoch, chunk, ..Default::default() };
             let is_sent = writer.0.send(request).await.is_ok();
             let done = tokio::time::timeout(Duration::from_secs(5), committed()).await;
@@ -144,7 +145,8 @@ async fn writer_that_ignores_responses_does_not_block_others() {
 async fn rewriting_a_sealed_recording_preserves_its_events() {
     let p = Processes::start(0, 3_600_000).await;
     let store = &p.client.store;
-    let (id, all) = (new_id(), events(0, 5000));
+    let id = new_id();
+    let all = events(0, 5000);
     let small = chunks(id, &all, 50);
     let epoch = store.open(id, b"one", &manifest(), false).await.unwrap().epoch;
     p.leader().await;
@@ -335,7 +337,8 @@ async fn kill_9_loses_no_acknowledged_data() {
     let all = chunks(id, &events(0, count(400_000, 6_000_000)), 200);
     let (acked_sender, acked) = tokio::sync::watch::channel(0u64);
     let writer = {
-        let (store, all) = (store.clone(), all.clone());
+        let store = store.clone();
+        let all = all.clone();
         tokio::spawn(async move {
             let mut next = 0;
             while next < all.len() {

@@ -140,9 +140,12 @@ async fn replica_and_coordinator_start_on_a_full_disk_and_can_delete() {
     if !may_mount() {
         return;
     }
-    let (dir, port, listen) = (TempDir::new().unwrap(), free_port(), format!("127.0.0.1:{}", free_port()));
+    let dir = TempDir::new().unwrap();
+    let port = free_port();
+    let listen = format!("127.0.0.1:{}", free_port());
     let device = Device::new(dir.path(), "small", FREE_BYTES);
-    let (address, url) = (format!("http://127.0.0.1:{port}"), format!("http://{listen}"));
+    let address = format!("http://127.0.0.1:{port}");
+    let url = format!("http://{listen}");
     let start = async || {
         let replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
         let mut command = Command::new(program());
@@ -200,7 +203,8 @@ async fn preallocated_segment_stays_writable_on_full_btrfs() {
     let port = free_port();
     let mut replica = Store::start(&device.path().join("replica"), 1, &[port], &[], &[]);
     let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
-    let (mut first, mut recording) = (Recording::open(&store).await, Recording::open(&store).await);
+    let mut first = Recording::open(&store).await;
+    let mut recording = Recording::open(&store).await;
     first.append(&store).await.unwrap();
     // Another file takes all the remaining space.
     let mut ballast = std::fs::File::create(device.path().join("ballast")).unwrap();
@@ -211,7 +215,8 @@ async fn preallocated_segment_stays_writable_on_full_btrfs() {
     }
     // The catalog has no preallocated space, so the replica must move it to memory, even this soon after
     // starting.
-    let (epoch, mut key) = (store.meta_acquire("test").await.unwrap(), 0);
+    let epoch = store.meta_acquire("test").await.unwrap();
+    let mut key = 0;
     until("the catalog to run out of space", async || {
         key += 1;
         let row = v1::MetaRow { key: format!("{key:0100}"), value: vec![7].into() };
@@ -291,8 +296,10 @@ async fn failed_write_or_sync_stops_only_that_replica() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_catalog_is_rebuilt() {
-    let (dir, port) = (TempDir::new().unwrap(), free_port());
-    let (home, trigger) = (home(&dir), dir.path().join("fails"));
+    let dir = TempDir::new().unwrap();
+    let port = free_port();
+    let home = home(&dir);
+    let trigger = dir.path().join("fails");
     let variables = [
         ("LD_PRELOAD", &faulty_disk(dir.path())),
         ("FAULTY_DISK_DIR", &home),
@@ -406,7 +413,8 @@ impl Recording {
             Some(chunk) => chunk,
             None => self.next_chunk(),
         };
-        let (id, epoch) = (self.id, self.epoch);
+        let id = self.id;
+        let epoch = self.epoch;
         let result = until("an answer to an append", async || {
             let attempt = append_once(store, epoch, std::slice::from_ref(&chunk));
             match tokio::time::timeout(Duration::from_secs(5), attempt).await {
@@ -450,7 +458,8 @@ impl Recording {
             read => Some(read.unwrap()),
         })
         .await;
-        let (acked, stored) = (self.acked.len(), found.len());
+        let acked = self.acked.len();
+        let stored = found.len();
         assert!(acked <= stored, "{acked} chunks were acknowledged, but only {stored} are stored");
         let mut both = found.iter().zip(&self.acked);
         assert!(

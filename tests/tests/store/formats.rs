@@ -33,7 +33,9 @@ fn run(format: &Format, description: &str, bytes: &[u8]) -> Option<bool> {
 /// panic.
 fn mutations(format: &Format, from: u64, count: u64) -> (u64, Vec<u64>) {
     let seeds = (format.seeds)();
-    let (next, accepted, failed) = (AtomicU64::new(from), AtomicU64::new(0), Mutex::new(vec![]));
+    let next = AtomicU64::new(from);
+    let accepted = AtomicU64::new(0);
+    let failed = Mutex::new(vec![]);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {

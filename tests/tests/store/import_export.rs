@@ -38,7 +38,8 @@ async fn recording_with_heartbeats_is_not_truncated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recording_awaiting_recovery_is_not_truncated() {
     let p = Processes::start(0, 2000).await;
-    let (store, coordinator) = (&p.client.store, &p.client.coordinator);
+    let store = &p.client.store;
+    let coordinator = &p.client.coordinator;
     let dir = tempfile::tempdir().unwrap();
     let state = async |id| store.get(id).await.unwrap().state;
     let event = Event { icount: 10, role: Role::Vcpu, body: Body::Check { value: 1, output: 1 } };
@@ -128,7 +129,8 @@ async fn interrupted_import_can_be_restarted() {
 /// A recording that is exported from one cluster replays in another.
 #[tokio::test(flavor = "multi_thread")]
 async fn exported_recording_replays_elsewhere_and_corrupt_file_is_rejected() {
-    let (from, to) = (Processes::start(0, 5000).await, Processes::start(2, 5000).await);
+    let from = Processes::start(0, 5000).await;
+    let to = Processes::start(2, 5000).await;
     from.heddle(&["record", "builtin", "--name", "loom"]).await.expect(0);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("loom.heddle");
@@ -167,7 +169,8 @@ async fn exported_recording_replays_elsewhere_and_corrupt_file_is_rejected() {
         let store = p.client.store.clone();
         async move { store.list().await.unwrap().remove(0) }
     };
-    let (a, b) = (same(&from).await, same(&to).await);
+    let a = same(&from).await;
+    let b = same(&to).await;
     assert_eq!((a.manifest, a.counts, a.snapshots), (b.manifest, b.counts, b.snapshots));
     // An imported recording can be exported again.
     let mut command = to.command();

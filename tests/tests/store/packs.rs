@@ -49,7 +49,8 @@ async fn packs_are_shared_and_freed_with_their_last_recording() {
         "stored blocks must not be sent again"
     );
     // A new client, which has no cached state, stores the same pages in a different order.
-    let (other, more) = (stores.client(), pages(2, 10));
+    let other = stores.client();
+    let more = pages(2, 10);
     let rotated = [&all[700..], &all[..700], &more].concat();
     assert_eq!(other.put_blocks(ids[1], rotated).await.unwrap().0, 10, "the existing packs must be reused");
     // A recording that needs only a tenth of each pack uploads its own copies instead of referencing the
@@ -90,12 +91,15 @@ async fn individual_blocks_coexist_with_packs() {
     let store = stores.client();
     wait_for_pack_support(&store).await;
     let shards = store.shards().await.unwrap();
-    let (id, old, new) = (new_id(), pages(3, 40), pages(4, 40));
+    let id = new_id();
+    let old = pages(3, 40);
+    let new = pages(4, 40);
     let epoch = store.open(id, b"writer", b"{}", false).await.unwrap().epoch;
     store.put_blocks(id, new.clone()).await.unwrap();
     let mut client = store.leader(Route::Shard(1)).unwrap();
     for (hash, bytes) in &old {
-        let (owner, shard) = (Bytes::from(id.to_vec()), block_shard(*hash, shards));
+        let owner = Bytes::from(id.to_vec());
+        let shard = block_shard(*hash, shards);
         let (hashes, lengths, data) = pack([(*hash, Block::from(bytes.clone()))].iter());
         let pin =
             v1::PinRequest { owner: owner.clone(), shard, hashes: hashes.clone(), ..Default::default() };
@@ -157,14 +161,17 @@ async fn rejects_invalid_packs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_waits_only_briefly_for_its_last_replica() {
     for is_in_time in [true, false] {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), [free_port(), free_port(), free_port()]);
+        let dir = tempfile::tempdir().unwrap();
+        let ports = [free_port(), free_port(), free_port()];
         let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);
         let _majority = [start(1), start(2)];
         let store = StoreClient::new(ports.map(|port| format!("http://127.0.0.1:{port}")).to_vec());
         store.shards().await.unwrap();
-        let (id, all) = (new_id(), pages(1, 100));
+        let id = new_id();
+        let all = pages(1, 100);
         let put = tokio::spawn({
-            let (store, all) = (store.clone(), all.clone());
+            let store = store.clone();
+            let all = all.clone();
             async move { store.put_blocks(id, all).await.unwrap().0 }
         });
         if is_in_time {

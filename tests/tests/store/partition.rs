@@ -72,7 +72,8 @@ async fn rounds(cluster: &Cluster, mut random: StdRng) {
         partition.apply(&cluster.network);
         if partition.leaves_majority() {
             more_acked(&watched, random.gen_range(5..40)).await;
-            let (owner, pages) = (watched[0].id, pages(round, 100));
+            let owner = watched[0].id;
+            let pages = pages(round, 100);
             // Use a new client each time, so that any replica may be the first one that it tries.
             StoreClient::new(addresses.clone()).put_blocks(owner, pages.clone()).await.unwrap();
             packed.push((owner, Vec::from_iter(pages.iter().map(|(hash, _)| *hash))));
@@ -255,7 +256,8 @@ async fn without_followers(cluster: &Cluster) {
     others(leader).into_iter().for_each(|follower| cluster.network.partition(leader, follower));
 
     let direct = StoreClient::new(vec![at(leader)]).with_patience(Duration::from_secs(1));
-    let (lost, kept) = (chunk(id, Some(&first), 2), chunk(id, Some(&first), 3));
+    let lost = chunk(id, Some(&first), 2);
+    let kept = chunk(id, Some(&first), 3);
     // Meanwhile, another writer takes over the recording through the other two replicas.
     let taking_over = async {
         let store = StoreClient::new(others(leader).into_iter().map(at).collect());

@@ -100,7 +100,8 @@ async fn check_copy(
     for (id, written) in expected {
         written.check(*id, &store, &direct).await;
     }
-    let (id, all) = (new_id(), (0..500).map(|i| event(i, random.next_u64())).collect::<Vec<_>>());
+    let id = new_id();
+    let all = (0..500).map(|i| event(i, random.next_u64())).collect::<Vec<_>>();
     let more = chunks(id, &all, 100);
     let epoch = store.open(id, TOKEN, MANIFEST, false).await.unwrap().epoch;
     assert_eq!(append(&store, epoch, &more).await.unwrap(), 500);
@@ -110,12 +111,15 @@ async fn check_copy(
 /// Checks that no replica has returned to an earlier term.
 fn check_terms(before: &[v1::ReplicaRow], after: &[v1::ReplicaRow]) {
     for (before, after) in before.iter().zip(after) {
-        let (id, old, new) = (after.id, before.term, after.term);
+        let id = after.id;
+        let old = before.term;
+        let new = after.term;
         assert!(old <= new, "replica {id} was in term {old}, and is in term {new}");
     }
     // A majority has already voted in the old leader's term, and a replica votes only once per term. If the
     // replicas remember their votes, the new leader must therefore have a later term.
-    let ((_, old), (_, new)) = (newest_leader(before).unwrap(), newest_leader(after).unwrap());
+    let (_, old) = newest_leader(before).unwrap();
+    let (_, new) = newest_leader(after).unwrap();
     assert!(old < new, "term {old} had a leader, and one was elected in term {new}");
 }
 
@@ -152,7 +156,9 @@ impl Written {
     async fn check(&self, id: RecordingId, store: &StoreClient, direct: &StoreClient) {
         let row = store.get(id).await.unwrap_or_else(|error| panic!("recording {id}: {error}"));
         let found = direct.read(id, 0, 0).await.unwrap_or_else(|error| panic!("chunks of {id}: {error}"));
-        let (acked, stored, sent) = (self.acked, found.len(), self.sent.len());
+        let acked = self.acked;
+        let stored = found.len();
+        let sent = self.sent.len();
         assert!(acked <= stored, "{id}: {acked} chunks were acknowledged, but only {stored} are stored");
         assert!(stored <= sent, "{id}: only {sent} chunks were sent, but {stored} are stored");
         let same = found.iter().zip(&self.sent).all(|(found, sent)| found.bytes == sent.bytes);
@@ -230,7 +236,8 @@ impl Writer {
     async fn run(mut self) {
         let mut bytes = 0;
         while bytes < SHARE_BYTES {
-            let (id, mut epoch) = (new_id(), 0u64);
+            let id = new_id();
+            let mut epoch = 0u64;
             for operation in plan(id, &mut self.random) {
                 bytes += operation.bytes();
                 if let Operation::Append(chunks) = &operation {
@@ -300,7 +307,8 @@ impl Writer {
 /// usually a seal.
 fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
     let mut builder = ChunkBuilder::new(id);
-    let (mut events, mut last_chunk) = (0u64, Hash::ZERO);
+    let mut events = 0u64;
+    let mut last_chunk = Hash::ZERO;
     let mut operations = vec![Operation::Open];
     for _ in 0..random.gen_range(1..20) {
         let mut batch = vec![];
@@ -316,7 +324,8 @@ fn plan(id: RecordingId, random: &mut StdRng) -> Vec<Operation> {
         if random.gen_bool(0.15) {
             let blocks: Vec<_> = (0..random.gen_range(1..20)).map(|_| block(random)).collect();
             let root = blocks[0].0.to_vec().into();
-            let (icount, digest) = (events * 10, vec![7u8; 32].into());
+            let icount = events * 10;
+            let digest = vec![7u8; 32].into();
             let row = v1::SnapshotRow { icount, event: events, root, digest };
             operations.extend([Operation::PutBlocks(blocks), Operation::AddSnapshot(row)]);
         }

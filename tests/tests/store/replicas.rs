@@ -132,7 +132,8 @@ async fn older_copy_is_refused_when_restored_in_place() {
         // Move leadership to the other replicas, which then remember how much of the log replica 1 had.
         client.set_member(1, "", DesiredState::Drained).await.unwrap();
         until("others to lead", async || leaders(&client).await.filter(|all| !all.contains(&1))).await;
-        let (dir, copy) = (stores.dir(1), stores.dir(4));
+        let dir = stores.dir(1);
+        let copy = stores.dir(4);
         let direct = StoreClient::new(vec![client.addresses()[0].clone()]);
         stores.stop(1).await;
         Stores::copy(&dir, &copy);
@@ -219,7 +220,8 @@ async fn bit_flip_in_the_catalog_loses_no_data() {
         all.push((store(&client, &format!("r{i}"), i * 50).await, i * 50));
     }
     stores.stop(1).await;
-    let (dir, whole) = (stores.dir(1).join("catalog"), stores.dir(9));
+    let dir = stores.dir(1).join("catalog");
+    let whole = stores.dir(9);
     Stores::copy(&dir, &whole);
     let files = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap());
     let files = files.map(|entry| (entry.path(), entry.metadata().unwrap()));
@@ -228,7 +230,8 @@ async fn bit_flip_in_the_catalog_loses_no_data() {
         Stores::copy(&whole, &dir);
         let (path, found) = &files[attempt % files.len()];
         let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-        let (mut byte, at) = ([0], found.len() * attempt as u64 / 10);
+        let mut byte = [0];
+        let at = found.len() * attempt as u64 / 10;
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 4], at).unwrap();
         stores.start(1, &[]);
@@ -253,7 +256,8 @@ async fn clients_do_not_wait_for_a_frozen_replica() {
     for first in 0..3 {
         let mut addresses = client.addresses();
         addresses.rotate_left(first);
-        let (client, started) = (StoreClient::new(addresses), Instant::now());
+        let client = StoreClient::new(addresses);
+        let started = Instant::now();
         assert!(has(&client, id, 100).await);
         store(&client, "b", 10).await;
         slowest = slowest.max(started.elapsed());
@@ -427,7 +431,8 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     let mut stores = Stores::new(3);
     let client = stores.client();
     let id = store(&client, "kept", 500).await;
-    let (dir, old) = (stores.dir(2), stores.dir(4));
+    let dir = stores.dir(2);
+    let old = stores.dir(4);
     let direct = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
     let catches_up =
         async || until("replica 2 to catch up", async || has(&direct, id, 500).await.then_some(())).await;

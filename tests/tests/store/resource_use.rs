@@ -31,7 +31,8 @@ fn peak_bytes(child: &Child) -> Option<u64> {
 
 /// Stores a recording with about `bytes` bytes of pages. Returns its id and the hashes of the pages.
 async fn fill(store: &StoreClient, bytes: u64) -> (RecordingId, Vec<Hash>) {
-    let (id, mut hashes) = (new_id(), vec![]);
+    let id = new_id();
+    let mut hashes = vec![];
     store.open(id, b"writer", b"{}", false).await.unwrap();
     for seed in 0..bytes / (4 * MIB) {
         let pages = pages(seed, 2048);
@@ -75,7 +76,8 @@ fn growing_journal_reserves_its_space_and_writes_data_once() {
     let config = JournalConfig { segment_bytes: 8 * MIB, reserve_bytes: 0, in_background: false };
     let open = || Journal::open(Arc::new(Directory::open(dir.path()).unwrap()), config, |_| {}).unwrap();
     let before = written_by_thread();
-    let (mut journal, mut stored) = (open(), vec![]);
+    let mut journal = open();
+    let mut stored = vec![];
     // The run of small frames makes the journal write some zeros. The last frame needs several writes.
     for kib in [&[8; 12][..], &[64, 1000, 5000]].concat().repeat(2) {
         let mut data = vec![0; kib << 10];
@@ -126,7 +128,8 @@ async fn events_and_diff_do_not_load_the_whole_log() {
         let peak = async |name| {
             let mut command = p.command();
             command.args(line.replace("NAME", name).split(' ')).stdout(Stdio::null());
-            let (mut child, mut peak) = (Child::spawn(&mut command), None);
+            let mut child = Child::spawn(&mut command);
+            let mut peak = None;
             let status = until("the command to end", async || {
                 peak = peak_bytes(&child).or(peak);
                 child.try_wait()
@@ -134,7 +137,8 @@ async fn events_and_diff_do_not_load_the_whole_log() {
             assert!(status.await.success(), "{line}");
             peak.unwrap()
         };
-        let (short, long) = (peak("short").await, peak("long").await);
+        let short = peak("short").await;
+        let long = peak("long").await;
         println!("{line}: {} MiB, and {} MiB for ten times the events", short / MIB, long / MIB);
         assert!(long < short + size_of_val(&events[..]) as u64 / 3);
     }

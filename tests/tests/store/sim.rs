@@ -16,7 +16,8 @@ fn seeds(
     stop_at_first: bool,
 ) -> (BTreeMap<u64, String>, BTreeMap<String, u64>) {
     let next = AtomicU64::new(0);
-    let (found, seen) = (Mutex::new(BTreeMap::new()), Mutex::new(BTreeMap::new()));
+    let found = Mutex::new(BTreeMap::new());
+    let seen = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -70,7 +71,8 @@ fn no_seed_violates_an_invariant() {
 #[test]
 fn simulation_is_deterministic() {
     for seed in 1000..1006 {
-        let (one, two) = (run(seed, InjectedFault::None), run(seed, InjectedFault::None));
+        let one = run(seed, InjectedFault::None);
+        let two = run(seed, InjectedFault::None);
         assert_eq!(one, two, "seed {seed}");
         assert!(one.answered > 50, "seed {seed}: {} operations", one.answered);
     }

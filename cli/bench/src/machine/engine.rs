@@ -206,7 +206,8 @@ pub fn bare(guest: &Guest, milestone: impl Fn(Milestone)) -> Result<BareRun> {
             StopReason::Stuck => bail!("the {} is stuck waiting for an interrupt", guest.name),
         }
     }
-    let (instructions, exit_code) = (bare.machine().icount(), bare.machine().shutdown().unwrap_or(0));
+    let instructions = bare.machine().icount();
+    let exit_code = bare.machine().shutdown().unwrap_or(0);
     // Include the cost of dropping the machine, because the cost of a recording includes it too.
     drop(bare);
     let cost = meter.cost();
@@ -292,7 +293,8 @@ impl Recorder {
         let (_typed, input) = mpsc::channel(1);
         let (_stops, stop) = mpsc::unbounded_channel();
         let printed = Arc::new(Mutex::new(vec![]));
-        let (prints, all) = (printed.clone(), guest.clone());
+        let prints = printed.clone();
+        let all = guest.clone();
         let output = Box::new(move |bytes: &[u8]| {
             let mut printed = prints.lock();
             printed.extend_from_slice(bytes);
@@ -318,7 +320,8 @@ impl Recorder {
         let guest_cost = power_on.context("the guest was not started")?.cost();
         let printed = printed.lock();
         guest.check(&String::from_utf8_lossy(&printed), recorded.exit_code)?;
-        let (id, icount) = (recorded.id, recorded.end.icount);
+        let id = recorded.id;
+        let icount = recorded.end.icount;
         Ok(Recorded { id, icount, guest: guest_cost, whole, store_cpu: 0.0 })
     }
 
@@ -366,7 +369,8 @@ impl Recorder {
         let engine = Meter::start();
         let replay = tokio::task::spawn_blocking(move || io::replay(emulator, &ReplayOptions::default()));
         let replayed = replay.await?.map_err(|error| anyhow!(error))?;
-        let (engine, whole) = (engine.cost(), whole.cost());
+        let engine = engine.cost();
+        let whole = whole.cost();
         ensure!(replayed.verdict.is_match(), "recording {} does not match its log", id.short());
         Ok(Replayed { engine, whole })
     }

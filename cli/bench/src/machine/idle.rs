@@ -22,7 +22,8 @@ pub(super) async fn idle(bench: &mut Bench<'_>) -> Result<()> {
             replays.push(bench.recorder.replay(made.id, |_| {}).await?.engine.wall);
         }
         bench.recorder.delete(made.id).await?;
-        let (replayed, idle) = (median(replays), seconds as f64);
+        let replayed = median(replays);
+        let idle = seconds as f64;
         let name = format!("idle guest, --sleep {mode}");
         let mut row = |metric: &str, ours: f64, peer: &str, theirs: f64, unit: &str, target: &str| {
             bench.rows.row(&format!("{name}, {metric}"), ours, peer, theirs, unit, target);

@@ -29,8 +29,10 @@ pub fn observers(rows: &mut Rows, program: &Program, runs: u32) -> Result<()> {
         ("the lowest word of a stack page", stack_page, 8),
         ("a whole stack page", stack_page, PAGE),
     ];
-    let (mut counted, mut watched) = (vec![], ranges.map(|_| vec![]));
-    let (mut writes, mut instructions) = (ranges.map(|_| 0), 0);
+    let mut counted = vec![];
+    let mut watched = ranges.map(|_| vec![]);
+    let mut writes = ranges.map(|_| 0);
+    let mut instructions = 0;
     for _ in 0..runs {
         let Run { cpu: plain, guest } = program.run(|_| {})?;
         instructions = guest.machine().icount();
@@ -46,7 +48,8 @@ pub fn observers(rows: &mut Rows, program: &Program, runs: u32) -> Result<()> {
     rows.pairs(&format!("{name}, counting instructions per block"), &counted, BASELINE, "CPU s", NO_TARGET);
     for (((range, ..), pairs), writes) in ranges.into_iter().zip(watched).zip(writes) {
         rows.pairs(&format!("{name}, watching {range}"), &pairs, BASELINE, "CPU s", NO_TARGET);
-        let (writes, all) = (writes as f64 / 1e6, instructions as f64 / 1e6);
+        let writes = writes as f64 / 1e6;
+        let all = instructions as f64 / 1e6;
         rows.row(
             &format!("{name}, writes to {range}"),
             writes,

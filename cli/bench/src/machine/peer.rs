@@ -92,7 +92,8 @@ impl<'a> Launch<'a> {
         let log = self.dir.join("qemu.log");
         let errors = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         command.current_dir(self.dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
-        let (before, started_at) = (process_cpu_seconds("self", true), Instant::now());
+        let before = process_cpu_seconds("self", true);
+        let started_at = Instant::now();
         let mut qemu = command.spawn().with_context(|| format!("cannot start {PROGRAM}"))?;
         let status = loop {
             if let Some(status) = qemu.try_wait().context("cannot wait for QEMU")? {

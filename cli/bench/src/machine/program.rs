@@ -40,7 +40,8 @@ pub struct Run {
 impl Program {
     /// Reads an ELF file, and checks that the machine can load it.
     pub fn load(path: &Path, memory_bytes: u64) -> Result<Program> {
-        let (name, file) = (path.display().to_string(), Bytes::from(input_file::read(path)?));
+        let name = path.display().to_string();
+        let file = Bytes::from(input_file::read(path)?);
         if !file.starts_with(b"\x7fELF") {
             let message =
                 format!("{name} is not an ELF file; pass a bare-metal program for 64-bit RISC-V to --guest");
@@ -57,7 +58,8 @@ impl Program {
     /// Returns the program of [`Guest::compute`].
     pub fn compute(iterations: u64) -> Program {
         let guest = Guest::compute(iterations);
-        let (spec, file) = (guest.spec(), guest.bios.1);
+        let spec = guest.spec();
+        let file = guest.bios.1;
         let images = Images { bios: Some(file.clone()), ..Images::default() };
         Program { name: guest.name.into(), file, spec, images }
     }
@@ -102,7 +104,8 @@ fn run_to_end(guest: &mut Standalone, timeout: Duration, output: &mut Vec<u8>) -
     loop {
         let stop = guest.run(guest.machine().icount().saturating_add(SLICE));
         let machine = guest.machine_mut();
-        let (trap_loop, is_spinning) = (machine.trap_loop(), machine.is_spinning());
+        let trap_loop = machine.trap_loop();
+        let is_spinning = machine.is_spinning();
         if trap_loop.is_some() || is_spinning {
             // The guest may have asked to exit with a store to a part of `tohost`.
             machine.flush_htif_request();

@@ -82,7 +82,8 @@ pub fn compare(rows: &mut Rows, programs: &[Checked], command: &BenchMachine, di
             }
         }
         let name = format!("{}, instructions in native code", checked.program.name);
-        let (native, all) = (checked.native_instructions as f64 / 1e6, checked.instructions as f64 / 1e6);
+        let native = checked.native_instructions as f64 / 1e6;
+        let all = checked.instructions as f64 / 1e6;
         rows.row(&name, native, "all instructions", all, "million", NO_TARGET);
     }
     if programs.len() > 1 {
@@ -103,7 +104,9 @@ fn measure(checked: &Checked, command: &BenchMachine, dir: &Path) -> Result<[Pai
     let launch = Launch::new(program, checked.uses_htif, dir, timeout(command))?;
     let mut pairs: [Pairs; 2] = Default::default();
     for _ in 0..command.runs {
-        let (mut ours, mut theirs, mut count) = (0.0, [0.0; 2], 0.0);
+        let mut ours = 0.0;
+        let mut theirs = [0.0; 2];
+        let mut count = 0.0;
         let started_at = Instant::now();
         loop {
             ours += program.run(|_| {})?.cpu;
@@ -135,7 +138,8 @@ fn add_mean(rows: &mut Rows, baseline: &Baseline, programs: &[Pairs]) {
         let logarithms = programs.iter().map(|pairs| median(pairs.iter().map(select).collect()).ln());
         (logarithms.sum::<f64>() / programs.len() as f64).exp()
     };
-    let (values, ratio) = ((mean(|pair| pair.0), mean(|pair| pair.1)), mean(|pair| pair.0 / pair.1));
+    let values = (mean(|pair| pair.0), mean(|pair| pair.1));
+    let ratio = mean(|pair| pair.0 / pair.1);
     let name = format!("geometric mean of {} programs", programs.len());
     rows.push_row(&name, values, ratio, baseline.name, "CPU s", baseline.mean_target);
 }

@@ -36,7 +36,9 @@ pub(super) async fn boot(bench: &mut Bench<'_>) -> Result<()> {
     let guest = Guest { shift: 0, ..guest };
     let log = bench.dir.join("rr.log");
     let icount = format!("shift=0,sleep=on,rr=record,rrfile={}", log.display());
-    let (mut ours, mut wholes, mut theirs) = (vec![], vec![], vec![]);
+    let mut ours = vec![];
+    let mut wholes = vec![];
+    let mut theirs = vec![];
     for _ in 0..bench.command.runs {
         let made = bench.recorder.record(&guest, "boot", Sleep::On, 0).await?;
         bench.recorder.delete(made.id).await?;
@@ -130,7 +132,8 @@ fn add_rows(bench: &mut Bench<'_>, guest: &Guest, repetitions: &[Repetition]) {
             let pairs: Vec<(f64, f64)> = repetitions.iter().map(select).collect();
             bench.rows.pairs(&format!("{}, {metric}", guest.name), &pairs, peer, unit, target);
         };
-    let (peer, info) = ("without recording", "for information");
+    let peer = "without recording";
+    let info = "for information";
     row("recorded, CPU", peer, "CPU s", OVERHEAD_TARGET, |r| {
         (r.recorded.ours.guest.cpu, r.recorded.peer.guest.cpu)
     });

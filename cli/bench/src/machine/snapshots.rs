@@ -37,8 +37,8 @@ pub fn snapshots(rows: &mut Rows) -> Result<()> {
             rows.row("snapshot of no dirty page", fixed * 1e6, &peer, seconds * 1e6, "us", target);
         }
         let target = if pages > PAGES[0] { "<= 1.5" } else { "for information" };
-        let (name, peer) =
-            (format!("snapshot of {pages} dirty pages, each"), format!("of {} dirty pages", PAGES[0]));
+        let name = format!("snapshot of {pages} dirty pages, each");
+        let peer = format!("of {} dirty pages", PAGES[0]);
         rows.row(&name, each, &peer, compared, "us", target);
     }
     Ok(())

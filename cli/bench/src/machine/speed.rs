@@ -48,7 +48,8 @@ impl Peer {
 
 /// Runs the compute guest alternately on the built-in machine and on QEMU.
 pub fn speed(rows: &mut Rows, command: &BenchMachine, dir: &Path) -> Result<()> {
-    let (guest, empty_guest) = (Guest::compute(command.iterations), Guest::compute(0));
+    let guest = Guest::compute(command.iterations);
+    let empty_guest = Guest::compute(0);
     // These speeds correspond to at most 0.8 and 0.5 of QEMU's time.
     let mut peers =
         [Peer::new(peer::PLAIN, None, ">= 1.25"), Peer::new(peer::WITH_ICOUNT, Some(peer::ICOUNT), ">= 2")];
@@ -91,7 +92,8 @@ pub fn speed(rows: &mut Rows, command: &BenchMachine, dir: &Path) -> Result<()> 
 
 /// Runs a program alternately with the JIT and with the interpreter.
 pub fn jit(rows: &mut Rows, program: &Program, runs: u32) -> Result<()> {
-    let (name, baseline) = (format!("{}, with the JIT", program.name), "the interpreter");
+    let name = format!("{}, with the JIT", program.name);
+    let baseline = "the interpreter";
     if let Err(error) = Execution::check_jit() {
         rows.skipped(&name, baseline, NO_TARGET, &error.to_string());
         return Ok(());

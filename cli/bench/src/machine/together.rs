@@ -63,7 +63,8 @@ impl Runner {
             .stdout(Stdio::piped())
             .spawn()
             .with_context(|| format!("cannot start a process for {one}"))?;
-        let (stdin, stdout) = (process.stdin.take(), process.stdout.take());
+        let stdin = process.stdin.take();
+        let stdout = process.stdout.take();
         let (stdin, stdout) = stdin.zip(stdout).context("the child process has no pipes")?;
         Ok(Runner { process, stdout: BufReader::new(stdout), stdin, outcome: None })
     }

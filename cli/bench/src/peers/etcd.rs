@@ -136,8 +136,10 @@ fn arguments(
     all: &str,
     token: &str,
 ) -> Vec<String> {
-    let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
-    let (quota, message) = (QUOTA_BYTES.to_string(), MESSAGE_BYTES_MAX.to_string());
+    let client = format!("http://{client}");
+    let peer = format!("http://{peer}");
+    let quota = QUOTA_BYTES.to_string();
+    let message = MESSAGE_BYTES_MAX.to_string();
     let pairs: [(&str, &str); 13] = [
         ("--name", name),
         ("--data-dir", data),

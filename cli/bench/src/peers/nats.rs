@@ -177,7 +177,8 @@ async fn stream_leader(clients: &[SocketAddr]) -> Result<SocketAddr> {
         };
         stream = connection.request(CREATE, &serde_json::to_vec(&config)?).await?;
     }
-    let (error, cluster) = (&stream["error"], &stream["cluster"]);
+    let error = &stream["error"];
+    let cluster = &stream["cluster"];
     ensure!(error.is_null(), "JetStream returned an error: {error}");
     let others = cluster["replicas"].as_array().into_iter().flatten();
     let following = others.filter(|replica| replica["current"] == true).count();

@@ -59,7 +59,8 @@ impl Driver {
         };
         // The recorder is reaped only after its console has closed, so `pid` cannot name another process.
         let recorded = async {
-            let (mut lines, mut has_booted) = (BufReader::new(console).split(b'\n'), false);
+            let mut lines = BufReader::new(console).split(b'\n');
+            let mut has_booted = false;
             while let Some(line) = lines.next_segment().await? {
                 if !has_booted && String::from_utf8_lossy(&line).contains(BOOTED) {
                     has_booted = true;

@@ -15,7 +15,8 @@ fn commands() -> Vec<(String, Command)> {
             found.push((path.trim().into(), command.clone()));
         }
     }
-    let (mut root, mut found) = (Args::command(), vec![]);
+    let mut root = Args::command();
+    let mut found = vec![];
     root.build();
     collect(&root, "", &mut found);
     found
@@ -29,7 +30,8 @@ fn classified(entry: &Entry) -> impl Iterator<Item = &'static str> {
 
 #[test]
 fn every_option_of_every_command_is_classified() {
-    let (commands, mut missing) = (commands(), vec![]);
+    let commands = commands();
+    let mut missing = vec![];
     assert!(commands.len() > 40, "the commands were not found");
     for (path, command) in &commands {
         let known: Vec<&str> = TABLE.iter().filter(|entry| entry.covers(path)).flat_map(classified).collect();

@@ -48,8 +48,8 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     // replay may read from the replicas' disks or caches instead of the archive, and it does not read
     // intermediate snapshots.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
-    let (description, verify) =
-        (format!("audit of {}", command.selector), (ArchiveStep::Verify, &command.scheduling));
+    let description = format!("audit of {}", command.selector);
+    let verify = (ArchiveStep::Verify, &command.scheduling);
     let verified = steps::apply_step(cluster, archived, description.clone(), verify, format).await?;
     if verified == INTERRUPTED {
         return Ok(verified);

@@ -16,14 +16,16 @@ use std::time::Instant;
 
 /// Backs up the cluster's recordings, results and accepted findings.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
-    let (catalog, url) = (&cluster.catalog(), &to_url(&command.to)?);
+    let catalog = &cluster.catalog();
+    let url = &to_url(&command.to)?;
     let mode = if command.take_over { Mode::TakeOver } else { Mode::Attended };
     let opened = destination::open(catalog, open(url)?, url, mode, warn).await;
     let destination = &opened.map_err(|error| match error.downcast_ref::<Refusal>() {
         Some(refusal) if !refusal.was_ours => coded(USAGE, refusal.to_string()),
         _ => error,
     })?;
-    let (verifies, removes_unreferenced) = (command.verify, command.remove_unreferenced);
+    let verifies = command.verify;
+    let removes_unreferenced = command.remove_unreferenced;
     let backup = BackupRun { catalog, destination, verifies, removes_unreferenced, warn };
     let BackupReport { view, failure } =
         backup.run(async |name: &str| discovery::named(name), show_progress()).await?;

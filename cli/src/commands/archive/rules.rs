@@ -96,7 +96,9 @@ async fn without_lost_labels(
     expired: Vec<Recording>,
     is_dry_run: bool,
 ) -> Result<Vec<Recording>> {
-    let (catalog, archive, mut deletable) = (cluster.catalog(), open_cluster(cluster).await?, vec![]);
+    let catalog = cluster.catalog();
+    let archive = open_cluster(cluster).await?;
+    let mut deletable = vec![];
     for recording in expired {
         match check_labels(&catalog, &archive, &recording.row, is_dry_run).await? {
             LabelCheck::NoEntry | LabelCheck::Current => deletable.push(recording),
@@ -149,9 +151,11 @@ async fn decide_expiry(cluster: &Cluster, command: &Apply, selected: &[Recording
 }
 
 async fn move_to_trash(cluster: &Cluster, recordings: &[Recording], expiry: &Expiry) -> Result<()> {
-    let (mut kept, now) = (vec![], cluster.store.unix_ms().await?);
+    let mut kept = vec![];
+    let now = cluster.store.unix_ms().await?;
     for recording in recordings {
-        let (id, grace_seconds) = (recording.id(), expiry.deleted[&recording.id()]);
+        let id = recording.id();
+        let grace_seconds = expiry.deleted[&recording.id()];
         cluster.store.move_to_trash(id, &TrashMark::new(RULE, now, grace_seconds)).await?;
         let mut text = format!("deleted {}", name_and_id(recording));
         if grace_seconds > 0 {

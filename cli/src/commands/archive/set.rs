@@ -23,7 +23,8 @@ use std::collections::HashSet;
 const NAMED_MAX: usize = 5;
 
 pub(super) async fn run(cluster: &Cluster, command: Set, format: Format) -> Result<u8> {
-    let (catalog, url) = (&cluster.catalog(), &command.url);
+    let catalog = &cluster.catalog();
+    let url = &command.url;
     let current = catalog.settings().await?;
     let mut settings =
         current.clone().unwrap_or_else(|| Settings { owner: new_owner(), ..Settings::default() });
@@ -83,7 +84,8 @@ fn limits(settings: &Settings) -> String {
 
 /// Refuses a location that holds another cluster's recordings.
 async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool) -> Result<()> {
-    let (url, names) = (&archive.settings.url, entries::all(&archive.bucket).await?);
+    let url = &archive.settings.url;
+    let names = entries::all(&archive.bucket).await?;
     let owner = owner::newest(&archive.bucket).await?.unwrap_or_default().owner;
     if catalog.backups().await?.iter().any(|backup| backup.owner == owner) {
         return Err(coded(
@@ -147,7 +149,8 @@ async fn relocate(
     force: bool,
     format: Format,
 ) -> Result<u8> {
-    let (catalog, url) = (&cluster.catalog(), new.settings.url.clone());
+    let catalog = &cluster.catalog();
+    let url = new.settings.url.clone();
     if !force {
         check_complete(catalog, &new).await?;
         check_unreferenced(catalog, old, &new).await?;

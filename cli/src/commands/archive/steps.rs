@@ -110,7 +110,8 @@ pub async fn apply_step(
         never = show_progress(&cluster.store, step, moved) => match never {},
     };
     if step != ArchiveStep::Pull {
-        let (catalog, archive) = (cluster.catalog(), open_cluster(cluster).await?);
+        let catalog = cluster.catalog();
+        let archive = open_cluster(cluster).await?;
         results::update_archive(&catalog, &archive, warn).await?;
         quota::measure(&catalog, &archive).await?;
     }

@@ -57,7 +57,8 @@ pub async fn export(cluster: &Cluster, recording: &Recording, path: &Path) -> Re
     if row.committed_events == 0 {
         return Err(coded(NOTHING, "the recording has no events"));
     }
-    let (is_new, unwritable) = (!path.exists(), || format!("cannot write {}", path.display()));
+    let is_new = !path.exists();
+    let unwritable = || format!("cannot write {}", path.display());
     let file = Replacement::begin(path).with_context(unwritable)?;
     let lines = console_lines(cluster, recording).await.unwrap_or_else(|error| {
         output::eprint_line(format_args!("heddle: note: the trace has no console lines: {error:#}"));
@@ -87,7 +88,8 @@ pub async fn export(cluster: &Cluster, recording: &Recording, path: &Path) -> Re
     if is_new {
         apply_user_umask(path, 0o666)?;
     }
-    let (name, events) = (plain(&manifest.name), counted(grouped(log.end), "event"));
+    let name = plain(&manifest.name);
+    let events = counted(grouped(log.end), "event");
     output::eprint_line(format_args!("exported {name}: {events} in {}", path.display()));
     Ok(OK)
 }
@@ -137,7 +139,8 @@ impl<W: Write> Trace<W> {
     }
 
     fn add(&mut self, index: u64, event: &Event) -> io::Result<()> {
-        let (before, has_started) = (self.clock.now(), self.clock.has_started());
+        let before = self.clock.now();
+        let has_started = self.clock.has_started();
         let [start, end] = self.clock.advance(event);
         if !has_started {
             return Ok(());
@@ -145,7 +148,8 @@ impl<W: Write> Trace<W> {
         self.pass(before, start)?;
         self.pass(start, end)?;
         let track = if event.role == Role::Vcpu { Track::Vcpu } else { Track::Iothread };
-        let (icount, text) = (event.icount, Value::from(event.body.to_string()));
+        let icount = event.icount;
+        let text = Value::from(event.body.to_string());
         let name = KIND_NAMES[usize::from(event.body.code())];
         self.instant(
             track,
@@ -177,8 +181,9 @@ impl<W: Write> Trace<W> {
         if self.idle.is_empty() {
             return Ok(());
         }
-        let (tid, start, length) =
-            (Track::Idle as u8, Time(self.idle.start), Time(self.idle.end - self.idle.start));
+        let tid = Track::Idle as u8;
+        let start = Time(self.idle.start);
+        let length = Time(self.idle.end - self.idle.start);
         write!(
             self.out,
             ",\n{{\"ph\":\"X\",\"pid\":1,\"tid\":{tid},\"ts\":{start},\"dur\":{length},\"name\":\"idle\"}}"
@@ -186,7 +191,8 @@ impl<W: Write> Trace<W> {
     }
 
     fn counter(&mut self, reading: Reading) -> io::Result<()> {
-        let (time, icount) = (Time(reading.ns), reading.icount);
+        let time = Time(reading.ns);
+        let icount = reading.icount;
         write!(
             self.out,
             ",\n{{\"ph\":\"C\",\"pid\":1,\"ts\":{time},\"name\":\"instructions\",\"args\":{{\"icount\":{icount}}}}}"
@@ -200,7 +206,9 @@ impl<W: Write> Trace<W> {
         name: &str,
         arguments: fmt::Arguments<'_>,
     ) -> io::Result<()> {
-        let (tid, time, name) = (track as u8, Time(ns), Value::from(name));
+        let tid = track as u8;
+        let time = Time(ns);
+        let name = Value::from(name);
         write!(
             self.out,
             ",\n{{\"ph\":\"i\",\"s\":\"t\",\"pid\":1,\"tid\":{tid},\"ts\":{time},\"name\":{name},\"args\":{{{arguments}}}}}"

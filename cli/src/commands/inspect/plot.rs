@@ -63,13 +63,15 @@ fn times(events: &[Event]) -> Option<Vec<f64>> {
             known.push((at, value as f64));
         }
     }
-    let ((start, first), (end, _)) = (*known.first()?, *known.last()?);
+    let (start, first) = *known.first()?;
+    let (end, _) = *known.last()?;
     if (events[end].icount - events[start].icount) * 2 < events.last()?.icount {
         return None;
     }
     let mut out = vec![0.0; events.len()];
     for pair in known.windows(2) {
-        let ((from, start), (to, end)) = (pair[0], pair[1]);
+        let (from, start) = pair[0];
+        let (to, end) = pair[1];
         let span = (events[to].icount - events[from].icount).max(1) as f64;
         for at in from..to {
             let part = (events[at].icount - events[from].icount) as f64 / span;
@@ -86,10 +88,8 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
     let known = times(events);
     let has_times = known.is_some();
     let times = known.unwrap_or_else(|| events.iter().map(|event| event.icount as f64).collect());
-    let (span, max_icount) = (
-        times.last().copied().unwrap_or(0.0).max(1.0),
-        events.last().map_or(0, |event| event.icount).max(1) as f64,
-    );
+    let span = times.last().copied().unwrap_or(0.0).max(1.0);
+    let max_icount = events.last().map_or(0, |event| event.icount).max(1) as f64;
     let x = |time: f64| LEFT + time / span * (WIDTH - LEFT - RIGHT);
     let y = |icount: u64| TOP + CURVE_HEIGHT - icount as f64 / max_icount * CURVE_HEIGHT;
     let mut rows: BTreeMap<u8, [Vec<u32>; 2]> = BTreeMap::new();
@@ -107,8 +107,11 @@ fn draw(name: &str, events: &[Event], snapshots: &[u64]) -> Picture {
         picture.text((left + 17.0, 24.0), Anchor::Start, *role);
     }
     for part in 0..=4 {
-        let (at, level) = (f64::from(part) / 4.0, TOP + CURVE_HEIGHT * (1.0 - f64::from(part) / 4.0));
-        let (end, down, across) = (WIDTH - RIGHT, TOP + CURVE_HEIGHT, x(at * span));
+        let at = f64::from(part) / 4.0;
+        let level = TOP + CURVE_HEIGHT * (1.0 - f64::from(part) / 4.0);
+        let end = WIDTH - RIGHT;
+        let down = TOP + CURVE_HEIGHT;
+        let across = x(at * span);
         let grid = vec![vec![(LEFT, level), (end, level)], vec![(across, TOP), (across, down)]];
         picture.lines(grid, "#d8dee4", 1.0);
         picture.text((LEFT - 8.0, level + 4.0), Anchor::End, format!("{:.1} M", at * max_icount / 1e6));

@@ -104,7 +104,8 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
         let question = (coverage, symbol_files.clone());
         let profile = queries::profile(cluster, (recording, target), question, command.spans, format).await?;
         if profile.instructions() == 0 && range.iter().any(|position| position.is_some()) {
-            let (name, end) = (plain(&recording.manifest.name), grouped(recording.row.committed_icount));
+            let name = plain(&recording.manifest.name);
+            let end = grouped(recording.row.committed_icount);
             return Err(coded(
                 NOTHING,
                 format!("the range has no instructions of {name}, which ends at icount {end}"),
@@ -112,7 +113,8 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
         }
         profiles.push(profile);
     }
-    let (profile, baseline) = (&profiles[0], profiles.get(1));
+    let profile = &profiles[0];
+    let baseline = profiles.get(1);
     let view = ProfileView {
         totals: Totals::new(&recordings[0], profile),
         functions: profile.costs(),
@@ -171,8 +173,8 @@ fn write_coverage(path: &Path, command: &args::Profile, profile: &Profile) -> Re
         ));
     };
     let tracefile = lcov::Tracefile::new(profile, &command.lcov_map, &command.lcov_include);
-    let (count, absent) =
-        (tracefile.paths().count(), Vec::from_iter(tracefile.paths().filter(|path| !path.is_file())));
+    let count = tracefile.paths().count();
+    let absent = Vec::from_iter(tracefile.paths().filter(|path| !path.is_file()));
     if count == 0 {
         return Err(coded(
             USAGE,
@@ -227,7 +229,8 @@ fn cost_table(costs: &[FunctionCost], all: u64) -> Vec<String> {
             .as_ref()
             .zip(cost.line)
             .map_or_else(String::new, |(file, line)| format!("  {file}:{line}"));
-        let (own, total) = (cost.instructions, cost.total_instructions);
+        let own = cost.instructions;
+        let total = cost.total_instructions;
         [
             grouped(own),
             percent(own, all),

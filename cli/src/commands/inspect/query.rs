@@ -97,7 +97,8 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     let mut options = QueryOptions::default();
     options.only_exceptions = command.exceptions;
     let mut answers = queries::start(cluster, query, targets, command.spans)?.with_options(options);
-    let (mut notes, mut count) = (Notes::default(), 0);
+    let mut notes = Notes::default();
+    let mut count = 0;
     while let Some((id, answer)) = answers.next().await? {
         let Some(recording) = by_id.get(&id) else { continue };
         match answer {

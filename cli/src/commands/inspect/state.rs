@@ -52,7 +52,8 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     for note in &symbols::load(&recording, &Control::default()).await?.notes {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
     }
-    let (at, request) = ((&command.at).into(), StateRequest { hart: command.hart, memory });
+    let at = (&command.at).into();
+    let request = StateRequest { hart: command.hart, memory };
     if is_qemu {
         let state = qemu_state::state_at(&recording, &at, request).await?;
         print(name, &state, &state.backtrace, format, || qemu_text(name, &state))
@@ -209,7 +210,8 @@ mod tests {
             (name.to_string(), Leaf { hash: Hash::ZERO, value: value.map(|value| json!({ "is": value })) })
         };
         let leaves = [leaf("clint", Some("device")), leaf("hart-1", Some("hart")), leaf("ram", None)].into();
-        let (short, long) = (leaf_lines(&leaves, false), leaf_lines(&leaves, true));
+        let short = leaf_lines(&leaves, false);
+        let long = leaf_lines(&leaves, true);
         assert!(!short.contains("device") && long.contains("\n    {\"is\":\"device\"}\n"), "{long}");
         assert!(!long.contains("\"hart\"") && long.contains("\n  ram                00"), "{long}");
     }

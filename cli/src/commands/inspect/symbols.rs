@@ -29,7 +29,8 @@ pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<
     for mut recording in
         recordings::selected_or_named(cluster, command.selector.as_ref(), &command.recording).await?
     {
-        let (id, name) = (recording.id(), name_and_id(&recording));
+        let id = recording.id();
+        let name = name_and_id(&recording);
         if command.clear {
             let request = v1::LabelRequest {
                 recording: id.to_vec().into(),
@@ -51,10 +52,11 @@ pub async fn run(cluster: &Cluster, command: Symbols, format: Format) -> Result<
             output::line(format!("{name}: no symbol files are attached"))?;
         }
         for SymbolFile { image, address } in files {
-            let (recording, address) = (recording.manifest.name.clone(), address.map(Hex));
+            let recording = recording.manifest.name.clone();
+            let address = address.map(Hex);
             let view = FileView { recording, id, file: image.name, bytes: image.bytes, address };
-            let (file, at) =
-                (plain(&view.file), address.map_or_else(String::new, |address| format!(" at {address}")));
+            let file = plain(&view.file);
+            let at = address.map_or_else(String::new, |address| format!(" at {address}"));
             match format {
                 Format::Json | Format::Yaml => views.push(view),
                 Format::Name => output::line(file)?,

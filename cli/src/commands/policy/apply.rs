@@ -82,7 +82,8 @@ pub async fn run(cluster: &Cluster, wanted: Vec<PolicySpec>, options: Options, f
             Some(old) if old == policy => Action::Unchanged,
             Some(_) => Action::Updated,
         };
-        let (mut change, context) = (Change::new(policy, old, action), || format!("policy {}", policy.name));
+        let mut change = Change::new(policy, old, action);
+        let context = || format!("policy {}", policy.name);
         // The same file must stay valid when the cluster's labels change, so an unchanged policy is not checked.
         if action != Action::Unchanged {
             check(cluster, policy).await.with_context(context)?;

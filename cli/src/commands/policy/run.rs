@@ -14,7 +14,8 @@ use heddle_proto::policy::{Run, RunResult};
 
 /// Starts the run, or prints the plan of a dry run.
 pub async fn run(cluster: &Cluster, command: RunPolicy, format: Format) -> Result<u8> {
-    let (policies, name) = (cluster.policies()?, &command.name);
+    let policies = cluster.policies()?;
+    let name = &command.name;
     let confirmed = command.confirm_delete.unwrap_or(0);
     let mut details = policies.find_details(name).await?;
     if command.dry_run {

@@ -19,7 +19,8 @@ pub async fn run(cluster: &Cluster, policy: PolicySpec, is_dry_run: bool, format
     if !is_dry_run {
         refuse_embedded(cluster)?;
     }
-    let (policies, name) = (cluster.policies()?, &policy.name);
+    let policies = cluster.policies()?;
+    let name = &policy.name;
     let stored = policies.list_details().await?;
     let old = stored.iter().find(|view| view.policy.name == *name);
     check(cluster, &policy).await?;

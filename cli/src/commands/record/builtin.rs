@@ -71,7 +71,8 @@ pub fn positions(snapshot_every: u64) -> Positions {
 /// Reads the guest's files, and returns the request to record the guest.
 pub(super) fn request(command: &RecordBuiltin, outbox_dir: PathBuf) -> Result<RecordRequest> {
     let file = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
-    let (is_bundled, seed) = (is_bundled(command)?, seed(command)?);
+    let is_bundled = is_bundled(command)?;
+    let seed = seed(command)?;
     let mut drives = command.drives.iter().map(|path| open_drive(path)).collect::<Result<Vec<_>>>()?;
     let kernel = if is_bundled {
         drives.insert(0, ("loom.disk".into(), Bytes::from(guest::disk()).into()));

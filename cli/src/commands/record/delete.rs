@@ -66,7 +66,8 @@ enum Target {
 
 async fn find_target(store: &StoreClient, name: &str) -> Result<Target> {
     let listing = Listing::fetch_named(store, name).await?;
-    let (has_unreadable, unreadable_id) = (!listing.unreadable.is_empty(), listing.unreadable_id(name));
+    let has_unreadable = !listing.unreadable.is_empty();
+    let unreadable_id = listing.unreadable_id(name);
     let recording = match find_in(listing, name) {
         Ok(recording) => recording,
         // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.

@@ -161,7 +161,8 @@ async fn run_to_end(mut command: Command) -> Result<(ExitStatus, Option<Signal>)
         let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
         coded(code, format!("cannot run {}: {error}", command.get_program().display()))
     })?;
-    let (pid, mut forwarding) = (Pid::from_child(&child), tokio::task::JoinSet::new());
+    let pid = Pid::from_child(&child);
+    let mut forwarding = tokio::task::JoinSet::new();
     let received = Arc::new(OnceLock::new());
     for (signal, first) in signals.into_iter().zip(handlers) {
         let received = received.clone();

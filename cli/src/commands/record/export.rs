@@ -103,7 +103,8 @@ struct Packer<'a> {
 
 impl Packer<'_> {
     async fn attachments(&mut self, recording: &Recording) -> Result<Attachments> {
-        let (name, build) = (plain(&recording.manifest.name), &recording.manifest.build);
+        let name = plain(&recording.manifest.name);
+        let build = &recording.manifest.build;
         let mut attachments = Attachments::new();
         if self.command.with_emulator && recording.manifest.qemu().is_some() {
             attachments = match self.emulator.take() {

@@ -79,7 +79,8 @@ async fn import_log(cluster: &Cluster, command: Import) -> Result<RecordingId> {
                 false => coded(CORRUPT, format!("{}: {error:#}", path.display())),
             },
         )?;
-    let (name, end) = (plain(&done.name), done.end);
+    let name = plain(&done.name);
+    let end = done.end;
     let note = if done.is_truncated {
         "; QEMU did not exit cleanly, so the recording is truncated (state `cut`)"
     } else {

@@ -112,7 +112,8 @@ impl LocalRun {
 
     /// Reads and validates the guest's files. Nothing is stored yet.
     pub async fn prepare(&self) -> Result<Prepared> {
-        let (name, mut labels) = (self.name.clone(), self.labels.clone());
+        let name = self.name.clone();
+        let mut labels = self.labels.clone();
         self.options.write_to(&mut labels);
         Ok(match &self.guest {
             Guest::Builtin(command) => {
@@ -198,7 +199,8 @@ impl LocalRun {
 /// Records a guest with this terminal as its console, and returns the command's exit code.
 pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8> {
     // Validate the guest before switching the terminal to raw mode or storing anything.
-    let (prepared, common) = (run.prepare().await?, run.guest.common());
+    let prepared = run.prepare().await?;
+    let common = run.guest.common();
     // Chaos scheduling also times the input, so it must have all of the input beforehand.
     let typing = run
         .options
@@ -207,7 +209,8 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         .transpose()?
         .map(|input| run.typing(&input));
     let (terminal, console) = Terminal::open(common, &run.outbox_dir, format)?;
-    let (watermarks, started) = (Watermarks::default(), Instant::now());
+    let watermarks = Watermarks::default();
+    let started = Instant::now();
     let conditions = Conditions { options: run.options.clone(), ..Conditions::default() };
     let recording = run.record(prepared, (conditions, typing), console, watermarks.clone());
     // With `--keep-last`, the recording that remains is known only at the end.

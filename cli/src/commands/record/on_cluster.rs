@@ -41,7 +41,8 @@ pub async fn run(
     let files = crate::queries::read_symbol_files(&guest.common().symbols)?;
     heddle_node::symbol_files::attach(&cluster.store, template, &files).await?;
     let template = Recording::from_row(cluster.store.get(template).await?)?;
-    let (common, repeat) = (guest.common(), &guest.common().repeat);
+    let common = guest.common();
+    let repeat = &guest.common().repeat;
     let is_repeated = repeat.repeat.is_some();
     let name = common.name.clone().unwrap_or_else(|| "run".into());
     let plan = GuestPlan {
@@ -84,8 +85,10 @@ async fn run_interactive(
     options: &RunOptions,
     format: Format,
 ) -> Result<u8> {
-    let (started, common) = (Instant::now(), guest.common());
-    let (id, job) = (plan.id.clone(), batches::job_id(&plan.id, 0));
+    let started = Instant::now();
+    let common = guest.common();
+    let id = plan.id.clone();
+    let job = batches::job_id(&plan.id, 0);
     let follower =
         submit(&cluster.coordinator, Request::Batch(plan, vec![Entry::new(template, None)])).await?;
     let (terminal, console) = Terminal::open(common, &cluster.outbox_dir, format)?;

@@ -81,7 +81,8 @@ struct Series {
 
 /// Records the guest `count` times. Returns exit code 3 if any run failed.
 pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: Format) -> Result<u8> {
-    let (repeat, concurrency) = (first.guest.common().repeat.clone(), concurrency(&first.guest));
+    let repeat = first.guest.common().repeat.clone();
+    let concurrency = concurrency(&first.guest);
     let input: Arc<[u8]> = read_piped_input(first.guest.common().prompt.is_some())?.into();
     first.labels.insert(SERIES.into(), new_job_id("series"));
     let mut series = Series {
@@ -93,15 +94,20 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
         fingerprints: HashSet::new(),
         to_verify: vec![],
     };
-    let (started, mut progress) = (Instant::now(), Progress::new("recording", u64::from(count)));
-    let (mut running, mut spawned, mut stops) = (JoinSet::new(), 0, Vec::<mpsc::UnboundedSender<u16>>::new());
-    let (mut interrupt, mut is_interrupted) = (Box::pin(shutdown_signal()), false);
+    let started = Instant::now();
+    let mut progress = Progress::new("recording", u64::from(count));
+    let mut running = JoinSet::new();
+    let mut spawned = 0;
+    let mut stops = Vec::<mpsc::UnboundedSender<u16>>::new();
+    let mut interrupt = Box::pin(shutdown_signal());
+    let mut is_interrupted = false;
     let mut error = None;
     loop {
         let is_over = is_interrupted || error.is_some() || (repeat.until_fail && series.summary.failed > 0);
         while running.len() < concurrency && spawned < count && !is_over {
-            let (run, input, (stop, stopped)) =
-                (series.nth(spawned), input.clone(), mpsc::unbounded_channel());
+            let run = series.nth(spawned);
+            let input = input.clone();
+            let (stop, stopped) = mpsc::unbounded_channel();
             stops.retain(|stop| !stop.is_closed());
             stops.push(stop);
             running.spawn(async move { (record(&run, &input, stopped).await, run) });

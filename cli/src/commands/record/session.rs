@@ -210,7 +210,8 @@ impl<Extra: Serialize> Summary<Extra> {
         if let Some(url) = url.as_ref().filter(|_| is_text) {
             output::eprint_line(url);
         }
-        let (ended, mut verified) = (Instant::now(), None);
+        let ended = Instant::now();
+        let mut verified = None;
         if verifies {
             let verifying = async { verification::start(cluster, self.id).await?.finish().await };
             verified = tokio::select! {

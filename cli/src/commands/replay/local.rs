@@ -107,7 +107,8 @@ impl Replayer<'_> {
         {
             self.print_console(replayed, format).await?;
         }
-        let (mut replays, mut baselines) = (vec![first], Vec::new());
+        let mut replays = vec![first];
+        let mut baselines = Vec::new();
         loop {
             let confirmation = Confirmation {
                 replays: replays.iter().collect(),
@@ -197,7 +198,8 @@ impl Replayer<'_> {
 
 /// Prefixes each console line with the icount at which the guest printed the line's first byte.
 fn with_icounts(console: &[u8], printed_at: &[u64]) -> Vec<u8> {
-    let (mut out, mut at) = (vec![], 0);
+    let mut out = vec![];
+    let mut at = 0;
     for line in console.split_inclusive(|byte| *byte == b'\n') {
         let icount = printed_at.get(at).map_or_else(String::new, |icount| grouped(*icount));
         out.extend_from_slice(format!("{icount:>ICOUNT_WIDTH$}  ").as_bytes());

@@ -82,7 +82,8 @@ async fn print(mut answers: RunningQuery, name: &str) -> Result<u8> {
             _ => {}
         }
     }
-    let (instructions, spans) = (grouped(spans.values().sum()), counted(spans.len(), "span"));
+    let instructions = grouped(spans.values().sum());
+    let spans = counted(spans.len(), "span");
     output::eprint_line(format_args!(
         "{name}: match  {instructions} instructions; the plugin ran separately in {spans}"
     ));

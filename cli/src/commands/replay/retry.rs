@@ -19,7 +19,9 @@ pub async fn run(cluster: &Cluster, command: Retry, format: Format) -> Result<u8
         coded(if matches!(error, NotRetryable::GuestDeleted(_)) { NOTHING } else { USAGE }, error.to_string())
     })?;
     let jobs = cluster.call(|client| async move { batches::submitted_jobs(&client, name).await }).await?;
-    let (mut entries, mut recordings, mut deleted) = (vec![], vec![], 0);
+    let mut entries = vec![];
+    let mut recordings = vec![];
+    let mut deleted = 0;
     for job in jobs.iter().filter(|job| !(command.failed && job.has_succeeded)) {
         match cluster.store.get(job.recording).await {
             Ok(row) => {

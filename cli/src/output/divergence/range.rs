@@ -74,7 +74,8 @@ impl Range {
             let location = location(*pc, None, function, instruction);
             lines.push(("stopped", format!("at icount {}, before {location}", grouped(*icount))));
         }
-        let (equal_at, to) = (grouped(self.state_equal_at), grouped(self.to.icount));
+        let equal_at = grouped(self.state_equal_at);
+        let to = grouped(self.to.icount);
         lines.push(match self.state_equal_at {
             0 => ("known", "the replay started with the recorded files at icount 0".into()),
             _ => ("known", format!("the state equals the recorded snapshot at icount {equal_at}")),
@@ -155,7 +156,8 @@ mod tests {
 
     #[test]
     fn starts_at_the_last_evidence_of_agreement() {
-        let (power_on, snapshot) = (Position::default(), Position { icount: 20, event: 1 });
+        let power_on = Position::default();
+        let snapshot = Position { icount: 20, event: 1 };
         assert_eq!(range(DivergenceKind::Stall, power_on, None), (10, 90));
         assert_eq!(range(DivergenceKind::Stall, snapshot, None), (20, 90));
         assert_eq!(range(DivergenceKind::WrongKind, power_on, Some(42)), (10, 42));

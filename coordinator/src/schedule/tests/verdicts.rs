@@ -49,7 +49,8 @@ fn run_next(s: &mut Scheduler, result: char) -> (v1::Task, &'static str) {
 #[test]
 fn replays_decide_the_verdict_with_and_without_failovers() {
     use Conclusion::*;
-    let (yes, bad) = (Some(VerificationState::Yes), Some(VerificationState::Unreplayable));
+    let yes = Some(VerificationState::Yes);
+    let bad = Some(VerificationState::Unreplayable);
     // The results of the replays are in order. Those after the slash must run on the recording's own emulator.
     for (build, against, results, conclusion, outcome, remark, verified) in [
         (QEMU, QEMU, "m", Match, "match", None, yes),
@@ -205,7 +206,8 @@ fn only_a_node_that_can_follow_gets_an_open_recording() {
 #[test]
 fn only_the_nearest_build_substitutes_and_only_for_the_recordings_own() {
     let own = "qemu-arm-7.2.22-aaa";
-    let (near, far) = ("qemu-arm-7.2.5-bbb", "qemu-arm-8.0.0-ccc");
+    let near = "qemu-arm-7.2.5-bbb";
+    let far = "qemu-arm-8.0.0-ccc";
     for (offers, against, expected) in [
         ([far, near, own], own, Some(own)),
         ([far, near, "qemu-x86_64-7.2.22-aaa"], own, Some(near)),

@@ -41,7 +41,8 @@ impl Coordinator {
             &index[index.partition_point(|job| job.verdict < verdict)
                 ..index.partition_point(|job| job.verdict <= verdict)]
         };
-        let (mut counts, mut counted) = (BTreeMap::new(), 0);
+        let mut counts = BTreeMap::new();
+        let mut counted = 0;
         while let Some(first) = index.get(counted) {
             counts.insert(first.verdict, with(first.verdict).len());
             counted += counts[&first.verdict];

@@ -44,9 +44,11 @@ impl Coordinator {
         batches: Vec<BatchView>,
         baseline: &Baseline,
     ) -> Result<Vec<BatchSummary>, Status> {
-        let (mut summaries, first_jobs) = (vec![], Vec::from_iter(0..SAMPLED_JOBS));
+        let mut summaries = vec![];
+        let first_jobs = Vec::from_iter(0..SAMPLED_JOBS);
         for view in batches {
-            let (mut known, mut against) = (0, None);
+            let mut known = 0;
+            let mut against = None;
             if view.kind == JobKind::Replay || view.kind == JobKind::Hunt {
                 let jobs = self.batch_jobs(&view.name, &first_jobs).await?;
                 against = jobs.into_iter().find(|job| !job.is_unchanged()).map(|job| job.against);

@@ -94,7 +94,8 @@ impl Difference {
                     let (at, _) = left.rmatch_indices(' ').nth(actual.matches(' ').count())?;
                     let is_number =
                         |word: &str| word.trim_start_matches("0x").bytes().all(|b| b.is_ascii_hexdigit());
-                    let (name, expected) = (&left[..at], &left[at + 1..]);
+                    let name = &left[..at];
+                    let expected = &left[at + 1..];
                     expected.split(' ').next().is_some_and(is_number).then_some(((name, expected), actual))
                 }
             }
@@ -169,7 +170,8 @@ impl Coordinator {
             self.links(caller, [job.recording].into()).await?.get(job.recording).ok_or_else(missing)?;
         let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
         let diverged = divergences(&job).find(|(_, divergence)| is_wanted(divergence.position.icount));
-        let (mut hunted, mut finding) = (hunt_result(&job).cloned().unwrap_or_default(), None);
+        let mut hunted = hunt_result(&job).cloned().unwrap_or_default();
+        let mut finding = None;
         if job.kind == JobKind::Replay {
             let (from_icount, divergence) = diverged.ok_or_else(missing)?;
             let hunt = self.job(&hunt_id(id, from_icount)).await?;

@@ -103,7 +103,8 @@ impl Coordinator {
         let mut found = if batch.diverged > 0 { self.findings_for(caller, id).await?.0 } else { vec![] };
         Baseline::new(accepted.iter().flat_map(|(_, findings)| findings.clone())).mark_known(&mut found);
         let mut findings: Vec<_> = found.iter().map(|finding| FindingSummary::new(id, finding)).collect();
-        let (is_accepted, mut earlier) = (accepted.iter().any(|(batch, _)| batch == id), vec![]);
+        let is_accepted = accepted.iter().any(|(batch, _)| batch == id);
+        let mut earlier = vec![];
         for (name, findings) in accepted.into_iter().filter(|_| is_final) {
             if self.batch_row(&name).await?.is_none_or(|other| other.created_unix_ms < batch.created_unix_ms)
             {
@@ -126,7 +127,8 @@ impl Coordinator {
 fn fixed(accepted: &[(String, Vec<Finding>)], found: &[Finding], jobs: &[Summary]) -> Vec<FindingSummary> {
     // The jobs are ordered by urgency, so a recording with several jobs gets its worst verdict.
     let jobs: HashMap<RecordingId, &Summary> = jobs.iter().rev().map(|job| (job.recording, job)).collect();
-    let (mut summaries, mut listed) = (vec![], Vec::<&Finding>::new());
+    let mut summaries = vec![];
+    let mut listed = Vec::<&Finding>::new();
     for (batch, finding) in accepted.iter().flat_map(|(batch, all)| all.iter().map(move |one| (batch, one))) {
         let mut seen = HashSet::new();
         let affected =

@@ -35,7 +35,8 @@ impl FlameGraph {
     pub(super) fn new(profile: &Profile) -> FlameGraph {
         let instructions = profile.instructions();
         let mut totals = Vec::from_iter(profile.stacks.iter().map(|stack| stack.instructions));
-        let (mut callees, mut roots) = (vec![vec![]; totals.len()], vec![]);
+        let mut callees = vec![vec![]; totals.len()];
+        let mut roots = vec![];
         for (index, stack) in profile.stacks.iter().enumerate().rev() {
             match stack.caller.map(|caller| caller as usize) {
                 _ if totals[index] == 0 => {}
@@ -47,7 +48,8 @@ impl FlameGraph {
             }
         }
         // Each entry has the stacks that are drawn side by side, with their depth and their left edge.
-        let (mut flames, mut rows) = (vec![], vec![(roots, 0, 0)]);
+        let mut flames = vec![];
+        let mut rows = vec![(roots, 0, 0)];
         while let Some((stacks, depth, mut start)) = rows.pop() {
             let mut by_name: BTreeMap<String, (Flame, Vec<usize>)> = BTreeMap::new();
             for index in stacks {

@@ -64,7 +64,8 @@ impl Coordinator {
                     .map(|part| Health::new(part, Level::Unknown, "The store must answer first")),
             );
         } else {
-            let (views, now) = (self.policy_views(), unix_ms());
+            let views = self.policy_views();
+            let now = unix_ms();
             let last_backup = self.read_number(LAST_BACKUP_NOTE).await?;
             parts.extend([self.archive_health().await?, policies(&views), backups(&views, last_backup, now)]);
         }

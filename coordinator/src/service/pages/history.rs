@@ -81,8 +81,8 @@ impl Coordinator {
     /// Returns the replays and hunts of a recording that have ended and belong to no batch.
     async fn single_jobs_of(&self, id: RecordingId) -> Result<Vec<Job>, Status> {
         let is_verification = |job: &Job| verification::recording_of(&job.id).is_some();
-        let (mut found, mut after) =
-            (Vec::from_iter(self.job(&verification::job_id(id)).await?), String::new());
+        let mut found = Vec::from_iter(self.job(&verification::job_id(id)).await?);
+        let mut after = String::new();
         loop {
             let (jobs, has_more) = self.single_jobs(&after).await?;
             let next = match jobs.last().filter(|_| has_more) {

@@ -33,7 +33,8 @@ impl IndexCache {
     }
 
     pub(in crate::service) fn insert(&self, batch: &BatchView, summaries: Vec<Summary>) -> Index {
-        let (index, mut jobs) = (sorted(summaries), 0);
+        let index = sorted(summaries);
+        let mut jobs = 0;
         let mut cached = self.0.lock();
         cached.retain(|((name, _), _)| *name != batch.name);
         cached.push_front(((batch.name.clone(), batch.created_unix_ms), index.clone()));
@@ -58,7 +59,8 @@ impl Coordinator {
         if let Some(index) = running.await?.map(sorted).or_else(|| self.pages.indexes.get(batch)) {
             return Ok(index);
         }
-        let (mut summaries, mut next_row) = (vec![], 0);
+        let mut summaries = vec![];
+        let mut next_row = 0;
         loop {
             let rows = self.stored_results(&batch.name, next_row).await?;
             let Some((last, _)) = rows.last() else { break };

@@ -131,7 +131,8 @@ impl Inspection {
         let first = self.manifest.first_icount(&self.row.snapshots);
         let end = icounts.end.min(self.row.committed_icount);
         let mut stream = self.coordinator.ask_within(&self.caller, self.manifest.id, question, icounts)?;
-        let (mut answers, mut replayed) = (vec![], 0);
+        let mut answers = vec![];
+        let mut replayed = 0;
         while let Some(answer) = stream.next().await {
             match answer? {
                 Answer::Replayed(span) => {

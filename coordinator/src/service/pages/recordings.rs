@@ -128,7 +128,10 @@ impl Coordinator {
             )
             .await?;
         }
-        let (mut depth, mut searched, mut found, mut has_match) = (DEPTH_MIN, 0, 0, after.is_some());
+        let mut depth = DEPTH_MIN;
+        let mut searched = 0;
+        let mut found = 0;
+        let mut has_match = after.is_some();
         loop {
             let (listing, is_complete) = self.candidates(caller, &selector, depth).await?;
             let mut older = Vec::from_iter(listing.recordings.iter().rev().map(RecordingSummary::new));
@@ -266,7 +269,8 @@ impl Coordinator {
         for recording in recordings.into_iter().filter(|recording| has_console(&recording.view)) {
             let search =
                 Search { subject: Subject::Console(text.into()), limit: Some(1), is_backward: false };
-            let (coordinator, caller) = (self.clone(), caller.clone());
+            let coordinator = self.clone();
+            let caller = caller.clone();
             searches.spawn(async move {
                 (coordinator.ask(&caller, recording.view.id, Question::Search(search)).await, recording)
             });

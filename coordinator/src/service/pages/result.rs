@@ -34,7 +34,8 @@ pub struct ResultView {
 impl ResultView {
     /// Returns `None` if the job's recording is not among the `links` that the caller may see.
     pub(super) fn new(job: &Job, links: &Links) -> Option<ResultView> {
-        let (mut recording, mut console) = (links.get(job.recording)?, None);
+        let mut recording = links.get(job.recording)?;
+        let mut console = None;
         let first = divergences(job).next().map(|(_, divergence)| divergence);
         let located = hunt_result(job).and_then(|hunted| hunted.finding.as_ref());
         let mut details = vec![];

@@ -40,7 +40,8 @@ impl Coordinator {
                 jobs.push((job, recording));
             }
         }
-        let (wanted, mut entries) = (jobs.len(), vec![]);
+        let wanted = jobs.len();
+        let mut entries = vec![];
         self.read_recordings(jobs, |job: SubmittedJob, recording| {
             entries.extend(recording.map(|(row, manifest)| job.to_entry(&Recording { row, manifest })));
             Ok(())

@@ -56,7 +56,8 @@ impl Inspection {
         &self,
         steps: Option<&mpsc::Sender<Step<View>>>,
     ) -> Result<OwnedMutexGuard<Summary>, Status> {
-        let (mut summary, end) = (self.cached_summary().lock_owned().await, self.row.committed_events);
+        let mut summary = self.cached_summary().lock_owned().await;
+        let end = self.row.committed_events;
         self.read(summary.events()..end, &mut |_, events| {
             summary.extend(events);
             // Waiting for a slow client here would block the other users of the summary.

@@ -68,7 +68,8 @@ impl Coordinator {
             match self.delete_unless_relabelled(&recording, &mark).await {
                 Ok(false) | Err(StoreError::NotFound(_)) => {}
                 Ok(true) => {
-                    let (policy, name) = (&active.policy.name, &recording.manifest.name);
+                    let policy = &active.policy.name;
+                    let name = &recording.manifest.name;
                     // After the purge, only the log has the recording's name, so this must appear at the default level.
                     tracing::warn!(policy, recording = %recording.id(), name, "deleted an expired recording");
                     report.succeeded += 1;
@@ -95,7 +96,8 @@ impl Coordinator {
     /// Decides what the run deletes, and stores for later runs whether its limit stops it. Returns `None` if the policy
     /// no longer deletes.
     async fn find_expired(&self, active: &ActiveStep) -> Result<Option<Decision>, Status> {
-        let (name, policies) = (&active.policy.name, self.retentions());
+        let name = &active.policy.name;
+        let policies = self.retentions();
         let Some(rule) = policies.iter().find(|rule| rule.name() == name) else { return Ok(None) };
         let decision = self.decide_expiry(rule, &policies, active.confirmed_deletions).await?;
         let is_stopped = decision.expiry.exceeds_limit();
@@ -130,7 +132,9 @@ fn is_same(these: &[Retention], those: &[Retention]) -> bool {
 
 /// Adds to a step's report that a deletion limit has kept expired recordings, if one has.
 fn with_stop(report: StepReport, active: &ActiveStep, expiry: &Expiry) -> StepReport {
-    let (policy, count, selected) = (&active.policy, expiry.expired.len() as u64, expiry.selected);
+    let policy = &active.policy;
+    let count = expiry.expired.len() as u64;
+    let selected = expiry.selected;
     let own_stop = expiry.exceeds_limit().then(|| {
         let reason = match count > policy.deletion_limit(selected) {
             true => format!("which is more than {}%", policy.max_delete_percent),

@@ -61,7 +61,8 @@ impl Coordinator {
         let record = parse_record(json).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
         self.commits.can_write()?;
         let group = {
-            let (mut records, name) = (self.policies.records.lock(), record.policy.name.clone());
+            let mut records = self.policies.records.lock();
+            let name = record.policy.name.clone();
             if records.contains_key(&name) {
                 return Ok(());
             }
@@ -100,7 +101,8 @@ impl Policies for Coordinator {
         }
         self.commits.can_write()?;
         let (reply, group) = {
-            let (mut records, now) = (self.policies.records.lock(), unix_ms());
+            let mut records = self.policies.records.lock();
+            let now = unix_ms();
             let is_new = !records.contains_key(&policy.name);
             if is_new && records.len() >= POLICIES_MAX {
                 return Err(Status::failed_precondition(too_many()));

@@ -75,7 +75,8 @@ impl Coordinator {
         recordings.retain(|recording| recording.row.state != RecordingState::Recording);
         let needs_results =
             policy.verify || policy.audit.is_some() || RecordingView::needs_replay_results(&selector);
-        let (views, now) = (self.views_of(&recordings, needs_results).await?, unix_ms());
+        let views = self.views_of(&recordings, needs_results).await?;
+        let now = unix_ms();
         let all = recordings.into_iter().zip(views).map(|(recording, view)| Selected { recording, view });
         Ok(all.filter(|selected| selected.view.matches(&selector, now)).collect())
     }
@@ -111,7 +112,8 @@ impl Coordinator {
         recordings.retain(|recording| {
             !(recording.manifest.labels.contains_key(TEMPLATE) && self.is_in_recording_batch(recording.id()))
         });
-        let (views, now) = (self.views_of(&recordings, needs_replay_results(policies)).await?, unix_ms());
+        let views = self.views_of(&recordings, needs_replay_results(policies)).await?;
+        let now = unix_ms();
         let expiry = Expiry::decide(rule, policies, &views, confirmed, now);
         let due: HashSet<&RecordingId> = match expiry.exceeds_limit() {
             true => expiry.expired.iter().collect(),
@@ -173,7 +175,8 @@ impl Coordinator {
         policy: &Policy,
         policies: &[Retention],
     ) -> Result<PolicyPlanView, Status> {
-        let (selected, now) = (self.select(policy).await?, unix_ms());
+        let selected = self.select(policy).await?;
+        let now = unix_ms();
         let name = |recording: &Recording| recording.manifest.name.clone();
         let unverified = selected.iter().filter(|selected| policy.verify && selected.is_unverified());
         let mut plan = PolicyPlanView {
@@ -183,7 +186,8 @@ impl Coordinator {
             deletion_limit: policy.deletion_limit(selected.len() as u64),
             ..PolicyPlanView::default()
         };
-        let (mut expired, mut deleted) = (vec![], HashSet::new());
+        let mut expired = vec![];
+        let mut deleted = HashSet::new();
         if let Some(rule) = policies.iter().find(|rule| rule.name() == policy.name) {
             let Decision { expiry, recordings, overlaps, .. } = self.decide_expiry(rule, policies, 0).await?;
             (plan.deletion_limit, plan.overlaps) = (expiry.limit, overlaps);

@@ -146,7 +146,8 @@ impl Coordinator {
 
     /// Chooses the run's audit sample and stores the choice, so that both audit steps get the same sample.
     async fn record_audit_sample(&self, active: &ActiveStep) -> Result<Vec<Recording>, Status> {
-        let (selected, at_unix_ms) = (self.select(&active.policy).await?, active.run_started_unix_ms);
+        let selected = self.select(&active.policy).await?;
+        let at_unix_ms = active.run_started_unix_ms;
         let sample = self.choose_for_audit(&active.policy, &selected, at_unix_ms).await?;
         let rows = sample.iter().map(Recording::id).map(|recording| {
             let note = serde_json::to_vec(&AuditAttempt { recording, at_unix_ms });
@@ -188,7 +189,8 @@ impl Coordinator {
 
     /// Waits until a step has no [`waiting_reason`]. Returns false if the run has ended.
     async fn wait_for_nodes(&self, active: &ActiveStep, builds: &BTreeSet<String>) -> bool {
-        let (id, mut nodes_since) = (active.batch_id(), None::<Instant>);
+        let id = active.batch_id();
+        let mut nodes_since = None::<Instant>;
         while self.is_active(active) {
             let reason = {
                 let scheduler = self.scheduler();
@@ -222,7 +224,8 @@ impl Coordinator {
         &self,
         active: &ActiveStep,
     ) -> Result<(StepReport, HashSet<RecordingId>), Status> {
-        let (id, mut written) = (active.batch_id(), self.commits.subscribe());
+        let id = active.batch_id();
+        let mut written = self.commits.subscribe();
         let mut is_cancelled = false;
         while self.scheduler().batches.contains_key(&id) {
             if let Some(reason) = self.stopping.borrow().clone() {
@@ -236,7 +239,9 @@ impl Coordinator {
         }
         self.read_durable(|_| ()).await?;
         let row = self.batch_row(&id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
-        let (mut succeeded, mut failed, mut next_row) = (HashSet::new(), vec![], 0);
+        let mut succeeded = HashSet::new();
+        let mut failed = vec![];
+        let mut next_row = 0;
         loop {
             let rows = self.stored_results(&id, next_row).await?;
             let Some((last, _)) = rows.last() else { break };

@@ -71,7 +71,8 @@ impl Coordinator {
     async fn load_trash(&self) -> Result<Trash, Status> {
         let periods =
             GracePeriods::new(self.recording_notes::<Deadline>(DEADLINE_NOTES).await?.into_values());
-        let (first_reading_ms, now) = (self.read_number(CLOCK_NOTE).await?.unwrap_or(0), Instant::now());
+        let first_reading_ms = self.read_number(CLOCK_NOTE).await?.unwrap_or(0);
+        let now = Instant::now();
         Ok(Trash { periods, first_reading_ms, loaded: now, clock_stored: now, next_purge: now })
     }
 

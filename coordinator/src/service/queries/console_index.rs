@@ -58,7 +58,9 @@ impl Coordinator {
     ) -> Result<Option<ConsolePiece>, Status> {
         let rows = self.store.meta_scan(&pieces_prefix(manifest.id)).await.map_err(store_unavailable)?;
         let first = manifest.first_icount(&row.snapshots);
-        let (mut pieces, mut from, mut bytes) = (vec![], first, 0);
+        let mut pieces = vec![];
+        let mut from = first;
+        let mut bytes = 0;
         while bytes <= SEARCHED_BYTES_MAX {
             // Replays with different spans leave pieces that overlap. The last row for a start has the longest piece.
             let start = format!("{}{from:020}-", pieces_prefix(manifest.id));

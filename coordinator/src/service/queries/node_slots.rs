@@ -46,7 +46,8 @@ impl Coordinator {
                 if nodes.is_empty() {
                     return None;
                 }
-                let (leased, mut busy) = (scheduler.busy(), slots.busy.lock());
+                let leased = scheduler.busy();
+                let mut busy = slots.busy.lock();
                 let spans_on = |name: &str| busy.get(name).copied().unwrap_or(0);
                 let free = nodes.into_iter().filter(|(name, node)| spans_on(name) < node.slots.max(1));
                 let least_busy = free.min_by_key(|(name, node)| {

@@ -60,7 +60,8 @@ impl RecordingQuery {
 
     /// Returns the spans to replay, in the order of their answers.
     fn plan(&self) -> Vec<Span> {
-        let (from, before) = (self.target.from_icount, self.target.before_icount);
+        let from = self.target.from_icount;
+        let before = self.target.before_icount;
         let search = match &self.asked.query.question {
             Question::Locate { .. } | Question::Search(Search { subject: Subject::Console(_), .. }) => {
                 return self.split(1);
@@ -114,7 +115,9 @@ impl RecordingQuery {
         };
         let ahead = if wanted == u64::MAX { 2 * self.slots() } else { self.slots() - 1 };
         let mut started = ordered::prefetch(spans, ahead, start);
-        let (mut stitcher, mut notes, mut last_hit) = (Stitcher::default(), HashSet::new(), None);
+        let mut stitcher = Stitcher::default();
+        let mut notes = HashSet::new();
+        let mut last_hit = None;
         while let Some(task) = started.next().await {
             let (mut answer, mut stream) = task.join().await??;
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
@@ -162,7 +165,9 @@ impl RecordingQuery {
     /// Has a node replay a span. Tries other nodes if that node cannot.
     async fn replay(&self, mut span: Span, mut slot: Option<Slot>) -> Result<SpanAnswers, Status> {
         let build = &self.manifest.build;
-        let (mut target, mut excluded, mut attempts) = (self.target.clone(), vec![], 1);
+        let mut target = self.target.clone();
+        let mut excluded = vec![];
+        let mut attempts = 1;
         let mut error = Status::unimplemented(format!("no running node offers build {build}"));
         while let Some(held) = slot {
             let status = match self.ask(&held, &span, &target).await {
@@ -189,7 +194,9 @@ impl RecordingQuery {
                     excluded.push(held.node.clone());
                 }
                 _ if is_transient(&status) => {
-                    let (node, address, reason) = (&held.node, &held.address, status.message());
+                    let node = &held.node;
+                    let address = &held.address;
+                    let reason = status.message();
                     error = Status::unavailable(format!(
                         "the query failed on node {node} at {address}: {reason}"
                     ));

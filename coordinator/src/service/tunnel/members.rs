@@ -113,7 +113,9 @@ pub(super) async fn follow(store: StoreClient, members: watch::Sender<Members>) 
 /// Asks the replicas at `addresses`, and those that they name. Each answer takes effect at once, so that a silent
 /// replica does not delay the others.
 async fn poll(store: &StoreClient, mut addresses: Vec<String>, members: &watch::Sender<Members>) {
-    let (mut asked, mut asking, mut reports) = (BTreeSet::new(), JoinSet::new(), vec![]);
+    let mut asked = BTreeSet::new();
+    let mut asking = JoinSet::new();
+    let mut reports = vec![];
     loop {
         for address in addresses.drain(..).filter(|address| asked.insert(address.clone())) {
             asking.spawn(ask(store.clone(), address));

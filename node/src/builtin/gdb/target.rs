@@ -61,7 +61,8 @@ pub(super) struct Debuggee {
 impl Debuggee {
     /// Creates a debuggee at the session's current position.
     pub(super) fn new(session: Session) -> Debuggee {
-        let (software, hardware) = (BTreeSet::new(), BTreeSet::new());
+        let software = BTreeSet::new();
+        let hardware = BTreeSet::new();
         let action = ResumeAction::Continue;
         Debuggee {
             session,

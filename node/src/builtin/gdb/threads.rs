@@ -93,7 +93,8 @@ impl Debuggee {
             if self.has_unreported_breakpoint() {
                 return Ok(Stop::Found(Hit::Breakpoint));
             }
-            let (here, next) = (self.session.icount(), self.session.machine().current_hart());
+            let here = self.session.icount();
+            let next = self.session.machine().current_hart();
             let stop = self.session.run_forward(here + 1, is_interrupted)?;
             if next == hart || stop != Stop::Reached {
                 return Ok(stop);

@@ -210,7 +210,8 @@ impl<'a> Session<'a> {
     /// Moves to the instruction that faults at the current icount, if the guest is past that fault. Such an instruction
     /// shares its icount with the start of the handler. Returns whether the guest has moved.
     fn undo_fault(&mut self) -> Result<bool> {
-        let (here, events) = (self.icount(), &self.replay.span.events);
+        let here = self.icount();
+        let events = &self.replay.span.events;
         let mut now = events[events.partition_point(|event| event.icount < here)..]
             .iter()
             .take_while(|event| event.icount == here);
@@ -310,11 +311,13 @@ impl<'a> Session<'a> {
 
     /// Like [`Session::find_stop_before`], but only runs forwards.
     fn search_forwards(&mut self, mut limit: u64) -> Result<Option<Vec<u8>>> {
-        let (mut from, mut last) = (self.start(), None);
+        let mut from = self.start();
+        let mut last = None;
         loop {
             self.seek(from)?;
             // The icount up to which the last skip has gone, if no stop has followed it.
-            let (mut skipped_to, mut stops) = (None, 0);
+            let mut skipped_to = None;
+            let mut stops = 0;
             while self.icount() < limit {
                 let reply = self.run_until(limit)?;
                 let here = self.icount();

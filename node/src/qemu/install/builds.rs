@@ -237,7 +237,8 @@ fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
 /// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
 /// is empty, offers all builds on the `PATH`.
 pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
-    let (mut builds, mut warnings) = (vec![], vec![]);
+    let mut builds = vec![];
+    let mut warnings = vec![];
     for program in named {
         match QemuBuild::probe(program).and_then(QemuBuild::with_former_names) {
             Ok(build) => builds.push(build),

@@ -113,7 +113,8 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<Pa
     let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
     let ring_path = dir.path().join("ring");
     let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
-    let (mut command, tap) = (probe_command(program), write_tap(dir.path())?);
+    let mut command = probe_command(program);
+    let tap = write_tap(dir.path())?;
     if tap.is_relative() {
         command.current_dir(dir.path());
     }

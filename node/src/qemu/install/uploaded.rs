@@ -291,8 +291,8 @@ impl UploadedEmulators {
         if let Some(cached) = unpacked.get(&ids) {
             return Ok(cached.build.clone());
         }
-        let (build, spec) =
-            (first.build.clone(), first.qemu().context("the stored emulator is not a QEMU")?.clone());
+        let build = first.build.clone();
+        let spec = first.qemu().context("the stored emulator is not a QEMU")?.clone();
         let modules = copies.iter().filter_map(Manifest::qemu).flat_map(|spec| &spec.arguments);
         let modules: Vec<PathBuf> = modules.map(PathBuf::from).collect();
         let mut tars = vec![];

@@ -138,7 +138,8 @@ impl EventReader {
 /// Returns the complete events that a crashed node left in its ring file, starting at event index `from`.
 pub(crate) fn recover_events(path: &Path, from: u64) -> Result<Vec<Event>> {
     let mut ring = Ring::open(path)?;
-    let (offset, position) = (ring.consumed(), ring.position()?);
+    let offset = ring.consumed();
+    let position = ring.position()?;
     // The offset is 0 if the node had consumed nothing. The events then start after the log's header.
     let offset = offset.max(HEADER_BYTES);
     let decoder = Decoder::new(ring.dialect()?, offset, position.icount);

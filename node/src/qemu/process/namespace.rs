@@ -64,7 +64,8 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
     let [emulator_dir, scratch, program, arguments @ ..] = arguments else {
         anyhow::bail!("usage: heddle {ENTER} EMULATOR_DIR SCRATCH_DIR PROGRAM [ARGUMENT...]")
     };
-    let (emulator_dir, scratch) = (PathBuf::from(emulator_dir), PathBuf::from(scratch));
+    let emulator_dir = PathBuf::from(emulator_dir);
+    let scratch = PathBuf::from(scratch);
     let root = emulator_dir.join("root");
     mount("tmpfs", &root, "tmpfs", MountFlags::NOSUID, None)
         .context("cannot mount the sandbox's root file system")?;

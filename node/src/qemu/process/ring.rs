@@ -174,7 +174,8 @@ impl Ring {
         ensure!(&head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
         let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 };
         (ring.consumed, ring.marks_consumed) = (ring.read_u64(CONSUMED)?, ring.read_u64(MARKS_CONSUMED)?);
-        let (bytes, marks) = (ring.read_u64(BYTE_CAPACITY_FIELD)?, ring.read_u64(MARK_CAPACITY_FIELD)?);
+        let bytes = ring.read_u64(BYTE_CAPACITY_FIELD)?;
+        let marks = ring.read_u64(MARK_CAPACITY_FIELD)?;
         ensure!(bytes == BYTES && marks == MARKS, "{} has an unexpected ring capacity", path.display());
         Ok(ring)
     }
@@ -237,7 +238,8 @@ impl Ring {
             // that header. Read the offset from the file.
             self.consumed = self.read_u64(CONSUMED)?;
         }
-        let (from, end) = (from.max(self.consumed), self.offset()?);
+        let from = from.max(self.consumed);
+        let end = self.offset()?;
         ensure!(end.saturating_sub(self.consumed) <= BYTES, "{} is damaged", self.path.display());
         let mut bytes = vec![0; end.saturating_sub(from) as usize];
         let mut done = 0;

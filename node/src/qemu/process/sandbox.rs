@@ -130,7 +130,8 @@ fn enter(policy: &SandboxPolicy) -> Vec<String> {
 }
 
 fn restrict_files(policy: &SandboxPolicy) -> Result<RulesetStatus, RulesetError> {
-    let (read, all) = (AccessFs::from_read(RIGHTS), AccessFs::from_all(RIGHTS));
+    let read = AccessFs::from_read(RIGHTS);
+    let all = AccessFs::from_all(RIGHTS);
     let system = SYSTEM.iter().map(Path::new);
     let readable = system.chain(policy.readable.iter().map(PathBuf::as_path));
     let rules = Ruleset::default().handle_access(all)?.create()?;
@@ -187,7 +188,8 @@ mod tests {
             assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {reason}");
             return println!("skipped: {reason}");
         }
-        let (scratch, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let scratch = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let secret = other.path().join("secret");
         std::fs::write(&secret, "a user's").unwrap();
         std::fs::write(scratch.path().join("own"), "the recording's").unwrap();

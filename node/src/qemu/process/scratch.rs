@@ -183,7 +183,8 @@ impl Scratch {
             |vm_state| NewSnapshot { name: VM_STATE, icount: u64::MAX, clusters: vec![], vm_state };
         write_vm_state(&self.vm_state(), state.map(snapshot))?;
         for (number, disk) in spec.disks.iter().enumerate() {
-            let (overlay, base) = (&self.overlays[number], &self.bases[number]);
+            let overlay = &self.overlays[number];
+            let base = &self.bases[number];
             let snapshot = state.map(|_| snapshot(&[]));
             if self.is_recording {
                 let layer = commit_layer(overlay);

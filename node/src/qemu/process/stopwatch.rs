@@ -130,7 +130,8 @@ fn members(group: Pid) -> Vec<PathBuf> {
 
 /// Samples the processes with these `/proc` directories.
 fn sample(processes: &[PathBuf]) -> Sample {
-    let (mut activity, mut cpu) = (None, Duration::ZERO);
+    let mut activity = None;
+    let mut cpu = Duration::ZERO;
     for process in processes {
         cpu += read_stat(process).map_or(Duration::ZERO, |stat| stat.cpu);
         for thread in std::fs::read_dir(process.join("task")).into_iter().flatten().flatten() {

@@ -126,7 +126,8 @@ impl Chardevs {
         if !waiting.is_empty() {
             relay.open_gate_when_connected(waiting, scratch)?;
         }
-        let (line, closes_stdin) = (relay.stdio.clone(), self.closes_stdin);
+        let line = relay.stdio.clone();
+        let closes_stdin = self.closes_stdin;
         // This thread is not joined, because the user's input may stay open after the recording.
         spawn(move || {
             let Some(line) = line else { return };
@@ -177,7 +178,8 @@ impl Relay {
         scratch: &Path,
     ) -> Result<Arc<Line>> {
         let is_stdio = channel.backend == Backend::Stdio;
-        let (mut queues, mut outputs) = (vec![], vec![]);
+        let mut queues = vec![];
+        let mut outputs = vec![];
         let mut guest_output = is_stdio.then(|| QEMU_STDOUT.to_string());
         let queued = Arc::new(AtomicUsize::new(0));
         for (index, port) in channel.ports.iter().enumerate() {
@@ -199,7 +201,9 @@ impl Relay {
             }
             let (sender, queue) = sync_channel(QUEUED_READS_MAX);
             queues.push(sender);
-            let (shared, port, queued) = (self.shared.clone(), port.clone(), queued.clone());
+            let shared = self.shared.clone();
+            let port = port.clone();
+            let queued = queued.clone();
             spawn(move || shared.feed(&port, &queue, &input, &queued))?;
         }
         let kinds = channel.ports.iter().map(|port| port.kind);
@@ -223,7 +227,8 @@ impl Relay {
     /// Lets QEMU finish its startup when each of the sockets has had a client. QEMU runs meanwhile, because a client
     /// may connect to one of QEMU's own sockets first.
     fn open_gate_when_connected(&mut self, mut waiting: Vec<Arc<Line>>, scratch: &Path) -> Result<()> {
-        let (path, shared) = (scratch.join(GATE_FILE), self.shared.clone());
+        let path = scratch.join(GATE_FILE);
+        let shared = self.shared.clone();
         drop(create_pipe(&path)?);
         self.threads.push(spawn(move || {
             while !waiting.is_empty() && !shared.ending.has_ended() {

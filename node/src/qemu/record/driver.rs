@@ -447,7 +447,8 @@ impl Driver {
         session.next_snapshot = self.snapshot_after(session.reader.icount);
         session.is_ending = is_final;
         let mut tracker = session.tracker.take().context("another snapshot is still being captured")?;
-        let (vm_state, disks) = (scratch.vm_state(), scratch.overlays.clone());
+        let vm_state = scratch.vm_state();
+        let disks = scratch.overlays.clone();
         let thread = std::thread::spawn(move || {
             let captured = capture(&mut tracker, &name, &vm_state, &disks);
             if let Err(error) = discard(&name, &vm_state) {

@@ -57,7 +57,8 @@ fn read_only(path: &Path) -> PathBuf {
 /// Returns the directory of the new images and the locks on their sources. The caller must keep both while the images
 /// are in use.
 pub(crate) fn flatten(plan: &mut Plan, at: Option<&str>) -> Result<(Option<Temporary>, SourceLocks)> {
-    let (mut dir, mut locks) = (None, SourceLocks::default());
+    let mut dir = None;
+    let mut locks = SourceLocks::default();
     for number in 0..plan.disks.len() {
         let disk = &plan.disks[number];
         let at = at.filter(|name| snapshot_id(&disk.path, name).is_some());

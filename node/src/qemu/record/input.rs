@@ -135,7 +135,8 @@ impl PacedPipe<'_> {
     fn send_byte(&mut self, byte: u8) -> Option<()> {
         let pacer = self.pacer;
         {
-            let (logged, mut pipes) = (pacer.logged(), pacer.pipes.lock());
+            let logged = pacer.logged();
+            let mut pipes = pacer.pipes.lock();
             // The log also counts the input of connections that QEMU reads itself.
             pipes.expected = pipes.expected.max(logged + pipes.unread()) + 1;
             (&*self.pipe).write_all(&[byte]).ok()?;
@@ -145,7 +146,8 @@ impl PacedPipe<'_> {
         let target = pacer.pipes.lock().read_so_far();
         let polls_max = if self.bypassed_at == Some(pacer.logged()) { 0 } else { UNLOGGED_POLLS };
         if !pacer.wait(polls_max, || pacer.logged() >= target || !self.is_paced()) {
-            let (logged, mut pipes) = (pacer.logged(), pacer.pipes.lock());
+            let logged = pacer.logged();
+            let mut pipes = pacer.pipes.lock();
             pipes.expected = logged + pipes.unread();
             self.bypassed_at = Some(logged);
         }
@@ -155,7 +157,8 @@ impl PacedPipe<'_> {
 
 impl Drop for PacedPipe<'_> {
     fn drop(&mut self) {
-        let (logged, mut pipes) = (self.pacer.logged(), self.pacer.pipes.lock());
+        let logged = self.pacer.logged();
+        let mut pipes = self.pacer.pipes.lock();
         pipes.all.retain(|pipe| !Arc::ptr_eq(pipe, &self.pipe));
         if !self.is_paced() {
             // The other ports must not wait for this pipe's last byte.

@@ -88,7 +88,9 @@ pub(crate) async fn prepare(
     };
     // Apply the same allowlist as a replay does, so that any node can replay the recording.
     allowlist::check(&spec.arguments)?;
-    let (probe_build, probe_plan, probe_spec) = (build.clone(), plan.clone(), spec.clone());
+    let probe_build = build.clone();
+    let probe_plan = plan.clone();
+    let probe_spec = spec.clone();
     let find_firmware = move || {
         firmware::find_loaded(
             &probe_build,

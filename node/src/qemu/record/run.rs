@@ -53,7 +53,9 @@ impl Run {
     /// Records the guest. Also returns the end of QEMU's standard error, and the disk writes that are not in the images.
     pub(super) fn run(self) -> Result<(Finished, String, DiskWrites)> {
         let Planned { build, plan, mut locks, temp_dir: _temp_dir } = self.planned;
-        let (plan, driver, caller) = (&plan, self.driver, self.caller);
+        let plan = &plan;
+        let driver = self.driver;
+        let caller = self.caller;
         let spec = self.manifest.qemu().context("the manifest does not describe a QEMU recording")?;
         let scratch = create_scratch(spec, plan)?;
         // Add the host-specific arguments, which are not stored in the recording.
@@ -104,7 +106,8 @@ impl Run {
         let _ = driver.input_progress.has_guest_read_stdin.set(process.ring.watch_stdin_reads()?);
         let mut output = relay.attach(&process)?;
         let printer = std::thread::spawn(move || {
-            let (mut buffer, mut start) = (vec![0; CONSOLE_BYTES], vec![]);
+            let mut buffer = vec![0; CONSOLE_BYTES];
+            let mut start = vec![];
             while let Ok(read @ 1..) = console.read(&mut buffer) {
                 output(&buffer[..read]);
                 start.extend_from_slice(&buffer[..read.min(CONSOLE_BYTES - start.len())]);

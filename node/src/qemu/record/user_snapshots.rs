@@ -66,8 +66,8 @@ fn export(plan: &Plan, scratch: &Scratch, name: &str, dir: &Path) -> Result<Vec<
     remove_log_position(&mut vm_state);
     let mut pairs = vec![];
     for image in &plan.writable_images {
-        let (base, path) =
-            (format!("base{}.qcow2", image.disk), dir.join(format!("disk{}.qcow2", image.disk)));
+        let base = format!("base{}.qcow2", image.disk);
+        let path = dir.join(format!("disk{}.qcow2", image.disk));
         convert(&scratch.overlays[image.disk], name, &dir.join(&base))?;
         let guest_bytes = Qcow2::open(&File::open(dir.join(&base))?)?.guest_bytes;
         // QEMU reads the VM state from its first writable drive. An icount of all ones means that there is none.

@@ -152,7 +152,8 @@ impl Watch {
     }
 
     fn start_query(&mut self, process: &Process) -> Result<()> {
-        let (qmp, connect) = (self.qmp.take(), process.connector());
+        let qmp = self.qmp.take();
+        let connect = process.connector();
         // The thread ends at the latest when QEMU is killed, which closes the connection.
         let query = move || match qmp.map_or_else(connect, Ok) {
             Ok(mut qmp) => {

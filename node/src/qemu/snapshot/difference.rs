@@ -71,9 +71,11 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
     let mut found = Difference::default();
     let device_leaves_differ = a.leaves != b.leaves;
     if device_leaves_differ {
-        let (x, y) = (fields(a, source)?, fields(b, source)?);
+        let x = fields(a, source)?;
+        let y = fields(b, source)?;
         for path in x.keys().chain(y.keys().filter(|path| !x.contains_key(*path))) {
-            let (x, y) = (x.get(path), y.get(path));
+            let x = x.get(path);
+            let y = y.get(path);
             if x != y {
                 found.fields.push((path.clone(), format_value(x, y), format_value(y, x)));
             }
@@ -92,7 +94,8 @@ pub fn difference(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Di
         if tree == other {
             continue;
         }
-        let (x, y) = (page_hashes(*bytes, *tree, source)?, page_hashes(*other_bytes, *other, source)?);
+        let x = page_hashes(*bytes, *tree, source)?;
+        let y = page_hashes(*other_bytes, *other, source)?;
         let differing = x.iter().zip(&y).enumerate().filter(|(_, (x, y))| x != y);
         found.pages.extend(differing.map(|(page, _)| (name.clone(), (page * PAGE) as u64)));
     }

@@ -89,7 +89,8 @@ impl<'f> Qcow2<'f> {
         let mut header = [0; 104];
         file.read_exact_at(&mut header, 0).context("cannot read the qcow2 header")?;
         ensure!(be32(&header, 0) == MAGIC, "not a qcow2 file");
-        let (version, bits) = (be32(&header, 4), be32(&header, 20));
+        let version = be32(&header, 4);
+        let bits = be32(&header, 20);
         ensure!((2..=3).contains(&version), "unsupported qcow2 version {version}; expected 2 or 3");
         ensure!((9..=21).contains(&bits), "invalid qcow2 cluster size of 2^{bits} bytes");
         ensure!(be32(&header, 32) == 0, "the qcow2 file is encrypted");
@@ -125,7 +126,8 @@ impl<'f> Qcow2<'f> {
         ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
         for _ in 0..count {
             let head = self.read(at, 40)?;
-            let (l1_offset, l1_entries) = (be64(&head, 0), u64::from(be32(&head, 8)));
+            let l1_offset = be64(&head, 0);
+            let l1_entries = u64::from(be32(&head, 8));
             let id_bytes = u64::from(u16::from_be_bytes([head[12], head[13]]));
             let name_bytes = u64::from(u16::from_be_bytes([head[14], head[15]]));
             let extra_bytes = u64::from(be32(&head, 36));
@@ -173,7 +175,8 @@ impl<'f> Qcow2<'f> {
             tables_left -= 1;
             let l2 = self.read(l1 & OFFSET, self.cluster)?;
             for (slot, entry) in l2.chunks_exact(8).enumerate() {
-                let (index, entry) = (base + slot as u64, be64(entry, 0));
+                let index = base + slot as u64;
+                let entry = be64(entry, 0);
                 if index < first || index >= end {
                     continue;
                 }

@@ -17,7 +17,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// the URLs in `peers`. If there is no such route, the URL has the host's name.
 #[boxed]
 pub async fn reachable_url(listen: SocketAddr, peers: Vec<String>) -> String {
-    let (scheme, port) = (tls::scheme(), listen.port());
+    let scheme = tls::scheme();
+    let port = listen.port();
     if !listen.ip().is_unspecified() {
         return format!("{scheme}://{listen}");
     }

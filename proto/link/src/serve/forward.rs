@@ -194,7 +194,8 @@ async fn accept_greeting(standby: &mut TcpStream, ready: &watch::Receiver<Ready>
 /// Copies bytes in both directions until the leader closes the connection or either side fails. The leader's
 /// keep-alive pings detect a client that has vanished.
 async fn splice(mut client: TcpStream, mut leader: TcpStream) {
-    let ((from_client, mut to_client), (from_leader, mut to_leader)) = (client.split(), leader.split());
+    let (from_client, mut to_client) = client.split();
+    let (from_leader, mut to_leader) = leader.split();
     let mut from_client = BufReader::with_capacity(BUFFER_BYTES, from_client);
     let mut from_leader = BufReader::with_capacity(BUFFER_BYTES, from_leader);
     let requests = async {

@@ -124,7 +124,9 @@ fn channel(settings: &Settings, monitor: Arc<Monitor>) -> Result<Channel, Config
         Endpoint::Unix(_) => Uri::from_static("http://localhost"),
     };
     let connector = service_fn(move |_: Uri| {
-        let (endpoint, tls, monitor) = (endpoint.clone(), tls.clone(), monitor.clone());
+        let endpoint = endpoint.clone();
+        let tls = tls.clone();
+        let monitor = monitor.clone();
         async move {
             connect(endpoint, tls).await.map(TokioIo::new).inspect_err(|error| monitor.failed(&chain(error)))
         }

@@ -265,8 +265,10 @@ mod tests {
 
     #[test]
     fn chooses_the_protocol_and_endpoint_of_each_signal() {
-        let (grpc, tls) = ("Grpc http://c:1", "Grpc https://c:1");
-        let (traces, metrics) = ("Http http://c:1/v1/traces", "Http http://c:1/v1/metrics");
+        let grpc = "Grpc http://c:1";
+        let tls = "Grpc https://c:1";
+        let traces = "Http http://c:1/v1/traces";
+        let metrics = "Http http://c:1/v1/metrics";
         for (words, expected, warnings) in [
             ("", ["", ""], 0),
             ("ENDPOINT=http://c:1", [grpc, grpc], 0),

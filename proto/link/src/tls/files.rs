@@ -160,7 +160,8 @@ impl Files {
         let (key, validity) = match &self.identity {
             Identity::Certificate { key, validity } => (key, validity),
             Identity::Token(token) => {
-                let (client, token) = (finish(client.with_no_client_auth()), Some(token.clone()));
+                let client = finish(client.with_no_client_auth());
+                let token = Some(token.clone());
                 return Ok(Configs {
                     client,
                     server: None,

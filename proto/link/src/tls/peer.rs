@@ -94,7 +94,8 @@ impl PeerMonitor {
         server_name: Option<ServerName<'static>>,
         peer: String,
     ) -> Option<PeerMonitor> {
-        let (chain, credentials) = (chain?.to_vec(), credentials.share());
+        let chain = chain?.to_vec();
+        let credentials = credentials.share();
         let certificate =
             PeerCertificate { credentials, chain, server_name, peer, verified: Mutex::new(None) };
         let mut timer = interval_at(Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);

@@ -31,7 +31,8 @@ impl Authority {
 
     /// Returns a credentials directory with a new certificate.
     fn issue(&self, serial: u64, years: Range<i32>) -> TempDir {
-        let (dir, key) = (TempDir::new().unwrap(), KeyPair::generate().unwrap());
+        let dir = TempDir::new().unwrap();
+        let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["localhost".to_string()]).unwrap();
         params.serial_number = Some(serial.into());
         params.not_before = date_time_ymd(years.start, 1, 1);
@@ -143,7 +144,8 @@ fn peer_certificate(io: &Io) -> &PeerCertificate {
 
 #[tokio::test]
 async fn both_ends_close_a_connection_whose_peer_is_no_longer_trusted() {
-    let (ca, next_ca) = (Authority::new("ca"), Authority::new("next"));
+    let ca = Authority::new("ca");
+    let next_ca = Authority::new("next");
     for (file, text, fault) in [
         (REVOKED, ca.crl(2, &[1]), "has been revoked"),
         (AUTHORITY, next_ca.0.pem(), "is not signed by a trusted"),
@@ -198,7 +200,8 @@ fn detects_that_the_own_certificate_is_unusable() {
 
 #[tokio::test]
 async fn uses_the_highest_crl_number_of_each_issuer() {
-    let (a, b) = (Authority::new("a"), Authority::new("b"));
+    let a = Authority::new("a");
+    let b = Authority::new("b");
     let server = a.issue(1, VALID);
     write(&server, AUTHORITY, &(a.0.pem() + &b.0.pem()));
     // The older CRL suspends certificate 2, and the newer CRL no longer lists it.

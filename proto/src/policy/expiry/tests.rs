@@ -7,7 +7,9 @@ use serde_json::{Map, Value, json};
 const NOW: u64 = 1_000_000;
 
 fn rule(name: &str, selector: &str, seconds: u64) -> Retention {
-    let (name, selector, delete_after_seconds) = (name.into(), Some(selector.into()), Some(seconds));
+    let name = name.into();
+    let selector = Some(selector.into());
+    let delete_after_seconds = Some(seconds);
     Retention::of(&Policy { name, selector, delete_after_seconds, ..Policy::default() }.into(), false)
         .unwrap()
 }

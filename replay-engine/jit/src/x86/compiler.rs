@@ -208,7 +208,8 @@ impl<'a> Compiler<'a> {
     /// Returns the label of code that leaves the current instruction to the interpreter. The instruction must not
     /// have had any effect when it jumps there.
     pub(super) fn exit_label(&mut self) -> Label {
-        let (executed, unexecuted) = (self.index as u8, self.remaining_instructions().len() as u8);
+        let executed = self.index as u8;
+        let unexecuted = self.remaining_instructions().len() as u8;
         let point = ExitPoint { start: self.blocks[self.block].start, executed, unexecuted };
         let label = self.exit.unwrap_or_else(|| self.defer(Cold::Leave(point)));
         *self.exit.insert(label)
@@ -316,7 +317,8 @@ impl<'a> Compiler<'a> {
             Condition::GreaterEqualUnsigned => Cc::ABOVE_EQUAL,
         };
         let condition = self.compare(condition, a, b);
-        let (taken, next) = (self.label_of(target), i32::from(self.blocks[self.block].end));
+        let taken = self.label_of(target);
+        let next = i32::from(self.blocks[self.block].end);
         if Some(taken) == self.next_label {
             let not_taken = self.label_of(next);
             self.asm.jump_if(condition.negated(), not_taken);

@@ -248,7 +248,8 @@ impl Compiler<'_> {
 
     /// Checks that the result in xmm0 is finite and at least twice the smallest normal number, or exact.
     fn check_range(&mut self, size: Size, factors: [Register; 2], factor_size: Size) {
-        let (accept, exit) = (self.asm.new_label(), self.exit_label());
+        let accept = self.asm.new_label();
+        let exit = self.exit_label();
         let tiny = self.defer(Cold::TinyResult(TinyResult { size, factors, factor_size, accept, exit }));
         self.load_exponent(size);
         self.asm.alu(Alu::Sub, Word, RAX, 2);

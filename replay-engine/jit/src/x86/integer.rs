@@ -102,7 +102,8 @@ impl Compiler<'_> {
     }
 
     pub(super) fn unary(&mut self, operation: Unary, rd: Register, a: Operand) {
-        let (to, a) = (result_register(rd), self.without_constant(a));
+        let to = result_register(rd);
+        let a = self.without_constant(a);
         match operation {
             Unary::SignExtend(size) => self.asm.extend(size, true, to, a),
             Unary::ZeroExtend(size) => self.asm.extend(size, false, to, a),
@@ -247,7 +248,8 @@ impl Compiler<'_> {
 
     /// Puts the quotient into rax and the remainder into rdx.
     fn divide(&mut self, is_signed: bool, size: Size, a: Operand, b: Operand) {
-        let (divisor, done) = (self.in_register(b, RCX), self.asm.new_label());
+        let divisor = self.in_register(b, RCX);
+        let done = self.asm.new_label();
         let special = self.defer(Cold::SpecialDivisor { size, divisor, done });
         self.asm.mov(Double, RAX, a);
         if is_signed {

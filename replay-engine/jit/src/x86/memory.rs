@@ -25,7 +25,8 @@ pub(super) struct WatchedPage {
 
 impl Compiler<'_> {
     pub(super) fn load(&mut self, rd: Register, from: Location, is_signed: bool) {
-        let (address, result) = (self.address(from, Access::Load), result_register(rd));
+        let address = self.address(from, Access::Load);
+        let result = result_register(rd);
         self.asm.extend(from.size, is_signed, result, address);
         self.set(rd, result);
     }
@@ -97,7 +98,8 @@ impl Compiler<'_> {
         }
         match &self.group {
             Some((group, _)) if group.base == at.base => {
-                let (start, bytes) = (i32::from(at.offset), &group.bytes);
+                let start = i32::from(at.offset);
+                let bytes = &group.bytes;
                 assert!(
                     bytes.start <= start && start + at.size as i32 <= bytes.end,
                     "{at:?} is not in {group:?}"

@@ -101,7 +101,8 @@ impl Planner<'_> {
         let mut properties = pairs(value);
         let value_of =
             |key: &str| properties.iter().find(|(found, _)| found == key).map(|(_, value)| value.as_str());
-        let (base, is_vm) = (value_of("base"), value_of("clock") == Some("vm"));
+        let base = value_of("base");
+        let is_vm = value_of("clock") == Some("vm");
         if base == Some("localtime") {
             return refuse(
                 format!("-rtc {value}"),
@@ -127,7 +128,8 @@ impl Planner<'_> {
     /// Turns off the default USB controller of a pseries machine unless the user needs it. With a display,
     /// pseries adds a keyboard and mouse on an xHCI controller, whose state QEMU does not restore exactly.
     pub(super) fn disable_default_usb(&mut self) {
-        let (machine, arguments) = (self.plan.machine.as_str(), &self.plan.arguments);
+        let machine = self.plan.machine.as_str();
+        let arguments = &self.plan.arguments;
         let is_pseries =
             self.target.arch.starts_with("ppc64") && (machine.is_empty() || machine.starts_with("pseries"));
         let has_no_display = arguments.iter().any(|argument| argument == "-nodefaults")

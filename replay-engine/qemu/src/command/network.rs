@@ -62,7 +62,8 @@ impl Planner<'_> {
                 Ok(())
             }
             ("nic", "user") => {
-                let (model, mac) = (take(&mut properties, "model"), take(&mut properties, "mac"));
+                let model = take(&mut properties, "model");
+                let mac = take(&mut properties, "mac");
                 let id = take(&mut properties, "id")
                     .unwrap_or_else(|| format!("heddle-net{}", self.netdevs.len()));
                 properties.push(("id".into(), id.clone()));
@@ -94,7 +95,8 @@ impl Planner<'_> {
     /// Converts the legacy `-net nic` and `-net user` options, which share one hub, into a single `-nic
     /// user`.
     pub(super) fn join_legacy_networks(&mut self) -> Result<(), Refused> {
-        let (nics, users) = (std::mem::take(&mut self.legacy_nics), std::mem::take(&mut self.legacy_users));
+        let nics = std::mem::take(&mut self.legacy_nics);
+        let users = std::mem::take(&mut self.legacy_users);
         if nics.is_empty() && users.is_empty() {
             return Ok(());
         }

@@ -86,7 +86,8 @@ impl Planner<'_> {
     /// Returns the command line that plain QEMU derives from `-kernel` and `-append`. The recording QEMU cannot derive
     /// it, because it knows the kernel by another name.
     fn default_words(&self) -> Vec<String> {
-        let (mut kernel, mut append) = (None, None);
+        let mut kernel = None;
+        let mut append = None;
         for pair in self.plan.arguments.windows(2) {
             match pair[0].as_str() {
                 "-kernel" => kernel = self.plan.file_index(&pair[1]).map(|at| &self.plan.files[at]),

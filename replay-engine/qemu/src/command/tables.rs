@@ -6,7 +6,8 @@ use super::{Plan, Planner};
 /// Splits an option's value at single commas. Unlike [`pairs`](super::pairs), this keeps each part as it was written,
 /// so `serial=` stays different from `serial`.
 pub(crate) fn parts(value: &str) -> Vec<&str> {
-    let (mut parts, mut start) = (vec![], 0);
+    let mut parts = vec![];
+    let mut start = 0;
     let mut commas = value.match_indices(',').map(|(at, _)| at).peekable();
     while let Some(at) = commas.next() {
         if commas.next_if_eq(&(at + 1)).is_none() {

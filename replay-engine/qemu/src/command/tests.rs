@@ -163,7 +163,8 @@ fn host_only_options_are_not_stored() {
                    -serial chardev:c -chardev socket,id=c,path=s,server=on,wait=off -qmp tcp:127.0.0.1:4444,server \
                    -pidfile p -d int -D log -serial tcp::1234,server")
     .unwrap();
-    let (recorded, live) = (plan.arguments.join(" "), plan.live_arguments().join(" "));
+    let recorded = plan.arguments.join(" ");
+    let live = plan.live_arguments().join(" ");
     let here = std::env::current_dir().unwrap().display().to_string();
     for part in [
         "user,id=n,hostfwd=tcp::2222-:22".to_string(),

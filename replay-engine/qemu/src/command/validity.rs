@@ -102,7 +102,8 @@ struct Line<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Line<'a> {
     fn new(arguments: &'a [String]) -> Line<'a> {
-        let (mut options, mut arguments) = (vec![], arguments.iter());
+        let mut options = vec![];
+        let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             let Some(name) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
                 continue;

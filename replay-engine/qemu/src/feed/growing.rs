@@ -98,7 +98,8 @@ impl GrowingFeed {
         end = recent.find(|at| is_main_loop_read(&held[*at])).unwrap_or(end);
         loop {
             let count = (1..=end).rev().find(|at| {
-                let (before, after) = (&held[at - 1], &held[*at]);
+                let before = &held[at - 1];
+                let after = &held[*at];
                 before.icount < after.icount
                     && after.role == Role::Vcpu
                     && !is_closing(before)
@@ -121,7 +122,8 @@ impl GrowingFeed {
         snapshots: &[Position],
         reads: Option<&[Event]>,
     ) -> Result<FeedPart, EncodeError> {
-        let (first_event, events) = (self.fed.event, &self.events[self.context..][..count]);
+        let first_event = self.fed.event;
+        let events = &self.events[self.context..][..count];
         let first_kept = first_event - self.context as u64;
         let mut skipped: BTreeSet<u64> =
             stray_reads(&self.events, 0).into_iter().map(|at| first_kept + at as u64).collect();
@@ -152,7 +154,8 @@ mod tests {
     /// Returns a log that needs every rule of the feed, and its snapshots. The log ends at the last snapshot.
     fn log() -> (Vec<Event>, Vec<Position>) {
         let read = Body::Clock { clock: ClockKind::Host, value: 1 };
-        let (mut events, mut snapshots) = (vec![], vec![]);
+        let mut events = vec![];
+        let mut snapshots = vec![];
         for step in 1..=600 {
             let mut push = |role, body| {
                 events.push(Event { icount: step * 10, role, body });
@@ -182,7 +185,8 @@ mod tests {
     #[test]
     fn parts_add_up_to_the_feed_of_the_finished_log() {
         let (events, snapshots) = log();
-        let (to, offset) = (snapshots[1], HEADER_BYTES);
+        let to = snapshots[1];
+        let offset = HEADER_BYTES;
         let (span, reads) = events.split_at(to.event as usize);
         let stray = stray_reads(span, 0);
         assert_eq!(stray.len(), 1);
@@ -192,7 +196,8 @@ mod tests {
         let shutdown = whole.vcpu_only.iter().find(|range| range.has_shutdown).unwrap();
 
         for batch in [1, 2, 7, 64, 1000] {
-            let (mut growing, mut parts) = (GrowingFeed::default(), vec![]);
+            let mut growing = GrowingFeed::default();
+            let mut parts = vec![];
             for events in events.chunks(batch) {
                 growing.push(events.to_vec());
                 parts.extend(growing.take(u64::MAX, &snapshots).unwrap());

@@ -45,7 +45,8 @@ fn state(timer: u64, offset: u64) -> Vec<u8> {
 #[test]
 fn converts_any_target_page_size_to_4_kib() {
     for size in [1024u32, 4096, 8192] {
-        let (plain, name) = (state(5, 77), "configuration/target-page-bits");
+        let plain = state(5, 77);
+        let name = "configuration/target-page-bits";
         let parsed = VmState::parse(&plain).unwrap();
         let mut parts = parsed.without_ram();
         parts.head.extend_from_slice(&[7, 0, 0, 0, 4]);
@@ -99,7 +100,8 @@ fn storage_attributes_digest_ignores_piece_boundaries() {
         assemble(&mut bytes, &parts, &ram, |block, page| parsed.page(block, page)).unwrap();
         VmState::parse(&bytes).unwrap().leaves()
     };
-    let (more, end) = (0x5002u64.to_be_bytes(), 1u64.to_be_bytes());
+    let more = 0x5002u64.to_be_bytes();
+    let end = 1u64.to_be_bytes();
     let done = [8u64, 1].map(u64::to_be_bytes).concat();
     let values = [&more[..], &2u64.to_be_bytes(), &[3, 0], &end].concat();
     let once = with(&[&end, &values, &done]);
@@ -120,7 +122,8 @@ fn ignores_pseries_dispatch_count() {
         parts.description = [&[6][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
         // Rename the timer device to `spapr_cpu`, and make its first field the address of the Virtual
         // Processor Area, which holds the dispatch counter.
-        let (name, rest) = (b"\x05timer", parts.rest);
+        let name = b"\x05timer";
+        let rest = parts.rest;
         let at = rest.windows(name.len()).position(|here| here == name).unwrap();
         parts.rest = [&rest[..at], b"\x09spapr_cpu", &rest[at + name.len()..]].concat();
         let at = parts.rest.windows(8).position(|here| here == 5u64.to_be_bytes()).unwrap();
@@ -170,7 +173,8 @@ fn hash_table_digest_ignores_piece_boundaries() {
         out
     };
     let entry = |number: u8| [number; 16];
-    let (head, end) = ([0, 0, 0, 0], [0; 8]);
+    let head = [0, 0, 0, 0];
+    let end = [0; 8];
     let whole = [&head[..], &[0, 0, 0, 4, 0, 2, 0, 1], &entry(1), &entry(2), &end].concat();
     let first = [&head[..], &[0, 0, 0, 4, 0, 1, 0, 0], &entry(1), &end].concat();
     let second = [&head[..], &[0, 0, 0, 5, 0, 2, 0, 0], &entry(9), &entry(3), &end].concat();
@@ -254,7 +258,8 @@ fn halted_cpu_with_pending_interrupt_counts_as_running() {
         state.fields.insert("cpu_common.0#interrupt_request".into(), five - pending..five - pending + 1);
         state.leaves()
     };
-    let (yes, no) = (0, 1);
+    let yes = 0;
+    let no = 1;
     assert_eq!(leaves(yes, yes), leaves(no, yes));
     assert_ne!(leaves(yes, no), leaves(no, no));
     assert_ne!(leaves(no, yes), leaves(no, no));
@@ -274,7 +279,8 @@ proptest! {
 
 /// Builds a state with the given devices, whose fields are all 64-bit numbers.
 fn state_with_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
-    let (mut rest, mut described) = (vec![], vec![]);
+    let mut rest = vec![];
+    let mut described = vec![];
     for ((name, fields), id) in devices.iter().zip(2..) {
         rest.extend([4, 0, 0, 0, id]);
         put_name(&mut rest, name);

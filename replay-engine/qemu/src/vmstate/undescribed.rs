@@ -85,7 +85,9 @@ impl<'a> VmState<'a> {
             return Ok(());
         }
         loop {
-            let (first, valid, invalid) = (r.u32()?, r.u16()?, r.u16()?);
+            let first = r.u32()?;
+            let valid = r.u16()?;
+            let invalid = r.u16()?;
             if (first, valid, invalid) == (0, 0, 0) {
                 return Ok(());
             }

@@ -85,7 +85,8 @@ impl Disk {
         let mut done = 0;
         while done < out.len() {
             let from = at as usize + done;
-            let (block, offset) = (from / PAGE, from % PAGE);
+            let block = from / PAGE;
+            let offset = from % PAGE;
             let len = (PAGE - offset).min(out.len() - done);
             let to = &mut out[done..done + len];
             match self.overlay.get(&(block as u32)) {
@@ -109,7 +110,8 @@ impl Disk {
         let mut done = 0;
         while done < bytes.len() {
             let to = at as usize + done;
-            let (block, offset) = ((to / PAGE) as u32, to % PAGE);
+            let block = (to / PAGE) as u32;
+            let offset = to % PAGE;
             let len = (PAGE - offset).min(bytes.len() - done);
             if !self.overlay.contains_key(&block) {
                 let mut fresh = Box::new([0; PAGE]);

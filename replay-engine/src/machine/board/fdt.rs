@@ -280,8 +280,10 @@ mod tests {
 
     /// Returns the path and value of every property in a blob.
     fn properties(blob: &[u8]) -> Vec<(String, &[u8])> {
-        let (mut at, strings) = (word(blob, 8), word(blob, 12));
-        let (mut path, mut found) = (vec![], vec![]);
+        let mut at = word(blob, 8);
+        let strings = word(blob, 12);
+        let mut path = vec![];
+        let mut found = vec![];
         loop {
             let token = word(blob, at);
             at += 4;
@@ -293,7 +295,8 @@ mod tests {
                 }
                 END_NODE => _ = path.pop(),
                 PROPERTY => {
-                    let (bytes, name) = (word(blob, at), text(blob, strings + word(blob, at + 4)));
+                    let bytes = word(blob, at);
+                    let name = text(blob, strings + word(blob, at + 4));
                     at += 8;
                     found.push((format!("{}/{name}", path.join("/")), &blob[at..at + bytes]));
                     at = (at + bytes).next_multiple_of(4);
@@ -305,8 +308,10 @@ mod tests {
 
     #[test]
     fn seed_adds_only_the_rng_seed_property() {
-        let (without, with) = (tree(None), tree(Some(7)));
-        let (without, mut with) = (properties(&without), properties(&with));
+        let without = tree(None);
+        let with = tree(Some(7));
+        let without = properties(&without);
+        let mut with = properties(&with);
         let is_seed = |(path, _): &(String, &[u8])| path == "/chosen/rng-seed";
         assert!(!without.is_empty() && !without.iter().any(is_seed));
         let at = with.iter().position(is_seed).unwrap();

@@ -290,14 +290,18 @@ impl Layout {
             return Err(invalid("its ELF class (offset 4) is 32-bit".into()));
         }
         if file.ehdr.e_machine != abi::EM_RISCV {
-            let (found, wanted) = (file.ehdr.e_machine, abi::EM_RISCV);
+            let found = file.ehdr.e_machine;
+            let wanted = abi::EM_RISCV;
             return Err(invalid(format!("its e_machine (offset 18) is {found}, but RISC-V is {wanted}")));
         }
         let segments = file.segments().ok_or_else(|| invalid("it has no program headers".into()))?;
         // Linkers write an entry point of 0 if none was specified. Such a program starts at its lowest
         // address. The entry point may also be a physical address, even if the kernel is linked at virtual
         // addresses.
-        let (mut lowest, mut top, mut entry, mut physical) = (u64::MAX, 0, None, None);
+        let mut lowest = u64::MAX;
+        let mut top = 0;
+        let mut entry = None;
+        let mut physical = None;
         let loaded: Vec<ProgramHeader> =
             segments.iter().filter(|s| s.p_type == abi::PT_LOAD && s.p_memsz > 0).collect();
         let end = loaded.iter().map(|s| s.p_offset.saturating_add(s.p_filesz)).max().unwrap_or(0);
@@ -322,7 +326,8 @@ impl Layout {
             if below == segment.p_memsz {
                 continue;
             }
-            let (at, data) = (segment.p_paddr + below, data.get(below as usize..).unwrap_or(&[]));
+            let at = segment.p_paddr + below;
+            let data = data.get(below as usize..).unwrap_or(&[]);
             // Reserve only the segment's file data here. GNU ld can assign load addresses to zero-initialized
             // memory (bss) that overlap other segments, so bss is reserved separately below. The overlap is
             // harmless, because the program clears its own bss at the run-time address.
@@ -360,7 +365,8 @@ impl Layout {
     }
 
     fn write_ram(&mut self, image: &'static str, at: u64, bytes: &[u8]) -> Result<(), LoadError> {
-        let (to, end) = (at.saturating_add(bytes.len() as u64), RAM_BASE + self.ram.len() as u64);
+        let to = at.saturating_add(bytes.len() as u64);
+        let end = RAM_BASE + self.ram.len() as u64;
         let placed = at.checked_sub(RAM_BASE).and_then(|offset| self.ram.write(offset, bytes));
         placed.ok_or(LoadError::DoesNotFit { image, from: at, to, end })
     }

@@ -97,8 +97,11 @@ impl Ram {
     pub fn allocate(bytes: usize) -> Option<Ram> {
         assert!(bytes % PAGE == 0, "RAM size {bytes} is not a multiple of the page size");
         let pages = Pages::zeroed(bytes)?;
-        let (flags, code) = (vec![0; pages.len()], vec![[0; 2]; pages.len()]);
-        let (dirty, stale_code, loaded) = (vec![], vec![], BTreeMap::new());
+        let flags = vec![0; pages.len()];
+        let code = vec![[0; 2]; pages.len()];
+        let dirty = vec![];
+        let stale_code = vec![];
+        let loaded = BTreeMap::new();
         Some(Ram { pages, flags, dirty, code, watched: 0..0, stale_code, loaded, device_writes: None })
     }
 
@@ -233,7 +236,8 @@ impl Ram {
     /// Returns the contents of a page as they were loaded at boot, or `None` if no image that was passed to
     /// [`Ram::keep_loaded_image`] covers the page.
     pub fn loaded_page(&self, page: u32) -> Option<Cow<'_, [u8; PAGE]>> {
-        let (from, to) = (page as usize * PAGE, (page as usize + 1) * PAGE);
+        let from = page as usize * PAGE;
+        let to = (page as usize + 1) * PAGE;
         let mut bytes = None;
         for (at, loaded) in self.loaded.range(..to).rev() {
             let end = at + loaded.len();
@@ -243,7 +247,8 @@ impl Ram {
             if *at <= from && to <= end {
                 return loaded[from - at..].first_chunk().map(Cow::Borrowed);
             }
-            let (first, last) = (from.max(*at), to.min(end));
+            let first = from.max(*at);
+            let last = to.min(end);
             let into = &mut bytes.get_or_insert([0; PAGE])[first - from..last - from];
             into.copy_from_slice(&loaded[first - at..last - at]);
         }
@@ -281,7 +286,8 @@ impl Ram {
     /// Marks bytes `from..to` of a page as decoded code, so that writes to them are reported. Returns `true`
     /// if the page had no decoded code before.
     pub(in crate::machine) fn mark_code(&mut self, page: u32, from: usize, to: usize) -> bool {
-        let (flags, code) = (&mut self.flags[page as usize], &mut self.code[page as usize]);
+        let flags = &mut self.flags[page as usize];
+        let code = &mut self.code[page as usize];
         let is_new = *flags & CODE == 0;
         *flags |= CODE;
         let [first, last] = if is_new { [PAGE as u16, 0] } else { *code };

@@ -130,7 +130,9 @@ impl Chaos {
 impl Machine {
     /// Applies an action between two runs. Every action except `Start` is ignored while chaos is off.
     pub(crate) fn apply_chaos(&mut self, action: ChaosAction) {
-        let (icount, harts, current) = (self.icount, self.hart_count(), self.current_hart());
+        let icount = self.icount;
+        let harts = self.hart_count();
+        let current = self.current_hart();
         // A single hart has no time slices.
         let slice_end = if harts > 1 { icount } else { u64::MAX };
         match (action, &mut self.chaos) {

@@ -360,7 +360,8 @@ impl Hart {
 
     /// Writes `mcountinhibit`. Each counter stops at, or continues from, its value at `icount`.
     pub(in crate::machine) fn inhibit_counters(&mut self, value: u64, icount: u64) {
-        let (cycle, instret) = (self.cycle(icount), self.instret(icount));
+        let cycle = self.cycle(icount);
+        let instret = self.instret(icount);
         self.mcountinhibit = value & (inhibit::CY | inhibit::IR);
         self.cycle_offset = cycle.wrapping_sub(self.icount_unless_inhibited(inhibit::CY, icount));
         self.instret_offset = instret.wrapping_sub(self.icount_unless_inhibited(inhibit::IR, icount));

@@ -84,7 +84,8 @@ impl Machine {
     /// would succeed anywhere in that page. That is the case if the access needs no permission check, or if
     /// the page's entry in the architectural TLB allows the access.
     pub(in crate::machine) fn fill_fast_tlb(&mut self, va: u64, at: u64, access: Access) {
-        let (vpn, page) = (va >> 12, at as usize / PAGE);
+        let vpn = va >> 12;
+        let page = at as usize / PAGE;
         let ppn = (RAM_BASE + at) >> 12;
         let paging = if access == Access::Fetch { Some(self.hart.mode) } else { self.exec.data_paging };
         let allows = |access: Access| match paging {
@@ -156,7 +157,8 @@ impl Machine {
             self.report_device_writes();
             self.exec.check_requested |= self.ram.has_stale_code();
         }
-        let (vpn, ppn) = (va >> 12, leaf.address(va) >> 12);
+        let vpn = va >> 12;
+        let ppn = leaf.address(va) >> 12;
         let mut permissions = (updated & (pte::R | pte::X | pte::U)) as u8;
         if updated & pte::D != 0 {
             permissions |= (updated & pte::W) as u8;

@@ -73,7 +73,8 @@ impl Pmp {
     }
 
     fn region(&self, entry: usize) -> Option<Region> {
-        let (config, address) = (self.configs[entry], self.addresses[entry] & ADDRESS);
+        let config = self.configs[entry];
+        let address = self.addresses[entry] & ADDRESS;
         let (first, last) = match config & config::MATCH {
             config::TOR => {
                 let base = if entry == 0 { 0 } else { self.addresses[entry - 1] & ADDRESS };

@@ -198,7 +198,8 @@ impl Machine {
 
     /// Returns the next runnable hart in round-robin order, excluding the current hart.
     fn next_hart(&self) -> Option<usize> {
-        let (count, current) = (self.hart_count(), self.scheduler.current);
+        let count = self.hart_count();
+        let current = self.scheduler.current;
         let has_work = |number: &usize| self.hart_at(*number).is_some_and(|hart| !hart.is_waiting());
         (1..count).map(|ahead| (current + ahead) % count).find(has_work)
     }
@@ -252,7 +253,8 @@ impl Machine {
         let TimeSlice { hart, end } = slice;
         let remaining = end.checked_sub(self.icount);
         if hart >= self.hart_count() || remaining.is_none_or(|remaining| remaining > QUANTUM) {
-            let (count, icount) = (self.hart_count(), self.icount);
+            let count = self.hart_count();
+            let icount = self.icount;
             return Err(InvalidTimeSlice { hart, end, count, icount });
         }
         self.make_current(hart);

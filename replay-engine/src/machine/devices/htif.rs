@@ -130,7 +130,8 @@ impl Machine {
         if request == 0 || self.shutdown.is_some() {
             return;
         }
-        let (device, command) = (request >> 56, request >> 48 & 0xff);
+        let device = request >> 56;
+        let command = request >> 48 & 0xff;
         let payload = request & 0xffff_ffff_ffff;
         match (device, command) {
             (CONSOLE, CONSOLE_PUT) => {
@@ -179,7 +180,8 @@ impl Machine {
     /// poll either word.
     fn htif_reply(&mut self, value: u64) {
         let Some(htif) = &self.htif else { return };
-        let (tohost, fromhost) = (htif.tohost, htif.fromhost);
+        let tohost = htif.tohost;
+        let fromhost = htif.fromhost;
         self.write_htif_word(Some(tohost), 0);
         if value != 0 {
             self.write_htif_word(fromhost, value);

@@ -84,7 +84,8 @@ impl Plic {
 
     /// Sets the level of a source's interrupt line.
     pub fn set_level(&mut self, source: u32, high: bool) {
-        let (word, bit) = (source as usize / 32, 1 << (source % 32));
+        let word = source as usize / 32;
+        let bit = 1 << (source % 32);
         if high {
             let has_risen = self.level[word] & bit == 0;
             self.level[word] |= bit;
@@ -106,7 +107,8 @@ impl Plic {
 
     /// Returns the MEIP and SEIP bits that the PLIC would drive for a hart if `source` became pending.
     pub fn routed_lines(&self, hart: usize, source: u32) -> u64 {
-        let (word, bit) = (source as usize / 32, 1 << (source % 32));
+        let word = source as usize / 32;
+        let bit = 1 << (source % 32);
         let is_routed = |context: &Context| {
             context.enable[word] & !self.claimed[word] & bit != 0
                 && self.priority[source as usize] > context.threshold
@@ -136,7 +138,8 @@ impl Plic {
 
     fn claim(&mut self, context: usize) -> u32 {
         let Some(source) = self.highest_priority(context) else { return 0 };
-        let (word, bit) = (source as usize / 32, 1 << (source % 32));
+        let word = source as usize / 32;
+        let bit = 1 << (source % 32);
         self.pending[word] &= !bit;
         self.claimed[word] |= bit;
         source
@@ -146,7 +149,8 @@ impl Plic {
         if source as usize >= SOURCES {
             return;
         }
-        let (word, bit) = (source as usize / 32, 1 << (source % 32));
+        let word = source as usize / 32;
+        let bit = 1 << (source % 32);
         if self.contexts.get(context).is_none_or(|context| context.enable[word] & bit == 0) {
             return;
         }

@@ -86,7 +86,9 @@ impl Machine {
     /// Handles a semihosting call and returns the new pc. The pc is unchanged if the call is waiting for
     /// input.
     pub(in crate::machine) fn handle_semihosting_call(&mut self, host: &mut dyn HostInterface) -> u64 {
-        let (pc, operation, argument) = (self.hart.pc, self.x(10), self.x(11));
+        let pc = self.hart.pc;
+        let operation = self.x(10);
+        let argument = self.x(11);
         self.exec.check_requested = true;
         match self.run_semihosting_operation(operation, argument, host) {
             Some(result) => {
@@ -210,7 +212,8 @@ impl Machine {
     /// Reads up to `bytes` bytes of guest memory, stopping at the first unreadable address. If `stop_at_nul`
     /// is set, also stops after the first chunk that contains a NUL byte.
     fn read_guest_bytes(&self, va: u64, bytes: usize, stop_at_nul: bool) -> Vec<u8> {
-        let (mut text, mut chunk) = (vec![], [0; CHUNK_BYTES]);
+        let mut text = vec![];
+        let mut chunk = [0; CHUNK_BYTES];
         while text.len() < bytes {
             let wanted = CHUNK_BYTES.min(bytes - text.len());
             let read = self.peek(va.wrapping_add(text.len() as u64), &mut chunk[..wanted]);

@@ -137,7 +137,9 @@ impl Request {
     /// Parses a request with any descriptor layout. The first 16 bytes are the header, the last byte is the
     /// status, and the bytes in between are data.
     fn parse(chain: &Chain, ram: &Ram) -> Result<Request, DriverError> {
-        let (mut header, mut to_write, mut to_read) = (vec![], vec![], chain.writable.clone());
+        let mut header = vec![];
+        let mut to_write = vec![];
+        let mut to_read = chain.writable.clone();
         for segment in &chain.readable {
             let taken = segment.len.min(HEADER_BYTES - header.len() as u32);
             if taken > 0 {

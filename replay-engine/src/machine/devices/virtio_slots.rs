@@ -166,7 +166,8 @@ impl Machine {
     }
 
     pub(in crate::machine) fn load_virtio(&self, offset: u64, size: usize) -> Option<u64> {
-        let (slot, register) = ((offset >> 12) as usize, offset & 0xfff);
+        let slot = (offset >> 12) as usize;
+        let register = offset & 0xfff;
         let (transport, identity, config) = match self.slot(slot) {
             None => return Some(Transport::new(&EMPTY).load(register, &EMPTY, 0).into()),
             Some(Slot::Drive(drive)) => {
@@ -190,7 +191,8 @@ impl Machine {
     }
 
     pub(in crate::machine) fn store_virtio(&mut self, offset: u64, value: u32) {
-        let (slot, register) = ((offset >> 12) as usize, offset & 0xfff);
+        let slot = (offset >> 12) as usize;
+        let register = offset & 0xfff;
         let write = match self.slot(slot) {
             None => return,
             Some(Slot::Drive(drive)) => {

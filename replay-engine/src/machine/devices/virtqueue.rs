@@ -158,8 +158,10 @@ impl Virtqueue {
                 return Err(DriverError);
             }
             let at = self.descriptors.wrapping_add(u64::from(index) * 16);
-            let (address, word) = (load::<8>(ram, at)?, load::<8>(ram, at.wrapping_add(8))?);
-            let (len, flags) = (word as u32, (word >> 32) as u16);
+            let address = load::<8>(ram, at)?;
+            let word = load::<8>(ram, at.wrapping_add(8))?;
+            let len = word as u32;
+            let flags = (word >> 32) as u16;
             let is_writable = flags & WRITE != 0;
             if flags & INDIRECT != 0 || (!is_writable && !chain.writable.is_empty()) {
                 return Err(DriverError);

@@ -124,8 +124,10 @@ impl CodeCache {
     pub(in crate::machine) fn new(ram_pages: usize, execution: Execution) -> CodeCache {
         // Reserve the maximum capacity, which uses no memory until it is touched. Growing the vectors instead
         // would copy them and touch twice as much memory.
-        let (ops, blocks) = (Vec::with_capacity(OPS_MAX), Vec::with_capacity(PAGES_MAX * SLOTS));
-        let (table_of_page, native) = (vec![NONE; ram_pages], NativeCode::new(ram_pages * PAGE, execution));
+        let ops = Vec::with_capacity(OPS_MAX);
+        let blocks = Vec::with_capacity(PAGES_MAX * SLOTS);
+        let table_of_page = vec![NONE; ram_pages];
+        let native = NativeCode::new(ram_pages * PAGE, execution);
         CodeCache { ops, blocks, table_of_page, free: vec![], current: 0, current_page: 0, native }
     }
 
@@ -167,7 +169,8 @@ impl CodeCache {
     pub(super) fn prepare_native(&mut self, pc: u64, length: u32) -> bool {
         let slot = self.current + pc as usize % PAGE / 2;
         if self.native.count_entry(slot, length) {
-            let (blocks, ops) = (&self.blocks[self.current..][..SLOTS], &self.ops);
+            let blocks = &self.blocks[self.current..][..SLOTS];
+            let ops = &self.ops;
             let block_at = |slot: usize| &ops[blocks[slot].from()..][..blocks[slot].count()];
             self.native.compile(self.current / SLOTS, self.current_page, block_at);
         }

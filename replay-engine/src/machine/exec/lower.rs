@@ -201,7 +201,9 @@ fn status_update(op: &Op) -> Option<StatusUpdate> {
         _ => Source::Register(Register::new(op.rs1)),
     };
     let sets = matches!(op.code, Code::Csrrs | Code::Csrrsi) && op.rs1 != 0;
-    let (rd, privilege, enable_bits) = (Register::new(op.rd), mode as u8, enable_bits as u8);
+    let rd = Register::new(op.rd);
+    let privilege = mode as u8;
+    let enable_bits = enable_bits as u8;
     Some(StatusUpdate { rd, mask, sets, privilege, visible, enable_bits })
 }
 

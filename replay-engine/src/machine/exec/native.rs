@@ -195,7 +195,8 @@ impl Machine {
     #[inline(always)]
     pub(super) fn run_native(&mut self, cache: &mut CodeCache, budget: u64) -> (Exit, u64) {
         let pc = self.hart.pc;
-        let (code_address, code_page) = (pc & !(PAGE as u64 - 1), cache.current_page());
+        let code_address = pc & !(PAGE as u64 - 1);
+        let code_page = cache.current_page();
         if self.exec.fast_tlb.find::<2>(pc, Access::Fetch).is_none() {
             self.fill_fast_tlb(pc, u64::from(code_page) * PAGE as u64, Access::Fetch);
         }

@@ -90,7 +90,8 @@ impl Machine {
 
     #[inline(never)]
     fn run_blocks(&mut self, cache: &mut CodeCache, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
-        let (steps, reports_blocks) = (self.interest().instructions, self.interest().blocks);
+        let steps = self.interest().instructions;
+        let reports_blocks = self.interest().blocks;
         let icount = self.icount;
         let mut at = Cursor { pc: self.hart.pc, bound: icount, budget: 0, next_poll: icount, check_at: 0 };
         let (mut single, mut truncated);
@@ -141,7 +142,8 @@ impl Machine {
                 ops = &truncated;
             }
             let page = if is_uncached { Page::uncached(at.pc, ops) } else { cache.page(at.pc) };
-            let (pc, from) = (at.pc, at.icount() - executed as u64);
+            let pc = at.pc;
+            let from = at.icount() - executed as u64;
             // With the JIT, every block must start in this loop, which counts it and looks for its native code.
             let chains = !(uses_jit || steps || reports_blocks);
             let result = self.interpret(ops, &page, &mut at, chains, host);

@@ -68,7 +68,9 @@ pub(in crate::machine) fn run_block(
 
 fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budget: u64) -> Unexecuted {
     let [op, rest @ ..] = ops else { return 0 };
-    let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
+    let a = machine.x(op.rs1);
+    let b = machine.x(op.rs2);
+    let imm = op.imm as i64 as u64;
     match O::run(machine, Operands { op, a, b, imm, page: page.at }) {
         Outcome::Value(value) => machine.set_x(op.rd, value),
         Outcome::Nothing => {}
@@ -88,7 +90,9 @@ pub(in crate::machine) fn run_pair<First: Operation, Second: Operation, const LI
     budget: u64,
 ) -> Unexecuted {
     let [op, rest @ ..] = ops else { return 0 };
-    let (a, b, imm) = (machine.x(op.rs1), machine.x(op.rs2), op.imm as i64 as u64);
+    let a = machine.x(op.rs1);
+    let b = machine.x(op.rs2);
+    let imm = op.imm as i64 as u64;
     let value = match First::run(machine, Operands { op, a, b, imm, page: page.at }) {
         Outcome::Value(value) => {
             machine.set_x(op.rd, value);

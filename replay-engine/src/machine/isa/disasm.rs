@@ -28,7 +28,9 @@ pub fn float_register_name(n: usize) -> &'static str {
 pub fn disassemble(op: &Op, pc: u64) -> String {
     use Code::*;
     let name = mnemonic(op.code);
-    let (rd, rs1, rs2) = (NAMES[op.rd as usize], NAMES[op.rs1 as usize], NAMES[op.rs2 as usize]);
+    let rd = NAMES[op.rd as usize];
+    let rs1 = NAMES[op.rs1 as usize];
+    let rs2 = NAMES[op.rs2 as usize];
     let imm = op.imm;
     let target = pc.wrapping_add(imm as i64 as u64);
     match op.code {

@@ -31,7 +31,9 @@ const MODULE_NAME_BYTES: usize = 56;
 
 /// Returns the symbols of all modules.
 pub(super) fn find(memory: &PhysicalMemory) -> Vec<Symbol> {
-    let (mut symbols, mut spaces, mut failed_searches) = (vec![], Vec::<AddressSpace>::new(), 0);
+    let mut symbols = vec![];
+    let mut spaces = Vec::<AddressSpace>::new();
+    let mut failed_searches = 0;
     let candidates = memory.regions.iter().flat_map(|(base, ram)| {
         let (words, _) = ram.as_chunks();
         words.windows(4).zip((*base..).step_by(8)).filter_map(|(words, at)| {

@@ -40,7 +40,8 @@ impl Unwinder<'_> {
     /// Unwinds a handler that has no usable tables. `cpu` is its frame, or that of a function that it has called.
     pub(super) fn by_saved_exception_return(&mut self, cpu: &Cpu, is_innermost: bool) -> Option<Step> {
         cpu.cortex_m.filter(|state| state.is_in_handler)?;
-        let (sp, link) = (cpu.sp()?, cpu.registers[LR].filter(|_| is_innermost));
+        let sp = cpu.sp()?;
+        let link = cpu.registers[LR].filter(|_| is_innermost);
         let mut words = (0..PUSHED_WORDS_MAX).map(|index| sp.wrapping_add(4 * index));
         let code = link.filter(|link| is_exception_return(*link));
         let code =

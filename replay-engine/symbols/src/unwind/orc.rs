@@ -60,7 +60,8 @@ impl Unwinder<'_> {
             2 => sp,
             _ => return Some(Step::End),
         };
-        let (pc, sp) = (self.word(trap_frame)?, self.word(trap_frame.wrapping_add(TRAP_SP)));
+        let pc = self.word(trap_frame)?;
+        let sp = self.word(trap_frame.wrapping_add(TRAP_SP));
         Some(Step::Interrupted(Box::new(cpu.caller(pc, sp, bp))))
     }
 
@@ -77,9 +78,12 @@ impl Unwinder<'_> {
     fn find_orc_entry(&mut self, pc: u64) -> Option<[u8; ENTRY_BYTES as usize]> {
         let [starts, end, entries] = ["__start_orc_unwind_ip", "__stop_orc_unwind_ip", "__start_orc_unwind"]
             .map(|name| self.symbols.address_of(name));
-        let (starts, mut low, mut high) = (starts?, 0, end?.checked_sub(starts?)? / 4);
+        let starts = starts?;
+        let mut low = 0;
+        let mut high = end?.checked_sub(starts)? / 4;
         while low < high {
-            let (middle, mut distance) = (low + (high - low) / 2, [0; 4]);
+            let middle = low + (high - low) / 2;
+            let mut distance = [0; 4];
             self.stack.read(starts + 4 * middle, &mut distance)?;
             match (starts + 4 * middle).wrapping_add_signed(i32::from_le_bytes(distance).into()) <= pc {
                 true => low = middle + 1,

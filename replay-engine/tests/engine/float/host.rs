@@ -110,11 +110,14 @@ fn fast_path_requires_nearest_even_and_nx() {
 #[test]
 fn flags_at_the_edges_with_nx_raised() {
     use Operation::{Add, Divide, Multiply, MultiplyAdd, Root, Subtract};
-    let (most, least, infinity) = (f64::MAX, f64::MIN_POSITIVE, f64::INFINITY);
+    let most = f64::MAX;
+    let least = f64::MIN_POSITIVE;
+    let infinity = f64::INFINITY;
     // Half of this value lies exactly between the largest subnormal number and the smallest normal number. It
     // rounds up to the normal number, but still raises the underflow flag.
     let twice = least * (2.0 - f64::EPSILON);
-    let (tiny, huge) = (flag::UF | flag::NX, flag::OF | flag::NX);
+    let tiny = flag::UF | flag::NX;
+    let huge = flag::OF | flag::NX;
     let cases = [
         (Multiply, [twice, 0.5, 0.0], (least, tiny)),
         (Divide, [twice, 2.0, 0.0], (least, tiny)),

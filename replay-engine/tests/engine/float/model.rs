@@ -76,8 +76,8 @@ impl Exact {
     /// Returns the magnitude times `2^places`, truncated to an integer, and whether the result is exact.
     fn truncated(&self, places: i64) -> (BigUint, bool) {
         let shift = self.exponent + if self.is_root { 2 * places } else { places };
-        let (numerator, denominator) =
-            (shift_left(&self.numerator, shift), shift_left(&self.denominator, -shift));
+        let numerator = shift_left(&self.numerator, shift);
+        let denominator = shift_left(&self.denominator, -shift);
         let quotient = &numerator / &denominator;
         let is_whole = &quotient * &denominator == numerator;
         if !self.is_root {
@@ -91,7 +91,8 @@ impl Exact {
     /// Returns the magnitude times `2^places`, rounded to an integer, and whether the result is exact.
     pub fn rounded(&self, places: i64, mode: Rounding) -> (BigUint, bool) {
         let (halves, is_whole) = self.truncated(places + 1);
-        let (below, has_half) = (&halves >> 1u32, halves.bit(0));
+        let below = &halves >> 1u32;
+        let has_half = halves.bit(0);
         let is_exact = is_whole && !has_half;
         let goes_up = match mode {
             Rounding::NearestEven => has_half && (!is_whole || below.bit(0)),
@@ -157,7 +158,8 @@ impl Layout {
     /// Rounds `exact` to this format and returns the bits and the raised flags.
     pub fn round(self, exact: &Exact, mode: Rounding) -> (u64, u8) {
         let precision = i64::from(self.precision);
-        let (largest, least) = (self.exponent_max(), 1 - self.exponent_max());
+        let largest = self.exponent_max();
+        let least = 1 - self.exponent_max();
         // First round as if the exponent range were unbounded.
         let free_places = exact.places(self.precision);
         let free = exact.rounded(free_places, mode).0;
@@ -202,7 +204,8 @@ impl Layout {
         let invalid = (self.nan(), flag::NV);
         let is_no_product = |a: Datum, b: Datum| a == Datum::Infinite && matches!(b, Datum::Finite(0, _));
         let multiplies = matches!(operation, Operation::Multiply | Operation::MultiplyAdd);
-        let (a, b) = (data[0].1, data[1].1);
+        let a = data[0].1;
+        let b = data[1].1;
         if multiplies && (is_no_product(a, b) || is_no_product(b, a)) {
             return invalid;
         }
@@ -250,7 +253,8 @@ impl Layout {
 
     fn quotient(self, a: Term, b: Term, mode: Rounding) -> (u64, u8) {
         let negative = a.0 != b.0;
-        let (infinity, zero) = (self.sign(negative) | self.infinity(), self.sign(negative));
+        let infinity = self.sign(negative) | self.infinity();
+        let zero = self.sign(negative);
         match (a.1, b.1) {
             (None, None) => (self.nan(), flag::NV),
             (None, _) => (infinity, 0),

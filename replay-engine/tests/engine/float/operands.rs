@@ -18,7 +18,8 @@ impl Layout {
     /// Returns about sixty special values, each with both signs.
     pub fn specials(self) -> Vec<u64> {
         let ones = self.fractions();
-        let (top, least) = (self.exponent_max(), 1 - self.exponent_max());
+        let top = self.exponent_max();
+        let least = 1 - self.exponent_max();
         let precision = i64::from(self.precision);
         let quiet = 1 << (self.precision - 2);
         let mut positive = vec![
@@ -110,8 +111,10 @@ impl Layout {
     /// Returns three random operands, which are often related so that their sum, product or quotient is hard
     /// to round.
     pub fn operands(self, rng: &mut ChaCha8Rng) -> [u64; 3] {
-        let (a, b) = (self.operand(rng), self.operand(rng));
-        let (x, y) = (self.to_host(a), self.to_host(b));
+        let a = self.operand(rng);
+        let b = self.operand(rng);
+        let x = self.to_host(a);
+        let y = self.to_host(b);
         let step = rng.next_u64() % 5;
         let beside =
             |bits: u64| bits.wrapping_add(step).wrapping_sub(2) & (self.sign(true) << 1).wrapping_sub(1);

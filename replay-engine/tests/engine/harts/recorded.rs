@@ -168,7 +168,8 @@ fn replay_reproduces_recorded_snapshots_and_spans_end_at_them() {
             recorded.blocks.extend(snapshot.blocks.iter().cloned());
         }
         for pair in made.windows(2) {
-            let (from, to) = (pair[0].position, pair[1].position);
+            let from = pair[0].position;
+            let to = pair[1].position;
             let mut span = recorded.replay_to(LogEnd::Before(to.event), from, Build::default());
             span.restore(pair[0].root, &mut recorded.blocks).unwrap();
             schedule::replay(&mut span, seed + 2);

@@ -29,9 +29,11 @@ fn hart(random: &mut Generator, instruction: u32) -> Hart {
     let mut hart = Hart::new(RAM_BASE);
     (hart.mtvec, hart.mstatus, hart.fcsr) = (RAM_BASE + 4, hart.mstatus | status::FS, flag::NX);
     hart.x[..32].copy_from_slice(&random.registers());
-    let (doubles, singles) = (DOUBLE.operands(&mut random.rng), SINGLE.operands(&mut random.rng));
+    let doubles = DOUBLE.operands(&mut random.rng);
+    let singles = SINGLE.operands(&mut random.rng);
     for (operand, shift) in [15, 20, 27].into_iter().enumerate() {
-        let (mut double, mut single) = (doubles[operand], singles[operand]);
+        let mut double = doubles[operand];
+        let mut single = singles[operand];
         if random.one_in(6) {
             let near =
                 random.one_of(&LIMITS) * random.one_of(&[1.0, -1.0]) + f64::from(random.below(9)) / 4.0 - 1.0;
@@ -51,12 +53,14 @@ fn float_instructions_give_the_same_results_and_flags() {
     }
     let mut random = Generator { rng: ChaCha8Rng::seed_from_u64(1), has_floats: true };
     let instructions = if std::env::var_os("HEDDLE_FULL").is_some() { 50_000 } else { 1500 };
-    let (mut cases, mut native) = (0, 0);
+    let mut cases = 0;
+    let mut native = 0;
     for _ in 0..instructions {
         let instruction = random.float();
         let mut machines = [Execution::Interpreter, EAGER].map(|execution| machine(instruction, execution));
         for _ in 0..random.rng.gen_range(100..200) {
-            let (before, native_before) = (hart(&mut random, instruction), machines[1].native_instructions());
+            let before = hart(&mut random, instruction);
+            let native_before = machines[1].native_instructions();
             for machine in &mut machines {
                 *machine.hart_mut() = before.clone();
                 // Native code stops one instruction before the end of a run.

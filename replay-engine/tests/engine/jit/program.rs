@@ -49,8 +49,8 @@ const TEMPORARY: [u32; 2] = [6, 12];
 /// Returns a machine that is loaded with the program for `seed`.
 pub fn machine(seed: u64) -> Machine {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let (has_floats, mode) =
-        (rng.gen_ratio(1, 3), [Mode::Machine, Mode::Supervisor, Mode::User][seed as usize % 3]);
+    let has_floats = rng.gen_ratio(1, 3);
+    let mode = [Mode::Machine, Mode::Supervisor, Mode::User][seed as usize % 3];
     let mut program = Program { random: Generator { rng, has_floats }, mode };
     let mut memory = vec![0; PAGES * PAGE];
     program.random.rng.fill(&mut memory[5 * PAGE..TABLES]);
@@ -142,7 +142,9 @@ impl Program {
     fn trap_handler(&mut self, main: usize) -> (Vec<u16>, usize) {
         let [cause, scratch] = HANDLERS;
         let (epc, back) = if self.mode == Mode::Machine { (MEPC, MRET) } else { (SEPC, SRET) };
-        let (timer_entry, restart, skip) = (24, 40, 56);
+        let timer_entry = 24;
+        let restart = 40;
+        let skip = 56;
         let mut code = assemble([
             i_type(epc + 1, 0, 0b010, cause, SYSTEM),
             b_type(distance(4, timer_entry), 0, cause, 0b100),
@@ -218,8 +220,9 @@ impl Program {
 
     fn forward_branch(&mut self) -> Vec<u16> {
         let skipped = self.straight(5);
-        let (a, b, condition) =
-            (self.random.register(), self.random.register(), self.random.one_of(&[0, 1, 4, 5, 6, 7]));
+        let a = self.random.register();
+        let b = self.random.register();
+        let condition = self.random.one_of(&[0, 1, 4, 5, 6, 7]);
         [assemble([b_type(4 + 2 * skipped.len() as u32, a, b, condition)]), skipped].concat()
     }
 
@@ -247,8 +250,8 @@ impl Program {
             // Exchange the two copies of the functions. Their page numbers 3 and 4 are in bits 10 to 12.
             3..=5 => {
                 let [upper, lower] = address(pointer, distance(at, LEAF_TABLE + 8 * 3 + 1));
-                let (load, store) =
-                    (i_type(0, pointer, 0b100, value, LOAD), s_type(0, value, pointer, 0, STORE));
+                let load = i_type(0, pointer, 0b100, value, LOAD);
+                let store = s_type(0, value, pointer, 0, STORE);
                 let function = address(pointer, distance(at + 20, FUNCTIONS));
                 let fence = self.random.one_of(&[SFENCE, SFENCE | pointer << 15, PAUSE]);
                 let change = i_type(7 << 2, value, 0b100, value, OP_IMM);
@@ -308,7 +311,8 @@ impl Program {
         let first = self.random.below(3500).wrapping_sub(2000);
         let mut words = vec![];
         for _ in 0..2 + self.random.below(4) {
-            let (offset, size) = (first.wrapping_add(self.random.below(300)), self.random.below(4));
+            let offset = first.wrapping_add(self.random.below(300));
+            let size = self.random.below(4);
             words.push(match self.random.below(5) {
                 0 | 1 => i_type(offset, base, size, self.random.target(), LOAD),
                 2 | 3 => s_type(offset, self.random.register(), base, size, STORE),
@@ -320,7 +324,8 @@ impl Program {
 
     /// Returns a pair of instructions that the JIT may merge, or that nearly qualifies.
     fn idiom(&mut self) -> Vec<u16> {
-        let (rd, source) = (self.random.target(), self.random.register());
+        let rd = self.random.target();
+        let source = self.random.register();
         let second_rd = if self.random.one_in(8) { self.random.target() } else { rd };
         let opcode = self.random.one_of(&[OP_IMM, OP_IMM, OP_IMM_32]);
         if self.random.one_in(3) {
@@ -342,7 +347,8 @@ impl Program {
     /// Returns a critical section, or a read of a status register.
     fn status_update(&mut self) -> Vec<u16> {
         let csr = if self.mode == Mode::Machine { self.random.one_of(&[0x100, 0x300, 0x300]) } else { 0x100 };
-        let (rd, bits) = (self.random.target(), self.random.one_of(&[2, 8, 10]));
+        let rd = self.random.target();
+        let bits = self.random.one_of(&[2, 8, 10]);
         let mask = self.random.one_of(&TEMPORARY);
         assemble(match self.random.below(3) {
             0 => vec![i_type(csr, 0, 0b010, rd, SYSTEM)],

@@ -74,7 +74,8 @@ fn result(name: &str, a: u64, b: u64) -> u64 {
 
 #[test]
 fn results_at_their_edges() {
-    let (min, max) = (i64::MIN as u64, i64::MAX as u64);
+    let min = i64::MIN as u64;
+    let max = i64::MAX as u64;
     let cases = [
         ("sh1add", 1 << 63 | 3, 1, 7),
         ("sh2add", 3, u64::MAX, 11),

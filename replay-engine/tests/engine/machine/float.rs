@@ -162,7 +162,8 @@ fn misa_has_f_and_d() {
 
 #[test]
 fn singles_are_boxed() {
-    let (one_and_a_half, unboxed) = (single(1.5), u64::from(1.5f32.to_bits()));
+    let one_and_a_half = single(1.5);
+    let unboxed = u64::from(1.5f32.to_bits());
     assert_eq!(one(op(0, 2, DYNAMIC), 0, &[one_and_a_half, one_and_a_half]).0, single(3.0));
     // A single-precision operation reads a value that is not NaN-boxed as the canonical quiet NaN.
     let bad = BOX << 1 | unboxed;
@@ -180,7 +181,8 @@ fn singles_are_boxed() {
     assert_eq!(one(op(0x78, 0, 0), 0x1234_5678_9abc_def0, &[]).0, BOX | 0x9abc_def0);
     assert_eq!(one(op(0x79, 0, 0), 0x1234_5678_9abc_def0, &[]).0, 0x1234_5678_9abc_def0);
     let at = RAM_BASE + 0x1000;
-    let (store, load) = (1 << 20 | 1 << 15 | 2 << 12 | 0x27, i(0, 1, 2, 3, 0x07));
+    let store = 1 << 20 | 1 << 15 | 2 << 12 | 0x27;
+    let load = i(0, 1, 2, 3, 0x07);
     let mut m = float(&[store, load], &[(1, at)], &[0x1234_5678_9abc_def0]);
     run(&mut m, 2);
     assert_eq!(m.ram().slice(0x1000, 8).unwrap(), [0xf0, 0xde, 0xbc, 0x9a, 0, 0, 0, 0]);
@@ -235,9 +237,11 @@ fn flags_accumulate_until_they_are_written() {
 
 #[test]
 fn flags_are_raised_after_inexact_results() {
-    let (quotient, product) = (op(0x0d, 2, DYNAMIC), op(0x09, 4, DYNAMIC));
+    let quotient = op(0x0d, 2, DYNAMIC);
+    let product = op(0x09, 4, DYNAMIC);
     let code = [quotient, quotient, product, csr(1, FCSR, 0, 0), quotient];
-    let (tenth, least) = (0.1, f64::MIN_POSITIVE);
+    let tenth = 0.1;
+    let least = f64::MIN_POSITIVE;
     let mut m = float(&code, &[], &[double(tenth), double(3.0), 0, double(least)]);
     run(&mut m, 2);
     assert_eq!((m.hart().f[3], m.hart().fcsr), (double(tenth / 3.0), NX));

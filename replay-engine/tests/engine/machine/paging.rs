@@ -215,7 +215,8 @@ fn border(m: &Machine) -> [u8; 16] {
         Some(CANARY),
         "the word before the second frame was overwritten"
     );
-    let (first, second) = (m.ram().slice(FRAMES[0] + 0xff8, 8), m.ram().slice(FRAMES[1], 8));
+    let first = m.ram().slice(FRAMES[0] + 0xff8, 8);
+    let second = m.ram().slice(FRAMES[1], 8);
     [first.unwrap(), second.unwrap()].concat().try_into().unwrap()
 }
 

@@ -55,7 +55,8 @@ impl Interpreter {
         }
         let mask = if size == 4 { 0xffff_ffff } else { u64::MAX };
         let old = self.load(address, size, STORE_ACCESS)?;
-        let (signed_old, signed_b) = (extended(old, size) as i64, extended(b, size) as i64);
+        let signed_old = extended(old, size) as i64;
+        let signed_b = extended(b, size) as i64;
         let new = match function {
             0b00000 => old.wrapping_add(b),
             0b00001 => b,

@@ -9,7 +9,8 @@ use super::interpreter::{sign_extend, word};
 pub fn operate(w: u32, a: u64, b: u64) -> Option<u64> {
     // Some instructions use the rs2 field as part of their opcode.
     let field = w >> 20 & 0b1_1111;
-    let (shift, bit) = (u64::from(w >> 20 & 0b11_1111), b & 0b11_1111);
+    let shift = u64::from(w >> 20 & 0b11_1111);
+    let bit = b & 0b11_1111;
     let low = a & 0xffff_ffff;
     Some(match (w & 0b111_1111, w >> 25, w >> 12 & 0b111) {
         // sh1add, sh2add, sh3add, add.uw, sh1add.uw, sh2add.uw, sh3add.uw, slli.uw.

@@ -21,8 +21,10 @@ pub fn expand(half: u16) -> Option<u32> {
     let h = u32::from(half);
     let signed = |value: u32, bits: u32| sign_extend(u64::from(value), bits) as u32;
     // The 5-bit register fields, and the 3-bit fields, which select x8 to x15.
-    let (upper, lower) = (h >> 7 & 0b1_1111, h >> 2 & 0b1_1111);
-    let (upper_short, lower_short) = (8 + (h >> 7 & 0b111), 8 + (h >> 2 & 0b111));
+    let upper = h >> 7 & 0b1_1111;
+    let lower = h >> 2 & 0b1_1111;
+    let upper_short = 8 + (h >> 7 & 0b111);
+    let lower_short = 8 + (h >> 2 & 0b111);
     // The 6-bit immediate, and the word and doubleword offsets relative to a register or the stack pointer.
     let six = immediate(h, 12, &[5]) | immediate(h, 6, &[4, 3, 2, 1, 0]);
     let word = immediate(h, 12, &[5, 4, 3]) | immediate(h, 6, &[2, 6]);

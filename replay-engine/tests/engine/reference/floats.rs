@@ -111,10 +111,13 @@ impl Interpreter {
 
     /// Executes an instruction with opcode `OP-FP`.
     fn operation(&self, w: u32, layout: Layout, other: Layout, illegal: Stop) -> FloatResult {
-        let (a, b) = (self.number(w >> 15, layout), self.number(w >> 20, layout));
+        let a = self.number(w >> 15, layout);
+        let b = self.number(w >> 20, layout);
         let raw = self.f[(w >> 15 & 0b1_1111) as usize];
         let x = self.x[(w >> 15 & 0b1_1111) as usize];
-        let (function, field, funct3) = (w >> 27, w >> 20 & 0b1_1111, w >> 12 & 0b111);
+        let function = w >> 27;
+        let field = w >> 20 & 0b1_1111;
+        let funct3 = w >> 12 & 0b111;
         let minus = layout.sign(true);
         let arithmetic = |operation: Operation| -> FloatResult {
             let mode = self.rounding(w, illegal)?;

@@ -169,7 +169,9 @@ impl Generator {
     }
 
     pub fn integer(&mut self) -> u32 {
-        let (rd, rs1, rs2) = (self.target(), self.register(), self.register());
+        let rd = self.target();
+        let rs1 = self.register();
+        let rs2 = self.register();
         let imm = self.below(1 << 12);
         match self.below(8) {
             0 | 1 => {
@@ -208,14 +210,17 @@ impl Generator {
     }
 
     pub fn atomic(&mut self) -> u32 {
-        let (rs2, base) = (self.register(), self.base());
-        let (function, funct3) = (self.one_of(&AMOS), 2 + self.below(2));
+        let rs2 = self.register();
+        let base = self.base();
+        let function = self.one_of(&AMOS);
+        let funct3 = 2 + self.below(2);
         self.atomic_of(function, rs2, base, funct3)
     }
 
     /// Returns an LR, the instructions in `between`, and an SC to the same address.
     pub fn reserving(&mut self, between: &[u16]) -> Vec<u16> {
-        let (rs2, base) = (self.register(), self.base());
+        let rs2 = self.register();
+        let base = self.base();
         // Occasionally give the LR and the SC different widths.
         let funct3 = 2 + self.below(2);
         let other = if self.one_in(8) { 5 - funct3 } else { funct3 };
@@ -231,7 +236,8 @@ impl Generator {
 
     /// Returns a CSR instruction or a fence.
     pub fn system(&mut self) -> u32 {
-        let (rd, operand) = (self.target(), self.register());
+        let rd = self.target();
+        let operand = self.register();
         let change = self.one_of(&[1, 2, 3, 5, 6, 7]);
         match self.below(8) {
             // Read a counter. The counters differ in how they count trapping instructions.
@@ -249,9 +255,12 @@ impl Generator {
         let format = u32::from(is_double);
         let [fd, fs1, fs2, fs3] = [(); 4].map(|()| self.float_register(is_double));
         let other = self.float_register(!is_double);
-        let (rd, rs1, base) = (self.target(), self.register(), self.base());
+        let rd = self.target();
+        let rs1 = self.register();
+        let base = self.base();
         let offset = self.offset(4 << format);
-        let (which, three) = (self.below(4), self.below(3));
+        let which = self.below(4);
+        let three = self.below(3);
         let mode = self.one_of(&[0, 1, 2, 3, 4, 7, 7, 7, 7, 7]);
         let operation = |function: u32, rs2: u32, rs1: u32, funct3: u32, rd: u32| {
             r_type(function << 2 | format, rs2, rs1, funct3, rd, OP_FP)
@@ -353,7 +362,8 @@ fn is_reserved(register: u32) -> bool {
 /// Returns whether an instruction does not jump, writes no reserved register, and accesses memory only
 /// through a pointer register.
 fn is_straight_line(w: u32) -> bool {
-    let (rd, rs1) = (w >> 7 & 31, w >> 15 & 31);
+    let rd = w >> 7 & 31;
+    let rs1 = w >> 15 & 31;
     match w & 0b111_1111 {
         BRANCH | JAL | JALR | SYSTEM => false,
         STORE | LOAD_FP | STORE_FP => POINTERS.contains(&rs1),

@@ -283,7 +283,8 @@ impl Interpreter {
                 _ => bits::operate(w, a, b).ok_or(illegal)?,
             },
             OP_32 => {
-                let (low_a, low_b) = (a & 0xffff_ffff, b & 0xffff_ffff);
+                let low_a = a & 0xffff_ffff;
+                let low_b = b & 0xffff_ffff;
                 match (funct7, funct3) {
                     (0b000_0000, 0b000) => word(a.wrapping_add(b)),
                     (0b010_0000, 0b000) => word(a.wrapping_sub(b)),
@@ -333,7 +334,8 @@ impl Interpreter {
     /// Executes a CSR instruction and returns the old value. Returns the error `refused` if the access is
     /// illegal.
     fn csr(&mut self, w: u32, a: u64, refused: Stop) -> Result<u64, Stop> {
-        let (number, field) = (w >> 20, w >> 15 & 0b1_1111);
+        let number = w >> 20;
+        let field = w >> 15 & 0b1_1111;
         let operand = if w >> 14 & 1 == 1 { u64::from(field) } else { a };
         let operation = w >> 12 & 0b11;
         let writes = operation == 0b01 || field != 0;

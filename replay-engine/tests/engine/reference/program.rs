@@ -166,7 +166,8 @@ impl Generator {
     pub fn put_numbers(&mut self, data: &mut [u8]) {
         let count = if self.has_floats { 64 } else { 0 };
         for _ in 0..count {
-            let (doubles, singles) = (DOUBLE.operands(&mut self.rng), SINGLE.operands(&mut self.rng));
+            let doubles = DOUBLE.operands(&mut self.rng);
+            let singles = SINGLE.operands(&mut self.rng);
             let mut put = |bytes: &[u8]| {
                 let at = self.rng.gen_range(0..data.len() / 8) * 8;
                 data[at..at + bytes.len()].copy_from_slice(bytes);
@@ -217,7 +218,8 @@ impl Generator {
     /// Returns a loop that counts down.
     fn counted_loop(&mut self, depth: usize) -> Vec<u16> {
         let counter = COUNTERS[depth];
-        let (times, count) = (1 + self.below(10), 1 + self.below(6));
+        let times = 1 + self.below(10);
+        let count = 1 + self.below(6);
         let mut body = self.items(count, depth + 1);
         if self.one_in(2) {
             // c.addi counter, -1
@@ -244,9 +246,12 @@ impl Generator {
         let count = 1 + self.below(3);
         let body = self.items(count, depth + 1);
         let over = 2 * (body.len() as u32 - u32::from(self.one_in(16)));
-        let (rs1, rs2, link) = (self.register(), self.register(), self.target());
+        let rs1 = self.register();
+        let rs2 = self.register();
+        let link = self.target();
         let funct3 = self.one_of(&[0, 1, 4, 5, 6, 7]);
-        let (short, if_zero) = (self.below(8), self.one_in(2));
+        let short = self.below(8);
+        let if_zero = self.one_in(2);
         let jump = match self.below(6) {
             0 | 1 if over <= 252 => vec![short_branch(if_zero, short, over + 2)],
             2 if over < 2000 => vec![short_jump(over + 2)],
@@ -261,7 +266,8 @@ impl Generator {
         let count = 1 + self.below(3);
         let body = self.items(count, depth + 1);
         let over = 2 * body.len() as u32;
-        let (address, link) = (self.target().max(1), self.target());
+        let address = self.target().max(1);
+        let link = self.target();
         let mut jump = halves(u_type(0, address, AUIPC)).to_vec();
         if self.one_in(2) {
             jump.extend(halves(i_type(8 + over, address, 0, link, JALR)));
@@ -286,7 +292,9 @@ impl Generator {
     /// Returns an instruction of any kind, including jumps.
     fn anything(&mut self) -> Vec<u16> {
         let offset = (2 * self.below(128)).wrapping_sub(128);
-        let (rs1, rs2, link) = (self.register(), self.register(), self.target());
+        let rs1 = self.register();
+        let rs2 = self.register();
+        let link = self.target();
         let funct3 = self.one_of(&[0, 1, 4, 5, 6, 7]);
         match self.below(16) {
             0 | 1 => halves(b_type(offset, rs2, rs1, funct3)).to_vec(),

@@ -81,7 +81,8 @@ impl Runs {
     /// Returns whether the cluster remembers the run that wrote an entry. Release 0.5.0 noted no runs, so an entry from
     /// before the first noted run counts as known.
     pub(crate) fn knows(&self, entry: &Entry) -> bool {
-        let (at, periods) = (entry.archived_unix_ms, || self.earlier.iter().chain(&self.current));
+        let at = entry.archived_unix_ms;
+        let periods = || self.earlier.iter().chain(&self.current);
         periods().all(|period| at < period.from_unix_ms)
             || periods().any(|period| (period.from_unix_ms..=period.to_unix_ms).contains(&at))
     }
@@ -107,7 +108,8 @@ fn merge_closest(periods: &mut Vec<Period>, limit: usize) -> Option<(Period, Per
 /// Describes how a backup's entry and the store's row differ in their labels, if they do. The legal hold and the trash
 /// are ignored, because [`crate::holds`] handles them.
 pub(crate) fn label_difference(entry: &Entry, row: &v1::RecordingRow) -> Option<String> {
-    let (theirs, ours) = (labels_of(entry.manifest.as_bytes()), labels_of(&row.manifest));
+    let theirs = labels_of(entry.manifest.as_bytes());
+    let ours = labels_of(&row.manifest);
     let key = theirs
         .keys()
         .chain(ours.keys())

@@ -44,7 +44,8 @@ impl Directory {
     }
 
     fn temporary_file(&self, name: &str) -> io::Result<NamedTempFile> {
-        let (root, mut folder) = (fs::metadata(&self.root)?, self.root.clone());
+        let root = fs::metadata(&self.root)?;
+        let mut folder = self.root.clone();
         let (folders, file_name) = name.rsplit_once('/').unwrap_or(("", name));
         for component in folders.split('/') {
             folder.push(component);
@@ -81,7 +82,8 @@ impl Directory {
     pub(super) fn list(&self, folder: &str) -> io::Result<Vec<Found>> {
         // A missing root is an error, not an empty archive.
         fs::metadata(&self.root)?;
-        let (mut found, mut folders) = (vec![], vec![folder.to_string()]);
+        let mut found = vec![];
+        let mut folders = vec![folder.to_string()];
         while let Some(folder) = folders.pop() {
             let items = match fs::read_dir(self.root.join(&folder)) {
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -100,8 +102,9 @@ impl Directory {
                 if item.file_type()?.is_dir() && is_recording_folder(&name) {
                     folders.push(name);
                 } else {
-                    let (bytes, modified, is_file) =
-                        (metadata.len(), metadata.modified()?, metadata.is_file());
+                    let bytes = metadata.len();
+                    let modified = metadata.modified()?;
+                    let is_file = metadata.is_file();
                     found.push(Found { name, bytes, modified, is_file });
                 }
             }
@@ -159,7 +162,8 @@ mod tests {
             let _ = chown(dir.path(), Some(1234), Some(5678));
             fs::set_permissions(dir.path(), Permissions::from_mode(root_mode)).unwrap();
             assert!(Directory { root: dir.path().into() }.create(ENTRY, b"entry").unwrap());
-            let (root, file) = (fs::metadata(dir.path()).unwrap(), dir.path().join(ENTRY));
+            let root = fs::metadata(dir.path()).unwrap();
+            let file = dir.path().join(ENTRY);
             for (path, mode) in file.ancestors().zip([file_mode, folder_mode, folder_mode]) {
                 let found = fs::metadata(path).unwrap();
                 assert_eq!((found.uid(), found.gid(), found.mode() & 0o7777), (root.uid(), root.gid(), mode));
@@ -179,7 +183,8 @@ mod tests {
 
     #[test]
     fn listing_does_not_follow_links_to_directories() {
-        let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         Directory { root: other.path().into() }.create(ENTRY, b"another archive's entry").unwrap();
         let folder = Path::new(ENTRY).parent().unwrap();
         fs::create_dir(dir.path().join("recordings")).unwrap();

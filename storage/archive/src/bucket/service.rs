@@ -41,7 +41,8 @@ impl Service {
         // Ignore the result, because this fails only if the process has already installed a TLS crypto
         // provider.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-        let (url, read_timeout) = (format!("{scheme}://{bucket}"), timeout()?);
+        let url = format!("{scheme}://{bucket}");
+        let read_timeout = timeout()?;
         check_environment(scheme).with_context(|| format!("cannot open {url}"))?;
         let request_timeout = read_timeout * TIMEOUTS_PER_REQUEST;
         Ok(Service {
@@ -94,7 +95,8 @@ impl Service {
     }
 
     pub(super) async fn list(&self, folder: &str) -> Result<Vec<Found>, RequestError> {
-        let (root, folder) = (self.path(""), self.path(folder));
+        let root = self.path("");
+        let folder = self.path(folder);
         let objects = with_retries(|| self.client.list(Some(&folder)).collect::<Result<Vec<_>, _>>()).await?;
         let found = objects.into_iter().filter_map(|object| {
             let name = Path::from_iter(object.location.prefix_match(&root)?).to_string();

@@ -93,7 +93,8 @@ fn check(scheme: &str, variables: &BTreeMap<String, String>) -> Result<()> {
             }
         }
     }
-    let (id, secret) = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY");
+    let id = "AWS_ACCESS_KEY_ID";
+    let secret = "AWS_SECRET_ACCESS_KEY";
     if scheme == "s3" && variables.contains_key(id) != variables.contains_key(secret) {
         let (present, missing) = if variables.contains_key(id) { (id, secret) } else { (secret, id) };
         bail!("{present} is set, but {missing} is not; set both");

@@ -32,7 +32,8 @@ async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) 
     };
     let parts: Vec<PackPart> = new.iter().map(part).collect();
     archive.bucket.create(&Name::Data(number.into()), new.concat().into()).await.unwrap();
-    let (id, zero) = (RecordingId([number; 16]), Bytes::from(Hash::ZERO.to_vec()));
+    let id = RecordingId([number; 16]);
+    let zero = Bytes::from(Hash::ZERO.to_vec());
     let row = v1::RecordingRow {
         recording: id.to_vec().into(),
         last_chunk: zero.clone(),
@@ -47,7 +48,8 @@ async fn add(archive: &Archive, number: u8, shared: &[PackPart], new: &[Bytes]) 
 async fn check(archive: &Archive, parts: &[PackPart]) {
     let objects = Objects::new(archive.bucket.clone());
     for part in parts {
-        let (pack, object) = (objects.pack(part).await.unwrap(), object_number(&part.object).unwrap());
+        let pack = objects.pack(part).await.unwrap();
+        let object = object_number(&part.object).unwrap();
         for (from, bytes) in [(0, 16), (16, 40 * 44), (1000, 3000), (pack.len() - 5, 5)] {
             let read = objects.read(object, u64::from(part.from) + from as u64, bytes as u64).await.unwrap();
             assert_eq!(read, pack[from..from + bytes]);
@@ -114,7 +116,8 @@ async fn compacts_an_undeleted_base_without_losing_data() {
         let path = |name: Name| dir.path().join(name.to_string());
         let first = add(&archive, 1, &[], &[pack(0, 0), pack(0, 1)]).await;
         let second = add(&archive, 2, &first, &[pack(0, 2)]).await;
-        let (all, plain) = ([first, second].concat(), std::fs::read(path(Name::Data(1))).unwrap());
+        let all = [first, second].concat();
+        let plain = std::fs::read(path(Name::Data(1))).unwrap();
         compact(&archive, DEFAULT_LEVEL, |_| {}).await.unwrap();
         std::fs::write(path(Name::Data(1)), plain).unwrap();
         match compacted_form {

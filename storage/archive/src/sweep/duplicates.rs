@@ -38,7 +38,8 @@ impl Sweep<'_> {
     ) -> Result<HashSet<Name>> {
         let chosen: Vec<&&ListedObject> =
             orphans.choose_multiple(&mut rand::thread_rng(), EXAMINED_MAX).collect();
-        let (bucket, mut examined) = (&self.archive.bucket, vec![]);
+        let bucket = &self.archive.bucket;
+        let mut examined = vec![];
         for orphan in chosen {
             // Keep an object that cannot be read, because it cannot be shown to be a duplicate.
             if let Ok(Some(contents)) = self.contents(&orphan.name).await {
@@ -49,7 +50,8 @@ impl Sweep<'_> {
             return Ok(HashSet::new());
         }
 
-        let (mut packs, mut logs) = (HashMap::<Hash, Option<PackPart>>::new(), HashMap::new());
+        let mut packs = HashMap::<Hash, Option<PackPart>>::new();
+        let mut logs = HashMap::new();
         for (_, contents) in &examined {
             match contents {
                 Contents::Packs(names) => packs.extend(names.iter().map(|name| (*name, None))),
@@ -65,7 +67,8 @@ impl Sweep<'_> {
         })
         .await?;
 
-        let (reader, mut duplicates) = (Objects::new(bucket.clone()), HashSet::new());
+        let reader = Objects::new(bucket.clone());
+        let mut duplicates = HashSet::new();
         for (name, contents) in examined {
             let is_duplicate = match contents {
                 Contents::Packs(names) => {

@@ -34,8 +34,8 @@ impl SweepReport {
             ));
         }
         if !self.foreign.is_empty() {
-            let (count, names) =
-                (counted(self.foreign.len(), "item"), self.foreign.iter().map(|name| plain(name)));
+            let count = counted(self.foreign.len(), "item");
+            let names = self.foreign.iter().map(|name| plain(name));
             warn(&format!("ignored {count} that Heddle did not write: {}", first_few(names)));
         }
         if let Some(refusal) = &self.refusal {

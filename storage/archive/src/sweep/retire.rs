@@ -120,10 +120,8 @@ impl Sweep<'_> {
         let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
         let mut recordings: BTreeMap<RecordingId, Vec<Stored>> = BTreeMap::new();
         entries::read(&self.archive.bucket, entries::names(listed), |name, entry| {
-            let (is_eligible, summary) = (
-                eligible.contains(&Name::Entry(name.clone())),
-                entry.map(|entry| Summary::from_entry(&entry)),
-            );
+            let is_eligible = eligible.contains(&Name::Entry(name.clone()));
+            let summary = entry.map(|entry| Summary::from_entry(&entry));
             recordings.entry(name.recording).or_default().push(Stored { name, is_eligible, summary });
         })
         .await?;
@@ -190,7 +188,8 @@ impl Sweep<'_> {
         if newest.name.owner != self.archive.settings.owner {
             return Ok(None);
         }
-        let (id, is_held) = (newest.name.recording, last.iter().any(|summary| summary.is_held));
+        let id = newest.name.recording;
+        let is_held = last.iter().any(|summary| summary.is_held);
         if let Some(deletion) = self.catalog.deletion(id).await? {
             let released = if is_held { self.catalog.hold_released_unix_ms(id).await? } else { 0 };
             // A damaged entry could contain a legal hold. Delete it only if the store knew of that entry when
@@ -273,7 +272,8 @@ impl Sweep<'_> {
     /// Reads and checks the parts of an entry that are in these objects.
     async fn read_parts(&self, name: &EntryName, objects: &HashSet<u64>) -> Result<()> {
         let bucket = &self.archive.bucket;
-        let (entry, reader) = (entries::read_one(bucket, name).await?, Objects::new(bucket.clone()));
+        let entry = entries::read_one(bucket, name).await?;
+        let reader = Objects::new(bucket.clone());
         let is_wanted = |object: &str| object_number(object).is_some_and(|number| objects.contains(&number));
         if entry.log.iter().any(|part| is_wanted(&part.object)) {
             reader.check_log(&entry).await?;

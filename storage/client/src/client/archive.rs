@@ -21,7 +21,8 @@ impl StoreClient {
         T: Send + 'static,
         R: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
-        let (mut running, mut done) = (JoinSet::new(), BTreeMap::new());
+        let mut running = JoinSet::new();
+        let mut done = BTreeMap::new();
         for shard in 1..=self.shards().await? {
             let request = request(self.clone(), shard);
             running.spawn(async move { (shard, request.await) });
@@ -36,7 +37,8 @@ impl StoreClient {
     /// Returns the packs that a recording refers to, and whether it also has blocks outside of packs.
     #[boxed]
     pub async fn packs(&self, id: RecordingId) -> Result<(Vec<v1::PackPlace>, bool), StoreError> {
-        let (mut packs, mut has_blocks) = (vec![], false);
+        let mut packs = vec![];
+        let mut has_blocks = false;
         let list = |store: StoreClient, shard| async move {
             let list = |mut client: Client| async move {
                 client.list_packs(v1::ListPacksRequest { recording: id.to_vec().into(), shard }).await

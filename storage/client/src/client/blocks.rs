@@ -50,7 +50,8 @@ impl StoreClient {
             groups.extend(batches(&blocks, indices).into_iter().map(|group| (shard, group)));
         }
         let uploads = groups.into_iter().map(|(shard, group)| {
-            let (client, blocks) = (self.clone(), blocks.clone());
+            let client = self.clone();
+            let blocks = blocks.clone();
             async move { client.put_group(owner, shard, &blocks, group).await }
         });
         self.upload(uploads).await
@@ -180,7 +181,8 @@ impl StoreClient {
 /// uncompressed size and its number of blocks.
 pub(super) fn batches(blocks: &[(Hash, Block)], indices: Vec<usize>) -> Vec<Vec<usize>> {
     let mut groups: Vec<Vec<usize>> = vec![];
-    let (mut held, mut plain) = (BLOCKS_BYTES, 0);
+    let mut held = BLOCKS_BYTES;
+    let mut plain = 0;
     for at in indices {
         let is_full = held >= BLOCKS_BYTES || plain >= BULK_BYTES_MAX - BLOCK_BYTES_MAX;
         if is_full || groups.last().is_some_and(|group| group.len() >= PIN_MAX) {

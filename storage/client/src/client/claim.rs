@@ -48,7 +48,8 @@ impl StoreClient {
         if !claim.is_packed {
             return self.put_all(claim.owner, blocks).await.map(drop);
         }
-        let (shards, all) = (self.shards().await?, (0..blocks.len()).collect());
+        let shards = self.shards().await?;
+        let all = (0..blocks.len()).collect();
         self.put_packs(claim.owner, shards, &blocks, all).await.map(drop)
     }
 
@@ -67,7 +68,8 @@ impl StoreClient {
         for (shard, hashes) in by_shard {
             for part in hashes.chunks(PIN_MAX) {
                 let hashes: Vec<u8> = part.iter().flat_map(|hash| hash.0).collect();
-                let (owner, hashes) = (owner.to_vec().into(), hashes.into());
+                let owner = owner.to_vec().into();
+                let hashes = hashes.into();
                 let is_missing = self.pin(v1::PinRequest { owner, shard, hashes, packs: false }).await?;
                 missing.extend(select(part, is_missing));
             }

@@ -84,7 +84,8 @@ impl StoreClient {
     ) -> Result<T, Status> {
         let late = |_| Status::unavailable("the replica did not respond in time");
         let attempt = self.attempt_timeout();
-        let (deadline, check_timeout) = (Instant::now() + attempt, HEALTH_CHECK_TIMEOUT.min(attempt / 2));
+        let deadline = Instant::now() + attempt;
+        let check_timeout = HEALTH_CHECK_TIMEOUT.min(attempt / 2);
         tokio::pin!(answer);
         if let Ok(answer) = tokio::time::timeout(check_timeout, &mut answer).await {
             return answer;

@@ -102,7 +102,8 @@ impl StoreClient {
         indices: Vec<usize>,
     ) -> Result<(u64, u64), StoreError> {
         let uploads = batches(blocks, indices).into_iter().map(|indices| {
-            let (client, blocks) = (self.clone(), blocks.clone());
+            let client = self.clone();
+            let blocks = blocks.clone();
             async move { client.put_pack(owner, shards, &blocks, indices).await }
         });
         self.upload(uploads).await
@@ -153,7 +154,8 @@ impl StoreClient {
         for (shard, packs) in by_shard {
             for part in packs.chunks(PIN_MAX) {
                 let hashes: Vec<u8> = part.iter().flat_map(|(_, pack)| pack.0).collect();
-                let (owner_bytes, hashes) = (owner.to_vec().into(), hashes.into());
+                let owner_bytes = owner.to_vec().into();
+                let hashes = hashes.into();
                 let request = v1::PinRequest { owner: owner_bytes, shard, hashes, packs: true };
                 let numbers = part.iter().map(|(number, _)| *number).zip(self.pin(request).await?);
                 gone.extend(numbers.filter(|(_, is_missing)| *is_missing).map(|(number, _)| number));

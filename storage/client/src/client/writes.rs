@@ -83,7 +83,9 @@ impl StoreClient {
     where
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (session, message, send) = (&*self.session, &message, &send);
+        let session = &*self.session;
+        let message = &message;
+        let send = &send;
         self.call_replica(route, |replica, client| async move {
             let mut stamp = session.stamp(replica, client.clone()).await?;
             loop {

@@ -96,8 +96,8 @@ impl Replica {
                         Input::Written(self.writer.commit().unwrap().tokens)
                     }
                     Output::Maintain(job) => {
-                        let (segments, sink) =
-                            (self.writer.journal.segments(), &mut Direct(&mut self.writer.journal));
+                        let segments = self.writer.journal.segments();
+                        let sink = &mut Direct(&mut self.writer.journal);
                         Input::MaintenanceDone(Box::new(
                             maintenance::run(&job, self.core.catalog(), &segments, sink).unwrap(),
                         ))

@@ -108,7 +108,8 @@ impl Model {
         let (archive, _dir) = self.world.download(ARCHIVE);
         let objects = Objects::new(archive.clone());
         for index in &(&self.in_cluster | &self.in_archive) - &self.damaged {
-            let (recording, store) = (self.recordings[index].clone(), self.world.client.store.clone());
+            let recording = self.recordings[index].clone();
+            let store = self.world.client.store.clone();
             let row = store.get(recording.id).await.ok();
             let archived = row.as_ref().and_then(|row| row.archived.as_ref());
             let entry = recording.read_from_bucket(&archive, &objects).await;
@@ -146,7 +147,8 @@ impl Model {
 
     /// Runs the nightly backup while another cluster's backup is mounted at its location.
     pub async fn swap_backup_disk(&mut self) {
-        let (other, ours) = (Embedded::default(), self.unmount_backup());
+        let other = Embedded::default();
+        let ours = self.unmount_backup();
         self.world
             .heddle_in(&other, &["record", "builtin", "--name", "precious", "--until", "round 0"])
             .expect(0);

@@ -105,11 +105,13 @@ impl Model {
         }
         self.in_trash.clear();
         let store = &self.world.client.store;
-        let ((archive, _first), (backup, _second)) =
-            (self.world.download(ARCHIVE), self.world.download(BACKUP));
-        let (archive_objects, backup_objects) = (Objects::new(archive.clone()), Objects::new(backup.clone()));
+        let (archive, _first) = self.world.download(ARCHIVE);
+        let (backup, _second) = self.world.download(BACKUP);
+        let archive_objects = Objects::new(archive.clone());
+        let backup_objects = Objects::new(backup.clone());
         for (index, recording) in self.recordings.iter().enumerate() {
-            let (name, is_intact) = (&recording.name, !self.damaged.contains(&index));
+            let name = &recording.name;
+            let is_intact = !self.damaged.contains(&index);
             if self.in_archive.contains(&index) && is_intact {
                 let entry = recording.read_from_bucket(&archive, &archive_objects).await;
                 let entry = entry.unwrap_or_else(|error| panic!("{name} in the archive: {error}"));

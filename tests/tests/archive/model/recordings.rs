@@ -30,7 +30,8 @@ impl Recording {
     /// Stores a recording with two packs of pages. All recordings of the same guest share the first pack. The
     /// second is similar but unique to this recording.
     pub async fn record(store: &StoreClient, number: u8, guest: u64) -> Recording {
-        let (id, name) = (RecordingId([number; 16]), format!("r{number}"));
+        let id = RecordingId([number; 16]);
+        let name = format!("r{number}");
         let event = |at: u64| Event {
             icount: at,
             role: Role::Vcpu,
@@ -92,7 +93,9 @@ impl Recording {
         let names = entries::newest(bucket).await.map_err(text)?;
         let name = names.iter().find(|name| name.recording == self.id).ok_or("it has no entry")?;
         let entry = entries::read_one(bucket, name).await.map_err(text)?;
-        let (mut log, mut chunks, mut blocks) = (objects.log(&entry), vec![], HashSet::new());
+        let mut log = objects.log(&entry);
+        let mut chunks = vec![];
+        let mut blocks = HashSet::new();
         while let Some(more) = log.next().await.map_err(text)? {
             chunks.extend(more);
         }

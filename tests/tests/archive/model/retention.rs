@@ -106,8 +106,10 @@ impl Model {
     /// Has a policy delete a new recording with a short grace period, and waits until it is purged.
     async fn let_grace_pass(&mut self) {
         const GRACE: Duration = Duration::from_secs(2);
-        let (index, crash_after) = (self.record_guest(0).await, self.world.crash_after.take());
-        let (recording, started) = (self.recordings[index].clone(), Instant::now());
+        let index = self.record_guest(0).await;
+        let crash_after = self.world.crash_after.take();
+        let recording = self.recordings[index].clone();
+        let started = Instant::now();
         let options = format!("-l name={} --delete-after 1d --grace 2s", recording.name);
         let (run, _) = self.world.run_policy(&options).await;
         self.world.crash_after = crash_after;

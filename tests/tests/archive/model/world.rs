@@ -46,7 +46,8 @@ impl Drop for World {
 
 impl World {
     pub async fn start() -> World {
-        let ((objects, google), dir) = (ObjectStore::google(), TempDir::new().unwrap());
+        let (objects, google) = ObjectStore::google();
+        let dir = TempDir::new().unwrap();
         // Make every object look older than the grace period.
         google.state().modified = "2020-01-01T00:00:00Z".into();
         let clock = FakeClock::new(dir.path());

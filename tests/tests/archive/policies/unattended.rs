@@ -157,7 +157,8 @@ async fn policies_run_unattended_while_servers_are_killed() {
         LocalConfig { replicas: 1, shards: 1, environment, ..three_replicas(&dir.path().join("cluster")) };
     let mut cluster = LocalCluster::start(config).await.unwrap();
     cluster.kill("coordinator").await.unwrap();
-    let (replicas, ports) = (cluster.file().replicas, [(); 4].map(|()| reserve_port()));
+    let replicas = cluster.file().replicas;
+    let ports = [(); 4].map(|()| reserve_port());
     let store = StoreClient::new(replicas.clone());
     let mut servers = Servers { objects: &objects, replicas, ports, children: BTreeMap::new(), dir: &dir };
     servers.restart(COORDINATORS[0]);

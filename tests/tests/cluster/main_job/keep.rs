@@ -51,7 +51,9 @@ fn names<'a>(runs: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
 /// Checks that the command reported keeping every failed run, and as many passing runs as had failed by then
 /// (at least two). Also checks that the store has only these runs.
 async fn assert_kept(p: &Processes, failed: BTreeSet<String>, reported: BTreeSet<String>) {
-    let (mut expected, mut failures, mut passes) = (BTreeSet::new(), 0, 0);
+    let mut expected = BTreeSet::new();
+    let mut failures = 0;
+    let mut passes = 0;
     for name in (1..=RUNS).map(|number| format!("run-{number}")) {
         if failed.contains(&name) {
             failures += 1;

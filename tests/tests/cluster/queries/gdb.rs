@@ -41,7 +41,8 @@ fn last_write_agrees_with_a_reverse_watchpoint() {
     let output = session.gdb_after(&[ARCHITECTURE], &Vec::from_iter(steps.iter().map(String::as_str)));
     drop(session);
 
-    let (stops, printed) = (icounts(&output), values(&output));
+    let stops = icounts(&output);
+    let printed = values(&output);
     assert_eq!((stops.len(), printed.len()), (2 * PLACES, 2 * PLACES), "{output}");
     for (index, cell) in cells.iter().enumerate() {
         let query = format!("guest writes cells+{}:8 --last --before {}", 8 * cell, stops[2 * index]);

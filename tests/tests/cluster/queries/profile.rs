@@ -172,7 +172,8 @@ fn flame_graph_escapes_function_names() {
     workspace.binutils("objcopy", "--strip-debug --redefine-sym work=work<a&b;c> guest.elf");
     workspace.record("guest", "");
     workspace.heddle("profile guest --flamegraph graph.svg --folded stacks").expect(0);
-    let (svg, stacks) = (workspace.read("graph.svg"), workspace.read("stacks"));
+    let svg = workspace.read("graph.svg");
+    let stacks = workspace.read("stacks");
     assert!(svg.contains("work&lt;a&amp;b,c&gt;") && !svg.contains("work<"), "{svg}");
     assert!(stacks.contains(";main;work<a&b,c> "), "{stacks}");
     workspace.assert_fails("profile guest --lcov coverage", 2, "--lcov needs source lines");

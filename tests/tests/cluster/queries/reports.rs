@@ -16,7 +16,8 @@ fn with_spinning_guest() -> Option<Workspace> {
 }
 
 fn assert_text_is_in_work(text: &str) {
-    let (inner, outer) = (place("work", "accesses", "spin"), place("main", "accesses", "work"));
+    let inner = place("work", "accesses", "spin");
+    let outer = place("main", "accesses", "work");
     for (number, frame) in [("#0 ", inner), ("#1 ", outer)] {
         assert!(text.lines().any(|line| line.contains(number) && line.contains(&frame)), "{frame}: {text}");
     }

@@ -6,7 +6,8 @@ use serde_json::Value;
 #[test]
 fn lists_accesses_with_their_values_and_source_lines() {
     let Some(workspace) = Workspace::with_accesses() else { return };
-    let (writes, reads) = (workspace.hits("guest writes level"), workspace.hits("guest reads level"));
+    let writes = workspace.hits("guest writes level");
+    let reads = workspace.hits("guest reads level");
     let address = workspace.address("level");
     for (hits, kind, function) in [(&writes, "write", "set_level"), (&reads, "read", "copy_level")] {
         assert_eq!(values(hits), Vec::from_iter(-5..5));

@@ -87,7 +87,8 @@ async fn submit_and_stall_hunts(processes: &mut Processes, batch: &str) {
     .await;
     processes.cluster.kill(&node.name).await.unwrap();
     submit(processes, batch, None).await;
-    let (node, builds) = (node.name, node.builds);
+    let builds = node.builds;
+    let node = node.name;
     let heartbeat =
         v1::HeartbeatRequest { node: node.clone(), builds: builds.clone(), slots: 1, ..Default::default() };
     let request = v1::LeaseRequest { node: node.clone(), builds, ..Default::default() };
@@ -107,7 +108,8 @@ async fn submit_and_stall_hunts(processes: &mut Processes, batch: &str) {
 /// Runs a replay task in this process, and returns the report that `node` would send.
 async fn run_replay(processes: &Processes, node: &str, task: v1::Task) -> v1::ReportRequest {
     let store = &processes.client.store;
-    let (id, blocks) = (RecordingId::from_slice(&task.recording).unwrap(), BlockCache::new(store.clone()));
+    let id = RecordingId::from_slice(&task.recording).unwrap();
+    let blocks = BlockCache::new(store.clone());
     let span = Span::fetch(store, &blocks, id, task.span.unwrap()).await.unwrap();
     let replayed = replay(span, task.against.parse().unwrap(), Control::default()).await.unwrap();
     v1::ReportRequest {

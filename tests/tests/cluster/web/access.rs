@@ -87,7 +87,8 @@ async fn each_user_gets_the_documented_access_to_each_route() {
     let diverge = "--against +flip:9000000:x10:3 --max-hunts 0";
     let batch = text(&site.batch(&format!("--tls scoped replay -l name=guest {diverge}"), 3)["batch"]);
     let other_batch = text(&site.batch(&format!("replay -l name=secret {diverge}"), 3)["batch"]);
-    let (recording, other_recording) = (site.id("guest"), site.id("secret"));
+    let recording = site.id("guest");
+    let other_recording = site.id("secret");
 
     for (template, statuses) in REQUESTS {
         let line = template.replace("{batch}", &batch).replace("{other-batch}", &other_batch);
@@ -111,10 +112,8 @@ async fn each_user_gets_the_documented_access_to_each_route() {
 }
 
 fn tokens_and_delegation_grant_no_more_than_their_role(site: &Site, batch: &str) {
-    let (bearer, accept) = (
-        format!("authorization: Bearer {}", site.token("reader")),
-        format!("POST /api/batches/{batch}/accept"),
-    );
+    let bearer = format!("authorization: Bearer {}", site.token("reader"));
+    let accept = format!("POST /api/batches/{batch}/accept");
     assert_eq!(site.request("", "GET /api/overview", &[&bearer]).0, 200);
     assert_eq!(site.request("", &accept, &[&bearer]).0, 403);
     assert_eq!(site.request("", "GET /api/overview", &["authorization: Bearer wrong"]).0, 401);
@@ -152,7 +151,8 @@ fn audit_log_names_each_action_but_not_each_refresh(site: &Site, batch: &str) {
         let lines = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         lines.filter(|line| line["who"] == user && line["method"] == method).count()
     };
-    let (read, cancel) = (format!("/api/batches/{batch}?offset=1"), format!("/api/batches/{batch}/cancel"));
+    let read = format!("/api/batches/{batch}?offset=1");
+    let cancel = format!("/api/batches/{batch}/cancel");
     let counts = || (count("operator", &format!("/api/batches/{batch}")), count("operator", &cancel));
     let before = counts();
     for _ in 0..3 {

@@ -104,7 +104,8 @@ async fn searches_list_every_recording_once(site: &Site) {
     for selector in
         ["name", "name=one", "third=1", "third=1,n=7", "third!=1,n", "n<3", "n<50", "result=match,suite"]
     {
-        let (mut found, mut after) = (vec![], Some(String::new()));
+        let mut found = vec![];
+        let mut after = Some(String::new());
         while let Some(parameter) = after {
             let lines =
                 site.lines(&format!("recordings?selector={}{parameter}", selector.replace('<', "%3C")));

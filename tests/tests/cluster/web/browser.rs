@@ -69,7 +69,8 @@ async fn browser_walks_from_the_overview_to_findings_and_recordings() {
     let [old, new] = [("old.elf", 0x11), ("new.elf", 0x15)]
         .map(|(name, value)| assembler.link(name, &options, &guest(value)));
     let place = place_of_load(&old);
-    let (old, new) = (old.display(), new.display());
+    let old = old.display();
+    let new = new.display();
 
     let site = Site::start().await;
     let mut record = site.command(&format!("record builtin --bios {old} --memory 4M --label suite=night"));

@@ -117,7 +117,8 @@ impl Page<'_> {
 
     /// A profile reads the emulator's clock, whereas the timeline is computed from the log.
     fn check_times(&self) {
-        let (after, before) = (self.writes[0], self.writes[7]);
+        let after = self.writes[0];
+        let before = self.writes[7];
         let graph = self.answer(&format!("profile?after={after}&before={before}"));
         assert!(number(&graph["idle_ns"]) > 1_000_000_000, "{graph}");
         let compute = list(&graph["flames"]).iter().find(|flame| flame["name"] == "compute").unwrap();
@@ -126,7 +127,8 @@ impl Page<'_> {
         if let Some(caveat) = self.answer("timeline")["caveat"].as_str() {
             return assert!(self.name == "auto" && caveat.contains("two of its timers"), "{caveat}");
         }
-        let (from, to) = (self.time(after), self.time(before));
+        let from = self.time(after);
+        let to = self.time(before);
         assert_eq!(graph["guest_ns"], to - from, "{}", self.name);
         let points = self.answer(&format!("timeline?from={from}&to={to}"))["points"].clone();
         let idle = |point: Option<&Value>| number(&point.unwrap()[2]);
@@ -143,10 +145,8 @@ impl Page<'_> {
 
     fn check_moment(&self, elf: &Path) {
         let at = self.writes[2];
-        let (moment, state) = (
-            self.answer(&format!("state?at={at}&memory=round")),
-            self.heddle("state", &format!("--at {at}")),
-        );
+        let moment = self.answer(&format!("state?at={at}&memory=round"));
+        let state = self.heddle("state", &format!("--at {at}"));
         assert_eq!(moment["memory"]["bytes"], "02000000");
         assert_eq!((&moment["pc"], &moment["backtrace"]), (&state["pc"], &state["backtrace"]));
         assert!(list(&moment["registers"]).contains(&json!(["s0", "0x3"])), "{moment}");
@@ -183,7 +183,8 @@ impl Page<'_> {
                 list(&trace["traceEvents"]).iter().filter(|item| item["tid"] == *tid && item["ph"] != "M"),
             )
         };
-        let (events, timeline) = (self.heddle("events", "--from 0"), self.answer("timeline"));
+        let events = self.heddle("events", "--from 0");
+        let timeline = self.answer("timeline");
         for (role, lanes) in ["vcpu", "iothread"].into_iter().zip(list(&timeline["lanes"]).chunks(3)) {
             let own = list(&events).iter().filter(|event| event["role"] == role);
             let expected = Vec::from_iter(own.map(|event| (&event["event"], &event["kind"])));
@@ -208,7 +209,8 @@ impl Page<'_> {
 
 fn commands_link_to_pages(site: &Site) {
     let heddle = |line: &str| site.heddle(&format!("--cluster {} --tls tls {line}", site.url));
-    let (id, faulty) = (site.id("builtin"), "--against +flip:1000:x5:3 --junit report.xml");
+    let id = site.id("builtin");
+    let faulty = "--against +flip:1000:x5:3 --junit report.xml";
     let report = || std::fs::read_to_string(site.dir.path().join("report.xml")).unwrap();
     let url = text(&heddle(&format!("replay builtin {faulty} -o json")).expect(3).json()["url"]);
     assert!(

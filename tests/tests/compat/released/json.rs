@@ -19,7 +19,9 @@ fn basic_commands_keep_their_keys() {
         let mut of_kind = jobs.as_array().unwrap().iter().filter(|job| job["kind"] == kind);
         of_kind.next().unwrap()["name"].as_str().unwrap().to_string()
     };
-    let (hunt, replay, middle) = (job("hunt"), job("replay"), "114391441");
+    let hunt = job("hunt");
+    let replay = job("replay");
+    let middle = "114391441";
     let against = format!("builtin-0.4.0+flip:{middle}:x10:5");
     let asked: [(&str, i32, &[&str]); 23] = [
         ("get-recordings", 0, &["get", "recordings"]),

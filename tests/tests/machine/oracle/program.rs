@@ -143,10 +143,12 @@ impl Program {
         let code = self.code(self.items.len());
         let half =
             |at: usize| code.get(at..at + 2).map_or(0, |b| u32::from(u16::from_le_bytes([b[0], b[1]])));
-        let (mut at, mut out) = (0, String::new());
+        let mut at = 0;
+        let mut out = String::new();
         while at < code.len() {
             let bits = if half(at) & 3 == 3 { half(at) | half(at + 2) << 16 } else { half(at) };
-            let (op, pc) = (decode(bits), CODE + at as u64);
+            let op = decode(bits);
+            let pc = CODE + at as u64;
             out.push_str(&format!("  {pc:#x}: {bits:08x}  {}\n", disassemble(&op, pc)));
             at += usize::from(op.len);
         }
@@ -270,7 +272,9 @@ impl Generator {
     }
 
     fn integer_item(&mut self) -> Item {
-        let (rd, rs1, rs2) = (self.target(), self.source(), self.source());
+        let rd = self.target();
+        let rs1 = self.source();
+        let rs2 = self.source();
         let imm = self.below(4096) as u32;
         let word = match self.below(6) {
             0 | 1 => {
@@ -334,7 +338,8 @@ impl Generator {
     fn address(&mut self, size: u64) -> (u32, u32) {
         let n = self.below(4) as usize;
         let at = self.pointers[n] as i64;
-        let (low, high) = ((-at).max(-2048), (DATA_BYTES as i64 - size as i64 - at).min(2047));
+        let low = (-at).max(-2048);
+        let high = (DATA_BYTES as i64 - size as i64 - at).min(2047);
         let mut offset = self.rng.gen_range(low..=high);
         if self.below(4) != 0 {
             // Aligning the offset aligns the access and keeps it in range, because the pointers and the
@@ -365,7 +370,9 @@ impl Generator {
 
     /// Generates an atomic operation. The pointers are aligned, so it can use one without an offset.
     fn atomic_item(&mut self) -> Item {
-        let (base, f3, order) = (self.one_of(&POINTERS), 2 + self.below(2) as u32, self.below(4) as u32);
+        let base = self.one_of(&POINTERS);
+        let f3 = 2 + self.below(2) as u32;
+        let order = self.below(4) as u32;
         let mut atomic = |f5: u32, rs2: u32| {
             let rd = self.target();
             f5 << 27 | order << 25 | rs2 << 20 | base << 15 | f3 << 12 | rd << 7 | 0x2f
@@ -375,13 +382,16 @@ impl Generator {
             return words(&[atomic(2, 0), atomic(3, 7)]);
         }
         let f5 = self.one_of(&[0, 1, 4, 0xc, 8, 0x10, 0x14, 0x18, 0x1c]);
-        let (rd, rs2) = (self.target(), self.source());
+        let rd = self.target();
+        let rs2 = self.source();
         words(&[f5 << 27 | order << 25 | rs2 << 20 | base << 15 | f3 << 12 | rd << 7 | 0x2f])
     }
 
     fn jump_item(&mut self) -> Item {
         let over = self.below(4) as usize;
-        let (rd, rs1, rs2) = (self.target(), self.source(), self.source());
+        let rd = self.target();
+        let rs1 = self.source();
+        let rs2 = self.source();
         let link = self.target_not_zero();
         let short = self.below(8) as u16;
         let (item, jump) = match self.below(5) {
@@ -407,7 +417,9 @@ impl Generator {
     }
 
     fn csr_item(&mut self) -> Item {
-        let (rd, rs1, value) = (self.target(), self.source(), self.below(32) as u32);
+        let rd = self.target();
+        let rs1 = self.source();
+        let value = self.below(32) as u32;
         let mode = self.below(5) as u32;
         words(&[match self.below(5) {
             0 => csr(2, 3, 0, rd),
@@ -420,8 +432,10 @@ impl Generator {
     }
 
     fn compressed_item(&mut self) -> Item {
-        let (rd, rs2) = (self.target_not_zero(), self.rng.gen_range(1..32));
-        let (short, other) = (self.short_target(), self.below(8) as u32);
+        let rd = self.target_not_zero();
+        let rs2 = self.rng.gen_range(1..32);
+        let short = self.short_target();
+        let other = self.below(8) as u32;
         let imm = self.rng.gen_range(1..64u32);
         let double = self.below(16) as u32;
         // Encodes a 6-bit immediate into its two fields.
@@ -470,10 +484,14 @@ impl Generator {
     fn float_item(&mut self) -> Item {
         let is_double = self.below(2) == 0;
         let format = u32::from(is_double);
-        let (rd, rs1, rs2) =
-            (self.float_register(is_double), self.float_register(is_double), self.float_register(is_double));
-        let (to, from, which) = (self.target(), self.source(), self.below(4) as u32);
-        let (mode, three) = (self.rounding(), self.below(3) as u32);
+        let rd = self.float_register(is_double);
+        let rs1 = self.float_register(is_double);
+        let rs2 = self.float_register(is_double);
+        let to = self.target();
+        let from = self.source();
+        let which = self.below(4) as u32;
+        let mode = self.rounding();
+        let three = self.below(3) as u32;
         let op = |f5: u32, rs2: u32, rs1: u32, f3: u32, rd: u32| {
             register(f5 << 2 | format, rs2, rs1, f3, rd, 0x53)
         };

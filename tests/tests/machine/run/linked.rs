@@ -45,7 +45,8 @@ fn loaded(elf: &[u8]) -> Vec<u64> {
     let number = |at: usize, bytes: usize| {
         elf[at..at + bytes].iter().rev().fold(0, |sum: u64, byte| sum << 8 | u64::from(*byte))
     };
-    let (from, count) = (number(32, 8) as usize, number(56, 2) as usize);
+    let from = number(32, 8) as usize;
+    let count = number(56, 2) as usize;
     let headers = (0..count).map(|n| from + n * 56);
     headers.filter(|at| number(*at, 4) == 1).map(|at| number(at + 24, 8)).collect()
 }

@@ -185,7 +185,8 @@ fn build_guests(bench: &Bench) {
 
 /// Runs a case in a new cluster and directory, and describes the problem if it fails.
 fn check(guests: &Bench, (setup, command, code, text): Case) -> Option<String> {
-    let (cluster, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let cluster = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let bin = dir.path().join("bin");
     std::fs::create_dir(&bin).unwrap();
     std::os::unix::fs::symlink(program(), bin.join("heddle")).unwrap();

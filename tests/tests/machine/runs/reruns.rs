@@ -167,7 +167,9 @@ fn batches_of_reruns_are_compared_by_their_problems() {
         summary.unwrap()["batch"].as_str().unwrap().to_string()
     };
     let rerun = |file: &str, code| batch(&format!("rerun --label run=later --with kernel={file}"), code);
-    let (good, failed, changed) = (rerun("old.elf", 0), rerun("fails.elf", 3), rerun("differs.elf", 0));
+    let good = rerun("old.elf", 0);
+    let failed = rerun("fails.elf", 3);
+    let changed = rerun("differs.elf", 0);
     let diff = |a: &str, b: &str, code| bench.heddle(&format!("diff batch {a} {b}")).expect(code).out;
     assert_eq!(diff(&good, &failed, 3), "new: g: the guest's exit code is 7\n1 new, 0 gone, 0 in both\n");
     assert!(diff(&failed, &good, 0).ends_with("0 new, 1 gone, 0 in both\n"));

@@ -47,7 +47,8 @@ fn check(board: Board, cause: &str, address: u64) {
         guest.heddle("profile guest --folded stacks").expect(0);
         let stacks = guest.read("stacks");
         let stacks = HashSet::from_iter(stacks.lines().filter_map(from_run));
-        let (writes, ticks) = (guest.hits("writes level"), guest.hits("calls count_tick"));
+        let writes = guest.hits("writes level");
+        let ticks = guest.hits("calls count_tick");
         assert_eq!(writes.len(), 6);
         let interrupts = guest.hits("traps --after run");
         for _ in 0..count(1, 10) {
@@ -78,7 +79,8 @@ fn check_profile_of_range(guest: &Guest, range: Range<u64>, ticks: &[Value]) {
             *sums.entry(stack.into()).or_default() += count.parse::<u64>().unwrap();
         }
     };
-    let (mut whole, mut parts) = (BTreeMap::new(), BTreeMap::new());
+    let mut whole = BTreeMap::new();
+    let mut parts = BTreeMap::new();
     add(&mut whole, "stacks");
     let Range { start, end } = range;
     let ranges =
@@ -106,8 +108,8 @@ fn from_run(line: &str) -> Option<&str> {
 /// Compares a query with the memory and with gdb.
 fn check_last_write(guest: &Guest, at: u64) {
     let write = &guest.hits(&format!("writes level --last --before {}", at - 1))[0];
-    let (icount, value) =
-        (number(&write["icount"]), hex::encode((number(&write["value"]) as u32).to_le_bytes()));
+    let icount = number(&write["icount"]);
+    let value = hex::encode((number(&write["value"]) as u32).to_le_bytes());
     check_place(guest, write);
     assert_ne!(guest.memory(icount, "level"), value, "before {at}: {write}");
     assert_eq!(
@@ -212,7 +214,8 @@ fn check_reverse_execution(guest: &Guest) {
 
     // The instruction that faults has the same icount as its handler.
     let fault = &guest.hits("traps --exceptions")[0];
-    let (at, pc) = (number(&fault["icount"]), fault["pc"].as_str().unwrap());
+    let at = number(&fault["icount"]);
+    let pc = fault["pc"].as_str().unwrap();
     let stop_at_fault = format!("break *{pc}");
     for (at, commands) in [(at, vec!["reverse-stepi"]), (at + 500, vec![&stop_at_fault, "reverse-continue"])]
     {

@@ -85,7 +85,8 @@ fn thunks_are_not_callers() {
 #[test]
 fn coverage_of_optimized_code_is_consistent() {
     let Some(guest) = Guest::with_timer(CORTEX_M) else { return };
-    let (dir, source) = (sources(""), std::fs::read_to_string(sources("guest.c")).unwrap());
+    let dir = sources("");
+    let source = std::fs::read_to_string(sources("guest.c")).unwrap();
     let line_of = |text: &str| source.lines().position(|line| line.contains(text)).unwrap() + 1;
     let moved = guest.heddle(&format!("profile guest --lcov all.info --lcov-map {dir}=src")).expect(0);
     assert!(moved.err.contains("are not on this host"), "{}", moved.err);

@@ -114,7 +114,8 @@ fn record_and_classify(
     (name, shift, more, guest): Case,
     classify: impl Fn(&Embedded, &Path) -> Replays,
 ) -> Option<Replays> {
-    let (heddle, dir) = (Embedded::default(), tempfile::tempdir().unwrap());
+    let heddle = Embedded::default();
+    let dir = tempfile::tempdir().unwrap();
     let [arch, board, ..] = name.split(' ').collect::<Vec<_>>()[..] else { panic!("{name} has no board") };
     let qemu = qemu_program(arch, board, matches!(guest, Linux(..)))?;
     let mut record = heddle.command_with_qemu(&qemu);
@@ -150,13 +151,15 @@ fn record_and_classify(
     );
     let listener = UnixListener::bind(dir.path().join("console")).unwrap();
     let mut recorder = Child::spawn(record.stdin(Stdio::null()));
-    let (pid, (sender, receiver)) = (recorder.id().to_string(), std::sync::mpsc::channel());
+    let pid = recorder.id().to_string();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let (mut console, _) = listener.accept().unwrap();
         console
             .set_read_timeout(Some(if stop_text.is_some() { CONSOLE_TIMEOUT } else { SILENT_RUN_TIME }))
             .unwrap();
-        let (mut printed, mut part) = (String::new(), [0; 4096]);
+        let mut printed = String::new();
+        let mut part = [0; 4096];
         while !stop_text.is_some_and(|words| printed.contains(words))
             && let Ok(bytes @ 1..) = console.read(&mut part)
         {

@@ -230,7 +230,8 @@ impl Disk {
 
     /// Returns the commands that create the image. It has data at its start, in its middle and at its end.
     fn setup(&self) -> String {
-        let (name, bytes) = (self.name, self.sectors * 512);
+        let name = self.name;
+        let bytes = self.sectors * 512;
         let write = |pattern: u8, at: u32| format!("-c 'write -q -P {pattern} {at} {}'", bytes / 8);
         let convert = |format: &str, options: &str| {
             format!("qemu-img convert -f raw -O {format} {options} data {name}")
@@ -260,7 +261,8 @@ impl Disk {
 
     /// Returns the options that attach the disk. `has_flag` states that the line has `-snapshot`.
     fn options(&self, rng: &mut impl Rng, has_flag: bool, is_abrupt: bool) -> String {
-        let (name, format) = (self.name, self.format());
+        let name = self.name;
+        let format = self.format();
         let discard = if self.has_discards { ",discard=unmap" } else { "" };
         let mode = match self.mode {
             Mode::ReadOnly => ",read-only=on",

@@ -32,7 +32,8 @@ pub struct Observed {
 /// command that starts a shell, and its output is returned too.
 pub fn run(case: &Case, dir: &Path, mut sh: Command) -> (Observed, Output) {
     let listen = |name: &str| UnixListener::bind(dir.join(name)).unwrap();
-    let (serial, qmp) = (listen("serial"), listen("qmp"));
+    let serial = listen("serial");
+    let qmp = listen("qmp");
     sh.args(["-c", SCRIPT, "sh"]).args(MACHINE.split_whitespace());
     // Plain QEMU leaves its working directory when it detaches, and then cannot reopen a relative path.
     let images = if case.is_daemon { format!("{}/images/", dir.display()) } else { String::new() };
@@ -87,7 +88,8 @@ impl Machine {
         match step {
             Step::Monitor(command) => self.monitor(command),
             Step::Guest { operation, bus, sector, count, pattern } => {
-                let (sector, count) = (sector.to_le_bytes(), count.to_le_bytes());
+                let sector = sector.to_le_bytes();
+                let count = count.to_le_bytes();
                 let request =
                     [&[*operation as u8, *bus as u8], &sector[..3], &count[..2], &[*pattern]].concat();
                 self.serial.write_all(&request).unwrap();

@@ -22,7 +22,8 @@ fn broken_build(machine: &Machine, dir: &str) {
 
 /// Returns a laptop that has imported `good`, `bad` and `hung`, and the name of the build that made them.
 fn laptop_with_recordings() -> Option<(Machine, String)> {
-    let (ci, laptop) = (Machine::after_failure()?, Machine::laptop());
+    let ci = Machine::after_failure()?;
+    let laptop = Machine::laptop();
     ci.sh("make test QEMU=true FAILS=-DHANGS").expect(0);
     ci.sh(&format!("heddle record qemu --name hung --timeout 1s -- {LINE} build/bad.elf")).expect(8);
     ci.sh("heddle export -l outcome --to out").expect(0);

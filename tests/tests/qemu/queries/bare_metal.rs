@@ -38,7 +38,8 @@ fn indexed_guest() -> Workspace {
 #[test]
 fn writes_have_known_values_and_lines_in_one_span_and_in_four() {
     let workspace = indexed_guest();
-    let (writes, address) = (workspace.query("writes total --spans 1"), workspace.address_of("total"));
+    let writes = workspace.query("writes total --spans 1");
+    let address = workspace.address_of("total");
     assert_eq!(column(&writes, "value"), Vec::from_iter((1..=ROUNDS).map(total_after)));
     for write in &writes {
         assert_at(write, "add", "total += amount;");
@@ -50,7 +51,8 @@ fn writes_have_known_values_and_lines_in_one_span_and_in_four() {
 
     // `--after` includes its position, and `--before` does not.
     let icounts = column(&writes, "icount");
-    let (after, before) = (icounts[4], icounts[35]);
+    let after = icounts[4];
+    let before = icounts[35];
     assert_eq!(workspace.query(&format!("writes total --after {after} --before {before}")), writes[4..35]);
     assert_eq!(workspace.query(&format!("writes total --last --before {before}")), writes[34..35]);
 
@@ -163,8 +165,8 @@ fn diff_names_the_function_that_only_the_bad_run_calls() {
     let diff = workspace.heddle("diff good also-good bad -o json").expect(3).json();
     assert_eq!(diff["functions"], json!(["corrupt"]), "{diff}");
     // The lines are those of `corrupt`: its head, its statement and its closing brace.
-    let (lines, statement) =
-        (column(diff["source_lines"].as_array().unwrap(), "line"), line_of("total = 0xdead;"));
+    let lines = column(diff["source_lines"].as_array().unwrap(), "line");
+    let statement = line_of("total = 0xdead;");
     assert_eq!(lines, [statement - 1, statement, statement + 1], "{diff}");
 }
 
@@ -173,7 +175,8 @@ fn qemu_10_answers_although_it_exits_with_the_guests_code() {
     if std::env::var_os("HEDDLE_FULL").is_none() {
         return heddle_tests::leave_out("HEDDLE_FULL is not set");
     }
-    let (dir, embedded) = (tempfile::tempdir().unwrap(), heddle_tests::Embedded::default());
+    let dir = tempfile::tempdir().unwrap();
+    let embedded = heddle_tests::Embedded::default();
     let source = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: movb $17, 0x200000; mov $17, %al; out %al, $0xf4; hlt\n";
     heddle_tests::multiboot(dir.path(), source);
     let qemu = heddle_tests::root().join("target/qemu10/qemu-system-x86_64");

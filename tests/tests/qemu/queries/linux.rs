@@ -43,7 +43,8 @@ impl Boot {
 
     /// Returns a `heddle` command that finds the recording's QEMU.
     fn command(&self) -> Command {
-        let (mut command, first) = (self.p.command(), self.qemu.parent().unwrap());
+        let mut command = self.p.command();
+        let first = self.qemu.parent().unwrap();
         command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
         command
     }
@@ -133,7 +134,8 @@ impl Boot {
         // The last instruction before the interrupt may have left its function.
         let before =
             self.heddle(&format!("state linux --at {}", number(&trap["icount"]) - 1)).expect(0).json();
-        let (before, interrupted) = (backtrace(&before), &functions[handler + 1..]);
+        let before = backtrace(&before);
+        let interrupted = &functions[handler + 1..];
         let is_same = interrupted.iter().take(2).any(|function| trap["function"] == *function);
         assert!(
             is_same || interrupted == &before[1..] || interrupted[1..] == before[1..],
@@ -147,10 +149,8 @@ impl Boot {
         let mut random = ChaCha8Rng::seed_from_u64(seed());
         for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(count(1, 5) as usize) {
             let write = self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"));
-            let (watch, print) = (
-                format!("watch *(unsigned long *){jiffies:#x}"),
-                format!("p/x *(unsigned long *){jiffies:#x}"),
-            );
+            let watch = format!("watch *(unsigned long *){jiffies:#x}");
+            let print = format!("p/x *(unsigned long *){jiffies:#x}");
             let steps = [
                 watch.as_str(),
                 "reverse-continue",

@@ -67,7 +67,8 @@ fn plugin_that_crashes_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_allow_emulators_refuses_plugins() {
-    let (p, workspace) = (Processes::start(1, 10_000).await, Workspace::new());
+    let p = Processes::start(1, 10_000).await;
+    let workspace = Workspace::new();
     let heddle = |line: String| {
         tokio::task::block_in_place(|| {
             run(p.command().current_dir(&workspace.dir).args(line.split_whitespace()), b"")

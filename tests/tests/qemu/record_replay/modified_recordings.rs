@@ -11,11 +11,13 @@ fn find_late_event(events: &[Event], is_match: impl Fn(&Event) -> bool) -> usize
 
 #[tokio::test(flavor = "multi_thread")]
 async fn modified_recordings_get_the_right_verdict() {
-    let (p, files) = (Processes::start(1, 10_000).await, Files::new());
+    let p = Processes::start(1, 10_000).await;
+    let files = Files::new();
     record(&p, "tick", &[], &files.tick(), b"").await.expect(0);
     let good = replay(&p, "tick", &[]).await;
     assert_eq!(good["verdict"], "match", "{good}");
-    let (row, events) = (p.row("tick").await.unwrap(), events_of(&p, "tick").await);
+    let row = p.row("tick").await.unwrap();
+    let events = events_of(&p, "tick").await;
     let store = &p.client.store;
 
     // Attribute one event to the wrong QEMU thread, in an otherwise correct recording.
@@ -40,7 +42,8 @@ async fn modified_recordings_get_the_right_verdict() {
 
     let at = find_late_event(&events, |e| matches!(e.body, Body::Qemu(QemuEvent::CharWrite { .. })));
     let mut modified = events.clone();
-    let (x, y) = (modified[at].body.clone(), modified[at + 1].body.clone());
+    let x = modified[at].body.clone();
+    let y = modified[at + 1].body.clone();
     (modified[at].body, modified[at + 1].body) = (y, x);
     if modified[at].body != modified[at + 1].body {
         copy(store, &row, "swapped", &modified, |e| e).await;

@@ -40,8 +40,10 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     if let Err(error) = check_namespaces() {
         return skip(format_args!("{error:#}"));
     }
-    let (dir, files) = (tempfile::tempdir().unwrap(), Files::new());
-    let (prefix, data) = (dir.path().join("qemu"), dir.path().join("cluster"));
+    let dir = tempfile::tempdir().unwrap();
+    let files = Files::new();
+    let prefix = dir.path().join("qemu");
+    let data = dir.path().join("cluster");
     let binary = prefix.join("bin").join(X86);
     std::fs::create_dir_all(prefix.join("bin")).unwrap();
     // A child process writes the copy, so that no process forked by another test holds it open for writing.

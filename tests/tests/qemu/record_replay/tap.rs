@@ -58,7 +58,8 @@ fn plugin_needs_nothing_newer_than_the_glibc_floor() {
 
 /// Checks the dependencies of a library, and those of its imports that QEMU does not provide.
 fn check_glibc_floor(library: &Path, is_from_qemu: fn(&str) -> bool) {
-    let (imports, introduced) = (symbols(library, true), glibc_symbols());
+    let imports = symbols(library, true);
+    let introduced = glibc_symbols();
     assert!(imports.iter().any(|import| import == "dlsym"), "{imports:?}");
     for import in imports.iter().filter(|import| !is_from_qemu(import)) {
         assert!(

@@ -93,7 +93,8 @@ impl Lexer<'_> {
 
     /// Reads one word and removes its quotes. A command substitution is read as a separate command and leaves `$`.
     fn read_word(&mut self, command: &mut SimpleCommand) -> String {
-        let (mut word, mut quote) = (String::new(), None);
+        let mut word = String::new();
+        let mut quote = None;
         let is_delimiter = |next: char| next.is_whitespace() || "|&;()<>".contains(next);
         while let Some(next) = self.input.next_if(|next| quote.is_some() || !is_delimiter(*next)) {
             match (next, quote) {

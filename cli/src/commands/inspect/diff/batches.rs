@@ -23,7 +23,8 @@ impl Comparison<Finding> {
 
 /// Compares the findings of two batches. Exits with code 3 if the second batch has new findings.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
-    let ((first_kind, _), (second_kind, code)) = (inspect(cluster, a).await?, inspect(cluster, b).await?);
+    let (first_kind, _) = inspect(cluster, a).await?;
+    let (second_kind, code) = inspect(cluster, b).await?;
     match [first_kind, second_kind] {
         [JobKind::Replay, JobKind::Replay] => {}
         [JobKind::Record, JobKind::Record] => return super::reruns::run(cluster, a, b, format).await,

@@ -35,7 +35,8 @@ struct Results {
 
 impl Results {
     async fn fetch(cluster: &Cluster, batch: &str) -> Result<Results> {
-        let (mut follower, mut results) = (Follower::batch(&cluster.coordinator, batch), Results::default());
+        let mut follower = Follower::batch(&cluster.coordinator, batch);
+        let mut results = Results::default();
         while let Some(update) = follower.next().await? {
             results.is_cancelled |= update.batch.is_some_and(|row| row.state == BatchState::Cancelled);
             for job in update.ended.iter().map(|job| FinishedJob::new(job, None)) {
@@ -79,7 +80,8 @@ impl Results {
 
 /// Compares two batches that have ended. Exits with code 3 if the second batch has new problems.
 pub async fn run(cluster: &Cluster, a: &str, b: &str, format: Format) -> Result<u8> {
-    let (before, after) = (Results::fetch(cluster, a).await?, Results::fetch(cluster, b).await?);
+    let before = Results::fetch(cluster, a).await?;
+    let after = Results::fetch(cluster, b).await?;
     let new = after.without(&before);
     let (gone, untested): (Vec<_>, Vec<_>) =
         before.without(&after).into_iter().partition(|problem| after.finished.contains(&problem.recording));

@@ -47,7 +47,9 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, fo
         observe(&opened[1], names[1]),
         observe(&opened[2], names[2])
     );
-    let ((a, a_has_symbols), (b, b_has_symbols), (mut bad, has_symbols)) = (a?, b?, bad?);
+    let (a, a_has_symbols) = a?;
+    let (b, b_has_symbols) = b?;
+    let (mut bad, has_symbols) = bad?;
     // All code would count as unique to the bad run if the good runs had no names for it.
     if has_symbols && !(a_has_symbols && b_has_symbols) {
         output::eprint_line(

@@ -34,7 +34,8 @@ pub(super) fn folded(profile: &Profile, baseline: Option<&Profile>) -> impl Iter
 pub(super) fn svg(profile: &Profile, baseline: Option<&Profile>, title: &str) -> Result<Vec<u8>> {
     let mut options = Options::default();
     (options.title, options.count_name, options.deterministic) = (title.into(), "instructions".into(), true);
-    let (lines, mut svg) = (Vec::from_iter(folded(profile, baseline)), vec![]);
+    let lines = Vec::from_iter(folded(profile, baseline));
+    let mut svg = vec![];
     flamegraph::from_lines(&mut options, lines.iter().map(String::as_str), &mut svg)
         .context("cannot draw the flame graph")?;
     Ok(svg)

@@ -83,11 +83,13 @@ pub(super) fn encode(profile: &Profile) -> Result<Vec<u8>> {
     let mut pprof = Pprof { strings: vec![String::new()], duration_ns: profile.guest_ns, ..Pprof::default() };
     // pprof shows the last type by default.
     for name in ["calls", "instructions"] {
-        let (name, unit) = (pprof.add_string(name.into()), pprof.add_string("count".into()));
+        let name = pprof.add_string(name.into());
+        let unit = pprof.add_string("count".into());
         pprof.sample_types.push(ValueType { name, unit });
     }
     for (function, id) in profile.functions.iter().zip(1..) {
-        let (name, line) = (pprof.add_string(function.label()), function.line.unwrap_or(0).into());
+        let name = pprof.add_string(function.label());
+        let line = function.line.unwrap_or(0).into();
         let file = function.file.clone().map_or(0, |file| pprof.add_string(file));
         pprof.functions.push(Function { id, name, file, first_line: line });
         pprof.locations.push(Location {

@@ -59,7 +59,8 @@ pub(super) fn print(
     shows_recording: bool,
     format: Format,
 ) -> Result<()> {
-    let (id, name) = (recording.id(), &recording.manifest.name);
+    let id = recording.id();
+    let name = &recording.manifest.name;
     let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
     let width = grouped(recording.row.committed_icount).len();
     let line = |hit: &Hit| {
@@ -80,7 +81,8 @@ pub(super) fn print(
 }
 
 fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
-    let (at, related) = (hit.at.as_ref(), hit.related.as_ref());
+    let at = hit.at.as_ref();
+    let related = hit.related.as_ref();
     HitView {
         recording,
         id,
@@ -107,8 +109,10 @@ fn text(hit: &Hit) -> String {
     let place = |frame: &Frame| frame.source().unwrap_or_else(|| frame.pc.to_string());
     let optional =
         |prefix: &str, text: Option<String>| text.map_or_else(String::new, |text| format!("{prefix}{text}"));
-    let (at, related) = (hit.at.as_ref().map(place), hit.related.as_ref().map(place));
-    let (address, name) = (hit.address.map(|address| address.to_string()), hit.text.as_deref().map(plain));
+    let at = hit.at.as_ref().map(place);
+    let related = hit.related.as_ref().map(place);
+    let address = hit.address.map(|address| address.to_string());
+    let name = hit.text.as_deref().map(plain);
     let access = |verb: &str, preposition: &str| {
         let bytes = counted(hit.bytes.unwrap_or(0), "byte");
         let what = hit.value.map_or_else(|| bytes.clone(), |value| format!("{value} ({bytes})"));

@@ -88,7 +88,8 @@ impl Summary {
             return headline + ", and deleted the recordings because the command passed (--keep fail)";
         }
         let rows = self.recorded().map(|guest| {
-            let (id, code) = (guest.id.unwrap_or_default().short(), guest.exit_code.unwrap_or_default());
+            let id = guest.id.unwrap_or_default().short();
+            let code = guest.exit_code.unwrap_or_default();
             vec![
                 plain(&guest.recording),
                 code.to_string(),

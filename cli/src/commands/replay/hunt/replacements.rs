@@ -44,7 +44,8 @@ pub(super) async fn store(store: &StoreClient, recording: &Recording, command: &
         replacements.into_iter().partition(|replacement| replacement.hash == replacement.slot.image.hash);
     if !identical.is_empty() {
         let describe = |Replacement { path, slot, .. }: &Replacement| {
-            let (file, recording) = (plain(&slot.image.name), name_and_id(recording));
+            let file = plain(&slot.image.name);
+            let recording = name_and_id(recording);
             format!("{path} is identical to the file {file} in the recording {recording}")
         };
         let text = identical.iter().map(describe).collect::<Vec<_>>().join(", and ");

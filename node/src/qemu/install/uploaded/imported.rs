@@ -105,7 +105,8 @@ impl Portable {
         private_dir(parent, true)?;
         let staging =
             tempfile::tempdir_in(parent).with_context(|| format!("cannot write {}", parent.display()))?;
-        let (new, old) = (staging.path().join("new"), staging.path().join("old"));
+        let new = staging.path().join("new");
+        let old = staging.path().join("old");
         std::fs::create_dir(&new)?;
         let Description { name: current_name, spec } = &self.description;
         extract(&new, current_name, spec, &self.description.modules(), &[&self.tar])?;

@@ -265,7 +265,8 @@ fn listen(address: &Address) -> std::io::Result<Vec<OwnedFd>> {
         Address::Tcp(host, port) => {
             // On most hosts the first of these wildcards covers both protocols, and the second then fails.
             let hosts = if host.is_empty() { vec!["::", "0.0.0.0"] } else { vec![host.as_str()] };
-            let (mut listeners, mut failure) = (vec![], ErrorKind::AddrNotAvailable.into());
+            let mut listeners = vec![];
+            let mut failure = ErrorKind::AddrNotAvailable.into();
             for host in hosts {
                 for address in (host, *port).to_socket_addrs()? {
                     match TcpListener::bind(address) {

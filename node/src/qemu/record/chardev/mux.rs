@@ -85,8 +85,10 @@ impl Mux {
         for &byte in bytes {
             if std::mem::replace(&mut timestamps.is_at_line_start, byte == b'\n') {
                 let time = now.saturating_duration_since(*timestamps.start.get_or_insert(now));
-                let (seconds, ms) = (time.as_secs(), time.subsec_millis());
-                let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+                let seconds = time.as_secs();
+                let ms = time.subsec_millis();
+                let hours = seconds / 3600;
+                let minutes = seconds / 60 % 60;
                 text.extend(format!("[{hours:02}:{minutes:02}:{:02}.{ms:03}] ", seconds % 60).bytes());
             }
             text.push(byte);
@@ -156,7 +158,8 @@ mod tests {
 
     #[test]
     fn holds_monitor_output_until_it_has_the_focus() {
-        let (mut mux, now) = (monitor_and_guest(), Instant::now());
+        let mut mux = monitor_and_guest();
+        let now = Instant::now();
         assert_eq!(mux.output(0, b"banner (qemu) ", now), b"");
         assert_eq!(mux.press(b"\x01c").printed, b"banner (qemu) ");
         assert_eq!(mux.output(1, b"guest", now), b"guest");
@@ -165,7 +168,8 @@ mod tests {
 
     #[test]
     fn timestamps_count_from_the_first_full_line() {
-        let (mut mux, now) = (monitor_and_guest(), Instant::now());
+        let mut mux = monitor_and_guest();
+        let now = Instant::now();
         mux.press(b"\x01t");
         assert_eq!(mux.output(1, b"a\nb\n", now), b"a\n[00:00:00.000] b\n");
         assert_eq!(mux.output(1, b"c", now + Duration::from_millis(61_005)), b"[00:01:01.005] c");

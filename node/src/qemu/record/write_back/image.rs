@@ -63,7 +63,8 @@ impl Original {
     fn is_unchanged(&self, current: &Metadata) -> bool {
         let status =
             |metadata: &Metadata| (metadata.mode(), metadata.uid(), metadata.gid(), metadata.nlink());
-        let (version, original) = (FileVersion::from(current), FileVersion::from(&self.metadata));
+        let version = FileVersion::from(current);
+        let original = FileVersion::from(&self.metadata);
         version == original
             || (status(current) != status(&self.metadata) && version.equals_except_status(&original))
     }

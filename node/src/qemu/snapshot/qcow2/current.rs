@@ -42,12 +42,14 @@ impl Qcow2<'_> {
             (clusters.start..clusters.end.min(file_clusters))
                 .for_each(|at| is_referenced[at as usize] = true);
         };
-        let (mut l1_tables, (snapshots, mut at)) = (vec![self.l1], self.snapshots);
+        let mut l1_tables = vec![self.l1];
+        let (snapshots, mut at) = self.snapshots;
         ensure!(snapshots <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({snapshots})");
         for _ in 0..snapshots {
             let head = self.read(at, 40)?;
             l1_tables.push((be64(&head, 0), be32(&head, 8).into()));
-            let (id_and_name, extra_bytes) = (u64::from(be32(&head, 12)), u64::from(be32(&head, 36)));
+            let id_and_name = u64::from(be32(&head, 12));
+            let extra_bytes = u64::from(be32(&head, 36));
             let bytes = (40 + extra_bytes + (id_and_name >> 16) + (id_and_name & 0xffff)).next_multiple_of(8);
             mark(at, bytes);
             at += bytes;
@@ -78,12 +80,15 @@ impl Qcow2<'_> {
 
     /// Returns the names of all snapshots.
     pub(crate) fn snapshot_names(&self) -> Result<Vec<String>> {
-        let (mut names, (count, mut at)) = (vec![], self.snapshots);
+        let mut names = vec![];
+        let (count, mut at) = self.snapshots;
         ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
         for _ in 0..count {
             let head = self.read(at, 40)?;
-            let (id_and_name, extra_bytes) = (u64::from(be32(&head, 12)), u64::from(be32(&head, 36)));
-            let (name_at, name_bytes) = (at + 40 + extra_bytes + (id_and_name >> 16), id_and_name & 0xffff);
+            let id_and_name = u64::from(be32(&head, 12));
+            let extra_bytes = u64::from(be32(&head, 36));
+            let name_at = at + 40 + extra_bytes + (id_and_name >> 16);
+            let name_bytes = id_and_name & 0xffff;
             names.push(String::from_utf8_lossy(&self.read(name_at, name_bytes)?).into_owned());
             at = (name_at + name_bytes).next_multiple_of(8);
         }

@@ -31,7 +31,8 @@ const DEVICES: [&str; 10] = [
 
 /// Returns the name and value of each option that has a value, together with the index of that value.
 pub(super) fn options(arguments: &[String]) -> Vec<(usize, &str, &str)> {
-    let (mut options, mut arguments) = (vec![], arguments.iter().enumerate());
+    let mut options = vec![];
+    let mut arguments = arguments.iter().enumerate();
     while let Some((_, option)) = arguments.next() {
         let name = option.trim_start_matches('-');
         if !FLAGS.contains(&name)

@@ -66,7 +66,8 @@ pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
     if has_nan::<F>(&[a, b], env) {
         return F::NAN;
     }
-    let (a, b) = (Value::unpack::<F>(a), Value::unpack::<F>(b));
+    let a = Value::unpack::<F>(a);
+    let b = Value::unpack::<F>(b);
     let negative = a.is_negative() != b.is_negative();
     let quotient = match (a, b) {
         (Infinity(_), Infinity(_)) | (Zero(_), Zero(_)) => return env.invalid::<F>(),
@@ -79,8 +80,10 @@ pub fn divide<F: Format>(a: u64, b: u64, env: &mut Environment) -> u64 {
         (Finite(a), Finite(b)) => {
             // Divide a 128-bit dividend by a 64-bit divisor. The quotient has 64 or 65 bits, and the
             // remainder becomes the sticky bit.
-            let (a, b) = (a.normalize_to(127), b.normalize_to(63));
-            let (quotient, rest) = (a.significand / b.significand, a.significand % b.significand);
+            let a = a.normalize_to(127);
+            let b = b.normalize_to(63);
+            let quotient = a.significand / b.significand;
+            let rest = a.significand % b.significand;
             let significand = quotient | u128::from(rest != 0);
             Finite(Number { negative, exponent: a.exponent - b.exponent, significand })
         }
@@ -156,7 +159,8 @@ fn rounded_sum<F: Format>(a: Value, b: Value, env: &mut Environment) -> u64 {
 /// exponents differ by at most one, so aligning the operands shifts out at most one bit. This bit is zero,
 /// because even a product uses at most 106 of the 127 bits.
 fn finite_sum(a: Number, b: Number) -> Option<Number> {
-    let (a, b) = (a.normalize_to(ALIGNED_LEADING_BIT), b.normalize_to(ALIGNED_LEADING_BIT));
+    let a = a.normalize_to(ALIGNED_LEADING_BIT);
+    let b = b.normalize_to(ALIGNED_LEADING_BIT);
     let a_is_larger = (a.exponent, a.significand) >= (b.exponent, b.significand);
     let (large, small) = if a_is_larger { (a, b) } else { (b, a) };
     let distance = large.exponent.abs_diff(small.exponent);

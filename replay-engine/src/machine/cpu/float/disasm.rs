@@ -16,7 +16,9 @@ pub(in crate::machine) fn disassemble(op: &Op) -> String {
         rm => format!(", {}", ROUNDINGS[usize::from(rm)]),
     };
     let name = name(op);
-    let (rd, rs1, rs2) = (f(op.rd), f(op.rs1), f(op.rs2));
+    let rd = f(op.rd);
+    let rs1 = f(op.rs1);
+    let rs2 = f(op.rs2);
     match op.code {
         Flw | Fld => format!("{name} {rd}, {}({})", op.imm, x(op.rs1)),
         Fsw | Fsd => format!("{name} {rs2}, {}({})", op.imm, x(op.rs1)),

@@ -105,8 +105,10 @@ impl Machine {
     #[rustfmt::skip]
     fn operate<F: Register, G: Register>(&mut self, op: Op, env: &mut Environment) {
         use Code::*;
-        let (raw, x) = (self.f(op.rs1), self.x(op.rs1));
-        let (a, b) = (F::unboxed(raw), F::unboxed(self.f(op.rs2)));
+        let raw = self.f(op.rs1);
+        let x = self.x(op.rs1);
+        let a = F::unboxed(raw);
+        let b = F::unboxed(self.f(op.rs2));
         let c = F::unboxed(self.f(op.rs3()));
         // Computes a fused multiply-add. Each argument is a sign mask that can negate the product or the
         // addend.

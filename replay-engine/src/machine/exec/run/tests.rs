@@ -44,7 +44,9 @@ fn program(random: &mut SeededRng) -> Vec<u32> {
     for length in [1, 2, 150, 3, 63, 64, 20, 62, 700, 5, 130] {
         for _ in 0..length {
             let mut register = || 8 + random.below(8) as u32;
-            let (rd, a, b) = (register(), register(), register());
+            let rd = register();
+            let a = register();
+            let b = register();
             let at = random.below(256) as u32 * 8;
             code.push(match random.below(5) {
                 0 => at << 20 | a << 15 | rd << 7 | 0x13,           // addi
@@ -86,7 +88,8 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
     for harts in [1, 3] {
         let mut random = SeededRng::new(harts);
         let code = program(&mut random);
-        let (mut approximate, mut exact) = (machine(&code, harts), machine(&code, harts));
+        let mut approximate = machine(&code, harts);
+        let mut exact = machine(&code, harts);
         let mut overshoots = 0;
         for _ in 0..500 {
             let scale = random.below(14);
@@ -100,7 +103,8 @@ fn approximate_run_stops_near_target_and_matches_exact_run() {
                 _ => target + 100_000,
             };
             while approximate.run_approximately(target, until, &mut NullHost) == Exit::Work {}
-            let (least, most) = (target.min(until), until.min(target + OVERSHOOT_MAX));
+            let least = target.min(until);
+            let most = until.min(target + OVERSHOOT_MAX);
             let icount = approximate.icount();
             assert!((least..=most).contains(&icount), "{icount} is not in {least}..={most}");
             overshoots += u64::from(icount > target);
@@ -168,7 +172,8 @@ fn stop_request_is_polled_in_time_at_a_block_boundary() {
 #[test]
 fn stop_request_is_polled_in_time_while_guest_keeps_trapping() {
     // The program sets mtvec to its own start, so each `ecall` restarts it.
-    let (ecall, csrw_mtvec_x6) = (0x73, 0x305 << 20 | 6 << 15 | 1 << 12 | 0x73);
+    let ecall = 0x73;
+    let csrw_mtvec_x6 = 0x305 << 20 | 6 << 15 | 1 << 12 | 0x73;
     let auipc_x6 = 6 << 7 | 0x17;
     for at in 2..5 {
         let mut m = machine(&[auipc_x6, csrw_mtvec_x6, ecall], 1);

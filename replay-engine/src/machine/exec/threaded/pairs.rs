@@ -122,7 +122,9 @@ mod tests {
     /// Generates a random operation. It uses only five registers, so that two operations often share one.
     fn operation(code: Code, next: u16, random: &mut SeededRng) -> Op {
         let mut register = || random.below(5) as u8;
-        let (rd, rs1, rs2) = (register(), register(), register());
+        let rd = register();
+        let rs1 = register();
+        let rs2 = register();
         let imm = match random.below(3) {
             0 => random.below(64) as i32 * 8,
             1 => random.below(64) as i32 - 32,
