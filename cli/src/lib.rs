@@ -4,39 +4,17 @@
 //! This is a library so that tests can start clusters in the same way as the binary.
 #![forbid(unsafe_code)]
 
-mod archive;
 pub mod args;
-mod batch;
-pub mod certificates;
+pub mod catalog;
 pub mod cluster;
-mod cold;
 pub mod commands;
-mod console;
-mod emulators;
 pub mod exit;
-mod exposure;
-mod findings;
-mod import;
-mod links;
-pub mod listing;
 pub mod local;
-mod local_replay;
 pub mod output;
-mod periodic;
-mod picture;
 mod process;
-pub mod progress;
-mod queries;
-pub mod recordings;
-mod replacement;
-mod run_ending;
-mod selection;
-mod series;
-pub mod serve;
-mod signals;
-pub mod source;
 mod stand_in;
-pub mod verification;
+mod terminal;
+pub mod work;
 
 use heddle_link::telemetry;
 use heddle_node::qemu::process::namespace;
@@ -80,7 +58,7 @@ fn start_with<F: Future<Output = anyhow::Result<u8>>>(
     heddle_node::user_settings::apply_own();
     let (args, warnings) = args::Args::parse_checked(std::env::args_os()).unwrap_or_else(|error| {
         if error.use_stderr() {
-            batch::junit::invalidate(&Vec::from_iter(
+            work::batch::junit::invalidate(&Vec::from_iter(
                 std::env::args_os().map(|word| word.to_string_lossy().into()),
             ));
         }
@@ -145,4 +123,3 @@ fn block_on(service: &'static str, command: impl Future<Output = anyhow::Result<
     heddle_node::disk_image::remove_copies();
     ExitCode::from(code)
 }
-mod trash;

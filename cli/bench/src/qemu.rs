@@ -8,10 +8,10 @@ use super::cost::{Cost, cluster_cpu_seconds, median, timed, wait_until_cluster_i
 use super::{Rows, start_cluster};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchQemu, Format};
+use heddle_cli::catalog::recordings;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{OK, USAGE, coded};
 use heddle_cli::local::LocalCluster;
-use heddle_cli::recordings;
 use heddle_node::delivery::rewrite::LARGE_BYTES;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_proto::{ChunkBuilder, RecordingId};

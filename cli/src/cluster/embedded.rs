@@ -5,8 +5,8 @@
 //! `users`.
 
 use super::{Cluster, ClusterFile, TAKEOVER_TIMEOUT, data_dir, wait_ready};
-use crate::local::DEFAULT_LEASE_MS;
-use crate::{cold, output};
+use crate::local::{DEFAULT_LEASE_MS, archive_reader};
+use crate::output;
 use anyhow::{Context, Result};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
 use heddle_link::backoff::Backoff;
@@ -83,7 +83,7 @@ impl Cluster {
             shards: EMBEDDED_SHARDS,
             joins: false,
             trusts_copy: false,
-            archive: cold::archive(),
+            archive: archive_reader::archive(),
         };
         let replica = Replica::start(config)?;
         // The coordinator must read its jobs from the store before it can accept requests. It cannot use the

@@ -3,8 +3,8 @@
 use super::Cluster;
 use crate::args::{Format, Scheduling};
 use crate::exit::{TIMEOUT, coded};
+use crate::output::progress::Progress;
 use crate::output::{self, counted};
-use crate::progress::Progress;
 use anyhow::Result;
 use heddle_coordinator_client::policies::Policies;
 use heddle_coordinator_client::{JobSpec, Request, Work, submit};

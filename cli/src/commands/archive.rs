@@ -2,17 +2,19 @@
 
 pub(super) mod audit;
 pub(super) mod backup;
+mod periodic;
 mod rules;
 mod set;
 mod steps;
 mod sweep;
 
-use crate::archive::{open_cluster, restore, warn};
 use crate::args::{Archive as Command, Format};
+use crate::catalog::archive::{open_cluster, warn};
+use crate::catalog::restore;
 use crate::cluster::Cluster;
 use crate::exit::OK;
+use crate::output::progress::Progress;
 use crate::output::{self, counted};
-use crate::progress::Progress;
 use anyhow::Result;
 use heddle_archive::quota::measure;
 use heddle_archive::sweep::Options;

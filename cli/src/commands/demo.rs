@@ -6,10 +6,11 @@ mod view;
 
 use super::ui;
 use crate::args::{Demo, Format};
+use crate::catalog::recordings;
 use crate::cluster::{Access, Cluster};
 use crate::exit::{INTERRUPTED, OK};
 use crate::local::{DEFAULT_SHARDS, LocalCluster, LocalConfig};
-use crate::{output, recordings};
+use crate::output;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_coordinator_client::{Entry, JobSpec, Request, Work, submit};
 use heddle_link::temporary::Temporary;
@@ -71,7 +72,7 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         environment: BTreeMap::new(),
     };
     // One signal listener covers the whole demo, because a Ctrl-C that arrives while nothing listens is lost.
-    let stop = crate::serve::shutdown_signal();
+    let stop = crate::local::serve::shutdown_signal();
     tokio::pin!(stop);
     let mut demo = tokio::select! {
         started = LocalCluster::start(config) => Demonstration { cluster: started?, killed: vec![] },

@@ -3,8 +3,8 @@
 
 use crate::args::{Doctor, Format};
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
+use crate::local::serve::find_qemu_builds;
 use crate::output;
-use crate::serve::find_qemu_builds;
 use anyhow::Result;
 use heddle_node::builtin::execution::is_jit_disabled;
 use heddle_node::qemu::doctor::{has_guest, run_checks, save_results};

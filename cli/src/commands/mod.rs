@@ -14,13 +14,15 @@ pub mod record;
 mod replay;
 mod ui;
 
-use crate::archive::readable_error;
 use crate::args::{Args, Command, Describe, Format, Get, Kind, PolicyCommand, Record, StandInOptions};
-use crate::batch::junit;
+use crate::catalog::archive::readable_error;
+use crate::catalog::emulators;
 use crate::cluster::{Access, Cluster};
 use crate::exit::{DIVERGED, OK, USAGE, coded};
+use crate::local::{certificates, serve};
+use crate::output;
 use crate::stand_in::script::Settings;
-use crate::{certificates, emulators, output, serve};
+use crate::work::batch::junit;
 use anyhow::Result;
 use archive::{audit, backup};
 use cluster::{replica, scrub, up};
@@ -98,7 +100,7 @@ async fn dispatch(args: Args) -> Result<u8> {
             Record::Qemu(command) => &command.common,
         };
         if common.on_cluster {
-            crate::queries::read_symbol_files(&common.symbols)?;
+            crate::work::queries::read_symbol_files(&common.symbols)?;
         }
     }
     junit_path(&args.command).map(junit::write_unfinished).transpose()?;

@@ -6,10 +6,11 @@ mod run;
 mod set;
 
 use crate::args::{Delete, Format, PolicyCommand};
+use crate::catalog::exposure;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
+use crate::output;
 use crate::output::policy::next_run;
-use crate::{exposure, output};
 use anyhow::Result;
 use heddle_proto::view::PolicyDetails;
 

@@ -21,7 +21,7 @@ const LISTED_EVENTS_MAX: usize = 20;
 pub struct Details {
     /// The source code at the divergence.
     #[serde(flatten)]
-    pub source: crate::source::Source,
+    pub source: crate::work::source::Source,
     /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,

@@ -5,7 +5,7 @@
 
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::eprint_line;
-use crate::signals::Signals;
+use crate::process::signals::Signals;
 use anyhow::{Context, Result};
 use heddle_node::user_settings::close_inherited_files;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process};

@@ -3,10 +3,10 @@
 use super::channel::{Message, encode_arguments};
 use super::script::Script;
 use super::{exit_like, recorder, report};
-use crate::console::RawTerminal;
 use crate::exit::UNEXPECTED;
 use crate::output::eprint_line;
-use crate::signals::Signals;
+use crate::process::signals::Signals;
+use crate::terminal::RawTerminal;
 use anyhow::{Context, Result};
 use heddle_node::user_settings;
 use heddle_qemu::command::StdinUse;

@@ -1,9 +1,9 @@
 //! Writes and reads stand-in scripts. The third line of a script is a comment that holds its settings as JSON.
 
 use crate::args::StandInOptions;
+use crate::catalog::recordings::parse_labels;
 use crate::exit::{USAGE, coded};
 use crate::output::quoted;
-use crate::recordings::parse_labels;
 use anyhow::{Context, Result};
 use heddle_node::qemu::install::stand_in::{HEADER, is_stand_in};
 use rustix::fs::Access;

@@ -2,7 +2,7 @@
 
 use clap::CommandFactory;
 use heddle_cli::args::Args;
-use heddle_cli::certificates::issue;
+use heddle_cli::local::certificates::issue;
 use heddle_cli::local::{LocalCluster, LocalConfig, TLS_DIR};
 use heddle_coordinator_client::{Entry, JobSpec, Work, batch_messages};
 use heddle_link::access::Role;

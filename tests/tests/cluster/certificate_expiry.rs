@@ -1,6 +1,6 @@
 //! Certificates that expire while replicas hold open connections to each other.
 
-use heddle_cli::certificates::issue;
+use heddle_cli::local::certificates::issue;
 use heddle_link::tls::{AUTHORITY, CERTIFICATE, Credentials, KEY};
 use heddle_proto::v1;
 use heddle_proto::wire::ReplicaRole;

@@ -1,6 +1,6 @@
 //! Tests the verdicts and verification as the command line shows them.
 
-use heddle_cli::verification;
+use heddle_cli::work::verification;
 use heddle_proto::report::Conclusion;
 use heddle_proto::{Body, Manifest, RecordingId, v1};
 use heddle_store::log;

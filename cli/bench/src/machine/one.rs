@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{USAGE, coded};
-use heddle_cli::serve::exit_with_parent;
+use heddle_cli::local::serve::exit_with_parent;
 use heddle_proto::RecordingId;
 use heddle_proto::manifest::Sleep;
 use parking_lot::Mutex;

@@ -1,15 +1,15 @@
 //! `heddle audit`: verifies and replays a sample of the recordings, least recently checked first.
 
+use super::periodic::run_periodically;
 use super::steps;
-use crate::archive::readable_error;
 use crate::args::{Audit, Format};
-use crate::batch::{self, WaitOptions, with_events};
+use crate::catalog::archive::readable_error;
+use crate::catalog::listing::recording_views;
+use crate::catalog::recordings::{self, Recording};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{INTERRUPTED, OK};
-use crate::listing::recording_views;
 use crate::output;
-use crate::periodic::run_periodically;
-use crate::recordings::{self, Recording};
+use crate::work::batch::{self, WaitOptions, with_events};
 use anyhow::Result;
 use heddle_archive::retention::audit_sample;
 use heddle_coordinator_client::{Entry, JobSpec};

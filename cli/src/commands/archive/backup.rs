@@ -1,12 +1,13 @@
 //! `heddle backup` and `heddle restore`: copy all of a cluster's data to a separate directory or bucket, and
 //! back.
 
-use crate::archive::{open, restore, to_url, warn};
 use crate::args::{Backup as Command, Format, Restore};
+use crate::catalog::archive::{open, to_url, warn};
+use crate::catalog::restore;
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED, USAGE, coded};
+use crate::output::progress::Progress;
 use crate::output::{self, counted, grouped};
-use crate::progress::Progress;
 use anyhow::Result;
 use heddle_archive::backup::destination::{self, Mode, Refusal};
 use heddle_node::archive::backup::{BackupProgress, BackupReport, BackupRun};

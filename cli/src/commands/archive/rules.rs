@@ -1,18 +1,18 @@
 //! `heddle archive apply`: applies a retention policy, which archives old recordings and deletes expired
 //! ones.
 
+use super::periodic::run_periodically;
 use super::sweep::sweep_and_report;
 use super::{compact, steps};
-use crate::archive::{labels, open_cluster, readable_error, warn};
 use crate::args::{Apply, Format};
+use crate::catalog::archive::{open_cluster, readable_error, warn};
+use crate::catalog::recordings::{self, Recording, name_and_id};
+use crate::catalog::selection::Purpose;
+use crate::catalog::{exposure, labels, trash};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
 use crate::output::policy::{duration, grace_sentence};
 use crate::output::{self, counted, grouped, plain};
-use crate::periodic::run_periodically;
-use crate::recordings::{self, Recording, name_and_id};
-use crate::selection::Purpose;
-use crate::{exposure, trash};
 use anyhow::{Context, Result};
 use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::cost::Cost;

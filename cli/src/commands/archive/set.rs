@@ -1,12 +1,12 @@
 //! `heddle archive set`: configures the cluster's archive, changes its limits, or moves it to another URL.
 
 use super::steps;
-use crate::archive::{open, warn};
 use crate::args::{Format, Scheduling, Set};
+use crate::catalog::archive::{open, warn};
+use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output::{self, counted, grouped, plain};
-use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_archive::format::labels_of;
 use heddle_archive::names::{Name, new_owner};

@@ -1,15 +1,15 @@
 //! `heddle archive push`, `pull` and `verify`. Each command submits a batch in which the worker nodes perform
 //! its operation on every selected recording.
 
-use crate::archive::progress::show_progress;
-use crate::archive::{open_cluster, warn};
 use crate::args::{ArchiveTargets, Format, Scheduling};
-use crate::batch::{self, WaitOptions};
+use crate::catalog::archive::progress::show_progress;
+use crate::catalog::archive::{open_cluster, warn};
+use crate::catalog::recordings::{self, Recording};
+use crate::catalog::trash;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{NOTHING, OK, UNEXPECTED, coded};
 use crate::output::{self, grouped};
-use crate::recordings::{self, Recording};
-use crate::trash;
+use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_archive::cost::{Cost, count_fitting};
 use heddle_archive::{quota, results};

@@ -1,7 +1,7 @@
 //! `heddle archive sweep`, which deletes unneeded objects from the archive.
 
-use crate::archive::{open_cluster, warn};
 use crate::args::Format;
+use crate::catalog::archive::{open_cluster, warn};
 use crate::cluster::Cluster;
 use crate::exit::{OK, UNEXPECTED};
 use crate::output::{self, counted, grouped, plural};

@@ -1,9 +1,9 @@
 //! `heddle replica`: adds, removes and drains replicas of the store.
 
 use crate::args::ReplicaCommand;
+use crate::catalog::listing::replica_rows;
 use crate::cluster::Cluster;
 use crate::exit::{OK, TIMEOUT, USAGE, coded};
-use crate::listing::replica_rows;
 use anyhow::Result;
 use heddle_proto::v1;
 use heddle_proto::wire::{DesiredState, ReplicaRole};

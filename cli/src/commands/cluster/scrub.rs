@@ -1,9 +1,10 @@
 //! `heddle scrub`: makes each replica verify the checksums of its data and repair any corruption.
 
 use crate::args::{Format, Scrub};
+use crate::catalog::listing;
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, server_error};
-use crate::{listing, output};
+use crate::output;
 use anyhow::{Context, Result};
 use heddle_proto::v1;
 use heddle_proto::view::ScrubView;

@@ -1,11 +1,13 @@
 //! `heddle up`: runs a cluster of separate processes on this machine.
 
-use crate::archive::{self, readable_error};
 use crate::args::{Format, Up};
+use crate::catalog::archive::readable_error;
+use crate::catalog::restore;
+use crate::catalog::selection;
 use crate::cluster::Cluster;
 use crate::exit::OK;
-use crate::local::{LocalCluster, LocalConfig, TLS_DIR};
-use crate::{output, selection, serve};
+use crate::local::{LocalCluster, LocalConfig, TLS_DIR, serve};
+use crate::output;
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 
@@ -31,7 +33,7 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
     let mut cluster = LocalCluster::start_with(config, command.pause_policies).await?;
     let mut is_complete = true;
     if let Some(url) = &command.restore {
-        let restored = archive::restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
+        let restored = restore::take_over(&Cluster::in_dir(&command.data)?, url, false).await;
         is_complete = restored.map_err(readable_error)? == OK;
     }
     match format {

@@ -1,10 +1,11 @@
 //! `heddle describe`: prints everything that is known about one object.
 
 use crate::args::{Describe, Format, Kind};
+use crate::catalog::listing::{self, Query};
+use crate::catalog::{recordings, trash};
 use crate::cluster::Cluster;
 use crate::exit::{OK, is_denied};
-use crate::listing::{self, Query};
-use crate::{output, recordings, trash};
+use crate::output;
 use anyhow::Result;
 use heddle_archive::cost::Cost;
 use heddle_proto::view::{JobDetails, RecordingDetails, View};

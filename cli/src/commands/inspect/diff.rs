@@ -6,9 +6,10 @@ mod reruns;
 mod runs;
 
 use crate::args::{Diff, Format};
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK};
-use crate::{output, recordings};
+use crate::output;
 use anyhow::Result;
 use heddle_node::query::log_diff::{self, Difference, EventView, LogDiff};
 use serde::Serialize;

@@ -1,9 +1,11 @@
 //! `heddle events`: prints the events of a recording.
 
 use crate::args::{Events, Format};
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::{local_replay, output, recordings};
+use crate::output;
+use crate::work::local_replay;
 use anyhow::Result;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Body, Chunk, Event, RecordingId, Role};

@@ -1,12 +1,13 @@
 //! `heddle get`: lists recordings, jobs, batches, nodes, replicas, shards, policies or the archive.
 
 use crate::args::{Format, Get, Kind};
+use crate::catalog::listing::{self, Query};
+use crate::catalog::selection::{self, Listed, Purpose};
+use crate::catalog::trash;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::listing::{self, Query};
+use crate::output;
 use crate::output::table::Row;
-use crate::selection::{self, Listed, Purpose};
-use crate::{output, trash};
 use anyhow::Result;
 use std::time::Duration;
 

@@ -3,13 +3,13 @@
 //! Each thread role has a track of instant events. Further tracks show idle periods, snapshots and console lines, and a
 //! counter shows the icount. Timestamps are the guest's time.
 
+use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, coded};
+use crate::output::replacement::Replacement;
 use crate::output::{self, counted, grouped, plain};
 use crate::process::apply_user_umask;
-use crate::queries;
-use crate::recordings::Recording;
-use crate::replacement::Replacement;
+use crate::work::queries;
 use anyhow::{Context, Result, bail};
 use heddle_proto::clock::{GuestClock, Reading};
 use heddle_proto::event::KIND_NAMES;

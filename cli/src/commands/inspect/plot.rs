@@ -5,12 +5,12 @@
 //! too few host clock readings, the horizontal axis is the icount instead.
 
 use crate::args::Plot;
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output::counted;
-use crate::picture::{Anchor, Picture, Point};
+use crate::output::picture::{Anchor, Picture, Point};
 use crate::process::write_output_file;
-use crate::recordings;
 use anyhow::Result;
 use heddle_proto::event::KIND_NAMES;
 use heddle_proto::{Body, ClockKind, Event, Role};

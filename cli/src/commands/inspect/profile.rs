@@ -5,12 +5,12 @@ mod lcov;
 mod pprof;
 
 use crate::args::{self, Format};
+use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
 use crate::output::{self, counted, grouped, plain};
 use crate::process::write_output_file;
-use crate::queries;
-use crate::recordings::{self, Recording};
+use crate::work::queries;
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::query::Coverage;

@@ -4,13 +4,13 @@ mod hit;
 mod question;
 
 use crate::args::{self, Format};
-use crate::batch::with_events;
+use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded, exit_code};
 use crate::output::{self, counted};
-use crate::queries::{self, Notes};
-use crate::recordings::{self, Recording, name_and_id};
-use crate::source::{Point, Source};
+use crate::work::batch::with_events;
+use crate::work::queries::{self, Notes};
+use crate::work::source::{Point, Source};
 use anyhow::Result;
 use heddle_proto::query::{
     Answer, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile,

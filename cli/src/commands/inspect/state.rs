@@ -1,11 +1,13 @@
 //! `heddle state`: prints the backtrace, registers, memory and device state of a guest at one icount.
 
 use crate::args::{Format, MEMORY_RANGE_MAX, State};
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
+use crate::output;
 use crate::output::divergence::location;
-use crate::source::{Source, backtrace_lines};
-use crate::{local_replay, output, recordings};
+use crate::work::local_replay;
+use crate::work::source::{Source, backtrace_lines};
 use anyhow::Result;
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;

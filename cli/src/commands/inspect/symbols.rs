@@ -1,11 +1,11 @@
 //! `heddle symbols`: lists, attaches and detaches the symbol files of recordings.
 
 use crate::args::{Format, Symbols};
+use crate::catalog::recordings::{self, Recording, name_and_id};
 use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::output::{self, plain};
-use crate::queries::read_symbol_files;
-use crate::recordings::{self, Recording, name_and_id};
+use crate::work::queries::read_symbol_files;
 use anyhow::{Context, Result};
 use heddle_node::symbol_files;
 use heddle_proto::query::{Hex, SymbolFile};

@@ -2,10 +2,11 @@
 
 use super::set::{check, refuse_embedded};
 use crate::args::Format;
+use crate::catalog::exposure;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
+use crate::output;
 use crate::output::policy::{differences, options, plan_summary, warn_about_overlaps};
-use crate::{exposure, output};
 use anyhow::{Context, Result};
 use heddle_coordinator::policies::POLICIES_MAX;
 use heddle_proto::policy::{Policy, PolicySpec};

@@ -2,12 +2,13 @@
 
 use super::report;
 use crate::args::{Format, RunPolicy};
+use crate::catalog::exposure;
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
+use crate::local::serve::shutdown_signal;
+use crate::output;
 use crate::output::policy::{activity, print_plan, run_text};
-use crate::progress::Progress;
-use crate::serve::shutdown_signal;
-use crate::{exposure, output};
+use crate::output::progress::Progress;
 use anyhow::Result;
 use heddle_proto::policy::expiry::Expiry;
 use heddle_proto::policy::{Run, RunResult};

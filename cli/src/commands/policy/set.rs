@@ -1,14 +1,14 @@
 //! `heddle policy set`: converts a user's settings to a policy, checks it against the cluster, and stores it.
 
 use super::report;
-use crate::archive::to_url;
 use crate::args::{Format, PolicySettings};
+use crate::catalog::archive::to_url;
+use crate::catalog::selection::Purpose;
+use crate::catalog::{exposure, recordings};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output::policy::{differences, options, print_plan, warn_about_overlaps};
 use crate::output::{self, plain};
-use crate::selection::Purpose;
-use crate::{exposure, recordings};
 use anyhow::Result;
 use heddle_proto::policy::{MAX_DELETE_PERCENT, PRIORITY, Policy, PolicySpec};
 

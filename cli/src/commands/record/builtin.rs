@@ -3,10 +3,10 @@
 use super::local::Guest;
 use super::{on_cluster, session};
 use crate::args::{Format, RecordBuiltin};
+use crate::catalog::recordings::parse_labels;
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::process::write_output_file;
-use crate::recordings::parse_labels;
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, store_guest};

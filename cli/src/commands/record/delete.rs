@@ -1,13 +1,13 @@
 //! `heddle delete`: deletes one recording, or all recordings that match a selector.
 
 use crate::args::{Delete, Format, Kind};
-use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, USAGE, coded};
-use crate::recordings::{
+use crate::catalog::recordings::{
     Recording, find_in, name_and_id, print_dry_run, print_for_programs, report_misspelled_hold, selected_for,
 };
-use crate::selection::Purpose;
-use crate::trash;
+use crate::catalog::selection::Purpose;
+use crate::catalog::trash;
+use crate::cluster::Cluster;
+use crate::exit::{CORRUPT, OK, USAGE, coded};
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_proto::RecordingId;

@@ -1,15 +1,15 @@
 //! `heddle export`: copies recordings to files.
 
 use crate::args::{Export, Format};
+use crate::catalog::import::EXTENSION;
+use crate::catalog::listing::recording_view;
+use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::import::EXTENSION;
-use crate::listing::recording_view;
-use crate::local_replay;
+use crate::output::replacement::{Replacement, remove_abandoned};
 use crate::output::{self, counted, plain, quoted};
 use crate::process::{apply_user_umask, create_output_dir, write_output_file};
-use crate::recordings::{self, Recording};
-use crate::replacement::{Replacement, remove_abandoned};
+use crate::work::local_replay;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
 use heddle_link::clock::unix_ms;

@@ -1,12 +1,12 @@
 //! `heddle import`: stores exported recordings, or a log of plain QEMU.
 
 use crate::args::{Format, Import};
+use crate::catalog::exposure;
+use crate::catalog::import::{EXTENSION, import_file};
+use crate::catalog::recordings::{self, Recording, parse_labels};
 use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, NOTHING, OK, USAGE, coded, exit_code, is_denied, qemu_plan_error};
-use crate::exposure;
-use crate::import::{EXTENSION, import_file};
 use crate::output::{self, counted, grouped, plain};
-use crate::recordings::{self, Recording, parse_labels};
 use anyhow::Result;
 use heddle_node::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};

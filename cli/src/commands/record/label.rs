@@ -1,11 +1,11 @@
 //! `heddle label`: changes the labels of finished recordings.
 
-use crate::archive::labels;
 use crate::args::{Format, Label};
+use crate::catalog::recordings::{self, Recording};
+use crate::catalog::{exposure, labels};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::recordings::{self, Recording};
-use crate::{exposure, output};
+use crate::output;
 use anyhow::Result;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::v1;

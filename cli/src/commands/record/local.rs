@@ -3,12 +3,13 @@
 use super::session::{self, Outcome, Summary, instructions, prepare_outbox};
 use super::{builtin, qemu};
 use crate::args::{Format, RecordBuiltin, RecordCommon, RecordQemu};
+use crate::catalog::recordings::parse_labels;
+use crate::catalog::run_ending;
 use crate::cluster::Cluster;
-use crate::console::{Terminal, read_piped_input};
 use crate::exit::UNEXPECTED;
 use crate::output::{self, counted};
-use crate::recordings::parse_labels;
-use crate::{run_ending, verification};
+use crate::terminal::{Terminal, read_piped_input};
+use crate::work::verification;
 use anyhow::Result;
 use heddle_node::chaos;
 use heddle_node::console::{Console, GuestEnd, Watermarks};
@@ -100,7 +101,7 @@ impl LocalRun {
             store: cluster.store.clone(),
             coordinator: cluster.file.coordinator.clone(),
             labels: parse_labels(&common.labels)?,
-            symbol_files: crate::queries::read_symbol_files(&common.symbols)?,
+            symbol_files: crate::work::queries::read_symbol_files(&common.symbols)?,
             outbox_dir: prepare_outbox(cluster, common).await?,
             name: common.name.clone(),
             options,

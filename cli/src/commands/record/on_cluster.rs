@@ -3,11 +3,11 @@
 use super::local::Guest;
 use super::session::{self, Outcome, Summary};
 use crate::args::{Format, Scheduling};
-use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
-use crate::console::{Terminal, read_piped_input};
 use crate::exit::{UNEXPECTED, coded};
 use crate::output;
+use crate::terminal::{Terminal, read_piped_input};
+use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_coordinator_client::{Connection, Entry, JobSpec, Recording, Request, Work, batches, submit};
 use heddle_node::backend::JOB;
@@ -38,7 +38,7 @@ pub async fn run(
     options: RunOptions,
     format: Format,
 ) -> Result<u8> {
-    let files = crate::queries::read_symbol_files(&guest.common().symbols)?;
+    let files = crate::work::queries::read_symbol_files(&guest.common().symbols)?;
     heddle_node::symbol_files::attach(&cluster.store, template, &files).await?;
     let template = Recording::from_row(cluster.store.get(template).await?)?;
     let common = guest.common();

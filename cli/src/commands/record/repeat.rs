@@ -5,15 +5,14 @@
 
 use super::local::{Guest, LocalRun};
 use crate::args::Format;
+use crate::catalog::run_ending;
 use crate::cluster::Cluster;
-use crate::console::{exit_on_second_interrupt, read_piped_input};
 use crate::exit::{DIVERGED, INTERRUPTED, OK, UNEXPECTED, coded};
-use crate::links;
-use crate::output::{self, counted, plain};
-use crate::progress::Progress;
-use crate::run_ending;
-use crate::series::{self, RunVerification};
-use crate::serve::shutdown_signal;
+use crate::local::serve::shutdown_signal;
+use crate::output::progress::Progress;
+use crate::output::{self, counted, links, plain};
+use crate::terminal::{exit_on_second_interrupt, read_piped_input};
+use crate::work::series::{self, RunVerification};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::new_job_id;
 use heddle_node::console::{Console, Watermarks};

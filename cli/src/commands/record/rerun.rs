@@ -1,11 +1,11 @@
 //! `heddle rerun`: runs the guests of existing recordings again on the cluster, and records the new runs.
 
 use crate::args::{Format, Rerun};
-use crate::batch::{self, WaitOptions};
+use crate::catalog::recordings::{self, Recording, parse_labels};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{USAGE, coded};
 use crate::output::plain;
-use crate::recordings::{self, Recording, parse_labels};
+use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec};
 use heddle_node::input_file::replacement::ReplacementFile;

@@ -4,12 +4,12 @@
 use super::local::{self, Guest, LocalRun};
 use super::repeat;
 use crate::args::{Format, RecordCommon};
+use crate::catalog::run_ending;
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, TIMEOUT, UNEXPECTED, from_guest_code};
+use crate::local::serve::shutdown_signal;
 use crate::output::{self, plain};
-use crate::run_ending;
-use crate::serve::shutdown_signal;
-use crate::verification::{self, Verification, Verified};
+use crate::work::verification::{self, Verification, Verified};
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
 use heddle_node::console::Watermarks;
@@ -203,10 +203,13 @@ impl<Extra: Serialize> Summary<Extra> {
         }
         let is_text = !output::is_machine_readable(format) && !is_quiet;
         if is_text {
-            output::eprint_line(format_args!("{line}{}", crate::series::seed_suffix(options.chaos_seed)));
+            output::eprint_line(format_args!(
+                "{line}{}",
+                crate::work::series::seed_suffix(options.chaos_seed)
+            ));
         }
         // A run that has passed may have been deleted.
-        let url = outcome.failure.as_ref().and_then(|_| crate::links::end(self.id));
+        let url = outcome.failure.as_ref().and_then(|_| crate::output::links::end(self.id));
         if let Some(url) = url.as_ref().filter(|_| is_text) {
             output::eprint_line(url);
         }

@@ -1,11 +1,11 @@
 //! `heddle undelete`: takes recordings out of the trash.
 
 use crate::args::{Format, Undelete};
+use crate::catalog::recordings::{Recording, name_and_id, print_dry_run, print_for_programs};
+use crate::catalog::selection::Purpose;
+use crate::catalog::{exposure, trash};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::recordings::{Recording, name_and_id, print_dry_run, print_for_programs};
-use crate::selection::Purpose;
-use crate::{exposure, trash};
 use anyhow::Result;
 
 /// Undeletes the recordings that the command names or selects.

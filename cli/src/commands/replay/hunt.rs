@@ -3,13 +3,13 @@
 mod replacements;
 
 use crate::args::{Format, Hunt};
+use crate::catalog::recordings::{self, Recording};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::divergence::{Details, Range, Stop, debug_command, debug_icount, detailed_text};
-use crate::output::quoted;
-use crate::recordings::{self, Recording};
-use crate::source::{Point, Source};
-use crate::{batch, output, queries};
+use crate::output::{self, quoted};
+use crate::work::source::{Point, Source};
+use crate::work::{batch, queries};
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{DivergenceReport, EventLine, HuntResult, Interval, Judgement, WithJudgement};
@@ -69,13 +69,13 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     let stopped = details.range.as_ref().and_then(|range| range.stop.as_ref());
     let icount = stopped.map(|stop| stop.icount).or(debug_icount(&card.hunted));
     details.next = icount.map(|icount| debug_command(recording.id(), icount));
-    details.url = icount.and_then(|icount| crate::links::moment(recording.id(), icount));
+    details.url = icount.and_then(|icount| crate::output::links::moment(recording.id(), icount));
     let pc = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc));
     details.source = Source::find(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.
     if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
         let local =
-            crate::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
+            crate::work::local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?;
         let located = heddle_node::query::span::locate(&local, pc, None, Default::default()).await;
         details.source = Source::new(located.ok().and_then(|located| located.at), vec![]);
     }

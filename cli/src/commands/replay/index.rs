@@ -1,10 +1,11 @@
 //! `heddle index`: adds snapshots to finished recordings by replaying them.
 
 use crate::args::{Format, Index};
+use crate::catalog::recordings;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::OK;
 use crate::output::{self, counted, grouped};
-use crate::{batch, recordings};
+use crate::work::batch;
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::JobResult;

@@ -3,12 +3,12 @@
 
 use super::Judged;
 use crate::args::{Format, Replay};
-use crate::batch::judgement::{self, error_code};
+use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, TIMEOUT, coded, exit_code};
-use crate::local_replay;
 use crate::output::grouped;
-use crate::recordings::{self, Recording};
+use crate::work::batch::judgement::{self, error_code};
+use crate::work::local_replay;
 use anyhow::{Result, bail};
 use heddle_coordinator::work::confirm::{self, Confirmation, INCONCLUSIVE_RETRIES, Step};
 use heddle_coordinator::work::job::{FAULT_NEEDS_BUILTIN, is_faulty_qemu};

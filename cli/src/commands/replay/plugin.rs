@@ -1,11 +1,11 @@
 //! `heddle replay --plugin`: runs a user's QEMU plugin in every span of a recording, and prints its output in order.
 
 use crate::args::Replay;
+use crate::catalog::recordings::{Recording, parse_labels};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, TIMEOUT, USAGE, coded};
 use crate::output::{self, counted, grouped};
-use crate::queries;
-use crate::recordings::{Recording, parse_labels};
+use crate::work::queries;
 use anyhow::Result;
 use heddle_coordinator_client::queries::RunningQuery;
 use heddle_node::qemu::install::uploaded::store_plugin;

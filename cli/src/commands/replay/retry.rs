@@ -1,10 +1,10 @@
 //! `heddle retry`: runs the jobs of a finished batch again, in a new batch.
 
 use crate::args::{Format, Retry};
-use crate::batch::{self, WaitOptions};
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{NOTHING, USAGE, coded};
 use crate::output::counted;
+use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 use heddle_coordinator_client::batches::{self, NotRetryable};
 use heddle_coordinator_client::{JobSpec, Recording};

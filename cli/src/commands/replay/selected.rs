@@ -1,10 +1,11 @@
 //! `heddle replay -l`: replays all recordings that match a selector in one batch.
 
 use crate::args::{Format, Replay};
-use crate::batch::{self, WaitOptions, with_events};
+use crate::catalog::recordings;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::is_denied;
-use crate::{findings, recordings};
+use crate::work::batch::{self, WaitOptions, with_events};
+use crate::work::findings;
 use anyhow::Result;
 use heddle_coordinator_client::{Entry, JobSpec, Work};
 use heddle_proto::selector::Selector;

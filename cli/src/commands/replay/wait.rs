@@ -1,8 +1,8 @@
 //! `heddle wait`: follows a batch that was submitted earlier.
 
 use crate::args::{Format, WaitFor};
-use crate::batch::{self, WaitOptions};
 use crate::cluster::Cluster;
+use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
 
 /// Prints all results of a batch and waits for the batch to end.

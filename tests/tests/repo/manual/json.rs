@@ -44,7 +44,7 @@ const TABLES: [Table; 12] = [
         structs: &[
             "proto/src/run.rs Recorded",
             "proto/src/run/details.rs RunDetails",
-            "cli/src/batch/result.rs ResultView",
+            "cli/src/work/batch/result.rs ResultView",
         ],
         released: Some(("json-batches.txt", "rerun")),
     },

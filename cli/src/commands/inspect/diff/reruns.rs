@@ -2,11 +2,11 @@
 
 use super::comparison::Comparison;
 use crate::args::Format;
-use crate::batch::result::{FinishedJob, JobOutput};
+use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, OK, UNEXPECTED};
 use crate::output::plain;
-use crate::recordings::Recording;
+use crate::work::batch::result::{FinishedJob, JobOutput};
 use anyhow::Result;
 use heddle_coordinator_client::Follower;
 use heddle_proto::wire::BatchState;

@@ -1,13 +1,13 @@
 //! `heddle diff GOOD GOOD BAD`: shows what distinguishes a bad run from two good runs.
 
 use crate::args::{ExtraSymbols, Format};
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
-use crate::local_replay;
 use crate::output::divergence::debug_command;
 use crate::output::{self, grouped, plain};
-use crate::recordings;
-use crate::source::Source;
+use crate::work::local_replay;
+use crate::work::source::Source;
 use anyhow::{Context, Result};
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;

@@ -1,9 +1,9 @@
 //! Prints the hits of a query, one per line.
 
 use crate::args::Format;
+use crate::catalog::recordings::Recording;
 use crate::output::divergence::debug_command;
 use crate::output::{self, counted, grouped, plain};
-use crate::recordings::Recording;
 use anyhow::Result;
 use heddle_proto::RecordingId;
 use heddle_proto::query::{Frame, Hex, Hit, HitKind};
@@ -101,7 +101,7 @@ fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
         caller: related.filter(|_| hit.kind == HitKind::Call),
         handler: related.filter(|_| hit.kind != HitKind::Call),
         next: debug_command(id, hit.icount),
-        url: crate::links::moment(id, hit.icount),
+        url: crate::output::links::moment(id, hit.icount),
     }
 }
 

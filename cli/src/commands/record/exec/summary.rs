@@ -1,10 +1,9 @@
 //! The summary that `heddle exec` prints after its command has ended.
 
 use crate::args::Format;
-use crate::links;
-use crate::output::{self, counted, eprint_line, grouped, plain, table};
-use crate::series::RunVerification;
+use crate::output::{self, counted, eprint_line, grouped, links, plain, table};
 use crate::stand_in::report::{Guest, State};
+use crate::work::series::RunVerification;
 use anyhow::Result;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -2,9 +2,9 @@
 
 use super::override_options;
 use crate::args::Hunt;
+use crate::catalog::recordings::{Recording, name_and_id};
 use crate::exit::{USAGE, coded};
 use crate::output::{self, plain};
-use crate::recordings::{Recording, name_and_id};
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_node::input_file::replacement::ReplacementFile;

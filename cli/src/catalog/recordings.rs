@@ -1,0 +1,199 @@
+//! Resolves the recording names, selectors and labels on a command line.
+
+use crate::args::Format;
+use crate::catalog::listing::{Query, recording_view, recording_views};
+use crate::catalog::selection::{self, Purpose};
+use crate::cluster::Cluster;
+use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
+use crate::output::{self, counted, plain, quoted};
+use anyhow::Result;
+pub use heddle_coordinator_client::Recording;
+use heddle_coordinator_client::recordings::Listing;
+use heddle_proto::manifest::HOLD;
+use heddle_proto::policy::expiry::{is_misspelled_hold, labels_needed_to_delete};
+use heddle_proto::run::RunOutcome;
+use heddle_proto::selector::Selector;
+use heddle_proto::v1;
+use heddle_proto::view::{RecordingView, View};
+use heddle_proto::wire::RecordingState;
+use heddle_store::StoreClient;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// Returns the readable recordings that match a request, oldest first, and warns about unreadable ones.
+///
+/// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
+pub async fn all(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Recording>> {
+    Ok(warn_about_unreadable(Listing::fetch(store, request).await?)?.recordings)
+}
+
+/// Returns the newest recording with this name, or else the recording whose id starts with `name`.
+pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
+    match find_in(Listing::fetch_named(store, name).await?, name) {
+        Err(error) if exit_code(&error) == NOTHING && name.ends_with(".heddle") => {
+            let hint = match Path::new(name).exists() {
+                true => format!("to use exported recordings, run `heddle import {}` first", quoted(name)),
+                false => "there is no such file either".into(),
+            };
+            Err(coded(NOTHING, format!("no recording {name:?}; {hint}")))
+        }
+        Err(error) => Err(crate::catalog::trash::explain_missing(store, name).await.unwrap_or(error)),
+        found => found,
+    }
+}
+
+/// Like [`find`], but searches a listing that was already fetched.
+pub fn find_in(listing: Listing, name: &str) -> Result<Recording> {
+    Ok(warn_about_unreadable(listing)?.into_named(name)?)
+}
+
+/// Prints a warning if some recordings are unreadable. Fails if all of the requested recordings are unreadable.
+fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
+    let listing = listing.require_readable()?;
+    if let Some(first) = listing.unreadable.first() {
+        let skipped = listing.unreadable.len();
+        let total = counted(listing.recordings.len() + skipped, "recording");
+        eprintln!("heddle: skipping {skipped} of {total}: {}", first.error);
+    }
+    Ok(listing)
+}
+
+/// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
+pub async fn selected(cluster: &Cluster, selector: &Selector) -> Result<Vec<Recording>> {
+    selected_for(cluster, selector, Purpose::Use).await
+}
+
+/// Like [`selected`], but checks the selector as strictly as `purpose` requires. For a retention policy, the result
+/// may be empty.
+pub(crate) async fn selected_for(
+    cluster: &Cluster,
+    selector: &Selector,
+    purpose: Purpose,
+) -> Result<Vec<Recording>> {
+    let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
+    let mut list = all(&cluster.store, request).await?;
+    let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
+    selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
+        .await?;
+    let now = purpose.unix_ms(cluster).await?;
+    let mut views = views.iter();
+    list.retain(|_| views.next().is_some_and(|view| view.matches(selector, now)));
+    if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true }) {
+        require_labels(selector, &mut list);
+    }
+    let matched = list.len();
+    list.retain(|recording| recording.row.state != RecordingState::Recording);
+    if list.is_empty() && !matches!(purpose, Purpose::Retention { .. }) {
+        let selector = quoted(&selector.to_string());
+        let running = counted(matched, "matching recording");
+        let text =
+            format!("no finished recording matches the selector {selector}; skipped {running} in progress");
+        return Err(coded(NOTHING, text));
+    }
+    if list.len() < matched && matches!(purpose, Purpose::Use) {
+        eprintln!("heddle: skipping {} in progress", counted(matched - list.len(), "matching recording"));
+    }
+    Ok(list)
+}
+
+/// Removes the recordings that a term such as `verified=yes` selects by the built-in field instead of by a label.
+/// Earlier releases had no such field, so a script that deletes by that label must not start to delete other recordings.
+pub(crate) fn require_labels(selector: &Selector, list: &mut Vec<Recording>) {
+    for key in labels_needed_to_delete(selector) {
+        let rule = match key {
+            RunOutcome::FIELD => {
+                format!("only in negative terms; to delete by it, write {}", RunOutcome::LABEL)
+            }
+            _ => format!("only for {key}=unreplayable and in negative terms"),
+        };
+        let matched = list.len();
+        list.retain(|recording| recording.manifest.labels.contains_key(key));
+        if list.len() < matched {
+            eprintln!(
+                "heddle: skipping {} without the label {key}; a command that deletes uses the built-in field {rule}",
+                counted(matched - list.len(), "recording")
+            );
+        }
+    }
+}
+
+/// Returns whether a recording has a misspelled legal hold instead of a real one. If so, tells the user that the
+/// recording is not deleted.
+pub(crate) fn report_misspelled_hold(recording: &Recording) -> bool {
+    let labels = &recording.manifest.labels;
+    match labels.keys().find(|key| is_misspelled_hold(key)) {
+        Some(key) if !labels.contains_key(HOLD) => {
+            output::eprint_line(format_args!(
+                "heddle: warning: {} is not deleted, because its label {key:?} may be a misspelling of {HOLD}; correct \
+                 or remove the label with `heddle label`",
+                name_and_id(recording)
+            ));
+            true
+        }
+        _ => false,
+    }
+}
+
+/// Returns the recordings that match `selector` or, without a selector, the recording called `name`.
+pub async fn selected_or_named(
+    cluster: &Cluster,
+    selector: Option<&Selector>,
+    name: &str,
+) -> Result<Vec<Recording>> {
+    match selector {
+        Some(selector) => selected(cluster, selector).await,
+        None => Ok(vec![find(&cluster.store, name).await?]),
+    }
+}
+
+/// Parses the values of `--label KEY=VALUE` options.
+pub fn parse_labels(arguments: &[String]) -> Result<BTreeMap<String, String>> {
+    let labels = arguments.iter().map(|label| {
+        let pair = label.split_once('=').map(|(key, value)| (key.to_string(), value.to_string()));
+        pair.ok_or_else(|| coded(USAGE, format!("--label {label}: expected KEY=VALUE")))
+    });
+    labels.collect()
+}
+
+/// Fails if a recording has no events, because any comparison with it would succeed.
+pub fn ensure_events(recording: &Recording) -> Result<()> {
+    match recording.row.committed_events {
+        0 => Err(coded(NOTHING, format!("{} has no events", output::plain(&recording.manifest.name)))),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if `--qemu` was given. Call this for a recording of the built-in machine, which QEMU cannot replay.
+pub fn reject_qemu_option(qemu_paths: &[PathBuf], name: &str) -> Result<()> {
+    if qemu_paths.is_empty() {
+        return Ok(());
+    }
+    let text =
+        format!("--qemu applies only to QEMU recordings, but {name} was recorded on the built-in machine");
+    Err(coded(USAGE, text))
+}
+
+/// Prints the recordings that a `--dry-run` selected. `action` is a past participle such as "deleted".
+pub fn print_dry_run(selected: &[Recording], action: &str, format: Format) -> Result<u8> {
+    if output::is_machine_readable(format) {
+        return print_for_programs(selected, format).map(|()| OK);
+    }
+    for recording in selected {
+        output::line(name_and_id(recording))?;
+    }
+    output::line(format!("{} would be {action}", counted(selected.len(), "recording")))?;
+    Ok(OK)
+}
+
+/// Lists the recordings that a command has processed, if `format` is meant for programs.
+pub fn print_for_programs(recordings: &[Recording], format: Format) -> Result<()> {
+    if !output::is_machine_readable(format) {
+        return Ok(());
+    }
+    output::table::list(format, &recordings.iter().map(recording_view).collect::<Vec<_>>())
+}
+
+/// Formats a recording's name and short id for a terminal.
+pub fn name_and_id(recording: &Recording) -> String {
+    format!("{} ({})", plain(&recording.manifest.name), recording.id().short())
+}

@@ -1,0 +1,138 @@
+//! Checks a command's selector against the resources that exist, and reports its mistakes.
+
+#[cfg(test)]
+mod tests;
+
+use crate::catalog::listing::{self, Query};
+use crate::cluster::Cluster;
+use crate::exit::{NOTHING, USAGE, coded};
+use crate::output::{self, plain, quoted};
+use anyhow::Result;
+pub use heddle_coordinator::selection::Selectable;
+use heddle_coordinator::selection::{Diagnosis, Severity, is_beyond_doubt};
+use heddle_coordinator_client::recordings::Listing;
+use heddle_link::clock::unix_ms;
+use heddle_proto::selector::Selector;
+use heddle_proto::v1;
+use heddle_proto::view::{
+    ArchiveView, BatchView, JobView, NodeView, PolicyDetails, RecordingView, ReplicaView, ShardView,
+    TrashedView,
+};
+
+/// A type of resource that a command lists.
+pub trait Listed: Selectable {
+    /// Returns all resources, or `None` if the listing for `query` already has all of them.
+    async fn fetch_unfiltered(_cluster: &Cluster, _query: &Query<'_>) -> Result<Option<Vec<Self>>> {
+        Ok(None)
+    }
+}
+
+impl Listed for RecordingView {
+    async fn fetch_unfiltered(cluster: &Cluster, query: &Query<'_>) -> Result<Option<Vec<Self>>> {
+        // The store filters a listing by the name and by the selector's labels.
+        let has_labels = |selector: &Selector| !selector.labels(&RecordingView::FIELDS).is_empty();
+        if query.name.is_none() && !query.selector.is_some_and(has_labels) {
+            return Ok(None);
+        }
+        let all = Listing::fetch(&cluster.store, v1::ListRequest::default()).await?;
+        let with_results = query.selector.is_some_and(RecordingView::needs_replay_results);
+        Ok(Some(listing::recording_views(cluster, &all.recordings, with_results).await?))
+    }
+}
+
+impl Listed for ArchiveView {}
+impl Listed for BatchView {}
+impl Listed for JobView {}
+impl Listed for NodeView {}
+impl Listed for PolicyDetails {}
+impl Listed for ReplicaView {}
+impl Listed for ShardView {}
+impl Listed for TrashedView {}
+
+/// The use that a command makes of the selected resources. It decides how strictly its selector is checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The command deletes nothing.
+    Use,
+    /// The command deletes them, so a misspelled term that excludes nothing is refused.
+    Delete,
+    /// The command applies a retention policy. It is normal that nothing matches, unless a term is misspelled.
+    Retention {
+        /// Whether the policy deletes recordings.
+        deletes: bool,
+    },
+}
+
+impl Purpose {
+    /// Returns the time at which to evaluate a selector. It is the store's if the command may delete recordings, so that
+    /// a wrong clock on this machine cannot make a term such as `age>1y` match new ones.
+    pub async fn unix_ms(self, cluster: &Cluster) -> Result<u64> {
+        Ok(if self == Purpose::Use { unix_ms() } else { cluster.store.unix_ms().await? })
+    }
+}
+
+/// Checks the selector of `query`, if it has one. `listed` is what the cluster returned for the query.
+///
+/// Prints a warning for each doubtful term. Fails if the selector is malformed or matches nothing.
+pub async fn check<V: Listed>(
+    cluster: &Cluster,
+    query: &Query<'_>,
+    listed: &[V],
+    purpose: Purpose,
+) -> Result<()> {
+    let Some(selector) = query.selector else { return Ok(()) };
+    if is_beyond_doubt(selector, listed, unix_ms()) {
+        return Ok(());
+    }
+    let all = V::fetch_unfiltered(cluster, query).await?;
+    check_against(selector, all.as_deref().unwrap_or(listed), V::NOUN, purpose)
+}
+
+/// Like [`check`], for a caller that has all resources. `noun` names one of them in the error for no match.
+pub fn check_against<V: Selectable>(
+    selector: &Selector,
+    all: &[V],
+    noun: &str,
+    purpose: Purpose,
+) -> Result<()> {
+    for warning in judge(selector, &Diagnosis::new(selector, all, unix_ms()), noun, purpose)? {
+        output::eprint_line(format_args!("heddle: {warning}"));
+    }
+    Ok(())
+}
+
+/// Warns if the selector of a server's `option` seems malformed. It is not refused, because the labels that it will
+/// be tested on do not exist yet.
+pub fn warn_if_malformed(option: &str, selector: &Selector) {
+    let diagnosis = Diagnosis::new::<RecordingView>(selector, &[], 0);
+    for problem in diagnosis.problems.iter().filter(|problem| problem.severity == Severity::Malformed) {
+        output::eprint_line(format_args!("heddle: warning: {option}: {}", plain(&problem.text)));
+    }
+}
+
+/// Returns the messages to print for a diagnosis, or the error that ends the command.
+fn judge(selector: &Selector, diagnosis: &Diagnosis, noun: &str, purpose: Purpose) -> Result<Vec<String>> {
+    let shown = quoted(&selector.to_string());
+    let problems = &diagnosis.problems;
+    if let Some(problem) = problems.iter().find(|problem| problem.severity == Severity::Malformed) {
+        return Err(coded(USAGE, format!("invalid selector: {}", plain(&problem.text))));
+    }
+    let mut misspelled = problems.iter().filter(|problem| problem.severity == Severity::Misspelled);
+    if !diagnosis.has_match {
+        let reasons: String =
+            problems.iter().map(|problem| format!("\n  {}", plain(&problem.text))).collect();
+        let text = format!("no {noun} matches the selector {shown}{reasons}");
+        let is_normal = matches!(purpose, Purpose::Retention { .. }) && misspelled.next().is_none();
+        return if is_normal { Ok(vec![text]) } else { Err(coded(NOTHING, text)) };
+    }
+    if matches!(purpose, Purpose::Delete | Purpose::Retention { deletes: true })
+        && let Some(problem) = misspelled.find(|problem| problem.is_negative)
+    {
+        let text = format!(
+            "refusing to delete with the selector {shown}; correct or remove this term:\n  {}",
+            plain(&problem.text)
+        );
+        return Err(coded(USAGE, text));
+    }
+    Ok(problems.iter().map(|problem| format!("warning: {}", plain(&problem.text))).collect())
+}

@@ -1,0 +1,53 @@
+//! Reads the stored findings of batches, and formats findings for a terminal.
+
+use crate::catalog::archive::readable_error;
+use crate::cluster::Cluster;
+use crate::output::{counted, grouped, plain};
+use anyhow::{Context, Result};
+use heddle_proto::finding::{Cause, Classification, Finding};
+use heddle_proto::v1;
+use heddle_proto::wire::notes;
+
+/// Returns all of the coordinator's notes (metadata entries) whose keys start with `prefix`.
+async fn notes(cluster: &Cluster, prefix: &str) -> Result<Vec<v1::NoteRequest>> {
+    cluster.catalog().notes(prefix).await.map_err(readable_error)
+}
+
+/// Returns the stored findings of a batch, if it has any. Fails for a label-scoped user.
+pub async fn stored(cluster: &Cluster, batch: &str) -> Result<Option<Vec<Finding>>> {
+    let key = notes::findings(batch);
+    notes(cluster, &key).await?.iter().find(|note| note.key == key).map(parse).transpose()
+}
+
+/// Returns the accepted findings of all batches. Fails for a label-scoped user.
+pub async fn accepted(cluster: &Cluster) -> Result<Vec<Finding>> {
+    let lists = notes(cluster, notes::ACCEPTED).await?.iter().map(parse).collect::<Result<Vec<_>>>()?;
+    Ok(lists.concat())
+}
+
+fn parse(note: &v1::NoteRequest) -> Result<Vec<Finding>> {
+    serde_json::from_slice(&note.value).with_context(|| format!("cannot parse the note {}", note.key))
+}
+
+/// Formats a finding for a terminal, in one or two lines.
+pub fn text(finding: &Finding) -> String {
+    let Cause { kind, instruction, differs, pc } = &finding.cause;
+    let cause = plain(&match (instruction, pc) {
+        (Some(instruction), _) => format!("{instruction}, differs in {}", differs.join(", ")),
+        (None, Some(pc)) => format!("{kind}, pc {pc:#x}"),
+        (None, None) => kind.clone(),
+    });
+    let recordings = counted(finding.recordings.len(), "recording");
+    let remark = match finding.classification {
+        _ if finding.is_known => " (known)",
+        Classification::Defect => "",
+        Classification::Flaky => " (flaky: a second replay gave a different result)",
+        Classification::Incompatible => return format!(" {recordings} cannot be verified: {cause}"),
+    };
+    let shortest = plain(finding.recordings.first().map_or("", String::as_str));
+    format!(
+        " {recordings} diverged{remark}: {cause}\n   the shortest recording is {shortest}, which diverges at or before instruction {}; next: {}",
+        grouped(finding.icount),
+        plain(&finding.next_step())
+    )
+}

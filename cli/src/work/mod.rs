@@ -1,0 +1,9 @@
+//! Starts batches, verifications and queries, and follows them to their results.
+
+pub(crate) mod batch;
+pub(crate) mod findings;
+pub(crate) mod local_replay;
+pub(crate) mod queries;
+pub(crate) mod series;
+pub(crate) mod source;
+pub mod verification;

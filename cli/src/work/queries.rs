@@ -1,0 +1,218 @@
+//! Sends questions about executions to the cluster. The commands that query, profile and locate share this code.
+
+use crate::args::{ExtraSymbols, Format, PositionArg, Scheduling};
+use crate::catalog::recordings::Recording;
+use crate::cluster::{Cluster, user_work};
+use crate::exit::{DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
+use crate::output::progress::Progress;
+use crate::output::{self, grouped, plain};
+use crate::work::local_replay;
+use anyhow::{Context, Result};
+use heddle_coordinator_client::JobSpec;
+use heddle_coordinator_client::queries::RunningQuery;
+use heddle_link::channel::connect;
+use heddle_node::symbol_files::{self, LocalSymbolFile};
+use heddle_proto::query::profile::Profile;
+use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::{RecordingId, v1};
+use std::collections::HashSet;
+use tonic::{Code, Status};
+
+/// The minimum length of a recording that gets snapshots on first use. A shorter one replays at once.
+const INDEXED_INSTRUCTIONS_MIN: u64 = 50_000_000;
+/// The number of snapshots that a recording gets on first use.
+const SNAPSHOTS: u32 = 7;
+
+/// Reads and checks the files that `--symbols` options name.
+pub fn read_symbol_files(arguments: &[String]) -> Result<Vec<LocalSymbolFile>> {
+    Ok(arguments.iter().map(|argument| LocalSymbolFile::read(argument)).collect::<Result<_, _>>()?)
+}
+
+/// Stores the files of `--symbols` where the nodes can read them for each of the recordings.
+pub async fn store_symbol_files(
+    cluster: &Cluster,
+    symbols: &ExtraSymbols,
+    recordings: &[Recording],
+) -> Result<Vec<SymbolFile>> {
+    let files = read_symbol_files(&symbols.files)?;
+    let mut stored = vec![];
+    for recording in recordings {
+        stored = symbol_files::store(&cluster.store, recording.id(), &files)
+            .await
+            .context("cannot upload the symbol files")?;
+    }
+    Ok(stored)
+}
+
+/// Returns the target that covers a whole recording.
+pub fn whole(id: RecordingId) -> v1::QueryTarget {
+    v1::QueryTarget { recording: id.to_vec().into(), ..Default::default() }
+}
+
+/// Starts a query. `spans` is the value of `--spans`.
+pub fn start(
+    cluster: &Cluster,
+    query: Query,
+    targets: Vec<v1::QueryTarget>,
+    spans: Option<u32>,
+) -> Result<RunningQuery> {
+    Ok(RunningQuery::new(connect(&cluster.file.coordinator)?, query, targets, spans.unwrap_or(0)))
+}
+
+/// Converts an [`Answer::Failed`] for a recording into an error with the matching exit code.
+pub fn failure(id: RecordingId, code: i32, message: &str) -> anyhow::Error {
+    match Code::from(code) {
+        Code::Aborted => coded(
+            DIVERGED,
+            format!("{}; check the recording with `heddle replay {}`", plain(message), id.short()),
+        ),
+        code => server_error("a node", &Status::new(code, plain(message))),
+    }
+}
+
+/// Prints each distinct note once.
+#[derive(Default)]
+pub struct Notes(HashSet<String>);
+
+impl Notes {
+    /// Prints a note on standard error, unless it has been printed before.
+    pub fn print(&mut self, note: String) {
+        if !self.0.contains(&note) {
+            output::eprint_line(format_args!("heddle: note: {}", plain(&note)));
+            self.0.insert(note);
+        }
+    }
+}
+
+/// Adds snapshots to a long recording that cannot be split into spans. A failure only makes queries slower.
+pub async fn index_on_first_use(
+    cluster: &Cluster,
+    recording: &Recording,
+    spans: Option<u32>,
+    format: Format,
+) {
+    let Recording { row, manifest } = recording;
+    let first = manifest.first_icount(&row.snapshots);
+    let length = row.committed_icount.saturating_sub(first);
+    // A snapshot close to either end does not shorten the longest span.
+    let middle = first + length / 16..row.committed_icount - length / 16;
+    let can_be_split = row.snapshots.iter().any(|snapshot| middle.contains(&snapshot.icount));
+    if spans == Some(1) || length < INDEXED_INSTRUCTIONS_MIN || can_be_split {
+        return;
+    }
+    let name = plain(&manifest.name);
+    output::eprint_line(format_args!(
+        "heddle: adding snapshots to {name}, so that queries can replay it in parallel"
+    ));
+    let work = user_work(JobSpec::Index { snapshots: SNAPSHOTS }, &Scheduling::default());
+    if let Err(error) = cluster.run_job(work.for_recording(recording, None), None, format).await {
+        output::eprint_line(format_args!("heddle: cannot add snapshots to {name}: {error:#}"));
+    }
+}
+
+/// Profiles a range of a recording on the cluster.
+pub async fn profile(
+    cluster: &Cluster,
+    (recording, target): (&Recording, v1::QueryTarget),
+    (coverage, symbol_files): (Coverage, Vec<SymbolFile>),
+    spans: Option<u32>,
+    format: Format,
+) -> Result<Profile> {
+    let query = Query { question: Question::Profile(coverage), symbol_files };
+    let mut answers = start(cluster, query, vec![target.clone()], spans)?;
+    let end = recording.row.committed_icount;
+    let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
+    let mut notes = Notes::default();
+    let mut profile = None;
+    while let Some((id, answer)) = answers.next().await? {
+        match (answer, &mut progress) {
+            (Answer::Replayed(verdict), Some(progress)) => {
+                progress.update(verdict.to.icount, &format!("{} instructions", grouped(verdict.to.icount)));
+            }
+            (Answer::Note(note), _) => notes.print(note),
+            (Answer::Profile(whole), _) => profile = Some(*whole),
+            (Answer::Failed { code, message }, _) => return Err(failure(id, code, &message)),
+            _ => {}
+        }
+    }
+    let profile = profile.context("the coordinator sent no profile")?;
+    let first = recording.manifest.first_icount(&recording.row.snapshots);
+    match profile.fits(&target, first..end) {
+        true => Ok(profile),
+        false => Err(coded(
+            INCOMPATIBLE,
+            "--after and --before need a cluster of release 0.7.0 or later; upgrade it",
+        )),
+    }
+}
+
+/// Resolves `--after` and `--before` in one recording.
+pub async fn target(
+    cluster: &Cluster,
+    recording: &Recording,
+    positions: [&Option<PositionArg>; 2],
+    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+) -> Result<v1::QueryTarget> {
+    let mut icounts = [None; 2];
+    for (icount, position) in icounts.iter_mut().zip(positions) {
+        if let Some(position) = position {
+            *icount = Some(resolve(cluster, recording, position, (symbol_files, spans)).await?);
+        }
+    }
+    if let [Some(after), Some(before)] = icounts
+        && after > before
+    {
+        let after = grouped(after);
+        let before = grouped(before);
+        return Err(coded(
+            USAGE,
+            format!("--after (icount {after}) is later than --before (icount {before})"),
+        ));
+    }
+    Ok(v1::QueryTarget {
+        from_icount: icounts[0].unwrap_or(0),
+        before_icount: icounts[1],
+        ..whole(recording.id())
+    })
+}
+
+/// Returns the icount of a position. The cluster finds those that need a replay.
+async fn resolve(
+    cluster: &Cluster,
+    recording: &Recording,
+    position: &PositionArg,
+    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+) -> Result<u64> {
+    let (subject, missing) = match position {
+        PositionArg::Text(text) => {
+            (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
+        }
+        PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
+        _ => return local_replay::icount(cluster, recording, position).await,
+    };
+    let question = Question::Search(Search { subject, limit: Some(1), is_backward: false });
+    let query = Query { question, symbol_files: symbol_files.to_vec() };
+    // A search with a range fails if the icounts of the console output are unknown.
+    let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..whole(recording.id()) };
+    let icount = first_hit(cluster, query, target, spans).await?;
+    icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
+}
+
+/// Returns the icount of the first hit of a search.
+pub async fn first_hit(
+    cluster: &Cluster,
+    query: Query,
+    target: v1::QueryTarget,
+    spans: Option<u32>,
+) -> Result<Option<u64>> {
+    let mut answers = start(cluster, query, vec![target], spans)?;
+    let mut first = None;
+    while let Some((id, answer)) = answers.next().await? {
+        match answer {
+            Answer::Hits(hits) => first = first.or(hits.first().map(|hit| hit.icount)),
+            Answer::Failed { code, message } => return Err(failure(id, code, &message)),
+            _ => {}
+        }
+    }
+    Ok(first)
+}

@@ -1,0 +1,111 @@
+//! Verifies and describes the runs of `record --repeat`, in the same way for this machine and for a cluster.
+
+use crate::args::Format;
+use crate::cluster::Cluster;
+use crate::exit::{OK, TIMEOUT};
+use crate::local::serve::shutdown_signal;
+use crate::output::{self, counted, plain};
+use crate::work::verification::{self, Verified};
+use anyhow::anyhow;
+use heddle_proto::RecordingId;
+use serde::Serialize;
+
+/// The result of verifying one run.
+#[derive(Serialize)]
+pub struct RunVerification {
+    recording: String,
+    id: RecordingId,
+    #[serde(flatten)]
+    verified: Verified,
+}
+
+impl RunVerification {
+    /// Returns 0 if the run's recording is verified, and otherwise the exit code for its verdict.
+    pub fn exit_code(&self) -> u8 {
+        self.verified.exit_code()
+    }
+}
+
+/// Verifies the recordings of some runs, given by name and id, and prints the outcome.
+pub async fn verify(
+    cluster: &Cluster,
+    runs: Vec<(String, RecordingId)>,
+    format: Format,
+) -> Vec<RunVerification> {
+    let mut verdicts = vec![];
+    let verifying = async {
+        // A job would wait minutes for a node to appear. Recording itself needs no node, so a cluster may have none.
+        if !runs.is_empty()
+            && crate::catalog::listing::nodes(cluster).await.is_ok_and(|nodes| nodes.is_empty())
+        {
+            verdicts.resize(
+                runs.len(),
+                Verified::failed(&anyhow!("the cluster has no worker node to replay it")),
+            );
+            return;
+        }
+        // Submit all jobs before waiting for any, so that they run in parallel.
+        let mut started = vec![];
+        for (_, id) in &runs {
+            started.push(verification::start(cluster, *id).await);
+        }
+        for started in started {
+            verdicts.push(
+                async { started?.finish().await }.await.unwrap_or_else(|error| Verified::failed(&error)),
+            );
+        }
+    };
+    tokio::select! {
+        () = verifying => {}
+        () = shutdown_signal() => {}
+    }
+    verdicts.resize(runs.len(), Verified::failed(&anyhow!("the verification was interrupted")));
+    let results = runs.into_iter().zip(verdicts).map(|((recording, id), verified)| RunVerification {
+        recording,
+        id,
+        verified,
+    });
+    let results: Vec<RunVerification> = results.collect();
+    if !output::is_machine_readable(format) {
+        let (good, bad): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.exit_code() == OK);
+        for result in bad {
+            eprintln!("{}: {}", plain(&result.recording), plain(&result.verified.to_string()));
+        }
+        if !good.is_empty() {
+            eprintln!("verified {} by replay", counted(good.len(), "recording"));
+        }
+    }
+    results
+}
+
+/// Describes how much the runs of a series differed from each other.
+pub fn variety(runs: usize, distinct: usize, first_seed: Option<u64>) -> String {
+    let schedule = first_seed.map_or("no chaos scheduling".into(), |seed| format!("--chaos={seed}"));
+    let mut text = format!("{} ({schedule})", counted(distinct, "distinct execution"));
+    if runs > 1 && distinct == 1 {
+        text += "; nothing varied, so the repeats tested no more than one run does";
+    }
+    text
+}
+
+/// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.
+/// Some guests always end with a reset. If other runs of the same guest have an exit code, though, a reset is suspect.
+pub fn check_endings(passed: usize, without_code: usize) -> u8 {
+    if without_code == 0 {
+        return OK;
+    }
+    let is_mixed = without_code < passed;
+    let verdict =
+        if is_mixed { "the others had one, so the series is inconclusive" } else { "they count as passed" };
+    eprintln!(
+        "heddle: {} ended without an exit code, as a guest does that crashes into a reset; {verdict}; use --until to \
+         name the text that means success",
+        counted(without_code, "run")
+    );
+    if is_mixed { TIMEOUT } else { OK }
+}
+
+/// Returns the option that repeats a run's schedule, to append to a line about the run.
+pub fn seed_suffix(seed: Option<u64>) -> String {
+    seed.map_or_else(String::new, |seed| format!(" (--chaos={seed})"))
+}
