@@ -8,7 +8,7 @@ use heddle_node::input_file::BadFile;
 use heddle_node::qemu::record::MissingFile;
 use heddle_node::worker::needs_another_build;
 use heddle_proto::manifest::ManifestError;
-use heddle_proto::report::Judgement;
+use heddle_proto::report::{Conclusion, Judgement};
 use heddle_qemu::command::Refusals;
 use heddle_store::StoreError;
 
@@ -177,6 +177,29 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
         }
     }
     UNEXPECTED
+}
+
+/// Returns the judgement that the error of a replay or hunt implies, or `None` for an error such as a corrupt block.
+pub fn judgement_of(error: &anyhow::Error) -> Option<Judgement> {
+    match error.downcast_ref() {
+        Some(ClientError::JobFailed { message, is_incompatible, .. }) => {
+            Judgement::from_error(message, *is_incompatible)
+        }
+        _ => {
+            let message = format!("{error:#}");
+            let code = exit_code(error);
+            let timed_out = || (code == TIMEOUT).then(|| Judgement::new(Conclusion::Inconclusive, &*message));
+            Judgement::from_error(&message, code == INCOMPATIBLE).or_else(timed_out)
+        }
+    }
+}
+
+/// Returns the exit code of a replay that is inconclusive, or unreplayable on a candidate.
+pub fn judgement_code(judgement: &Judgement) -> u8 {
+    match judgement.conclusion {
+        Conclusion::Inconclusive if !judgement.is_missing_emulator() => TIMEOUT,
+        _ => INCOMPATIBLE,
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The arguments of the commands that run, check and secure a cluster.
 
 use super::values;
-use crate::local::{DEFAULT_LEASE_MS, DEFAULT_SHARDS};
 use clap::{Args as ClapArgs, Subcommand};
 use heddle_coordinator::Retention;
 use heddle_link::access::Role;
@@ -9,6 +8,13 @@ use heddle_proto::selector::Selector;
 use heddle_web::PublicUrl;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The default number of shards of a new store.
+pub const DEFAULT_SHARDS: u32 = 4;
+/// The default duration of a node's lease on a task, in milliseconds. It takes 6 s to detect a dead
+/// connection (see `heddle_link::channel`), so the lease must be longer to give a live node time to
+/// reconnect.
+pub const DEFAULT_LEASE_MS: u64 = 10_000;
 
 /// The help heading of [`AccessArgs`].
 const ACCESS: &str = "Access control options";

@@ -14,7 +14,7 @@ const END: &str = "Options that end and judge a run";
 const REPEAT: &str = "Options for catching a rare failure";
 
 /// A subcommand of `heddle record`.
-#[derive(Subcommand, Debug)]
+#[derive(Subcommand, Debug, Clone)]
 pub enum Record {
     /// Record a guest on the built-in RISC-V machine.
     ///
@@ -293,4 +293,14 @@ pub struct RecordBuiltin {
     /// Wait in real time while the guest is idle (on), or skip the idle time (off).
     #[arg(long, default_value = "on", value_name = "MODE", value_parser = ["on", "off"], help_heading = MACHINE)]
     pub sleep: String,
+}
+
+impl Record {
+    /// Returns the options that both emulators share.
+    pub fn common(&self) -> &RecordCommon {
+        match self {
+            Record::Builtin(command) => &command.common,
+            Record::Qemu(command) => &command.common,
+        }
+    }
 }

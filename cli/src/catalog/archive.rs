@@ -3,12 +3,16 @@
 pub mod progress;
 
 use crate::cluster::Cluster;
-use crate::exit::{USAGE, coded, coordinator_error};
+use crate::exit::{UNEXPECTED, USAGE, coded, coordinator_error};
 use crate::output;
 use anyhow::{Context, Result};
 use heddle_archive::location::SERVICES;
 use heddle_archive::{Archive, Bucket};
+use heddle_coordinator_client::Error as ClientError;
+use heddle_proto::archive::Archived;
 use heddle_proto::v1;
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::JobState;
 use std::time::Duration;
 
 /// How long `get archives` and `label` wait for a replica to check the archive.
@@ -69,4 +73,15 @@ pub async fn probe(cluster: &Cluster, request: v1::ProbeArchiveRequest) -> Resul
         }
     }
     Ok(v1::ProbeArchiveReply { state: "unknown".into(), ..Default::default() })
+}
+
+/// Returns the result of an archive job that has ended.
+pub fn job_result(job: &v1::JobRow) -> Result<Archived> {
+    if job.state == JobState::Failed {
+        return Err(ClientError::from_failed_job(job).into());
+    }
+    match job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok()) {
+        Some(TaskResult::Archived(archived)) => Ok(archived),
+        _ => Err(coded(UNEXPECTED, format!("job {} ended without an archive result", job.id))),
+    }
 }

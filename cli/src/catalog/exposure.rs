@@ -4,7 +4,7 @@ use crate::catalog::listing::recording_views;
 use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::is_denied;
-use crate::output::policy::duration;
+use crate::output::units::duration;
 use crate::output::{self, counted, plain};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::Error as ClientError;

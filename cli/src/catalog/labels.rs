@@ -1,12 +1,11 @@
 //! Changes labels in the cluster and in the archive, so that a change survives the loss of the cluster.
 
-use super::archive::{probe, readable_error, warn};
+use super::archive::{job_result, probe, readable_error, warn};
 use crate::args::Scheduling;
 use crate::catalog::listing;
 use crate::catalog::recordings::Recording;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, coded};
-use crate::work::batch;
 use anyhow::{Context, Result, ensure};
 use heddle_archive::Catalog;
 use heddle_archive::format::is_outdated;
@@ -133,10 +132,7 @@ async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording], is_hold: boo
     {
         for job in update.ended {
             deadline = tokio::time::Instant::now() + TIMEOUT;
-            first_error = first_error.or(batch::result::FinishedJob::new(&job, None)
-                .output
-                .err()
-                .map(|error| format!("{error:#}")));
+            first_error = first_error.or(job_result(&job).err().map(|error| format!("{error:#}")));
         }
     }
     Ok(first_error)

@@ -2,13 +2,13 @@
 //! share these functions.
 
 use crate::catalog::archive::{self, readable_error};
-use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, USAGE, coded, is_denied, server_error};
-use crate::output;
+use crate::output::{self, counted};
 use anyhow::Result;
 use heddle_archive::format::is_current;
-use heddle_coordinator_client::Error as ClientError;
+use heddle_coordinator_client::recordings::Listing;
+use heddle_coordinator_client::{Error as ClientError, Recording};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{BYTES_NOTE, DAMAGED_NOTES, Damaged};
 use heddle_proto::report::LastReplay;
@@ -141,7 +141,7 @@ pub async fn recordings(
         ..Default::default()
     };
     let mut views: Vec<_> =
-        recordings::all(&cluster.store, request).await?.iter().map(recording_view).collect();
+        stored_recordings(&cluster.store, request).await?.iter().map(recording_view).collect();
     let needs_results = selector.is_some_and(RecordingView::needs_replay_results)
         || sort.is_some_and(|key| RecordingView::RESULT_FIELDS.contains(&key) || key.contains("proved"));
     if needs_results || wants_results || sort.is_some() {
@@ -260,7 +260,7 @@ async fn recording_names(
 ) -> Result<HashMap<RecordingId, String>> {
     let mut found = vec![];
     if ids.len() > LOOKUPS_MAX {
-        found = recordings::all(store, v1::ListRequest::default()).await?;
+        found = stored_recordings(store, v1::ListRequest::default()).await?;
     } else {
         for id in ids {
             match store.get(id).await {
@@ -361,6 +361,24 @@ pub async fn archives(cluster: &Cluster) -> Result<Vec<ArchiveView>> {
         bytes_per_second: settings.bytes_per_second,
         quota_bytes: settings.quota_bytes,
     }])
+}
+
+/// Returns the readable recordings that match a request, oldest first, and warns about unreadable ones.
+///
+/// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
+pub async fn stored_recordings(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Recording>> {
+    Ok(warn_about_unreadable(Listing::fetch(store, request).await?)?.recordings)
+}
+
+/// Prints a warning if some recordings are unreadable. Fails if all of the requested recordings are unreadable.
+pub(super) fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
+    let listing = listing.require_readable()?;
+    if let Some(first) = listing.unreadable.first() {
+        let skipped = listing.unreadable.len();
+        let total = counted(listing.recordings.len() + skipped, "recording");
+        eprintln!("heddle: skipping {skipped} of {total}: {}", first.error);
+    }
+    Ok(listing)
 }
 
 #[cfg(test)]

@@ -10,4 +10,5 @@ pub mod recordings;
 pub(crate) mod restore;
 pub(crate) mod run_ending;
 pub(crate) mod selection;
+pub(crate) mod symbols;
 pub(crate) mod trash;

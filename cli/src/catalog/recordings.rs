@@ -1,7 +1,9 @@
 //! Resolves the recording names, selectors and labels on a command line.
 
 use crate::args::Format;
-use crate::catalog::listing::{Query, recording_view, recording_views};
+use crate::catalog::listing::{
+    Query, recording_view, recording_views, stored_recordings, warn_about_unreadable,
+};
 use crate::catalog::selection::{self, Purpose};
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
@@ -17,15 +19,9 @@ use heddle_proto::v1;
 use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_store::StoreClient;
+use heddle_store::wire::TrashScope;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-
-/// Returns the readable recordings that match a request, oldest first, and warns about unreadable ones.
-///
-/// Stores of older releases ignore the filters and return all recordings, so the caller must check the result.
-pub async fn all(store: &StoreClient, request: v1::ListRequest) -> Result<Vec<Recording>> {
-    Ok(warn_about_unreadable(Listing::fetch(store, request).await?)?.recordings)
-}
 
 /// Returns the newest recording with this name, or else the recording whose id starts with `name`.
 pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
@@ -37,7 +33,7 @@ pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
             };
             Err(coded(NOTHING, format!("no recording {name:?}; {hint}")))
         }
-        Err(error) => Err(crate::catalog::trash::explain_missing(store, name).await.unwrap_or(error)),
+        Err(error) => Err(explain_missing(store, name).await.unwrap_or(error)),
         found => found,
     }
 }
@@ -45,17 +41,6 @@ pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
 /// Like [`find`], but searches a listing that was already fetched.
 pub fn find_in(listing: Listing, name: &str) -> Result<Recording> {
     Ok(warn_about_unreadable(listing)?.into_named(name)?)
-}
-
-/// Prints a warning if some recordings are unreadable. Fails if all of the requested recordings are unreadable.
-fn warn_about_unreadable(listing: Listing) -> Result<Listing> {
-    let listing = listing.require_readable()?;
-    if let Some(first) = listing.unreadable.first() {
-        let skipped = listing.unreadable.len();
-        let total = counted(listing.recordings.len() + skipped, "recording");
-        eprintln!("heddle: skipping {skipped} of {total}: {}", first.error);
-    }
-    Ok(listing)
 }
 
 /// Returns the finished recordings that match a selector, oldest first. Fails if there are none.
@@ -71,7 +56,7 @@ pub(crate) async fn selected_for(
     purpose: Purpose,
 ) -> Result<Vec<Recording>> {
     let request = v1::ListRequest { labels: selector.labels(&RecordingView::FIELDS), ..Default::default() };
-    let mut list = all(&cluster.store, request).await?;
+    let mut list = stored_recordings(&cluster.store, request).await?;
     let views = recording_views(cluster, &list, RecordingView::needs_replay_results(selector)).await?;
     selection::check(cluster, &Query { selector: Some(selector), ..Query::default() }, &views, purpose)
         .await?;
@@ -196,4 +181,29 @@ pub fn print_for_programs(recordings: &[Recording], format: Format) -> Result<()
 /// Formats a recording's name and short id for a terminal.
 pub fn name_and_id(recording: &Recording) -> String {
     format!("{} ({})", plain(&recording.manifest.name), recording.id().short())
+}
+
+/// Returns the newest recording in the trash with this name, or else the one whose id starts with `name`.
+pub(crate) async fn find_in_trash(store: &StoreClient, name: &str) -> Result<Recording> {
+    let request = v1::ListRequest { name: name.into(), ..Default::default() };
+    let found = Listing::fetch_in(store, request, TrashScope::Only).await?.into_named(name);
+    found.map_err(|_| {
+        coded(
+            NOTHING,
+            format!(
+                "no recording {name:?} is in the trash; list the trash with `heddle get recordings --deleted`"
+            ),
+        )
+    })
+}
+
+/// Returns the error for a name that no listed recording has, if the trash has one.
+pub(crate) async fn explain_missing(store: &StoreClient, name: &str) -> Option<anyhow::Error> {
+    find_in_trash(store, name).await.ok()?;
+    let text = format!(
+        "the recording {name:?} is in the trash; restore it with `heddle undelete {0}`, or purge it with `heddle delete \
+         recording {0} --deleted`",
+        quoted(name)
+    );
+    Some(coded(NOTHING, text))
 }

@@ -32,7 +32,7 @@ use heddle_proto::{RecordingId, v1};
 use std::collections::HashMap;
 
 /// The outcome of restoring one recording.
-enum Outcome {
+enum EntryResult {
     Restored,
     /// The recording was in the trash, and has been restored to the trash.
     Trashed,
@@ -56,12 +56,12 @@ struct Counts {
 }
 
 impl Counts {
-    fn add(&mut self, name: &str, outcome: Result<Outcome>) {
+    fn add(&mut self, name: &str, outcome: Result<EntryResult>) {
         match outcome {
-            Ok(Outcome::Restored) => self.restored += 1,
-            Ok(Outcome::Trashed) => (self.restored, self.trashed) = (self.restored + 1, self.trashed + 1),
-            Ok(Outcome::Present) => self.present += 1,
-            Ok(Outcome::Deleted) => self.deleted += 1,
+            Ok(EntryResult::Restored) => self.restored += 1,
+            Ok(EntryResult::Trashed) => (self.restored, self.trashed) = (self.restored + 1, self.trashed + 1),
+            Ok(EntryResult::Present) => self.present += 1,
+            Ok(EntryResult::Deleted) => self.deleted += 1,
             Err(error) => {
                 self.failed += 1;
                 output::eprint_line(format_args!("heddle: {name} is not restored: {error:#}"));
@@ -127,13 +127,13 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     let mut counts = restore_each(&archive.bucket, &names, async |history, name, entry| {
         if !known.contains_key(&name.recording) && sweep::is_deleted(catalog, &archive, &log, history).await?
         {
-            return Ok(Outcome::Deleted);
+            return Ok(EntryResult::Deleted);
         }
         adopt(catalog, &archive, &objects, history, entry).await?;
         Ok(if trash::contains(&cluster.store, name.recording).await? {
-            Outcome::Trashed
+            EntryResult::Trashed
         } else {
-            Outcome::Restored
+            EntryResult::Restored
         })
     })
     .await;
@@ -143,7 +143,7 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     // rolled back.
     let backups = catalog.reachable_backups().await?;
     for (id, _) in without_entry.into_iter().filter(|(_, generation)| generation.is_some()) {
-        counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| Outcome::Restored));
+        counts.add(&id.short(), verify(catalog, &archive, &backups, id).await.map(|_| EntryResult::Restored));
     }
     measure(catalog, &archive).await?;
     eprintln!("{}", counts.summary(url));
@@ -197,17 +197,17 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     let log = DeletionLog::read(&bucket).await?;
     let mut counts = restore_each(&bucket, &names, async |history, name, entry| {
         if !command.include_deleted && log.has_entry(name, entry.archived_unix_ms) {
-            return Ok(Outcome::Deleted);
+            return Ok(EntryResult::Deleted);
         }
         let is_new = copy(catalog, &objects, history, entry).await?;
         if !trash::contains(&cluster.store, name.recording).await? {
-            return Ok(if is_new { Outcome::Restored } else { Outcome::Present });
+            return Ok(if is_new { EntryResult::Restored } else { EntryResult::Present });
         }
         // A copy from before the deletion brings the recording back, as it does after `heddle delete`.
         if command.include_deleted || !is_in_trash(&labels_of(entry.manifest.as_bytes())) {
-            return trash::undelete(cluster, &[name.recording]).await.map(|()| Outcome::Restored);
+            return trash::undelete(cluster, &[name.recording]).await.map(|()| EntryResult::Restored);
         }
-        Ok(if is_new { Outcome::Trashed } else { Outcome::Deleted })
+        Ok(if is_new { EntryResult::Trashed } else { EntryResult::Deleted })
     })
     .await;
     counts.is_incomplete |= !has_notes;
@@ -273,7 +273,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
 async fn restore_each(
     bucket: &Bucket,
     names: &[EntryName],
-    mut restore: impl AsyncFnMut(&History, &EntryName, &Entry) -> Result<Outcome>,
+    mut restore: impl AsyncFnMut(&History, &EntryName, &Entry) -> Result<EntryResult>,
 ) -> Counts {
     let total = names.len() as u64;
     let mut counts = Counts::default();
@@ -288,7 +288,7 @@ async fn restore_each(
             let (name, entry) = history.current().with_context(|| damage.to_string())?;
             description = format!("{} ({description})", plain(&ManifestSummary::from_manifest(entry.manifest.as_bytes()).name));
             let outcome = restore(&history, name, entry).await?;
-            if history.damage().is_some() && matches!(outcome, Outcome::Restored | Outcome::Trashed) {
+            if history.damage().is_some() && matches!(outcome, EntryResult::Restored | EntryResult::Trashed) {
                 is_incomplete = true;
                 output::eprint_line(format_args!("heddle: {description} was restored from an older entry (an earlier version of its metadata), so check its labels and legal hold: {damage}"));
             }

@@ -101,15 +101,6 @@ pub fn check_against<V: Selectable>(
     Ok(())
 }
 
-/// Warns if the selector of a server's `option` seems malformed. It is not refused, because the labels that it will
-/// be tested on do not exist yet.
-pub fn warn_if_malformed(option: &str, selector: &Selector) {
-    let diagnosis = Diagnosis::new::<RecordingView>(selector, &[], 0);
-    for problem in diagnosis.problems.iter().filter(|problem| problem.severity == Severity::Malformed) {
-        output::eprint_line(format_args!("heddle: warning: {option}: {}", plain(&problem.text)));
-    }
-}
-
 /// Returns the messages to print for a diagnosis, or the error that ends the command.
 fn judge(selector: &Selector, diagnosis: &Diagnosis, noun: &str, purpose: Purpose) -> Result<Vec<String>> {
     let shown = quoted(&selector.to_string());

@@ -35,31 +35,6 @@ pub async fn contains(store: &StoreClient, id: RecordingId) -> Result<bool> {
     Ok(is_in_trash(&labels_of(&store.get(id).await?.manifest)))
 }
 
-/// Returns the newest recording in the trash with this name, or else the one whose id starts with `name`.
-pub async fn find(store: &StoreClient, name: &str) -> Result<Recording> {
-    let request = v1::ListRequest { name: name.into(), ..Default::default() };
-    let found = Listing::fetch_in(store, request, TrashScope::Only).await?.into_named(name);
-    found.map_err(|_| {
-        coded(
-            NOTHING,
-            format!(
-                "no recording {name:?} is in the trash; list the trash with `heddle get recordings --deleted`"
-            ),
-        )
-    })
-}
-
-/// Returns the error for a name that no listed recording has, if the trash has one.
-pub async fn explain_missing(store: &StoreClient, name: &str) -> Option<anyhow::Error> {
-    find(store, name).await.ok()?;
-    let text = format!(
-        "the recording {name:?} is in the trash; restore it with `heddle undelete {0}`, or purge it with `heddle delete \
-         recording {0} --deleted`",
-        quoted(name)
-    );
-    Some(coded(NOTHING, text))
-}
-
 /// Returns the recordings in the trash that match a selector. Fails if there are none.
 pub async fn selected(cluster: &Cluster, selector: &Selector, purpose: Purpose) -> Result<Vec<Recording>> {
     let recordings = all(&cluster.store).await?;
@@ -88,7 +63,7 @@ pub async fn selected_or_named_anywhere(
             let recordings = all(&cluster.store).await?;
             matching(&views_of(cluster, &recordings, Some(selector)).await?, recordings, selector, unix_ms())
         }
-        None if listed.is_err() => Vec::from_iter(find(&cluster.store, name).await),
+        None if listed.is_err() => Vec::from_iter(recordings::find_in_trash(&cluster.store, name).await),
         None => vec![],
     };
     match listed {

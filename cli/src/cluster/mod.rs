@@ -1,15 +1,14 @@
 //! Connects to the cluster that a command uses: one at a URL, one that `heddle up` runs in a directory, or
 //! the embedded cluster.
 
-mod embedded;
 mod jobs;
 
 pub use jobs::user_work;
 
 use crate::exit::{NO_QUORUM, USAGE, coded};
-use crate::local::TLS_DIR;
+use crate::local::embedded::{self, Embedded, TAKEOVER_TIMEOUT};
+use crate::local::{ClusterFile, FILE, TLS_DIR};
 use anyhow::{Context, Result};
-use embedded::Embedded;
 use heddle_archive::Catalog;
 use heddle_coordinator_client::{Connection, Error as ClientError, batches, may_be_failover, retry};
 use heddle_link::backoff::Backoff;
@@ -21,29 +20,13 @@ use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::v1::node_client::NodeClient;
 use heddle_store::StoreClient;
-use serde::{Deserialize, Serialize};
 use std::error::Error as _;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tonic::Code;
 
-/// The name of the file in a cluster's directory that contains its [`ClusterFile`].
-pub const FILE: &str = "cluster.json";
 /// The environment variable that says when to reach the replicas through the coordinator.
 pub const TUNNEL_VARIABLE: &str = "HEDDLE_TUNNEL";
-/// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
-/// embedded cluster.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The addresses of a cluster's servers.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClusterFile {
-    /// The addresses of the store's replicas.
-    pub replicas: Vec<String>,
-    /// The address of the coordinator.
-    pub coordinator: String,
-}
 
 /// The values of `--cluster` and `--tls`, for a command that passes them on.
 #[derive(Clone, Copy)]
@@ -76,11 +59,8 @@ pub struct Cluster {
     pub outbox_dir: PathBuf,
     /// How long to retry a call to the coordinator. It is zero if no other coordinator can take over.
     retry_timeout: Duration,
-    /// The embedded cluster, if this process serves it.
+    /// This process's part in the embedded cluster, if it uses that cluster.
     embedded: Option<Embedded>,
-    /// A shared lock that is held while another process serves the embedded cluster. It signals that this
-    /// process still uses the cluster.
-    _users: Option<File>,
 }
 
 impl Cluster {
@@ -107,7 +87,6 @@ impl Cluster {
             outbox_dir,
             retry_timeout: TAKEOVER_TIMEOUT,
             embedded,
-            _users: None,
         })
     }
 
@@ -149,7 +128,7 @@ impl Cluster {
 
     /// Returns whether this process serves the embedded cluster, and therefore runs its jobs.
     pub fn has_node_in_this_process(&self) -> bool {
-        self.embedded.is_some()
+        matches!(self.embedded, Some(Embedded::Serving(_)))
     }
 
     /// Makes the node of an embedded cluster probe every QEMU, so that the coordinator's list of its builds is
@@ -161,6 +140,45 @@ impl Cluster {
                 NodeClient::new(connect(&self.file.coordinator)?).status(v1::NodeStatusRequest {}).await;
         }
         Ok(())
+    }
+
+    /// Closes the connection, and leaves the embedded cluster.
+    pub async fn close(self) {
+        if let Some(Embedded::Serving(servers)) = self.embedded {
+            servers.stop().await;
+        }
+    }
+
+    /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
+    /// it. Returns early if another process has taken it over first.
+    pub async fn take_over() -> Result<()> {
+        embedded::detach();
+        let dir = data_dir()?;
+        if !embedded::wait_until_vacant(&dir).await? {
+            return Ok(());
+        }
+        let cluster = Cluster::embedded(&dir).await?;
+        if cluster.has_node_in_this_process() {
+            embedded::wait_until_unused(&dir).await?;
+        }
+        cluster.close().await;
+        Ok(())
+    }
+
+    /// Connects to the embedded cluster in `dir`. If this process starts it, also delivers the events that a crashed
+    /// recorder has left.
+    async fn embedded(dir: &Path) -> Result<Cluster> {
+        let (file, embedded) = Embedded::open(dir).await?;
+        let cluster = Cluster::new(file, dir.join("outbox"), Some(embedded))?;
+        if cluster.has_node_in_this_process() {
+            for message in
+                heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir)
+                    .await
+            {
+                eprintln!("heddle: {message}");
+            }
+        }
+        Ok(cluster)
     }
 
     /// Connects to the cluster that `heddle up` runs in `dir`.
@@ -276,26 +294,6 @@ fn data_dir() -> Result<PathBuf> {
     xdg::heddle_dir(BaseDir::Data).context(
         "cannot find a data directory, because this user has no home directory; set XDG_DATA_HOME or HOME",
     )
-}
-
-/// Waits until the coordinator answers and reports at least `nodes` ready nodes.
-pub async fn wait_ready(file: &ClusterFile, nodes: usize, timeout: Duration) -> Result<()> {
-    let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(10)).with_timeout(timeout);
-    let channel = connect(&file.coordinator)?;
-    let mut client = CoordinatorClient::new(channel);
-    loop {
-        if let Ok(reply) = client.nodes(v1::NodesRequest {}).await
-            && reply.into_inner().nodes.iter().filter(|node| node.state == "ready").count() >= nodes
-        {
-            return Ok(());
-        }
-        if !backoff.wait().await {
-            return Err(coded(
-                crate::exit::TIMEOUT,
-                format!("the cluster was not ready within {} s", timeout.as_secs()),
-            ));
-        }
-    }
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub async fn run(command: Demo, format: Format) -> Result<u8> {
         environment: BTreeMap::new(),
     };
     // One signal listener covers the whole demo, because a Ctrl-C that arrives while nothing listens is lost.
-    let stop = crate::local::serve::shutdown_signal();
+    let stop = crate::process::signals::shutdown_signal();
     tokio::pin!(stop);
     let mut demo = tokio::select! {
         started = LocalCluster::start(config) => Demonstration { cluster: started?, killed: vec![] },
@@ -306,7 +306,7 @@ impl Demonstration {
         ensure!(job.outcome == JobOutcome::Match, "the replay did not match after a node was killed");
         let Some(retried) = retried else {
             self.cluster.start_component(&node)?;
-            crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
+            crate::local::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
             return Ok(false);
         };
         story.step("killed", &format!(
@@ -316,7 +316,7 @@ impl Demonstration {
         let done_by = job.tasks[retried].node.clone();
         self.killed.push(Kill::Span { process: node.clone(), span: retried, done_by });
         self.cluster.start_component(&node)?;
-        crate::cluster::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
+        crate::local::wait_ready(&self.cluster.file(), NODES as usize, TIMEOUT).await?;
         Ok(true)
     }
 

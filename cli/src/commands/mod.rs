@@ -12,26 +12,26 @@ mod inspect;
 mod policy;
 pub mod record;
 mod replay;
+mod session;
 mod ui;
 
-use crate::args::{Args, Command, Describe, Format, Get, Kind, PolicyCommand, Record, StandInOptions};
+use crate::args::{Args, Command, Describe, Get, Kind, PolicyCommand, man_pages};
 use crate::catalog::archive::readable_error;
-use crate::catalog::emulators;
 use crate::cluster::{Access, Cluster};
 use crate::exit::{DIVERGED, OK, USAGE, coded};
 use crate::local::{certificates, serve};
-use crate::output;
+use crate::output::file::write_output_file;
 use crate::stand_in::script::Settings;
 use crate::work::batch::junit;
 use anyhow::Result;
 use archive::{audit, backup};
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
-use inspect::{debug, describe, diff, events, get, plot, state};
-use record::{builtin, delete, exec, export, import, label, qemu, rerun, run, shim, undelete};
+use inspect::{debug, describe, diff, events, get, plot, profile, query, state, symbols};
+use record::{delete, exec, export, guest, import, label, rerun, run, shim, undelete};
 use replay::{accept, cancel, hunt, index, retry, wait};
+use session::Session;
 use std::path::Path;
-use tracing::Instrument;
 
 /// The exit code that makes `git bisect run` skip a commit.
 const BISECT_SKIP: u8 = 125;
@@ -54,115 +54,58 @@ async fn dispatch(args: Args) -> Result<u8> {
     if !is_offline && let Some(dir) = &args.tls {
         Credentials::load(dir).map_err(|error| coded(USAGE, format!("--tls: {error}")))?.adopt();
     }
-    let settings =
-        |options: &StandInOptions| Settings::new(options, args.cluster.as_deref(), args.tls.as_deref());
-    match args.command {
-        Command::Exec(command) => {
-            let settings = settings(&command.stand_ins)?;
-            return exec::run(command, settings, format).await;
-        }
-        Command::Shim(command) => return shim::run(&command, &settings(&command.stand_ins)?),
-        Command::Demo(command) => return demo::run(command, format).await,
-        Command::Up(command) => return up::run(command, format).await,
-        Command::Serve(command) => return serve::run(command).await.map(|()| OK),
-        Command::Doctor(command) => return doctor::run(command, format).await,
-        Command::Run(command) => return run::run(command).await,
-        Command::Bench(_) => return bench::run(),
-        Command::Certificate(command) => return certificates::run(&command).map(|()| OK),
-        Command::Token(command) => return certificates::run_token(&command).map(|()| OK),
-        Command::TakeOver => return Cluster::take_over().await.map(|()| OK),
-        Command::Completions { shell } => {
-            clap_complete::generate(shell, &mut Args::visible_command(), "heddle", &mut std::io::stdout());
-            return Ok(OK);
-        }
-        Command::ManPages { dir } => {
-            for page in crate::args::man_pages()? {
-                crate::process::write_output_file(&dir.join(page.file_name), page.text)?;
-            }
-            return Ok(OK);
-        }
-        _ => {}
-    }
-    if let Command::Record(Record::Qemu(command)) = &args.command
-        && let Some(code) = qemu::answer_query(command)?
-    {
-        return Ok(code);
-    }
-    if let Command::Record(Record::Builtin(command)) = &args.command
-        && let Some(to) = &command.dump_dtb
-    {
-        return builtin::dump_dtb(command, to);
-    }
-    // A wrong path must be reported before anything is stored.
-    if let Command::Record(record) = &args.command {
-        let common = match record {
-            Record::Builtin(command) => &command.common,
-            Record::Qemu(command) => &command.common,
-        };
-        if common.on_cluster {
-            crate::work::queries::read_symbol_files(&common.symbols)?;
-        }
-    }
     junit_path(&args.command).map(junit::write_unfinished).transpose()?;
-    let cluster = Cluster::open(args.cluster.as_deref()).await?;
-    if args.interpret && args.command.uses_builtin_machine_on_nodes() && !cluster.has_node_in_this_process() {
-        let reason = match cluster.is_embedded() {
-            true => "another heddle process is serving the embedded cluster",
-            false => "each node has its own setting",
-        };
-        output::eprint_line(format_args!(
-            "heddle: warning: --interpret (HEDDLE_INTERPRET) has no effect on the jobs of this command, because {reason}"
-        ));
-    }
-    // This tracing span is the root of the command's trace. The spans that servers create for this command
-    // are its descendants.
-    let span = tracing::info_span!("heddle", otel.name = format!("heddle {}", trace_name(&args.command)));
     let access = Access { cluster: args.cluster.as_deref(), tls: args.tls.as_deref() };
-    let result = match args.command {
-        Command::Ui(command) => ui::run(&cluster, command, access).await,
-        command => async { run_with_cluster(&cluster, command, access, format).await }.instrument(span).await,
-    };
-    cluster.close().await;
-    result
-}
+    let session = Session::new(&args);
+    match args.command {
+        Command::Record(command) => match guest::run_offline(&command)? {
+            Some(code) => Ok(code),
+            None => session.run(guest::run, command).await,
+        },
+        Command::Exec(command) => {
+            let settings = Settings::new(&command.stand_ins, access.cluster, access.tls)?;
+            exec::run(command, settings, format).await
+        }
+        Command::Shim(command) => {
+            shim::run(&command, &Settings::new(&command.stand_ins, access.cluster, access.tls)?)
+        }
+        Command::Run(command) => run::run(command).await,
+        Command::Rerun(command) => session.run(rerun::run, command).await,
+        Command::Label(command) => session.run(label::run, command).await,
+        Command::Export(command) => session.run(export::run, command).await,
+        Command::Import(command) => session.run(import::run, command).await,
+        Command::Delete(command) if command.kind == Kind::Policies && !command.deleted => {
+            session.run(policy::delete, command).await
+        }
+        Command::Delete(command) => session.run(delete::run, command).await,
+        Command::Undelete(command) => session.run(undelete::run, command).await,
 
-/// Returns the path of the JUnit report that the command will write.
-fn junit_path(command: &Command) -> Option<&Path> {
-    match command {
-        Command::Replay(command) if !command.dry_run => command.junit.as_deref(),
-        Command::Rerun(command) if !command.batch.dry_run => command.junit.as_deref(),
-        Command::Wait(command) => command.junit.as_deref(),
-        _ => None,
-    }
-}
+        Command::Replay(command) => session.run(replay::run, command).await,
+        Command::Hunt(command) => session.run(hunt::run, command).await,
+        Command::Index(command) => session.run(index::run, command).await,
+        Command::Wait(command) => session.run(wait::run, command).await,
+        Command::Cancel(command) => session.run(cancel::run, command).await,
+        Command::Retry(command) => session.run(retry::run, command).await,
+        Command::Accept(command) => session.run(accept::run, command).await,
 
-/// Returns the name that the command has in traces.
-fn trace_name(command: &Command) -> &'static str {
-    match command {
-        Command::Record(_) => "record",
-        Command::Replay(_) => "replay",
-        Command::Hunt(_) => "hunt",
-        Command::Index(_) => "index",
-        Command::Query(_) => "query",
-        Command::Profile(_) => "profile",
-        Command::Import(_) => "import",
-        Command::Export(_) => "export",
-        _ => "command",
-    }
-}
+        Command::Get(command) => session.run(get::run, command).await,
+        Command::Describe(command) => session.run(describe::run, command).await,
+        Command::Events(command) => session.run(events::run, command).await,
+        Command::State(command) => session.run(state::run, command).await,
+        Command::Query(command) => session.run(query::run, command).await,
+        Command::Profile(command) => session.run(profile::run, command).await,
+        Command::Symbols(command) => session.run(symbols::run, command).await,
+        Command::Diff(command) => session.run(diff::run, command).await,
+        Command::Plot(command) => session.with(async |cluster| plot::run(cluster, command).await).await,
+        Command::Debug(command) => {
+            session.with(async |cluster| debug::run(cluster, command, access, format).await).await
+        }
+        Command::Ui(command) => session.with(async |cluster| ui::run(cluster, command, access).await).await,
 
-/// Runs a command that needs a connection to a cluster.
-async fn run_with_cluster(
-    cluster: &Cluster,
-    command: Command,
-    access: Access<'_>,
-    format: Format,
-) -> Result<u8> {
-    match command {
-        Command::Record(Record::Builtin(command)) => builtin::run(cluster, *command, format).await,
-        Command::Record(Record::Qemu(command)) => qemu::run(cluster, *command, format).await,
-        Command::Get(command) => get::run(cluster, command, format).await,
-        Command::Describe(command) => describe::run(cluster, command, format).await,
+        Command::Archive(command) => session.run(archive::run, command).await.map_err(readable_error),
+        Command::Backup(command) => session.run(backup::run, command).await.map_err(readable_error),
+        Command::Restore(command) => session.run(backup::restore, command).await.map_err(readable_error),
+        Command::Audit(command) => session.run(audit::run, command).await.map_err(readable_error),
         Command::Policy(PolicyCommand::List { name }) => {
             let command = Get {
                 kind: Kind::Policies,
@@ -173,71 +116,44 @@ async fn run_with_cluster(
                 watch: false,
                 deleted: false,
             };
-            get::run(cluster, command, format).await
+            session.run(get::run, command).await
         }
         Command::Policy(PolicyCommand::Describe { name }) => {
-            describe::run(cluster, Describe { kind: Kind::Policies, name }, format).await
+            session.run(describe::run, Describe { kind: Kind::Policies, name }).await
         }
-        Command::Policy(command) => policy::run(cluster, command, format).await,
-        Command::Delete(command) if command.kind == Kind::Policies && !command.deleted => {
-            policy::delete(cluster, command, format).await
+        Command::Policy(command) => session.run(policy::run, command).await,
+
+        Command::Up(command) => up::run(command, format).await,
+        Command::Serve(command) => serve::run(command).await.map(|()| OK),
+        Command::Replica(command) => session.with(async |cluster| replica::run(cluster, command).await).await,
+        Command::Scrub(command) => session.run(scrub::run, command).await,
+        Command::Certificate(command) => certificates::run(&command).map(|()| OK),
+        Command::Token(command) => certificates::run_token(&command).map(|()| OK),
+        Command::TakeOver => Cluster::take_over().await.map(|()| OK),
+
+        Command::Demo(command) => demo::run(command, format).await,
+        Command::Doctor(command) => doctor::run(command, format).await,
+        Command::Bench(_) => bench::run(),
+        Command::Completions { shell } => {
+            clap_complete::generate(shell, &mut Args::visible_command(), "heddle", &mut std::io::stdout());
+            Ok(OK)
         }
-        Command::Delete(command) => delete::run(cluster, command, format).await,
-        Command::Undelete(command) => undelete::run(cluster, command, format).await,
-        Command::Cancel(command) => cancel::run(cluster, command, format).await,
-        Command::Wait(command) => wait::run(cluster, command, format).await,
-        Command::Retry(command) => retry::run(cluster, command, format).await,
-        Command::Accept(command) => accept::run(cluster, command, format).await,
-        Command::Archive(command) => archive::run(cluster, command, format).await.map_err(readable_error),
-        Command::Backup(command) => backup::run(cluster, command, format).await.map_err(readable_error),
-        Command::Restore(command) => backup::restore(cluster, command, format).await.map_err(readable_error),
-        Command::Audit(command) => audit::run(cluster, command, format).await.map_err(readable_error),
-        Command::Label(command) => label::run(cluster, command, format).await,
-        Command::Rerun(command) => rerun::run(cluster, command, format).await,
-        Command::Events(command) => events::run(cluster, command, format).await,
-        Command::Replay(mut command) => {
-            let is_file = command.against.as_ref().is_some_and(|against| against.contains('/'));
-            if is_file && command.console {
-                let message = "cannot use --against FILE with --console, which replays locally; pass the QEMU binary with --qemu";
-                return Err(coded(USAGE, message));
+        Command::ManPages { dir } => {
+            for page in man_pages()? {
+                write_output_file(&dir.join(page.file_name), page.text)?;
             }
-            if !command.dry_run {
-                command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
-            }
-            replay::run(cluster, command, format).await
+            Ok(OK)
         }
-        Command::Hunt(mut command) => {
-            if !command.batch.dry_run {
-                command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
-            }
-            hunt::run(cluster, command, format).await
-        }
-        Command::Debug(command) => debug::run(cluster, command, access, format).await,
-        Command::State(command) => state::run(cluster, command, format).await,
-        Command::Query(command) => inspect::query::run(cluster, command, format).await,
-        Command::Profile(command) => inspect::profile::run(cluster, command, format).await,
-        Command::Symbols(command) => inspect::symbols::run(cluster, command, format).await,
-        Command::Plot(command) => plot::run(cluster, command).await,
-        Command::Index(command) => index::run(cluster, command, format).await,
-        Command::Diff(command) => diff::run(cluster, command, format).await,
-        Command::Replica(command) => replica::run(cluster, command).await,
-        Command::Scrub(command) => scrub::run(cluster, command, format).await,
-        Command::Export(command) => export::run(cluster, command, format).await,
-        Command::Import(command) => import::run(cluster, command, format).await,
-        Command::Demo(_)
-        | Command::Exec(_)
-        | Command::Shim(_)
-        | Command::Up(_)
-        | Command::Ui(_)
-        | Command::Serve(_)
-        | Command::Doctor(_)
-        | Command::Run(_)
-        | Command::Bench(_)
-        | Command::Certificate(_)
-        | Command::Token(_)
-        | Command::TakeOver
-        | Command::ManPages { .. }
-        | Command::Completions { .. } => Ok(OK),
+    }
+}
+
+/// Returns the path of the JUnit report that the command will write.
+fn junit_path(command: &Command) -> Option<&Path> {
+    match command {
+        Command::Replay(command) if !command.dry_run => command.junit.as_deref(),
+        Command::Rerun(command) if !command.batch.dry_run => command.junit.as_deref(),
+        Command::Wait(command) => command.junit.as_deref(),
+        _ => None,
     }
 }
 

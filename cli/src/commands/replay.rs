@@ -12,15 +12,17 @@ mod selected;
 pub(super) mod wait;
 
 use crate::args::{Format, Replay};
+use crate::catalog::emulators;
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::{Cluster, user_work};
-use crate::exit::{DIVERGED, OK, coded, exit_code};
+use crate::exit::{DIVERGED, OK, USAGE, coded, exit_code, judgement_of};
 use crate::output::divergence::{debug_command, noticed_at};
+use crate::output::file::write_output_file;
+use crate::output::source::Source;
 use crate::output::{self, counted, grouped, links, plain};
-use crate::process::write_output_file;
 use crate::work::batch::judgement::{self, ErrorView};
 use crate::work::batch::junit::{self, Case};
-use crate::work::source::{Point, Source};
+use crate::work::locate::{self, Point};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
@@ -47,7 +49,15 @@ struct ReportView<'a> {
 }
 
 /// Runs `heddle replay`. The page `docs/replay.md` lists the exit codes.
-pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, mut command: Replay, format: Format) -> Result<u8> {
+    let is_file = command.against.as_ref().is_some_and(|against| against.contains('/'));
+    if is_file && command.console {
+        let message = "cannot use --against FILE with --console, which replays locally; pass the QEMU binary with --qemu";
+        return Err(coded(USAGE, message));
+    }
+    if !command.dry_run {
+        command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+    }
     if let Some(selector) = &command.selector {
         return selected::run(cluster, &command, selector, format).await;
     }
@@ -77,7 +87,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         Some(divergence) if !command.bisect => {
             let pc = Some(divergence.pc).filter(|pc| *pc != 0);
             let icount = Some(noticed_at(&divergence.into()));
-            Source::find(cluster, Point { id: recording.id(), pc, icount }, &[]).await
+            locate::source(cluster, Point { id: recording.id(), pc, icount }, &[]).await
         }
         _ => Source::default(),
     };
@@ -90,7 +100,7 @@ pub async fn run(cluster: &Cluster, command: Replay, format: Format) -> Result<u
         write_output_file(path, junit::report(&command.recording, case.seconds, &[case]))?;
     }
     let judged = result.map_err(|error| report_error(error, &command.recording, started, format))?;
-    print(&judged, (&source, url.as_deref()), &command, format)?;
+    print(&judged, &source, url.as_deref(), &command, format)?;
     Ok(if judged.report.verdict == JobOutcome::Match { OK } else { DIVERGED })
 }
 
@@ -122,7 +132,7 @@ async fn replay_on_cluster(
 
 /// Reports the verdict that the error of a single replay or hunt implies, if any. Returns the error to exit with.
 fn report_error(error: anyhow::Error, name: &str, started: Instant, format: Format) -> anyhow::Error {
-    let Some(judgement) = judgement::from_error(&error) else { return error };
+    let Some(judgement) = judgement_of(&error) else { return error };
     let view = ErrorView::new(&error, started.elapsed().as_secs_f64());
     // A closed standard output must not replace the exit code of the verdict.
     let _ = match format {
@@ -142,7 +152,7 @@ fn test_case(recording: &Recording, result: &Result<Judged>, seconds: f64) -> Ca
             let next = divergence.map(|found| debug_command(recording.id(), noticed_at(&found.into())));
             judgement::replay_outcome(divergence, Some(judgement), &next.unwrap_or_default())
         }
-        Err(error) => judgement::error_outcome(error, judgement::from_error(error).as_ref()),
+        Err(error) => judgement::error_outcome(error, judgement_of(error).as_ref()),
     };
     let manifest = &recording.manifest;
     Case { class: junit::class(manifest.labels.get("suite")), name: manifest.name.clone(), seconds, outcome }
@@ -151,7 +161,8 @@ fn test_case(recording: &Recording, result: &Result<Judged>, seconds: f64) -> Ca
 /// Prints the report of a replay.
 fn print(
     Judged { report, judgement }: &Judged,
-    (source, url): (&Source, Option<&str>),
+    source: &Source,
+    url: Option<&str>,
     command: &Replay,
     format: Format,
 ) -> Result<()> {

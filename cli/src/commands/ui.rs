@@ -3,8 +3,8 @@
 use crate::args::Ui;
 use crate::cluster::{Access, Cluster};
 use crate::exit::{OK, USAGE, coded};
-use crate::local::serve::shutdown_signal;
 use crate::output::{self, quoted};
+use crate::process::signals::shutdown_signal;
 use anyhow::{Context, Result};
 use heddle_link::channel::connect;
 use heddle_link::web::serve_to_own_user;

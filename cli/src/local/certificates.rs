@@ -6,8 +6,8 @@
 use crate::args::{Certificate, Token};
 use crate::exit::{USAGE, coded};
 use crate::output::counted;
+use crate::output::file::apply_user_umask;
 use crate::output::replacement::{Replacement, remove_abandoned};
-use crate::process::apply_user_umask;
 use anyhow::{Context, Result};
 use heddle_link::access::{ONLY, Role};
 use heddle_link::caller::LabelScope;

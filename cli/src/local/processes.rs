@@ -1,6 +1,6 @@
 //! Runs a cluster as child processes on this machine, for `heddle up`, `heddle demo` and the tests.
 
-use crate::cluster::{ClusterFile, FILE, wait_ready};
+use super::cluster_file::{ClusterFile, FILE, wait_ready};
 use crate::exit::{USAGE, coded};
 use crate::local::certificates;
 use anyhow::{Context, Result, bail};
@@ -14,13 +14,6 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
-
-/// The default number of shards of a new store.
-pub const DEFAULT_SHARDS: u32 = 4;
-/// The default duration of a node's lease on a task, in milliseconds. It takes 6 s to detect a dead
-/// connection (see `heddle_link::channel`), so the lease must be longer to give a live node time to
-/// reconnect.
-pub const DEFAULT_LEASE_MS: u64 = 10_000;
 
 /// The subdirectory of a cluster's directory that holds its TLS credentials.
 pub const TLS_DIR: &str = "tls";

@@ -6,13 +6,17 @@ mod storage;
 
 use crate::args;
 use crate::exit::{USAGE, coded};
+use crate::output::{self, plain};
 use anyhow::{Context, Result};
+use heddle_coordinator::selection::{Diagnosis, Severity};
 use heddle_coordinator::{CoordinatorConfig, Retention};
 use heddle_link::access::Rules;
 use heddle_link::channel::each;
 use heddle_link::serve::{Listener, host_and_port, reachable_url};
 use heddle_link::{audit, tls};
 use heddle_node::qemu::install::builds::{self, QemuBuild};
+use heddle_proto::selector::Selector;
+use heddle_proto::view::RecordingView;
 use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpSocket;
 
@@ -218,25 +222,6 @@ pub fn exit_with_parent(with_parent: bool) -> Result<()> {
     Ok(())
 }
 
-/// Waits for SIGINT or SIGTERM.
-///
-/// After the first call these signals no longer kill the process, and one that arrives while no such future exists
-/// is lost. A loop must therefore create the future once, before it starts.
-pub async fn shutdown_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    match signal(SignalKind::terminate()) {
-        Ok(mut terminate) => {
-            tokio::select! {
-                _ = tokio::signal::ctrl_c() => {}
-                _ = terminate.recv() => {}
-            }
-        }
-        Err(_) => {
-            let _ = tokio::signal::ctrl_c().await;
-        }
-    }
-}
-
 /// Returns the QEMU builds at the paths in `named`, or those on the `PATH` if `named` is empty. Logs a
 /// warning for each unusable binary.
 pub async fn find_qemu_builds(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
@@ -247,4 +232,13 @@ pub async fn find_qemu_builds(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
         tracing::warn!("{warning}");
     }
     found
+}
+
+/// Warns if the selector of a server's `option` seems malformed. It is not refused, because the labels that it will
+/// be tested on do not exist yet.
+pub(crate) fn warn_if_malformed(option: &str, selector: &Selector) {
+    let diagnosis = Diagnosis::new::<RecordingView>(selector, &[], 0);
+    for problem in diagnosis.problems.iter().filter(|problem| problem.severity == Severity::Malformed) {
+        output::eprint_line(format_args!("heddle: warning: {option}: {}", plain(&problem.text)));
+    }
 }

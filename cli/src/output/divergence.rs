@@ -5,6 +5,7 @@ mod range;
 pub use heddle_coordinator::findings::{debug_icount, noticed_at};
 pub use range::{Range, Stop};
 
+use super::source::Source;
 use super::{counted, grouped, plain, quoted};
 use heddle_proto::RecordingId;
 use heddle_proto::report::{DivergenceReport, HuntResult, Interval, Repeated};
@@ -21,7 +22,7 @@ const LISTED_EVENTS_MAX: usize = 20;
 pub struct Details {
     /// The source code at the divergence.
     #[serde(flatten)]
-    pub source: crate::work::source::Source,
+    pub source: Source,
     /// The range that contains the divergence, if a hunt in a QEMU recording found no single instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub range: Option<Range>,

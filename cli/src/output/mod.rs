@@ -1,12 +1,15 @@
 //! Prints results: tables for people, and JSON or YAML with the same structure for programs.
 
 pub mod divergence;
+pub(crate) mod file;
 pub(crate) mod links;
 pub(crate) mod picture;
 pub mod policy;
 pub mod progress;
 pub(crate) mod replacement;
+pub mod source;
 pub mod table;
+pub(crate) mod units;
 
 pub use heddle_proto::finding::{escape_controls as plain, shell_quote as quoted};
 

@@ -1,6 +1,7 @@
 //! Formats policies, their runs and their dry runs for people.
 
 use super::table::{Column, Row, column, wide};
+use super::units::{ago, duration, roughly, size, time_until};
 use super::{counted, eprint_line, grouped, is_machine_readable, line, plain, quoted, value};
 use crate::args::Format;
 use anyhow::Result;
@@ -11,10 +12,6 @@ use heddle_proto::view::{PolicyDetails, PolicyOverlapView, PolicyPlanView, Polic
 use serde_json::Value;
 use time::OffsetDateTime;
 
-/// The units of durations, longest first, with their lengths in seconds.
-const TIME_UNITS: [(&str, u64); 5] = [("y", 365 * 86_400), ("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)];
-const SIZE_UNITS: [(&str, u64); 5] =
-    [("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10), ("", 1)];
 /// The text of a cell that has no value.
 const NONE: &str = "-";
 
@@ -44,34 +41,6 @@ fn interval(policy: &Policy) -> Option<String> {
     (policy.every_seconds > 0).then(|| duration(policy.every_seconds))
 }
 
-/// Formats a number exactly, in the largest of `units` that divides it.
-fn in_units(number: u64, units: &[(&str, u64)]) -> String {
-    let (unit, size) = units.iter().find(|(_, size)| number % size == 0).unwrap_or(&("", 1));
-    format!("{}{unit}", number / size)
-}
-
-/// Formats a duration exactly, as the command line accepts it.
-pub fn duration(seconds: u64) -> String {
-    if seconds == 0 { "0s".into() } else { in_units(seconds, &TIME_UNITS) }
-}
-
-/// Formats a duration in the largest unit of which it has at least two, rounded to the nearest.
-pub(super) fn roughly(ms: u64) -> String {
-    let (unit, size) = TIME_UNITS.into_iter().find(|(_, size)| ms / 1000 >= 2 * size).unwrap_or(("s", 1));
-    format!("{}{unit}", (ms / 500 + size) / (2 * size))
-}
-
-pub(super) fn ago(at_unix_ms: u64) -> String {
-    format!("{} ago", roughly(unix_ms().saturating_sub(at_unix_ms)))
-}
-
-fn time_until(at_unix_ms: u64) -> String {
-    match at_unix_ms.saturating_sub(unix_ms()) {
-        0..500 => "now".into(),
-        ms => format!("in {}", roughly(ms)),
-    }
-}
-
 fn timestamp(at_unix_ms: u64) -> String {
     let Ok(at) = OffsetDateTime::from_unix_timestamp((at_unix_ms / 1000) as i64) else { return NONE.into() };
     format!("{} {:02}:{:02}:{:02} UTC", at.date(), at.hour(), at.minute(), at.second())
@@ -87,7 +56,7 @@ pub fn options(policy: &PolicySpec) -> Vec<String> {
         policy.verify.then(|| "--verify".into()),
         with("--audit", policy.audit.map(String::from)),
         with("--archive-after", policy.archive_after_seconds.map(duration)),
-        with("--max-local-size", policy.max_local_bytes.map(|bytes| in_units(bytes, &SIZE_UNITS))),
+        with("--max-local-size", policy.max_local_bytes.map(size)),
         with("--delete-after", policy.delete_after_seconds.map(duration)),
         with("--max-delete", max_delete),
         with("--grace", policy.grace_seconds.map(duration)),

@@ -2,7 +2,7 @@
 //!
 //! Scripts read the column headers, so they must not change.
 
-use super::policy::{ago, roughly};
+use super::units::{ago, roughly};
 use super::{grouped, line, plain, value};
 use crate::args::Format;
 use anyhow::Result;

@@ -1,46 +1,12 @@
-//! Restarts this process, and writes the output files that a user names. Heddle's own files are private, but those files
-//! get their permissions from the user's umask.
+//! Restarts this process, and catches its signals.
 
 pub mod signals;
 
-use crate::output::replacement::Replacement;
-use anyhow::{Context, Result};
-use heddle_node::user_settings::{user_umask, with_user_umask};
-use std::fs::{self, Permissions};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 
 /// Replaces this process with a new instance that has the same arguments. Returns only if that fails.
 pub fn restart() -> std::io::Error {
     // `/proc/self/exe` is still the running binary even if an upgrade has replaced the file on disk.
     Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec()
-}
-
-/// Writes an output file that the user named. A new file gets its permissions from the user's umask. If the
-/// write fails, an existing regular file keeps its contents.
-pub fn write_output_file(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
-    let is_new = !path.exists();
-    let write = || {
-        let replacement = Replacement::begin(path)?;
-        replacement.file().write_all(bytes.as_ref())?;
-        replacement.commit()
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
-    if is_new { apply_user_umask(path, 0o666) } else { Ok(()) }
-}
-
-/// Creates a directory that the user named, and its missing parents, with the user's umask.
-pub fn create_output_dir(dir: &Path) -> std::io::Result<()> {
-    with_user_umask(|| fs::create_dir_all(dir))
-}
-
-/// Sets the permissions of a new file or directory to `mode`, minus the bits of the user's original umask.
-pub fn apply_user_umask(path: &Path, mode: u32) -> Result<()> {
-    let Some(mask) = user_umask() else { return Ok(()) };
-    let mode = Permissions::from_mode(mode & !mask);
-    fs::set_permissions(path, mode)
-        .with_context(|| format!("cannot set the permissions of {}", path.display()))
 }

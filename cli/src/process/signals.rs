@@ -44,3 +44,21 @@ pub fn unless_ignored(signal: Signal) -> impl Future<Output = ()> {
         }
     }
 }
+
+/// Waits for SIGINT or SIGTERM.
+///
+/// After the first call these signals no longer kill the process, and one that arrives while no such future exists
+/// is lost. A loop must therefore create the future once, before it starts.
+pub async fn shutdown_signal() {
+    match unix::signal(SignalKind::terminate()) {
+        Ok(mut terminate) => {
+            tokio::select! {
+                _ = tokio::signal::ctrl_c() => {}
+                _ = terminate.recv() => {}
+            }
+        }
+        Err(_) => {
+            let _ = tokio::signal::ctrl_c().await;
+        }
+    }
+}

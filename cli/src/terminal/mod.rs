@@ -121,7 +121,7 @@ async fn stop_on_interrupt(
             // A closed terminal may send SIGHUP several times.
             () = &mut hangup, if !is_second => true,
             () = unless_ignored(Signal::TERM) => true,
-            () = crate::local::serve::shutdown_signal() => false,
+            () = crate::process::signals::shutdown_signal() => false,
             Some(()) = keys.recv() => false,
         };
         was_terminated.fetch_or(is_terminated, Ordering::Relaxed);
@@ -156,7 +156,7 @@ async fn wait_for_write_back() {
 /// Exits immediately at the next Ctrl-C. Call this after the first one, when there is no [`Terminal`].
 pub async fn exit_on_second_interrupt(outbox: String) {
     tokio::time::sleep(INTERRUPT_DEBOUNCE).await;
-    crate::local::serve::shutdown_signal().await;
+    crate::process::signals::shutdown_signal().await;
     exit_interrupted(&outbox)
 }
 

@@ -5,18 +5,19 @@ pub mod judgement;
 pub mod junit;
 mod legacy_findings;
 pub mod result;
+mod run_totals;
 pub mod runs;
 
 use crate::args::Format;
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INCOMPATIBLE, INTERRUPTED, NOTHING, OK, TIMEOUT, UNEXPECTED, coded};
-use crate::local::serve::shutdown_signal;
+use crate::output::file::write_output_file;
 use crate::output::progress::{self, Progress};
+use crate::output::source::Source;
 use crate::output::{self, counted, links};
-use crate::process::write_output_file;
-use crate::work::findings;
-use crate::work::source::Source;
+use crate::process::signals::shutdown_signal;
+use crate::work::{findings, locate};
 use anyhow::Result;
 use heddle_coordinator_client::{self as client, Entry, Follower, Request, Update, submit};
 use heddle_proto::finding::{Finding, ReplayOptions};
@@ -24,9 +25,9 @@ use heddle_proto::report::Conclusion;
 use heddle_proto::selector::Selector;
 use heddle_proto::wire::{BatchState, JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
-use junit::{Case, Outcome};
+use junit::{Case, CaseOutcome};
 use result::{Exemption, FinishedJob};
-use runs::RunTotals;
+use run_totals::RunTotals;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -109,7 +110,8 @@ pub fn with_events(mut selected: Vec<Recording>, selector: &Selector) -> Result<
 pub async fn run_selected(
     cluster: &Cluster,
     plan: v1::BatchPlan,
-    (selector, is_dry_run): (&Selector, bool),
+    selector: &Selector,
+    is_dry_run: bool,
     against: Option<&str>,
     timeout: Option<u64>,
     format: Format,
@@ -256,7 +258,7 @@ async fn report_results(
         }
         false => vec![],
     };
-    let sources = Source::of_findings(cluster, &findings, deadline).await;
+    let sources = locate::sources_of_findings(cluster, &findings, deadline).await;
     results.iter_mut().for_each(|job| job.apply_findings(&findings, &sources));
     // Jobs without a result do not matter if `--fail-fast` or `--until-fail` has stopped the batch at a failure.
     let has_stopped_at_failure =
@@ -280,7 +282,15 @@ async fn report_results(
         if has_timed_out && gives_verdicts { (batch.jobs as usize).saturating_sub(results.len()) } else { 0 };
     let seconds = started.elapsed().as_secs_f64();
     let runs = RunTotals::new(cluster, &batch, &results, options.verifies_passing_runs, format).await;
-    print_summary(id, &batch, (&results, timed_out), (&findings, &sources, runs.as_ref()), seconds, format)?;
+    let totals = Totals {
+        results: &results,
+        timed_out,
+        findings: &findings,
+        sources: &sources,
+        runs: runs.as_ref(),
+        seconds,
+    };
+    print_summary(id, &batch, totals, format)?;
     if let (Some(url), Format::Table | Format::Wide) = (links::batch(id), format) {
         output::line(url)?;
     }
@@ -406,29 +416,35 @@ fn combined_exit_code(results: &[FinishedJob]) -> u8 {
 /// Turns the test cases that have no result into errors, so that the report of an unfinished batch does not pass.
 /// Adds a case for the batch itself if the report lists only finished jobs.
 fn mark_unfinished(cases: &mut Vec<Case>, batch: &str, reason: &str) {
-    let is_unfinished = |case: &Case| matches!(case.outcome, Outcome::Skipped(None));
+    let is_unfinished = |case: &Case| matches!(case.outcome, CaseOutcome::Skipped(None));
     if !cases.iter().any(is_unfinished) {
         cases.push(Case {
             class: "batches".into(),
             name: batch.into(),
             seconds: 0.0,
-            outcome: Outcome::Skipped(None),
+            outcome: CaseOutcome::Skipped(None),
         });
     }
     for case in cases.iter_mut().filter(|case| is_unfinished(case)) {
-        case.outcome = Outcome::Error(format!("{}: {reason}", Conclusion::Inconclusive));
+        case.outcome = CaseOutcome::Error(format!("{}: {reason}", Conclusion::Inconclusive));
     }
 }
 
-/// Prints the findings and the totals of a batch. `timed_out` counts the replays that had not ended at the timeout.
-fn print_summary(
-    id: &str,
-    batch: &v1::BatchRow,
-    (results, timed_out): (&[FinishedJob], usize),
-    (findings, sources, runs): (&[Finding], &[Source], Option<&RunTotals>),
+/// Everything that the summary of a batch reports.
+struct Totals<'a> {
+    results: &'a [FinishedJob],
+    /// The number of replays that had not ended at the timeout.
+    timed_out: usize,
+    findings: &'a [Finding],
+    /// The source of each finding.
+    sources: &'a [Source],
+    runs: Option<&'a RunTotals>,
     seconds: f64,
-    format: Format,
-) -> Result<()> {
+}
+
+/// Prints the findings and the totals of a batch.
+fn print_summary(id: &str, batch: &v1::BatchRow, totals: Totals, format: Format) -> Result<()> {
+    let Totals { results, timed_out, findings, sources, runs, seconds } = totals;
     let known = results.iter().filter(|job| job.exemption == Some(Exemption::Accepted)).count();
     let good = results.iter().filter(|job| job.exit_code() == OK).count() - known;
     let bad = results.iter().filter(|job| job.exit_code() == DIVERGED).count();
@@ -520,7 +536,10 @@ fn test_cases(
     if ended.len() < results.len() || order.is_empty() {
         return results
             .iter()
-            .map(|job| job.test_case(name_of(job.id, &job.name, job.suite.as_ref())))
+            .map(|job| {
+                let (class, name) = name_of(job.id, &job.name, job.suite.as_ref());
+                job.test_case(class, name)
+            })
             .collect();
     }
     let test_cases = order.iter().filter_map(|id| recordings.get(id)).map(|recording| {
@@ -528,8 +547,8 @@ fn test_cases(
         let manifest = &recording.manifest;
         let (class, name) = name_of(id, &manifest.name, manifest.labels.get("suite"));
         match ended.get(&id) {
-            Some(job) => job.test_case((class, name)),
-            None => Case { class, name, seconds: 0.0, outcome: Outcome::Skipped(None) },
+            Some(job) => job.test_case(class, name),
+            None => Case { class, name, seconds: 0.0, outcome: CaseOutcome::Skipped(None) },
         }
     });
     test_cases.collect()

@@ -2,9 +2,9 @@
 
 use crate::args::{ExtraSymbols, PositionArg};
 use crate::catalog::recordings::Recording;
+use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
 use crate::output;
-use crate::work::queries::read_symbol_files;
 use anyhow::Result;
 use heddle_node::backend::{self, Emulators, TaskContext};
 use heddle_node::query::location::{self, Location};

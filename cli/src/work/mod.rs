@@ -3,7 +3,7 @@
 pub(crate) mod batch;
 pub(crate) mod findings;
 pub(crate) mod local_replay;
+pub(crate) mod locate;
 pub(crate) mod queries;
 pub(crate) mod series;
-pub(crate) mod source;
 pub mod verification;

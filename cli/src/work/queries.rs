@@ -1,6 +1,6 @@
 //! Sends questions about executions to the cluster. The commands that query, profile and locate share this code.
 
-use crate::args::{ExtraSymbols, Format, PositionArg, Scheduling};
+use crate::args::{Format, PositionArg, Scheduling};
 use crate::catalog::recordings::Recording;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, INCOMPATIBLE, NOTHING, USAGE, coded, server_error};
@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_coordinator_client::queries::RunningQuery;
 use heddle_link::channel::connect;
-use heddle_node::symbol_files::{self, LocalSymbolFile};
 use heddle_proto::query::profile::Profile;
 use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile};
 use heddle_proto::{RecordingId, v1};
@@ -22,27 +21,6 @@ use tonic::{Code, Status};
 const INDEXED_INSTRUCTIONS_MIN: u64 = 50_000_000;
 /// The number of snapshots that a recording gets on first use.
 const SNAPSHOTS: u32 = 7;
-
-/// Reads and checks the files that `--symbols` options name.
-pub fn read_symbol_files(arguments: &[String]) -> Result<Vec<LocalSymbolFile>> {
-    Ok(arguments.iter().map(|argument| LocalSymbolFile::read(argument)).collect::<Result<_, _>>()?)
-}
-
-/// Stores the files of `--symbols` where the nodes can read them for each of the recordings.
-pub async fn store_symbol_files(
-    cluster: &Cluster,
-    symbols: &ExtraSymbols,
-    recordings: &[Recording],
-) -> Result<Vec<SymbolFile>> {
-    let files = read_symbol_files(&symbols.files)?;
-    let mut stored = vec![];
-    for recording in recordings {
-        stored = symbol_files::store(&cluster.store, recording.id(), &files)
-            .await
-            .context("cannot upload the symbol files")?;
-    }
-    Ok(stored)
-}
 
 /// Returns the target that covers a whole recording.
 pub fn whole(id: RecordingId) -> v1::QueryTarget {
@@ -113,8 +91,10 @@ pub async fn index_on_first_use(
 /// Profiles a range of a recording on the cluster.
 pub async fn profile(
     cluster: &Cluster,
-    (recording, target): (&Recording, v1::QueryTarget),
-    (coverage, symbol_files): (Coverage, Vec<SymbolFile>),
+    recording: &Recording,
+    target: v1::QueryTarget,
+    coverage: Coverage,
+    symbol_files: Vec<SymbolFile>,
     spans: Option<u32>,
     format: Format,
 ) -> Result<Profile> {
@@ -151,12 +131,13 @@ pub async fn target(
     cluster: &Cluster,
     recording: &Recording,
     positions: [&Option<PositionArg>; 2],
-    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+    symbol_files: &[SymbolFile],
+    spans: Option<u32>,
 ) -> Result<v1::QueryTarget> {
     let mut icounts = [None; 2];
     for (icount, position) in icounts.iter_mut().zip(positions) {
         if let Some(position) = position {
-            *icount = Some(resolve(cluster, recording, position, (symbol_files, spans)).await?);
+            *icount = Some(resolve(cluster, recording, position, symbol_files, spans).await?);
         }
     }
     if let [Some(after), Some(before)] = icounts
@@ -181,7 +162,8 @@ async fn resolve(
     cluster: &Cluster,
     recording: &Recording,
     position: &PositionArg,
-    (symbol_files, spans): (&[SymbolFile], Option<u32>),
+    symbol_files: &[SymbolFile],
+    spans: Option<u32>,
 ) -> Result<u64> {
     let (subject, missing) = match position {
         PositionArg::Text(text) => {

@@ -3,8 +3,8 @@
 use crate::args::Format;
 use crate::cluster::Cluster;
 use crate::exit::{OK, TIMEOUT};
-use crate::local::serve::shutdown_signal;
 use crate::output::{self, counted, plain};
+use crate::process::signals::shutdown_signal;
 use crate::work::verification::{self, Verified};
 use anyhow::anyhow;
 use heddle_proto::RecordingId;

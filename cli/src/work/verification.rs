@@ -1,9 +1,8 @@
 //! Verifies a recording on the cluster, starting while its guest is still running if possible.
 
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, OK};
+use crate::exit::{DIVERGED, OK, judgement_code, judgement_of};
 use crate::output::plain;
-use crate::work::batch::judgement;
 use anyhow::{Context, Result};
 use heddle_coordinator::work::confirm::unreplayable_reason;
 use heddle_coordinator_client::{Connection, Error, Follower, Request, submit};
@@ -43,7 +42,7 @@ impl Verification {
         let job = match self.wait().await.map_err(anyhow::Error::from) {
             Ok(job) => job,
             Err(error) => {
-                let Some(Judgement { conclusion, reason }) = judgement::from_error(&error) else {
+                let Some(Judgement { conclusion, reason }) = judgement_of(&error) else {
                     return Err(error.context(self.failure()));
                 };
                 return Ok(Verified { conclusion, reason });
@@ -128,7 +127,7 @@ impl Verified {
             Conclusion::Match => OK,
             Conclusion::Diverged | Conclusion::Unreplayable => DIVERGED,
             Conclusion::Inconclusive => {
-                judgement::error_code(&Judgement { conclusion: self.conclusion, reason: self.reason.clone() })
+                judgement_code(&Judgement { conclusion: self.conclusion, reason: self.reason.clone() })
             }
         }
     }

@@ -5,7 +5,7 @@ mod cluster;
 mod interfaces;
 mod json;
 
-use heddle_cli::cluster::ClusterFile;
+use heddle_cli::local::ClusterFile;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_tests::{Child, Embedded, leave_out, root, run};
 use serde_json::Value;

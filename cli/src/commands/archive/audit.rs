@@ -49,8 +49,15 @@ async fn audit_once(cluster: &Cluster, command: &Audit, format: Format) -> Resul
     // intermediate snapshots.
     let archived = sample.iter().filter(|recording| recording.row.archived.is_some()).cloned().collect();
     let description = format!("audit of {}", command.selector);
-    let verify = (ArchiveStep::Verify, &command.scheduling);
-    let verified = steps::apply_step(cluster, archived, description.clone(), verify, format).await?;
+    let verified = steps::apply_step(
+        cluster,
+        archived,
+        description.clone(),
+        ArchiveStep::Verify,
+        &command.scheduling,
+        format,
+    )
+    .await?;
     if verified == INTERRUPTED {
         return Ok(verified);
     }

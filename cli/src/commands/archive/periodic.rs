@@ -1,8 +1,8 @@
 //! Runs a command once, or periodically until it is interrupted.
 
 use crate::exit::{INTERRUPTED, OK, exit_code};
-use crate::local::serve::shutdown_signal;
 use crate::output;
+use crate::process::signals::shutdown_signal;
 use anyhow::Result;
 use std::pin::pin;
 use std::time::Duration;

@@ -11,7 +11,8 @@ use crate::catalog::selection::Purpose;
 use crate::catalog::{exposure, labels, trash};
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, UNEXPECTED};
-use crate::output::policy::{duration, grace_sentence};
+use crate::output::policy::grace_sentence;
+use crate::output::units::duration;
 use crate::output::{self, counted, grouped, plain};
 use anyhow::{Context, Result};
 use heddle_archive::compact::DEFAULT_LEVEL;
@@ -76,8 +77,17 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
             Ok(_) => {}
         }
     }
-    let step = (ArchiveStep::Push { keeps_here: false }, &command.scheduling);
-    match steps::apply_step(cluster, to_archive, command.selector.to_string(), step, format).await? {
+    let step = ArchiveStep::Push { keeps_here: false };
+    match steps::apply_step(
+        cluster,
+        to_archive,
+        command.selector.to_string(),
+        step,
+        &command.scheduling,
+        format,
+    )
+    .await?
+    {
         // Compact even if the push failed because the archive's quota is used up, since compaction frees
         // space.
         pushed if command.compact && pushed != INTERRUPTED => {

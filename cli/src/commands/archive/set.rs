@@ -177,8 +177,10 @@ async fn relocate(
     if !to_upload.is_empty() {
         eprintln!("uploading {} that {url} lacks", counted(to_upload.len(), "recording"));
     }
-    let step = (ArchiveStep::Verify, &Scheduling { priority: 0, slots: 0 });
-    let code = steps::apply_step(cluster, to_upload, format!("move to {url}"), step, format).await?;
+    let share = Scheduling { priority: 0, slots: 0 };
+    let code =
+        steps::apply_step(cluster, to_upload, format!("move to {url}"), ArchiveStep::Verify, &share, format)
+            .await?;
     if !location::is_same(&old.url, &url) {
         eprintln!(
             "nothing was deleted at {}; run `heddle archive verify -l name` before you delete the old archive",

@@ -4,6 +4,7 @@
 use crate::args::{ArchiveTargets, Format, Scheduling};
 use crate::catalog::archive::progress::show_progress;
 use crate::catalog::archive::{open_cluster, warn};
+use crate::catalog::listing::stored_recordings;
 use crate::catalog::recordings::{self, Recording};
 use crate::catalog::trash;
 use crate::cluster::{Cluster, user_work};
@@ -58,7 +59,7 @@ pub(super) async fn run(
         }
     }
     if !target.batch.dry_run {
-        return apply_step(cluster, selected, selected_by, (step, &target.batch.scheduling), format).await;
+        return apply_step(cluster, selected, selected_by, step, &target.batch.scheduling, format).await;
     }
     let costs = Cost::measure_each(&cluster.store, selected.iter().collect()).await?;
     let moved = grouped(costs.iter().map(|cost| cost.moved_by(step)).sum());
@@ -76,7 +77,8 @@ pub async fn apply_step(
     cluster: &Cluster,
     mut selected: Vec<Recording>,
     selected_by: String,
-    (step, share): (ArchiveStep, &Scheduling),
+    step: ArchiveStep,
+    share: &Scheduling,
     format: Format,
 ) -> Result<u8> {
     let plan = user_work(JobSpec::Archive(step), share).batch_plan(selected_by);
@@ -159,7 +161,7 @@ async fn add_emulators(cluster: &Cluster, selected: &mut Vec<Recording>) -> Resu
         selected.iter().map(|recording| &recording.manifest).filter(|manifest| manifest.qemu().is_some());
     for name in BTreeSet::from_iter(manifests.map(|manifest| format!("{BROUGHT}{}", manifest.build))) {
         let options = v1::ListRequest { labels: [(EMULATOR.into(), name)].into(), ..Default::default() };
-        for emulator in recordings::all(&cluster.store, options).await? {
+        for emulator in stored_recordings(&cluster.store, options).await? {
             if emulator.row.archived.is_some() && selected.iter().all(|known| known.id() != emulator.id()) {
                 selected.push(emulator);
             }

@@ -3,18 +3,18 @@
 use crate::args::{Format, Up};
 use crate::catalog::archive::readable_error;
 use crate::catalog::restore;
-use crate::catalog::selection;
 use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::local::{LocalCluster, LocalConfig, TLS_DIR, serve};
 use crate::output;
+use crate::process::signals::shutdown_signal;
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 
 /// Starts a cluster on this machine, and restarts components that fail until the user presses Ctrl-C.
 pub async fn run(command: Up, format: Format) -> Result<u8> {
     if let Some(selector) = &command.emulators {
-        selection::warn_if_malformed("--allow-emulators", selector);
+        serve::warn_if_malformed("--allow-emulators", selector);
     }
     let config = LocalConfig {
         program: std::env::current_exe().context("cannot find the heddle executable")?,
@@ -44,7 +44,7 @@ pub async fn run(command: Up, format: Format) -> Result<u8> {
     if !is_complete {
         output::eprint_line(format_args!("heddle: the restore is incomplete; see the errors above"));
     }
-    let mut stop = std::pin::pin!(serve::shutdown_signal());
+    let mut stop = std::pin::pin!(shutdown_signal());
     loop {
         tokio::select! {
             () = &mut stop => break,

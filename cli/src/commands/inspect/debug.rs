@@ -10,8 +10,8 @@ use crate::cluster::{Access, Cluster};
 use crate::exit::{NOTHING, OK, USAGE, coded, exit_code};
 use crate::output;
 use crate::output::divergence::location;
+use crate::output::source::Source;
 use crate::work::local_replay;
-use crate::work::source::Source;
 use anyhow::Result;
 use heddle_node::control::Control;
 use heddle_node::gdb_server::{DebugOptions, GdbTarget};
@@ -80,7 +80,7 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
     server.target.commands.extend(gdb_symbols.commands.iter().cloned());
     let source = Source::new(Some(symbols.table.frame(server.target.pc)), vec![]);
     print(&command.recording, &server.target, &source, format)?;
-    server.serve_until(crate::local::serve::shutdown_signal()).await?;
+    server.serve_until(crate::process::signals::shutdown_signal()).await?;
     Ok(OK)
 }
 

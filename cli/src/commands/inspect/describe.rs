@@ -2,7 +2,7 @@
 
 use crate::args::{Describe, Format, Kind};
 use crate::catalog::listing::{self, Query};
-use crate::catalog::{recordings, trash};
+use crate::catalog::recordings;
 use crate::cluster::Cluster;
 use crate::exit::{OK, is_denied};
 use crate::output;
@@ -54,7 +54,7 @@ async fn recording(cluster: &Cluster, name: &str) -> Result<RecordingDetails> {
     let query = Query { name: Some(name), ..Query::default() };
     let summary = match find(listing::recordings(cluster, &query, true).await?, name) {
         Ok(summary) => summary,
-        Err(error) => return Err(trash::explain_missing(&cluster.store, name).await.unwrap_or(error)),
+        Err(error) => return Err(recordings::explain_missing(&cluster.store, name).await.unwrap_or(error)),
     };
     let recording = recordings::find(&cluster.store, name).await?;
     let mut details = RecordingDetails::new(summary, &recording.row, &recording.manifest);

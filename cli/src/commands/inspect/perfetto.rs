@@ -6,9 +6,9 @@
 use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, coded};
+use crate::output::file::apply_user_umask;
 use crate::output::replacement::Replacement;
 use crate::output::{self, counted, grouped, plain};
-use crate::process::apply_user_umask;
 use crate::work::queries;
 use anyhow::{Context, Result, bail};
 use heddle_proto::clock::{GuestClock, Reading};

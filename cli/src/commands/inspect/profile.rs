@@ -6,10 +6,11 @@ mod pprof;
 
 use crate::args::{self, Format};
 use crate::catalog::recordings::{self, Recording};
+use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
+use crate::output::file::write_output_file;
 use crate::output::{self, counted, grouped, plain};
-use crate::process::write_output_file;
 use crate::work::queries;
 use anyhow::Result;
 use heddle_proto::RecordingId;
@@ -94,15 +95,23 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     {
         return Err(coded(USAGE, "--flamegraph writes SVG; use a name that ends in .svg"));
     }
-    let symbol_files = queries::store_symbol_files(cluster, &command.symbols, &recordings).await?;
+    let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let coverage = if command.lcov.is_some() { Coverage::All } else { Coverage::None };
     let mut profiles = vec![];
     for recording in &recordings {
         queries::index_on_first_use(cluster, recording, command.spans, format).await;
         let range = [&command.after, &command.before];
-        let target = queries::target(cluster, recording, range, (&symbol_files, command.spans)).await?;
-        let question = (coverage, symbol_files.clone());
-        let profile = queries::profile(cluster, (recording, target), question, command.spans, format).await?;
+        let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;
+        let profile = queries::profile(
+            cluster,
+            recording,
+            target,
+            coverage,
+            symbol_files.clone(),
+            command.spans,
+            format,
+        )
+        .await?;
         if profile.instructions() == 0 && range.iter().any(|position| position.is_some()) {
             let name = plain(&recording.manifest.name);
             let end = grouped(recording.row.committed_icount);

@@ -5,12 +5,13 @@ mod question;
 
 use crate::args::{self, Format};
 use crate::catalog::recordings::{self, Recording, name_and_id};
+use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded, exit_code};
 use crate::output::{self, counted};
 use crate::work::batch::with_events;
+use crate::work::locate::{self, Point};
 use crate::work::queries::{self, Notes};
-use crate::work::source::{Point, Source};
 use anyhow::Result;
 use heddle_proto::query::{
     Answer, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile,
@@ -49,7 +50,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
         None => vec![recordings::find(&cluster.store, name).await?],
     };
-    let symbol_files = queries::store_symbol_files(cluster, &command.symbols, &recordings).await?;
+    let symbol_files = store_symbol_files(cluster, &command.symbols, &recordings).await?;
     let is_selection = command.selector.is_some();
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
@@ -63,7 +64,8 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             cluster,
             recording,
             [&command.after, &command.before],
-            (&symbol_files, command.spans),
+            &symbol_files,
+            command.spans,
         )
         .await
         {
@@ -120,7 +122,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                     && hit.at.as_ref().is_some_and(|at| at.function.is_none())
                 {
                     let point = Point { id, pc: None, icount: Some(hit.icount) };
-                    let backtrace = Source::find(cluster, point, &symbol_files).await.backtrace_text();
+                    let backtrace = locate::source(cluster, point, &symbol_files).await.backtrace_text();
                     backtrace.lines().skip(1).try_for_each(|line| output::line(line.into()))?;
                 }
             }

@@ -2,10 +2,10 @@
 
 use crate::args::{Format, Symbols};
 use crate::catalog::recordings::{self, Recording, name_and_id};
+use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::OK;
 use crate::output::{self, plain};
-use crate::work::queries::read_symbol_files;
 use anyhow::{Context, Result};
 use heddle_node::symbol_files;
 use heddle_proto::query::{Hex, SymbolFile};

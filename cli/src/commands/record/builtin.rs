@@ -1,15 +1,12 @@
-//! `heddle record builtin`: runs a guest on the built-in machine in this process and records it.
+//! Turns the options of `heddle record builtin` into a request to record a guest on the built-in machine.
 
-use super::local::Guest;
-use super::{on_cluster, session};
-use crate::args::{Format, RecordBuiltin};
+use crate::args::RecordBuiltin;
 use crate::catalog::recordings::parse_labels;
-use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
-use crate::process::write_output_file;
+use crate::output::file::write_output_file;
 use anyhow::Result;
 use bytes::Bytes;
-use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest, store_guest};
+use heddle_node::builtin::record::{BadRequest, NamedFile, RecordRequest};
 use heddle_node::disk_image::DiskImage;
 use heddle_node::input_file::{self, kernel};
 use heddle_proto::manifest::{MachineSpec, Positions, Sleep};
@@ -38,17 +35,6 @@ const OPENSBI: [&str; 3] = [
 ];
 /// The first bytes of a qcow2 disk image.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-
-/// Runs `heddle record builtin`, and returns its exit code.
-pub async fn run(cluster: &Cluster, command: RecordBuiltin, format: Format) -> Result<u8> {
-    let command = with_firmware(command)?;
-    let options = session::run_options(&command.common, command.seed);
-    if command.common.on_cluster {
-        let template = store_guest(&cluster.store, request(&command, PathBuf::new())?).await?;
-        return on_cluster::run(cluster, &Guest::Builtin(Box::new(command)), template, options, format).await;
-    }
-    session::run_here(cluster, Guest::Builtin(Box::new(command)), options, format).await
-}
 
 /// Returns the intervals at which a recording has state checks, digests and snapshots.
 ///
@@ -124,7 +110,7 @@ fn read_kernel(command: &RecordBuiltin) -> Result<Option<NamedFile>> {
 }
 
 /// Resolves `--bios` as QEMU does: `none` means no firmware, and `default` means the installed OpenSBI.
-fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
+pub(super) fn resolve_firmware(command: &mut RecordBuiltin) -> Result<()> {
     match command.bios.as_deref().and_then(Path::to_str) {
         Some("none") => command.bios = None,
         Some("default") => {
@@ -140,7 +126,7 @@ fn with_firmware(mut command: RecordBuiltin) -> Result<RecordBuiltin> {
         _ => {}
     }
     command.bios.iter().chain(&command.kernel).try_for_each(|path| input_file::validate_program(path))?;
-    Ok(command)
+    Ok(())
 }
 
 /// Returns whether the command runs the bundled guest. Fails if it also has options that the bundled guest
@@ -183,7 +169,8 @@ fn seed(command: &RecordBuiltin) -> Result<Option<u64>> {
 
 /// Writes the device tree that the guest would receive to the file `to`, without running the guest.
 pub fn dump_dtb(command: &RecordBuiltin, to: &Path) -> Result<u8> {
-    let command = &with_firmware(command.clone())?;
+    let command = &mut command.clone();
+    resolve_firmware(command)?;
     let file = |path: &Option<PathBuf>| -> Result<Option<Bytes>> {
         Ok(path.as_deref().map(read_file).transpose()?.map(|(_, bytes)| bytes))
     };

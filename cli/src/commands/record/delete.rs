@@ -2,7 +2,8 @@
 
 use crate::args::{Delete, Format, Kind};
 use crate::catalog::recordings::{
-    Recording, find_in, name_and_id, print_dry_run, print_for_programs, report_misspelled_hold, selected_for,
+    self, Recording, find_in, name_and_id, print_dry_run, print_for_programs, report_misspelled_hold,
+    selected_for,
 };
 use crate::catalog::selection::Purpose;
 use crate::catalog::trash;
@@ -26,7 +27,7 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
     let name = command.name.as_deref().unwrap_or_default();
     let selected = match &command.selector {
         Some(selector) if command.deleted => trash::selected(cluster, selector, Purpose::Delete).await?,
-        None if command.deleted => vec![trash::find(&cluster.store, name).await?],
+        None if command.deleted => vec![recordings::find_in_trash(&cluster.store, name).await?],
         Some(selector) => {
             let mut selected = selected_for(cluster, selector, Purpose::Delete).await?;
             selected.retain(|recording| !report_misspelled_hold(recording));
@@ -72,7 +73,7 @@ async fn find_target(store: &StoreClient, name: &str) -> Result<Target> {
         Ok(recording) => recording,
         // The name of an unreadable recording is unknown, but the recording can still be deleted by its id.
         Err(error) => {
-            let error = trash::explain_missing(store, name).await.unwrap_or(error);
+            let error = recordings::explain_missing(store, name).await.unwrap_or(error);
             return unreadable_id.map(Target::Unreadable).ok_or(error);
         }
     };

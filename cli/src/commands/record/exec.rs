@@ -7,7 +7,7 @@ use crate::args::{Exec, Format, KeepRecordings};
 use crate::catalog::run_ending;
 use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
-use crate::local::serve::shutdown_signal;
+use crate::process::signals::shutdown_signal;
 use crate::process::signals::unless_ignored;
 use crate::stand_in;
 use crate::stand_in::report::{self, Report, State};
@@ -52,7 +52,7 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
     settings.save(dir.path())?;
     let child = with_stand_ins(&command, dir.path())?;
     let cluster = Cluster::open(settings.cluster.as_deref()).await?;
-    let ended = run_and_report(&cluster, &command, (child, dir.path()), selector, format).await;
+    let ended = run_and_report(&cluster, &command, child, dir.path(), selector, format).await;
     cluster.close().await;
     drop(dir);
     let (status, own_code) = ended?;
@@ -63,7 +63,8 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
 async fn run_and_report(
     cluster: &Cluster,
     command: &Exec,
-    (child, dir): (Command, &Path),
+    child: Command,
+    dir: &Path,
     selector: String,
     format: Format,
 ) -> Result<(ExitStatus, u8)> {

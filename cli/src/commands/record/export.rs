@@ -3,12 +3,13 @@
 use crate::args::{Export, Format};
 use crate::catalog::import::EXTENSION;
 use crate::catalog::listing::recording_view;
+use crate::catalog::listing::stored_recordings;
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
+use crate::output::file::{apply_user_umask, create_output_dir, write_output_file};
 use crate::output::replacement::{Replacement, remove_abandoned};
 use crate::output::{self, counted, plain, quoted};
-use crate::process::{apply_user_umask, create_output_dir, write_output_file};
 use crate::work::local_replay;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
@@ -87,7 +88,7 @@ async fn wait_until_sealed(cluster: &Cluster, selector: &Selector) -> Result<()>
     };
     let mut backoff =
         Backoff::new(Duration::from_millis(100), Duration::from_secs(1)).with_timeout(SEAL_TIMEOUT);
-    while recordings::all(&cluster.store, request.clone()).await?.iter().any(is_pending)
+    while stored_recordings(&cluster.store, request.clone()).await?.iter().any(is_pending)
         && backoff.wait().await
     {}
     Ok(())

@@ -1,10 +1,11 @@
 //! Records one run of a guest in this process, on either emulator.
 
-use super::session::{self, Outcome, Summary, instructions, prepare_outbox};
+use super::lifecycle::{self, Closing, RunEnd, Summary, instructions, prepare_outbox};
 use super::{builtin, qemu};
-use crate::args::{Format, RecordBuiltin, RecordCommon, RecordQemu};
+use crate::args::{Format, Record};
 use crate::catalog::recordings::parse_labels;
 use crate::catalog::run_ending;
+use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::UNEXPECTED;
 use crate::output::{self, counted};
@@ -28,17 +29,10 @@ use std::time::{Duration, Instant};
 /// The interval between checks whether the recording has been opened.
 const OPEN_POLL: Duration = Duration::from_millis(10);
 
-/// A guest, as the command line describes it.
-#[derive(Clone)]
-pub enum Guest {
-    Builtin(Box<RecordBuiltin>),
-    Qemu(Box<RecordQemu>),
-}
-
 /// One run of a guest.
 #[derive(Clone)]
 pub struct LocalRun {
-    pub guest: Guest,
+    pub guest: Record,
     pub store: StoreClient,
     pub coordinator: String,
     pub outbox_dir: PathBuf,
@@ -72,16 +66,6 @@ struct QemuKeys {
     kept: bool,
 }
 
-impl Guest {
-    /// Returns the options that both emulators share.
-    pub fn common(&self) -> &RecordCommon {
-        match self {
-            Guest::Builtin(command) => &command.common,
-            Guest::Qemu(command) => &command.common,
-        }
-    }
-}
-
 /// The emulator's part of a run, which has been validated but not started.
 pub enum Prepared {
     Builtin(Box<heddle_node::builtin::record::RecordRequest>),
@@ -92,7 +76,7 @@ impl LocalRun {
     /// Describes the first run of a guest.
     pub async fn new(
         cluster: &Cluster,
-        guest: Guest,
+        guest: Record,
         options: RunOptions,
         format: Format,
     ) -> Result<LocalRun> {
@@ -101,7 +85,7 @@ impl LocalRun {
             store: cluster.store.clone(),
             coordinator: cluster.file.coordinator.clone(),
             labels: parse_labels(&common.labels)?,
-            symbol_files: crate::work::queries::read_symbol_files(&common.symbols)?,
+            symbol_files: read_symbol_files(&common.symbols)?,
             outbox_dir: prepare_outbox(cluster, common).await?,
             name: common.name.clone(),
             options,
@@ -117,7 +101,7 @@ impl LocalRun {
         let mut labels = self.labels.clone();
         self.options.write_to(&mut labels);
         Ok(match &self.guest {
-            Guest::Builtin(command) => {
+            Record::Builtin(command) => {
                 let mut request = builtin::request(command, self.outbox_dir.clone())?;
                 (request.name, request.labels) = (name, labels);
                 request.seed = request.seed.map(|seed| seed.wrapping_add(self.number.into()));
@@ -133,7 +117,7 @@ impl LocalRun {
                 }
                 Prepared::Builtin(Box::new(request))
             }
-            Guest::Qemu(command) => {
+            Record::Qemu(command) => {
                 let mut request =
                     qemu::request(command, self.outbox_dir.clone(), self.number == 0, self.format).await?;
                 (request.name, request.labels) = (name, labels);
@@ -160,14 +144,15 @@ impl LocalRun {
     pub fn typing(&self, input: &[u8]) -> Typing {
         let script =
             chaos::input_script(input, self.guest.common().prompt.as_deref(), self.options.chaos_seed);
-        Typing::prompted(script, matches!(self.guest, Guest::Builtin(_)))
+        Typing::prompted(script, matches!(self.guest, Record::Builtin(_)))
     }
 
     /// Runs and records the guest until it ends or meets one of the conditions.
     pub async fn record(
         &self,
         prepared: Prepared,
-        (conditions, typing): (Conditions, Option<Typing>),
+        conditions: Conditions,
+        typing: Option<Typing>,
         console: Console,
         watermarks: Watermarks,
     ) -> Result<(Recorded, Supervised)> {
@@ -213,19 +198,19 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
     let watermarks = Watermarks::default();
     let started = Instant::now();
     let conditions = Conditions { options: run.options.clone(), ..Conditions::default() };
-    let recording = run.record(prepared, (conditions, typing), console, watermarks.clone());
+    let recording = run.record(prepared, conditions, typing, console, watermarks.clone());
     // With `--keep-last`, the recording that remains is known only at the end.
     let follows = common.verify && common.keep_last.is_none();
     let (recorded, verification) =
-        session::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
+        lifecycle::verify_during(cluster, recording, follows.then(|| opened(&watermarks))).await;
     let was_terminated = terminal.was_terminated();
     terminal.close();
     let (recorded, Supervised { failure, lacks_exit_code, .. }) = recorded?;
     qemu::report_disk_writes(&recorded.disk_writes, !common.quiet && !output::is_machine_readable(format));
     let failure = failure.map(|failure| (failure.kind, failure.reason));
-    let outcome = Outcome { guest_code: recorded.exit_code, failure, was_terminated };
+    let outcome = RunEnd { guest_code: recorded.exit_code, failure, was_terminated };
 
-    let qemu = if let Guest::Qemu(command) = &run.guest { Some(command) } else { None };
+    let qemu = if let Record::Qemu(command) = &run.guest { Some(command) } else { None };
     let is_kept = qemu.is_none_or(|command| command.keep_if == "always")
         || outcome.failure.is_some()
         || recorded.is_truncated
@@ -271,9 +256,8 @@ pub async fn run(cluster: &Cluster, run: LocalRun, format: Format) -> Result<u8>
         let end = if recorded.guest_end == GuestEnd::Reset { "reset the machine" } else { "was stopped" };
         line += &format!("; the guest {end}, and gave no exit code");
     }
-    let code = summary
-        .finish(cluster, &line, outcome, &run.options, (common.verify && is_kept, common.quiet), format)
-        .await?;
+    let closing = Closing { verifies: common.verify && is_kept, is_quiet: common.quiet };
+    let code = summary.finish(cluster, &line, outcome, &run.options, closing, format).await?;
     Ok(if recorded.disk_writes.failures.is_empty() { code } else { code.max(UNEXPECTED) })
 }
 

@@ -1,8 +1,8 @@
 //! `heddle record --on-cluster`: records a guest on one of the cluster's nodes, or repeatedly on many nodes.
 
-use super::local::Guest;
-use super::session::{self, Outcome, Summary};
-use crate::args::{Format, Scheduling};
+use super::lifecycle::{self, Closing, RunEnd, Summary};
+use crate::args::{Format, Record, Scheduling};
+use crate::catalog::symbols::read_symbol_files;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{UNEXPECTED, coded};
 use crate::output;
@@ -33,12 +33,12 @@ struct ClusterKeys {
 /// Runs and records a guest on the cluster. `template` is a recording without events that holds the guest's files.
 pub async fn run(
     cluster: &Cluster,
-    guest: &Guest,
+    guest: &Record,
     template: RecordingId,
     options: RunOptions,
     format: Format,
 ) -> Result<u8> {
-    let files = crate::work::queries::read_symbol_files(&guest.common().symbols)?;
+    let files = read_symbol_files(&guest.common().symbols)?;
     heddle_node::symbol_files::attach(&cluster.store, template, &files).await?;
     let template = Recording::from_row(cluster.store.get(template).await?)?;
     let common = guest.common();
@@ -56,7 +56,7 @@ pub async fn run(
         } else {
             vec![]
         }),
-        snapshot_every: if let Guest::Qemu(command) = guest { Some(command.snapshot_every) } else { None },
+        snapshot_every: if let Record::Qemu(command) = guest { Some(command.snapshot_every) } else { None },
         keep: if is_repeated { Keep::from_name(&repeat.keep).unwrap_or_default() } else { Keep::All },
         ..GuestPlan::default()
     };
@@ -79,7 +79,7 @@ pub async fn run(
 /// Runs the guest once with this terminal as its console, and returns the command's exit code.
 async fn run_interactive(
     cluster: &Cluster,
-    guest: &Guest,
+    guest: &Record,
     plan: v1::BatchPlan,
     template: &Recording,
     options: &RunOptions,
@@ -95,7 +95,7 @@ async fn run_interactive(
     let forwarding = tokio::spawn(forward_console(cluster.coordinator.clone(), job.clone(), console));
     let finishing = async { Ok(follower.finish(|_| {}).await?) };
     let (job, _) =
-        session::verify_during(cluster, finishing, common.verify.then(|| opened(cluster, job))).await;
+        lifecycle::verify_during(cluster, finishing, common.verify.then(|| opened(cluster, job))).await;
     // The guest's last output may still be in flight.
     let _drained = tokio::time::timeout(Duration::from_secs(5), forwarding).await;
     let was_terminated = terminal.was_terminated();
@@ -110,7 +110,7 @@ async fn run_interactive(
     }
     let kind = details.and_then(|details| details.failure_kind).unwrap_or(FailureKind::ExitCode);
     let failure = run.failure.map(|reason| (kind, reason));
-    let outcome = Outcome { guest_code: run.exit_code, failure, was_terminated };
+    let outcome = RunEnd { guest_code: run.exit_code, failure, was_terminated };
     outcome.store(&cluster.store, guest, run.recording, options).await;
     let seconds = started.elapsed().as_secs_f64();
     let line = format!(
@@ -130,7 +130,8 @@ async fn run_interactive(
         seconds,
         extra: ClusterKeys { batch: id },
     };
-    summary.finish(cluster, &line, outcome, options, (common.verify, common.quiet), format).await
+    let closing = Closing { verifies: common.verify, is_quiet: common.quiet };
+    summary.finish(cluster, &line, outcome, options, closing, format).await
 }
 
 /// Returns the id of the recording that a job makes, as soon as that recording is open.

@@ -1,8 +1,5 @@
-//! `heddle record qemu`: runs the user's QEMU as a child process and records its guest.
+//! Turns the options of `heddle record qemu` into a request to record the guest of the user's QEMU.
 
-use super::local::Guest;
-use super::on_cluster;
-use super::session;
 use crate::args::{Format, RecordQemu};
 use crate::catalog::recordings::parse_labels;
 use crate::cluster::Cluster;
@@ -13,6 +10,7 @@ use heddle_node::delivery::DiskWrites;
 use heddle_node::qemu::install::builds;
 use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
 use heddle_node::user_settings;
+use heddle_proto::RecordingId;
 use heddle_qemu::command::{PlanMode, is_console_on_stdio};
 use heddle_qemu::query::is_query;
 use heddle_qemu::semihosting;
@@ -20,20 +18,19 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Runs `heddle record qemu`, and returns its exit code.
-pub async fn run(cluster: &Cluster, command: RecordQemu, format: Format) -> Result<u8> {
-    let options = session::run_options(&command.common, None);
-    if !command.common.on_cluster {
-        return session::run_here(cluster, Guest::Qemu(Box::new(command)), options, format).await;
-    }
-    let request = request(&command, PathBuf::new(), true, format).await?;
+/// Stores the guest's files for `--on-cluster`, as a recording without events.
+pub(super) async fn store_template(
+    cluster: &Cluster,
+    command: &RecordQemu,
+    format: Format,
+) -> Result<RecordingId> {
+    let request = request(command, PathBuf::new(), true, format).await?;
     let local_only =
         [("--keep-if", command.keep_if != "always"), ("--no-last-snapshot", command.no_last_snapshot)];
     if let Some((option, _)) = local_only.iter().find(|(_, is_given)| *is_given) {
         return Err(coded(USAGE, format!("{option} cannot be used with --on-cluster")));
     }
-    let template = store_guest(&cluster.store, &request).await?;
-    on_cluster::run(cluster, &Guest::Qemu(Box::new(command)), template, options, format).await
+    store_guest(&cluster.store, &request).await
 }
 
 /// Validates the QEMU command line, and returns the request to record the guest. Prints notes and warnings only for

@@ -3,14 +3,14 @@
 //! The runs do not use a [`GuestPlan`](heddle_proto::run::GuestPlan) as they do on a cluster, because a plan cannot
 //! express options that refer to this machine, such as `--netdev`, `--outbox`, or QEMU's monitors and forwarded ports.
 
-use super::local::{Guest, LocalRun};
-use crate::args::Format;
+use super::local::LocalRun;
+use crate::args::{Format, Record};
 use crate::catalog::run_ending;
 use crate::cluster::Cluster;
 use crate::exit::{DIVERGED, INTERRUPTED, OK, UNEXPECTED, coded};
-use crate::local::serve::shutdown_signal;
 use crate::output::progress::Progress;
 use crate::output::{self, counted, links, plain};
+use crate::process::signals::shutdown_signal;
 use crate::terminal::{exit_on_second_interrupt, read_piped_input};
 use crate::work::series::{self, RunVerification};
 use anyhow::{Context, Result};
@@ -152,9 +152,9 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
 }
 
 /// Returns the number of runs to record at the same time.
-fn concurrency(guest: &Guest) -> usize {
+fn concurrency(guest: &Record) -> usize {
     let jobs = guest.common().repeat.jobs;
-    if matches!(guest, Guest::Builtin(command) if command.netdev.is_some()) {
+    if matches!(guest, Record::Builtin(command) if command.netdev.is_some()) {
         if jobs > Some(1) {
             eprintln!(
                 "heddle: --jobs has no effect with --netdev, because only one run at a time can use the socket"
@@ -166,10 +166,11 @@ fn concurrency(guest: &Guest) -> usize {
 }
 
 async fn record(run: &LocalRun, input: &[u8], stop: mpsc::UnboundedReceiver<u16>) -> Result<Finished> {
-    let supervision = (Conditions::unattended(run.options.clone()), Some(run.typing(input)));
+    let conditions = Conditions::unattended(run.options.clone());
+    let typing = Some(run.typing(input));
     let console = Console { input: mpsc::channel(1).1, output: Box::new(|_| {}), stop };
     let (recorded, supervised) =
-        run.record(run.prepare().await?, supervision, console, Watermarks::default()).await?;
+        run.record(run.prepare().await?, conditions, typing, console, Watermarks::default()).await?;
     let fingerprint = fingerprint(&run.store, &recorded, &supervised).await.ok();
     Ok(Finished { recorded, supervised, fingerprint })
 }

@@ -5,7 +5,7 @@ mod signature;
 
 use crate::args::Run;
 use crate::exit::{OK, TIMEOUT, UNEXPECTED, USAGE, coded, from_guest_code};
-use crate::process::write_output_file;
+use crate::output::file::write_output_file;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use heddle_node::builtin::execution::build_machine;

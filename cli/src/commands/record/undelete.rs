@@ -1,7 +1,7 @@
 //! `heddle undelete`: takes recordings out of the trash.
 
 use crate::args::{Format, Undelete};
-use crate::catalog::recordings::{Recording, name_and_id, print_dry_run, print_for_programs};
+use crate::catalog::recordings::{self, Recording, name_and_id, print_dry_run, print_for_programs};
 use crate::catalog::selection::Purpose;
 use crate::catalog::{exposure, trash};
 use crate::cluster::Cluster;
@@ -28,7 +28,7 @@ pub async fn run(cluster: &Cluster, command: Undelete, format: Format) -> Result
         None => vec![],
     };
     for name in names {
-        selected.push(trash::find(&cluster.store, name).await?);
+        selected.push(recordings::find_in_trash(&cluster.store, name).await?);
     }
     if command.dry_run {
         exposure::warn_about_labels(cluster, &selected, None, true).await;

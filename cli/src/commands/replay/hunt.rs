@@ -3,13 +3,16 @@
 mod replacements;
 
 use crate::args::{Format, Hunt};
+use crate::catalog::emulators;
 use crate::catalog::recordings::{self, Recording};
+use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::{Cluster, user_work};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::divergence::{Details, Range, Stop, debug_command, debug_icount, detailed_text};
+use crate::output::source::Source;
 use crate::output::{self, quoted};
-use crate::work::source::{Point, Source};
-use crate::work::{batch, queries};
+use crate::work::batch;
+use crate::work::locate::{self, Point};
 use anyhow::Result;
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{DivergenceReport, EventLine, HuntResult, Interval, Judgement, WithJudgement};
@@ -30,20 +33,31 @@ struct ReportView<'a> {
 }
 
 /// Runs `heddle hunt`. Returns exit code 0 if nothing diverges and 3 otherwise.
-pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result<u8> {
+    if !command.batch.dry_run {
+        command.against = emulators::resolve(cluster, command.against, &command.labels).await?;
+    }
     let work = |overrides| user_work(JobSpec::Hunt { overrides }, &command.batch.scheduling);
     let against = command.against.as_deref();
     if let Some(selector) = &command.batch.selector {
         let plan = work(Overrides::default()).batch_plan(selector.to_string());
-        let selected = (selector, command.batch.dry_run);
-        return batch::run_selected(cluster, plan, selected, against, command.timeout, format).await;
+        return batch::run_selected(
+            cluster,
+            plan,
+            selector,
+            command.batch.dry_run,
+            against,
+            command.timeout,
+            format,
+        )
+        .await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
     }
     let symbol_files =
-        queries::store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
+        store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
     let overrides = store_overrides(cluster, &recording, &command).await?;
     let replaces_builtin_files = recording.manifest.builtin().is_some() && !overrides.is_empty();
     let request = work(overrides).for_recording(&recording, against);
@@ -71,7 +85,7 @@ pub async fn run(cluster: &Cluster, command: Hunt, format: Format) -> Result<u8>
     details.next = icount.map(|icount| debug_command(recording.id(), icount));
     details.url = icount.and_then(|icount| crate::output::links::moment(recording.id(), icount));
     let pc = card.hunted.finding.as_ref().map(|finding| finding.pc).or(stopped.map(|stop| stop.pc));
-    details.source = Source::find(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
+    details.source = locate::source(cluster, Point { id: recording.id(), pc, icount }, &symbol_files).await;
     // An older cluster answers no queries, but the built-in machine's symbols can be read here.
     if details.source.has_failed && recording.manifest.builtin().is_some() && pc.is_some() {
         let local =

@@ -27,8 +27,16 @@ pub async fn run(cluster: &Cluster, command: Index, format: Format) -> Result<u8
     let work = user_work(JobSpec::Index { snapshots: command.snapshots }, &command.batch.scheduling);
     if let Some(selector) = &command.batch.selector {
         let plan = work.batch_plan(selector.to_string());
-        let selected = (selector, command.batch.dry_run);
-        return batch::run_selected(cluster, plan, selected, None, command.timeout, format).await;
+        return batch::run_selected(
+            cluster,
+            plan,
+            selector,
+            command.batch.dry_run,
+            None,
+            command.timeout,
+            format,
+        )
+        .await;
     }
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if command.batch.dry_run {

@@ -5,9 +5,8 @@ use super::Judged;
 use crate::args::{Format, Replay};
 use crate::catalog::recordings::{self, Recording};
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, TIMEOUT, coded, exit_code};
+use crate::exit::{INCOMPATIBLE, TIMEOUT, coded, exit_code, judgement_code, judgement_of};
 use crate::output::grouped;
-use crate::work::batch::judgement::{self, error_code};
 use crate::work::local_replay;
 use anyhow::{Result, bail};
 use heddle_coordinator::work::confirm::{self, Confirmation, INCONCLUSIVE_RETRIES, Step};
@@ -82,8 +81,7 @@ impl Replayer<'_> {
             [&self.command.from, &self.command.to].map(|place| place.as_ref().map(Location::from));
         let range = Range::resolve(&self.recording, from, to).await?;
         let judged = self.judge_range(Some(range), format).await;
-        let judgement =
-            judged.as_ref().map_or_else(judgement::from_error, |judged| Some(judged.judgement.clone()));
+        let judgement = judged.as_ref().map_or_else(judgement_of, |judged| Some(judged.judgement.clone()));
         if judgement.is_none_or(|judgement| judgement.conclusion != Conclusion::Unreplayable) {
             return judged;
         }
@@ -126,7 +124,7 @@ impl Replayer<'_> {
                 let is_candidate_unjudged =
                     judgement.conclusion == Conclusion::Unreplayable && self.candidate.is_some();
                 if is_candidate_unjudged || judgement.conclusion == Conclusion::Inconclusive {
-                    return Err(coded(error_code(&judgement), judgement.to_string()));
+                    return Err(coded(judgement_code(&judgement), judgement.to_string()));
                 }
                 let verdict = &replays[confirmation.representative(judgement.conclusion)];
                 let remark = range.as_ref().filter(|_| verdict.is_match()).and_then(Range::unchecked_part);
@@ -147,7 +145,7 @@ impl Replayer<'_> {
                     let is_incompatible = exit_code(&error) == INCOMPATIBLE;
                     let judgement =
                         confirm::unconfirmed(divergence, &step, &format!("{error:#}"), is_incompatible);
-                    return Err(coded(error_code(&judgement), judgement.to_string()));
+                    return Err(coded(judgement_code(&judgement), judgement.to_string()));
                 }
             }
         }

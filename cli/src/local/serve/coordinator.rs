@@ -1,7 +1,8 @@
 //! `heddle serve coordinator`: runs the coordinator, either alone or as one of several with failover.
 
-use super::{bind, shutdown_signal};
+use super::bind;
 use crate::process::restart;
+use crate::process::signals::shutdown_signal;
 use anyhow::{Context, Result, bail};
 use heddle_coordinator::{Coordinator, CoordinatorConfig};
 use heddle_link::serve::{ForwardTarget, Listener, serve_forwarding, serve_standing_by, serve_when_ready};

@@ -1,7 +1,8 @@
 //! `heddle serve node`: runs a node, which executes the tasks that the coordinator assigns to it.
 
-use super::{advertised_url, bind, check_urls, find_qemu_builds, shutdown_signal};
+use super::{advertised_url, bind, check_urls, find_qemu_builds, warn_if_malformed};
 use crate::exit::{USAGE, coded};
+use crate::process::signals::shutdown_signal;
 use anyhow::{Result, bail};
 use heddle_link::serve::serve_when_ready;
 use heddle_node::qemu::install::offer::QemuOffer;
@@ -44,7 +45,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
     } = options;
     check_urls(replicas.iter().chain([&coordinator]))?;
     if let Some(selector) = &emulators {
-        crate::catalog::selection::warn_if_malformed("--allow-emulators", selector);
+        warn_if_malformed("--allow-emulators", selector);
         heddle_node::qemu::install::uploaded::check_namespaces()
             .map_err(|error| coded(USAGE, format!("--allow-emulators: {error:#}")))?;
     }

@@ -1,9 +1,10 @@
 //! `heddle serve storage`: runs one replica of the store.
 
-use super::{bind, check_urls, shutdown_signal};
+use super::{bind, check_urls};
 use crate::exit::{UNEXPECTED, USAGE, coded, server_error};
 use crate::local::archive_reader;
 use crate::process::restart;
+use crate::process::signals::shutdown_signal;
 use anyhow::{Context, Result};
 use heddle_link::backoff::Backoff;
 use heddle_link::serve::{Listener, serve_when_available};

@@ -1,6 +1,6 @@
 //! Writes JUnit XML reports that conform to the schema of Jenkins, with one test case for each recording.
 
-use crate::process::write_output_file;
+use crate::output::file::write_output_file;
 use anyhow::Result;
 use std::fmt::Write;
 use std::path::Path;
@@ -17,13 +17,13 @@ pub struct Case {
     /// The running time of the test case.
     pub seconds: f64,
     /// The result of the test case.
-    pub outcome: Outcome,
+    pub outcome: CaseOutcome,
 }
 
 impl Case {
     /// Appends text to the details of a failure.
     pub fn add_details(&mut self, text: &str) {
-        if let Outcome::Failed(_, details) = &mut self.outcome {
+        if let CaseOutcome::Failed(_, details) = &mut self.outcome {
             details.push_str(text);
         }
     }
@@ -35,7 +35,7 @@ pub fn class(suite: Option<&String>) -> String {
 }
 
 /// The result of a test case.
-pub enum Outcome {
+pub enum CaseOutcome {
     /// The test passed.
     Passed,
     /// The test passed, but something unusual happened, which the field describes.
@@ -55,7 +55,7 @@ pub fn write_unfinished(path: &Path) -> Result<()> {
     if path.starts_with("/dev") || (path.exists() && !path.is_file()) {
         return Ok(());
     }
-    let outcome = Outcome::Error("heddle ended before it had all results".into());
+    let outcome = CaseOutcome::Error("heddle ended before it had all results".into());
     let case = Case { class: "batches".into(), name: "unfinished".into(), seconds: 0.0, outcome };
     write_output_file(path, report("unfinished", 0.0, &[case]))
 }
@@ -75,14 +75,14 @@ pub fn invalidate(arguments: &[String]) {
 /// Returns the XML report of one test suite.
 pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
     let count =
-        |predicate: fn(&Outcome) -> bool| cases.iter().filter(|case| predicate(&case.outcome)).count();
+        |predicate: fn(&CaseOutcome) -> bool| cases.iter().filter(|case| predicate(&case.outcome)).count();
     let totals = format!(
         "tests=\"{}\" failures=\"{}\" errors=\"{}\"",
         cases.len(),
-        count(|outcome| matches!(outcome, Outcome::Failed(..))),
-        count(|outcome| matches!(outcome, Outcome::Error(_))),
+        count(|outcome| matches!(outcome, CaseOutcome::Failed(..))),
+        count(|outcome| matches!(outcome, CaseOutcome::Error(_))),
     );
-    let skipped = count(|outcome| matches!(outcome, Outcome::Skipped(_)));
+    let skipped = count(|outcome| matches!(outcome, CaseOutcome::Skipped(_)));
     let suite = escape(suite);
     let mut text = format!(
         "{START} {totals} time=\"{seconds:.3}\">\n\
@@ -93,21 +93,21 @@ pub fn report(suite: &str, seconds: f64, cases: &[Case]) -> String {
         let name = escape(&case.name);
         let _ = write!(text, "<testcase classname=\"{class}\" name=\"{name}\" time=\"{:.3}\"", case.seconds);
         let _ = match &case.outcome {
-            Outcome::Passed => writeln!(text, "/>"),
-            Outcome::Failed(line, details) => writeln!(
+            CaseOutcome::Passed => writeln!(text, "/>"),
+            CaseOutcome::Failed(line, details) => writeln!(
                 text,
                 "><failure message=\"{}\" type=\"divergence\">{}</failure></testcase>",
                 escape(line),
                 escape(details)
             ),
-            Outcome::Error(message) => {
+            CaseOutcome::Error(message) => {
                 writeln!(text, "><error message=\"{}\" type=\"error\"/></testcase>", escape(message))
             }
-            Outcome::PassedWithRemark(remark) => {
+            CaseOutcome::PassedWithRemark(remark) => {
                 writeln!(text, "><system-out>{}</system-out></testcase>", escape(remark))
             }
-            Outcome::Skipped(None) => writeln!(text, "><skipped/></testcase>"),
-            Outcome::Skipped(Some(reason)) => {
+            CaseOutcome::Skipped(None) => writeln!(text, "><skipped/></testcase>"),
+            CaseOutcome::Skipped(Some(reason)) => {
                 writeln!(text, "><skipped>{}</skipped></testcase>", escape(reason))
             }
         };
@@ -143,7 +143,7 @@ mod tests {
             class: "nightly".into(),
             name: "a<b>&\"c\"\u{1b}[2J".into(),
             seconds: 1.23456,
-            outcome: Outcome::Failed("state at 7".into(), "expected\nfound".into()),
+            outcome: CaseOutcome::Failed("state at 7".into(), "expected\nfound".into()),
         };
         let text = report("nightly", 2.0, &[case]);
         assert!(text.contains("name=\"a&lt;b&gt;&amp;&quot;c&quot;\u{fffd}[2J\" time=\"1.235\""), "{text}");

@@ -1,9 +1,10 @@
 //! Interprets the result of one job in a batch, and formats it as text, as JSON or as a JUnit test case.
 
 use super::judgement::{self, ErrorView};
-use super::junit::{Case, Outcome};
+use super::junit::{Case, CaseOutcome};
 use super::runs::RunResult;
 use crate::args::Format;
+use crate::catalog::archive;
 use crate::catalog::listing::WHOLE_CLUSTER;
 use crate::catalog::recordings::Recording;
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, TIMEOUT, UNEXPECTED, coded, exit_code};
@@ -126,15 +127,7 @@ fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
             JobResult::Index { snapshots } => JobOutput::Indexed(snapshots),
             _ => JobOutput::Indexed(vec![]),
         },
-        JobKind::Archive => {
-            let result = job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
-            match result {
-                Some(TaskResult::Archived(archived)) => JobOutput::Archived(archived),
-                _ => {
-                    return Err(coded(UNEXPECTED, format!("job {} ended without an archive result", job.id)));
-                }
-            }
-        }
+        JobKind::Archive => JobOutput::Archived(archive::job_result(job)?),
         JobKind::Record => {
             let run = job.tasks.iter().find_map(|task| serde_json::from_slice(&task.verdict).ok());
             match run {
@@ -192,7 +185,7 @@ impl FinishedJob {
 
     /// Sets `exemption` if the findings for the job's recording show that its divergence is not a new defect.
     /// `sources` has one entry for each finding.
-    pub fn apply_findings(&mut self, findings: &[Finding], sources: &[crate::work::source::Source]) {
+    pub fn apply_findings(&mut self, findings: &[Finding], sources: &[crate::output::source::Source]) {
         for (finding, source) in findings.iter().zip(sources).filter(|(finding, _)| finding.affects(self.id))
         {
             let text = source.text();
@@ -354,31 +347,35 @@ impl FinishedJob {
     }
 
     /// Converts the result to a JUnit test case with the given class and name.
-    pub fn test_case(&self, (class, name): (String, String)) -> Case {
+    pub fn test_case(&self, class: String, name: String) -> Case {
         let next = self.next_step().unwrap_or_default();
         let divergence = match &self.output {
             Ok(JobOutput::Replayed(report)) => report.divergence.as_ref(),
             _ => None,
         };
         let outcome = match (&self.output, divergence) {
-            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => {
-                Outcome::PassedWithRemark("the replay diverged, but its findings have been accepted".into())
-            }
-            (Ok(_), _) if self.exemption.is_some() => Outcome::Error(self.line().unwrap_or_default()),
+            (Ok(_), _) if self.exemption == Some(Exemption::Accepted) => CaseOutcome::PassedWithRemark(
+                "the replay diverged, but its findings have been accepted".into(),
+            ),
+            (Ok(_), _) if self.exemption.is_some() => CaseOutcome::Error(self.line().unwrap_or_default()),
             (Ok(JobOutput::Replayed(_)), divergence) => {
                 judgement::replay_outcome(divergence, self.judgement.as_ref(), &next)
             }
             (Ok(JobOutput::Ran(run)), _) if self.judgement.is_some() => {
-                Outcome::Error(run.recorded.failure.clone().unwrap_or_default())
+                CaseOutcome::Error(run.recorded.failure.clone().unwrap_or_default())
             }
             (Ok(JobOutput::Ran(run)), _) if run.recorded.failure.is_some() => {
                 let details =
                     format!("{}\n{}\n{next}", run.recorded.console, run.text("").unwrap_or_default());
-                Outcome::Failed(run.recorded.failure.clone().unwrap_or_default(), details)
+                CaseOutcome::Failed(run.recorded.failure.clone().unwrap_or_default(), details)
             }
-            (Ok(JobOutput::Ran(run)), _) => run.text("").map_or(Outcome::Passed, Outcome::PassedWithRemark),
-            (Ok(_), _) if self.exit_code() == OK => Outcome::Passed,
-            (Ok(_), _) => Outcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next),
+            (Ok(JobOutput::Ran(run)), _) => {
+                run.text("").map_or(CaseOutcome::Passed, CaseOutcome::PassedWithRemark)
+            }
+            (Ok(_), _) if self.exit_code() == OK => CaseOutcome::Passed,
+            (Ok(_), _) => {
+                CaseOutcome::Failed(self.line().unwrap_or_else(|| "the replay diverged".into()), next)
+            }
             (Err(error), _) => judgement::error_outcome(error, self.judgement.as_ref()),
         };
         let mut case = Case { class, name, seconds: self.seconds, outcome };

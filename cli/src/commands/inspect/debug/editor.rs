@@ -6,8 +6,8 @@
 use crate::args::{Debug, Format};
 use crate::cluster::Access;
 use crate::exit::{INCOMPATIBLE, USAGE, coded};
+use crate::output::file::{create_output_dir, write_output_file};
 use crate::output::{self, plain};
-use crate::process::{create_output_dir, write_output_file};
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use jsonc_parser::cst::{CstInputValue, CstRootNode};

@@ -4,8 +4,9 @@
 //! lock on the file `lock`. Other processes connect to its Unix socket and hold a shared lock on the file
 //! `users`.
 
-use super::{Cluster, ClusterFile, TAKEOVER_TIMEOUT, data_dir, wait_ready};
-use crate::local::{DEFAULT_LEASE_MS, archive_reader};
+use super::archive_reader;
+use super::cluster_file::{ClusterFile, wait_ready};
+use crate::args::DEFAULT_LEASE_MS;
 use crate::output;
 use anyhow::{Context, Result};
 use heddle_coordinator::{Coordinator, CoordinatorConfig, Retention};
@@ -27,6 +28,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tonic::service::Routes;
 
+/// The maximum time to wait for a standby coordinator to take over, or for another process to take over the
+/// embedded cluster.
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a command checks that another process still serves the embedded cluster.
 const SERVER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of shards of the embedded cluster. Additional shards only serve to spread the Raft leaders over
@@ -37,23 +41,33 @@ const SUCCESSOR_LOG: &str = "take-over.log";
 /// The size above which that file is emptied before the next successor starts.
 const SUCCESSOR_LOG_BYTES_MAX: u64 = 1 << 20;
 
+/// The part that this process has in the embedded cluster.
+pub enum Embedded {
+    /// This process runs the servers.
+    Serving(Box<Servers>),
+    /// Another process runs them.
+    Joined {
+        /// A shared lock, which signals that this process still uses the cluster.
+        _users: File,
+    },
+}
+
 /// The servers and lock files of an embedded cluster that this process serves.
-pub(super) struct Embedded {
+pub struct Servers {
     replica: Replica,
     worker: Worker,
     dir: PathBuf,
     lock: File,
 }
 
-impl Cluster {
+impl Embedded {
     /// Starts a replica, a coordinator and a node in this process, on a Unix socket in `dir`. If another
-    /// process already serves that socket, connects to it instead.
-    pub(super) async fn embedded(dir: &Path) -> Result<Cluster> {
+    /// process already serves that socket, joins that cluster instead.
+    pub async fn open(dir: &Path) -> Result<(ClusterFile, Embedded)> {
         private_dir(dir, true)?;
         let socket = dir.join("heddle.sock");
         let address = format!("unix:{}", socket.display());
         let file = ClusterFile { replicas: vec![address.clone()], coordinator: address.clone() };
-        let outbox_dir = dir.join("outbox");
         let lock = File::create(dir.join("lock"))
             .with_context(|| format!("cannot create the lock file in {}", dir.display()))?;
         let users = File::create(dir.join("users"))
@@ -67,9 +81,8 @@ impl Cluster {
             });
             let users = users.await?.context("cannot join the embedded cluster")?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-                let cluster = Cluster::new(file, outbox_dir, None)?;
                 tokio::spawn(replace_killed_server(dir.to_path_buf(), lock));
-                return Ok(Cluster { _users: Some(users), ..cluster });
+                return Ok((file, Embedded::Joined { _users: users }));
             }
         }
         let listener = listen(&socket)?;
@@ -127,20 +140,14 @@ impl Cluster {
         wait_ready(&file, 1, Duration::from_secs(20)).await?;
         let resuming = coordinator.clone();
         tokio::spawn(async move { resuming.find_builds_of_unfinished_work().await });
-        let cluster =
-            Cluster::new(file, outbox_dir, Some(Embedded { replica, worker, dir: dir.to_path_buf(), lock }))?;
-        for message in
-            heddle_node::recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await
-        {
-            eprintln!("heddle: {message}");
-        }
-        Ok(cluster)
+        Ok((file, Embedded::Serving(Box::new(Servers { replica, worker, dir: dir.to_path_buf(), lock }))))
     }
+}
 
-    /// Closes the connection. If this process serves the embedded cluster, stops the cluster cleanly, and
-    /// starts a background process to take it over if other commands still use it.
-    pub async fn close(self) {
-        let Some(Embedded { replica, worker, dir, lock }) = self.embedded else { return };
+impl Servers {
+    /// Stops the servers cleanly, and starts a background process to take over if other commands still use the cluster.
+    pub async fn stop(self) {
+        let Servers { replica, worker, dir, lock } = self;
         let waiting = tokio::task::spawn_blocking(move || {
             let file = File::create(dir.join("users")).ok()?;
             if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
@@ -168,34 +175,34 @@ impl Cluster {
         // taken, and join a cluster that has stopped.
         let _released = flock(&lock, FlockOperation::Unlock);
     }
+}
 
-    /// Takes over the embedded cluster from a process that is exiting, and serves it until no command uses
-    /// it. Returns early if another process has taken it over first.
-    pub async fn take_over() -> Result<()> {
-        // A harness may wait for a pipe or a lock that it passed to the exiting command, while another of its
-        // commands keeps this process alive.
-        close_inherited_files();
-        // Start a new session, so that Ctrl-C or closing the terminal does not stop this process.
-        let _is_leader = setsid();
-        let dir = data_dir()?;
-        let lock = File::create(dir.join("lock"))?;
-        let mut backoff =
-            Backoff::new(Duration::from_millis(2), Duration::from_millis(5)).with_timeout(TAKEOVER_TIMEOUT);
-        while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
-            if !backoff.wait().await {
-                return Ok(());
-            }
+/// Separates a successor from the command that started it.
+pub fn detach() {
+    // A harness may wait for a pipe or a lock that it passed to the exiting command, while another of its
+    // commands keeps this process alive.
+    close_inherited_files();
+    // Start a new session, so that Ctrl-C or closing the terminal does not stop this process.
+    let _is_leader = setsid();
+}
+
+/// Waits until no process serves the cluster in `dir`. Returns false after [`TAKEOVER_TIMEOUT`].
+pub async fn wait_until_vacant(dir: &Path) -> Result<bool> {
+    let lock = File::create(dir.join("lock"))?;
+    let mut backoff =
+        Backoff::new(Duration::from_millis(2), Duration::from_millis(5)).with_timeout(TAKEOVER_TIMEOUT);
+    while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        if !backoff.wait().await {
+            return Ok(false);
         }
-        drop(lock);
-        let cluster = Cluster::embedded(&dir).await?;
-        if cluster.embedded.is_some() {
-            let users = File::create(dir.join("users"))?;
-            let gone = tokio::task::spawn_blocking(move || flock(&users, FlockOperation::LockExclusive));
-            gone.await??;
-        }
-        cluster.close().await;
-        Ok(())
     }
+    Ok(true)
+}
+
+/// Waits until no other process uses the cluster in `dir`.
+pub async fn wait_until_unused(dir: &Path) -> Result<()> {
+    let users = File::create(dir.join("users"))?;
+    Ok(tokio::task::spawn_blocking(move || flock(&users, FlockOperation::LockExclusive)).await??)
 }
 
 /// Listens on a Unix socket, which replaces the one that an earlier process has left.

@@ -1,14 +1,12 @@
-//! The steps that all ways of recording share: the end conditions, the outbox (the local buffer for events),
+//! The steps that all ways of recording share: the outbox (the local buffer for events),
 //! verification, and the summary.
 
-use super::local::{self, Guest, LocalRun};
-use super::repeat;
-use crate::args::{Format, RecordCommon};
+use crate::args::{Format, Record, RecordCommon};
 use crate::catalog::run_ending;
 use crate::cluster::Cluster;
 use crate::exit::{INTERRUPTED, OK, TIMEOUT, UNEXPECTED, from_guest_code};
-use crate::local::serve::shutdown_signal;
 use crate::output::{self, plain};
+use crate::process::signals::shutdown_signal;
 use crate::work::verification::{self, Verification, Verified};
 use anyhow::{Context, Result};
 use heddle_link::private::private_dir;
@@ -22,39 +20,6 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-/// Returns the end conditions and the chaos seed of the first run. `seed` is the value of `--seed`.
-pub fn run_options(common: &RecordCommon, seed: Option<u64>) -> RunOptions {
-    let has_chaos = common.chaos.is_some() || (common.repeat.repeat.is_some() && !common.no_chaos);
-    // A short seed is easier to copy.
-    let chaos_seed = || common.chaos.flatten().or(seed).unwrap_or_else(|| rand::random::<u32>().into());
-    // Release 0.5.0 accepted an empty text, so it is not an error.
-    let mut texts = common.until.iter().chain(&common.prompt).chain(&common.fail_on);
-    if texts.any(String::is_empty) {
-        eprintln!("heddle: warning: --until, --prompt and --fail-on have no effect with an empty text");
-    }
-    let until = common.until.clone().filter(|text| !text.is_empty());
-    RunOptions {
-        until,
-        fail_on: common.fail_on.clone(),
-        stall_seconds: common.stall,
-        timeout_seconds: common.timeout,
-        max_instructions: common.max_instructions,
-        success_codes: common.success_codes.clone(),
-        chaos_seed: has_chaos.then(chaos_seed),
-        ..RunOptions::default()
-    }
-}
-
-/// Records a guest on this machine, once or repeatedly.
-pub async fn run_here(cluster: &Cluster, guest: Guest, options: RunOptions, format: Format) -> Result<u8> {
-    let count = guest.common().repeat.repeat;
-    let first = LocalRun::new(cluster, guest, options, format).await?;
-    match count {
-        Some(count) => repeat::run(cluster, first, count, format).await,
-        None => local::run(cluster, first, format).await,
-    }
-}
 
 /// Awaits `recording`. Meanwhile starts to verify the recording, once `opened` has yielded its id. Cancels the
 /// verification if the recording fails.
@@ -82,7 +47,7 @@ pub async fn verify_during<T>(
 }
 
 /// The way in which a single run ended.
-pub struct Outcome {
+pub struct RunEnd {
     /// The exit code of the guest, or the code with which it was stopped.
     pub guest_code: u16,
     /// The kind of failure and its explanation, or `None` if the run passed.
@@ -91,18 +56,18 @@ pub struct Outcome {
     pub was_terminated: bool,
 }
 
-impl Outcome {
+impl RunEnd {
     /// Stores how the run ended.
     pub async fn store(
         &self,
         store: &StoreClient,
-        guest: &Guest,
+        guest: &Record,
         recording: RecordingId,
         options: &RunOptions,
     ) {
         let kind = self.failure.as_ref().map(|(kind, _)| *kind);
         let mut original_code = None;
-        if let Guest::Qemu(command) = guest {
+        if let Record::Qemu(command) = guest {
             original_code = run_ending::debug_exit_code(&command.command, self.guest_code)
                 .filter(|_| kind == Some(FailureKind::ExitCode) && options.success_codes.is_empty());
             // Without options, a user is the only possible reason for a stop.
@@ -186,16 +151,22 @@ pub(super) struct Summary<Extra> {
     pub extra: Extra,
 }
 
+/// What a command does after its recording has ended.
+pub struct Closing {
+    /// Whether to wait for the verdict on the recording.
+    pub verifies: bool,
+    pub is_quiet: bool,
+}
+
 impl<Extra: Serialize> Summary<Extra> {
-    /// Prints the summary, of which `line` is the text form, and returns the command's exit code. If `verifies` is
-    /// set, also waits for the verdict on the recording.
+    /// Prints the summary, of which `line` is the text form, and returns the command's exit code.
     pub async fn finish(
         &self,
         cluster: &Cluster,
         line: &str,
-        outcome: Outcome,
+        outcome: RunEnd,
         options: &RunOptions,
-        (verifies, is_quiet): (bool, bool),
+        Closing { verifies, is_quiet }: Closing,
         format: Format,
     ) -> Result<u8> {
         if let Some(message) = outcome.message() {
