@@ -9,7 +9,6 @@ pub mod job;
 mod keep;
 pub mod plan;
 pub(crate) mod replay;
-mod snapshot_check;
 pub mod spec;
 pub mod summary;
 pub(crate) mod verification;

@@ -1,8 +1,9 @@
 //! Jobs and their tasks. The coordinator stores these types as JSON, so their serialized names must not
 //! change.
 
+mod snapshot_check;
+
 use crate::work::confirm::INCONCLUSIVE_RETRIES;
-use crate::work::snapshot_check::SnapshotAttempt;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::qemu::{BROUGHT, BUILD_PREFIX};
 use heddle_proto::report::{JobResult, Judgement};
@@ -11,6 +12,7 @@ use heddle_proto::wire::Phase;
 pub use heddle_proto::wire::{JobKind, JobState};
 use heddle_proto::{RecordingId, v1};
 use serde::{Deserialize, Serialize};
+use snapshot_check::SnapshotAttempt;
 
 /// The number of failed attempts after which a task is no longer retried.
 pub const FAILURES_MAX: u32 = 4;

@@ -8,8 +8,8 @@
 //! at the snapshot that ends a span therefore never makes a recording unreplayable. A replay of the whole recording,
 //! which uses no snapshot but the final one, takes the place of that span.
 
+use super::{Job, JobKind, Span, Task, TaskState};
 use crate::work::confirm;
-use crate::work::job::{Job, JobKind, Span, Task, TaskState};
 use heddle_proto::Divergence;
 use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::verdict::{TaskResult, Verdict};
