@@ -1,7 +1,7 @@
 //! The coordinator's gRPC service. It keeps its state in the store, and writes the jobs and results that a
 //! request changes before it replies.
 
-mod build_finder;
+mod batch_index;
 mod commits;
 mod console;
 mod ended;
@@ -9,16 +9,18 @@ mod findings;
 mod idle_nodes;
 mod leadership;
 mod metrics;
+mod note_summary;
 mod notes;
 pub mod pages;
+mod planner;
 mod policies;
 mod queries;
 mod recorders;
-mod recording_notes;
 mod rows;
 mod rpc;
 mod scope;
 mod stored;
+mod stored_notes;
 mod submissions;
 mod submit;
 mod tunnel;
@@ -27,7 +29,6 @@ use crate::schedule::{Scheduler, SurplusRun};
 use crate::work::batch::{self, Batch};
 use crate::work::job::Job;
 use anyhow::{Context, Result};
-use build_finder::BuildFinder;
 use commits::Commits;
 use heddle_link::boxed;
 use heddle_link::caller::Caller;
@@ -45,6 +46,7 @@ use heddle_store::StoreClient;
 use idle_nodes::IdleNodes;
 use leadership::Leadership;
 use parking_lot::{Mutex, MutexGuard};
+use planner::BuildFinder;
 use recorders::Recorders;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

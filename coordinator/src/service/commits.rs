@@ -2,7 +2,7 @@
 //! new changes collect in the next group.
 
 use crate::schedule::Changes;
-use crate::service::metrics::NoteSummary;
+use crate::service::note_summary::NoteSummary;
 use crate::service::notes::{replay_result_rows, verification_row};
 use crate::work::batch::{self, ResultsRow, encode_results};
 use crate::work::job::Job;

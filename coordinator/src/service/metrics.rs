@@ -2,11 +2,9 @@
 //! audits.
 
 mod archive;
-mod notes;
 mod policies;
 
-pub(super) use notes::NoteSummary;
-
+use super::note_summary::{PREFIXES, Problem};
 use super::notes::row_key;
 use super::{Coordinator, store_unavailable};
 use crate::schedule::Scheduler;
@@ -14,7 +12,6 @@ use heddle_link::clock::unix_ms;
 use heddle_link::telemetry::meter;
 use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
 use heddle_proto::trash::is_in_trash;
-use notes::Problem;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;
 use parking_lot::Mutex;
@@ -181,7 +178,7 @@ impl Coordinator {
     async fn recording_points(&self) -> Result<Vec<Point>, Status> {
         let summary = self.commits.note_summary();
         if !summary.lock().is_loaded() {
-            for prefix in notes::PREFIXES {
+            for prefix in PREFIXES {
                 self.load_notes(&row_key(prefix)).await?;
             }
             summary.lock().finish_loading();

@@ -10,13 +10,11 @@ mod findings;
 mod flame_graph;
 mod health;
 mod history;
-mod index;
 mod inspection;
 mod overview;
 mod recordings;
 mod result;
 mod retry;
-mod timeline;
 
 pub use inspection::Inspection;
 pub use recordings::{Cursor, RecordingSearch};
@@ -37,8 +35,8 @@ const PAGE_ROWS: usize = 50;
 /// The state that the pages keep between requests.
 #[derive(Default)]
 pub(super) struct PageState {
-    pub(super) indexes: index::IndexCache,
-    timelines: timeline::TimelineCache,
+    pub(super) indexes: super::batch_index::IndexCache,
+    timelines: inspection::timeline::TimelineCache,
     /// The result of the last probe of the archive.
     pub(super) archive_state: Mutex<Option<String>>,
 }

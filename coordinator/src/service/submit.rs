@@ -1,7 +1,7 @@
 //! Starts single jobs and batches: reads their recordings, calls the planner and hands the result to the scheduler.
 
 use super::Coordinator;
-use super::build_finder::waiting_builds;
+use super::planner::waiting_builds;
 use crate::work::batch::{self, Batch};
 use crate::work::job::{Job, Target, is_faulty_qemu};
 use crate::work::plan::{self, Limits};

@@ -1,5 +1,7 @@
 //! Answers the questions of a recording's page that need a node: the console, a moment, a last write and a profile.
 
+pub(super) mod timeline;
+
 use super::flame_graph::FlameGraph;
 use super::{Step, send};
 use crate::service::Coordinator;

@@ -3,8 +3,8 @@
 use super::{ActiveStep, POLL_INTERVAL, wait_for_change};
 use crate::policies::{batch_id, must_wait_for, waiting_reason};
 use crate::service::Coordinator;
-use crate::service::build_finder::waiting_builds;
 use crate::service::notes::row_key;
+use crate::service::planner::waiting_builds;
 use crate::work::batch::{Batch, JOBS_MAX};
 use crate::work::job::Job;
 use heddle_archive::format::is_outdated;

@@ -20,7 +20,7 @@ const READERS_MAX: usize = 2;
 
 type SharedSummary = Arc<tokio::sync::Mutex<Summary>>;
 
-pub(super) struct TimelineCache {
+pub(in crate::service::pages) struct TimelineCache {
     /// The summaries by recording and number of events, the most recently used last.
     summaries: Mutex<VecDeque<((RecordingId, u64), SharedSummary)>>,
     readers: Semaphore,

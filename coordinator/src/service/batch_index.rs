@@ -23,7 +23,7 @@ pub(super) type Index = Arc<[Summary]>;
 /// The indexes of batches that have ended, most recently added first. A client may reuse the id of an expired batch, so
 /// the key includes the creation time.
 #[derive(Default)]
-pub(in crate::service) struct IndexCache(Mutex<VecDeque<((String, u64), Index)>>);
+pub(super) struct IndexCache(Mutex<VecDeque<((String, u64), Index)>>);
 
 impl IndexCache {
     pub(super) fn get(&self, batch: &BatchView) -> Option<Index> {
@@ -32,7 +32,7 @@ impl IndexCache {
         self.0.lock().iter().find(|(key, _)| is_same(key)).map(|(_, index)| index.clone())
     }
 
-    pub(in crate::service) fn insert(&self, batch: &BatchView, summaries: Vec<Summary>) -> Index {
+    pub(super) fn insert(&self, batch: &BatchView, summaries: Vec<Summary>) -> Index {
         let index = sorted(summaries);
         let mut jobs = 0;
         let mut cached = self.0.lock();

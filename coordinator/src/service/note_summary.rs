@@ -30,7 +30,7 @@ pub(super) type Case = (Problem, RecordingId);
 
 /// The summary of the notes.
 #[derive(Default)]
-pub(in crate::service) struct NoteSummary {
+pub(super) struct NoteSummary {
     /// Whether the recording of each case exists, or `None` before the first check. The case of a deleted recording
     /// stays, because a restore may bring the recording back.
     cases: BTreeMap<Case, Option<bool>>,
@@ -43,7 +43,7 @@ pub(in crate::service) struct NoteSummary {
 
 impl NoteSummary {
     /// Applies a write that the store has accepted.
-    pub(in crate::service) fn apply_write(&mut self, puts: &[v1::MetaRow], deletes: &[String], now: u64) {
+    pub(super) fn apply_write(&mut self, puts: &[v1::MetaRow], deletes: &[String], now: u64) {
         let puts = puts.iter().map(|row| (&row.key, Some(&row.value[..])));
         for (key, value) in puts.chain(deletes.iter().map(|key| (key, None))) {
             self.note_audit(key, value, now);
