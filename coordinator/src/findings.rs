@@ -152,8 +152,9 @@ impl Analysis {
         let per_replay = if baseline.is_empty() { 1 } else { usize::MAX };
         let mut cases = vec![];
         for (index, replay) in replays.iter().enumerate() {
-            let is_incompatible =
-                incompatible.iter().any(|pair| pair.0 == replay.build && pair.1 == replay.against);
+            let is_incompatible = incompatible
+                .iter()
+                .any(|(build, against)| *build == replay.build && *against == replay.against);
             for (from_icount, divergence) in replay.divergences.iter().take(per_replay) {
                 let icount = divergence.position.icount;
                 let evidence = cause::evidence(divergence, replay.digests.get(from_icount), &replay.against);

@@ -8,7 +8,7 @@ mod leasing;
 mod queue;
 mod results;
 
-use crate::work::batch::{self, Batch, Hunting, ResultsRow, Stage};
+use crate::work::batch::{self, Batch, Hunting, ResultsRow, Stage, WaitingEntry};
 use crate::work::job::{
     FAULT_NEEDS_BUILTIN, Job, JobKind, JobState, Lease, Task, TaskState, Work, is_faulty_qemu,
 };
@@ -73,24 +73,37 @@ struct BatchEntry {
 }
 
 /// The state of all running jobs, batches and nodes.
+///
+/// The methods keep these invariants:
+///
+/// - The queue holds a task exactly if the task's `is_queued` is set. An entry of a batch is in the queue only until it
+///   has a job.
+/// - A leased task is listed in `leases`. A job that has ended has no leases, and all of its tasks have ended.
+/// - A task that has ended accepts no other result. A later report can only mark it as disputed.
+/// - A quarantined node gets no lease.
+/// - Only jobs that have ended are forgotten, oldest first, and only after their changes were taken.
+/// - A batch stays in `batches` until [`Scheduler::take_changed`] returns its final row.
+///
+/// The caller must pass a `now` from a monotonic clock, set the wall clock before each change, and store the results of
+/// [`Scheduler::take_changed`] in the order in which it took them.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     /// The running jobs and the most recently finished jobs, by id.
-    pub jobs: BTreeMap<String, Job>,
+    jobs: BTreeMap<String, Job>,
     /// The batches that have not ended, by id.
-    pub batches: BTreeMap<String, Batch>,
+    batches: BTreeMap<String, Batch>,
     /// The registered nodes, by name.
-    pub nodes: HashMap<String, NodeState>,
+    nodes: HashMap<String, NodeState>,
     /// The time after which a lease expires unless a heartbeat renews it.
-    pub lease_ms: u64,
+    lease_ms: u64,
     /// The moving average of one slot's replay speed, in instructions per second. It is 0 until a task has
     /// finished.
-    pub speed: f64,
+    speed: f64,
     /// This coordinator's epoch, a number that increases whenever a coordinator takes over.
-    pub epoch: u64,
+    epoch: u64,
     /// The wall-clock time for timestamps, in milliseconds since the Unix epoch. Leases use `now` instead,
     /// because the wall clock can jump.
-    pub unix_ms: u64,
+    unix_ms: u64,
     /// Maps the id of each job in `jobs` that belongs to a batch to its entry in that batch. Jobs that are
     /// not listed here are single jobs.
     entries: HashMap<String, BatchEntry>,
@@ -114,6 +127,15 @@ pub struct Scheduler {
     held_until: HashMap<String, u64>,
     /// The time of the last check for expired leases.
     expired_unix_ms: u64,
+}
+
+/// The result of [`Scheduler::tasks`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TaskCounts {
+    /// The number of tasks and batch entries in the queue.
+    pub waiting: u64,
+    /// The number of tasks that a node is running.
+    pub leased: u64,
 }
 
 /// The changes that the service must write to the store or act on.
@@ -208,9 +230,34 @@ impl Scheduler {
         Scheduler { lease_ms, ..Scheduler::default() }
     }
 
-    /// Returns the number of waiting tasks and the number of leased tasks.
-    pub fn tasks(&self) -> (u64, u64) {
-        (self.queue.count() as u64, self.leases.len() as u64)
+    /// Sets the epoch of the coordinator that runs this scheduler.
+    pub fn with_epoch(self, epoch: u64) -> Scheduler {
+        Scheduler { epoch, ..self }
+    }
+
+    /// Sets the wall-clock time for the timestamps of the following changes.
+    pub fn set_unix_ms(&mut self, unix_ms: u64) {
+        self.unix_ms = unix_ms;
+    }
+
+    /// Returns the running jobs and the most recently finished jobs, by id.
+    pub fn jobs(&self) -> &BTreeMap<String, Job> {
+        &self.jobs
+    }
+
+    /// Returns the batches that have not ended, by id.
+    pub fn batches(&self) -> &BTreeMap<String, Batch> {
+        &self.batches
+    }
+
+    /// Returns the registered nodes, by name.
+    pub fn nodes(&self) -> &HashMap<String, NodeState> {
+        &self.nodes
+    }
+
+    /// Counts the tasks that have not ended.
+    pub fn tasks(&self) -> TaskCounts {
+        TaskCounts { waiting: self.queue.count() as u64, leased: self.leases.len() as u64 }
     }
 
     /// Returns the number of leased tasks on each node.
@@ -439,7 +486,7 @@ impl Scheduler {
         if self.batches.contains_key(&id) {
             return;
         }
-        for (number, build, against, instructions) in batch.waiting() {
+        for WaitingEntry { number, build, against, instructions } in batch.waiting() {
             let required = RequiredBuilds { build: build.into(), against: against.into() };
             self.queue.insert(&queue_key, required, rank_by(instructions), Unit::Entry(number), instructions);
         }

@@ -178,8 +178,7 @@ impl Coordinator {
             heartbeat = Some(tokio::spawn(beating).abort_handle());
         }
         let started_unix_ms = unix_ms();
-        let mut scheduler = Scheduler::new(config.lease_ms);
-        scheduler.epoch = epoch;
+        let scheduler = Scheduler::new(config.lease_ms).with_epoch(epoch);
         let coordinator = Coordinator {
             commits: Commits::new(store.clone(), epoch, stopping.clone()),
             store,
@@ -323,7 +322,7 @@ impl Coordinator {
     /// group of the writes. Does not wake idle nodes, so use it only for changes that create no work.
     fn apply<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
         let mut scheduler = self.scheduler();
-        scheduler.unix_ms = unix_ms();
+        scheduler.set_unix_ms(unix_ms());
         let value = change(&mut scheduler);
         let mut changes = scheduler.take_changed();
         let templates = std::mem::take(&mut changes.templates);

@@ -7,10 +7,10 @@ impl Scheduler {
     /// builds that they need.
     pub fn unoffered(&self, batch: &Batch) -> Vec<u32> {
         let mut offered: HashMap<(&str, &str), bool> = HashMap::new();
-        let unoffered = batch.waiting().filter(|(_, build, against, _)| {
+        let unoffered = batch.waiting().filter(|WaitingEntry { build, against, .. }| {
             !*offered.entry((build, against)).or_insert_with(|| self.can_run(build, against))
         });
-        unoffered.map(|(number, ..)| number).collect()
+        unoffered.map(|entry| entry.number).collect()
     }
 
     /// Fails the given entries of a batch, because no node offers their builds.

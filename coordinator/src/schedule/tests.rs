@@ -461,7 +461,10 @@ fn stopped_batch_resumes_hunting_but_not_replaying() {
         let mut next = Scheduler::new(100);
         next.take_over_batch(batch, vec![], 0);
         assert_eq!(next.handle_heartbeat(&heartbeat("one", &["n.000001/0/1"]), 1), ["n.000001/0/1"]);
-        assert_eq!((next.take_changed().to_hunt.len(), next.tasks()), (1, (0, 0)));
+        assert_eq!(
+            (next.take_changed().to_hunt.len(), next.tasks()),
+            (1, TaskCounts { waiting: 0, leased: 0 })
+        );
         assert_eq!(next.may_hunt("n"), !is_cancelled);
         next.finish_hunting("n");
         assert!(next.take_changed().batches[0].state == BatchState::Cancelled);

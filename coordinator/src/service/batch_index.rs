@@ -55,7 +55,7 @@ fn sorted(mut summaries: Vec<Summary>) -> Index {
 impl Coordinator {
     pub(super) async fn index(&self, batch: &BatchView) -> Result<Index, Status> {
         let running =
-            self.read_durable(|scheduler| Some(scheduler.batches.get(&batch.name)?.summaries.clone()));
+            self.read_durable(|scheduler| Some(scheduler.batches().get(&batch.name)?.summaries.clone()));
         if let Some(index) = running.await?.map(sorted).or_else(|| self.pages.indexes.get(batch)) {
             return Ok(index);
         }

@@ -44,7 +44,7 @@ impl Coordinator {
         let mut written = self.commits.subscribe();
         loop {
             written.mark_unchanged();
-            let found = self.scheduler().jobs.get(job).and_then(|job| {
+            let found = self.scheduler().jobs().get(job).and_then(|job| {
                 let task = job.tasks.first().filter(|_| job.state == JobState::Running)?;
                 matches!(task.state, TaskState::Leased { .. }).then(|| task.node.clone())
             });
@@ -76,13 +76,13 @@ impl Coordinator {
     }
 
     fn console_address(&self, node: &str) -> Option<String> {
-        self.scheduler().nodes.get(node).map(|node| node.address.clone())
+        self.scheduler().nodes().get(node).map(|node| node.address.clone())
     }
 
     /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
     /// is leased.
     fn may_start_later(&self, job: &str) -> bool {
-        batch::parse_job_id(job).is_some_and(|(batch, _)| self.scheduler().batches.contains_key(batch))
+        batch::parse_job_id(job).is_some_and(|(batch, _)| self.scheduler().batches().contains_key(batch))
     }
 
     pub(super) async fn proxy_console(

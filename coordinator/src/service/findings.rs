@@ -136,7 +136,8 @@ impl Coordinator {
         }
         loop {
             written.mark_unchanged();
-            let is_running = self.scheduler().jobs.get(&id).is_some_and(|job| job.state == JobState::Running);
+            let is_running =
+                self.scheduler().jobs().get(&id).is_some_and(|job| job.state == JobState::Running);
             if !is_running {
                 return self.job(&id).await;
             }
@@ -331,7 +332,8 @@ impl Coordinator {
     pub(super) async fn wait_until_ended(&self, batch: &str) {
         let mut written = self.commits.subscribe();
         let ended = async {
-            while let Ok(true) = self.read_durable(|scheduler| scheduler.batches.contains_key(batch)).await {
+            while let Ok(true) = self.read_durable(|scheduler| scheduler.batches().contains_key(batch)).await
+            {
                 if written.changed().await.is_err() {
                     return;
                 }

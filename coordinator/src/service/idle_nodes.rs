@@ -54,7 +54,7 @@ impl IdleNodes {
 
     /// Wakes the requests for which the scheduler may have work.
     pub(super) fn wake(&self, scheduler: &Scheduler) {
-        let (waiting, _) = scheduler.tasks();
+        let waiting = scheduler.tasks().waiting;
         if waiting == 0 {
             return;
         }

@@ -7,7 +7,7 @@ mod policies;
 use super::note_summary::{PREFIXES, Problem};
 use super::notes::row_key;
 use super::{Coordinator, store_unavailable};
-use crate::schedule::Scheduler;
+use crate::schedule::{Scheduler, TaskCounts};
 use heddle_link::clock::unix_ms;
 use heddle_link::telemetry::meter;
 use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
@@ -243,10 +243,10 @@ impl WorkMetrics {
     /// Records the scheduler's current state. A node counts as lost if it is quarantined or has sent no
     /// heartbeat for `lease_ms`.
     fn record(&self, scheduler: &Scheduler, now: u64, lease_ms: u64) {
-        let (waiting, leased) = scheduler.tasks();
+        let TaskCounts { waiting, leased } = scheduler.tasks();
         let is_live = |last_heartbeat: u64| now < last_heartbeat + lease_ms;
         let (ready, lost): (Vec<_>, Vec<_>) = scheduler
-            .nodes
+            .nodes()
             .values()
             .partition(|node| is_live(node.last_heartbeat_ms) && !node.is_quarantined);
         let state = |state: &'static str| [KeyValue::new("state", state)];

@@ -29,8 +29,8 @@ impl Coordinator {
     pub async fn find_builds_of_unfinished_work(&self) {
         let names = {
             let scheduler = self.scheduler();
-            let of_jobs = scheduler.jobs.values().flat_map(|job| [job.build.clone(), job.against.clone()]);
-            of_jobs.chain(scheduler.batches.values().flat_map(waiting_builds)).collect()
+            let of_jobs = scheduler.jobs().values().flat_map(|job| [job.build.clone(), job.against.clone()]);
+            of_jobs.chain(scheduler.batches().values().flat_map(waiting_builds)).collect()
         };
         if let Err(status) = self.find_builds(names).await {
             tracing::debug!(error = status.message(), "cannot look for the builds of unfinished jobs");
@@ -52,6 +52,6 @@ impl Coordinator {
 
 /// Returns the names of the builds that the waiting entries of `batch` need.
 pub(super) fn waiting_builds(batch: &Batch) -> BTreeSet<String> {
-    let names: BTreeSet<&str> = batch.waiting().flat_map(|(_, build, against, _)| [build, against]).collect();
+    let names: BTreeSet<&str> = batch.waiting().flat_map(|entry| [entry.build, entry.against]).collect();
     names.into_iter().map(Into::into).collect()
 }

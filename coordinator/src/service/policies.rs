@@ -76,7 +76,7 @@ impl Coordinator {
     /// Cancels the batches of runs that have ended. The previous leader may have stopped before it could do that.
     fn cancel_orphaned_batches(&self) {
         let current = self.current_policy_batches();
-        let mut orphans: Vec<String> = self.scheduler().batches.keys().cloned().collect();
+        let mut orphans: Vec<String> = self.scheduler().batches().keys().cloned().collect();
         orphans.retain(|id| policy_of_batch(id).is_some() && !current.contains(id));
         for id in orphans {
             tracing::info!(batch = id, "cancelling the batch of a policy's run that has ended");
@@ -122,7 +122,7 @@ impl Coordinator {
     fn explain_wait(&self, batch: &str) -> Option<String> {
         let before_start = self.policies.waiting.lock().get(batch).cloned();
         let scheduler = self.scheduler();
-        let is_stalled = scheduler.slots() == 0 && scheduler.batches.contains_key(batch);
+        let is_stalled = scheduler.slots() == 0 && scheduler.batches().contains_key(batch);
         before_start.or_else(|| is_stalled.then(|| NO_NODE.into()))
     }
 

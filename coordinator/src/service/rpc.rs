@@ -105,7 +105,7 @@ impl Coordinator {
             false => self.batch_row(id).await?.into_iter().collect(),
         };
         let live = self.read_durable(|scheduler| {
-            let live = scheduler.batches.iter().map(|(id, batch)| (id.clone(), batch.running_row()));
+            let live = scheduler.batches().iter().map(|(id, batch)| (id.clone(), batch.running_row()));
             live.collect::<std::collections::HashMap<_, _>>()
         });
         let live = live.await?;
@@ -124,7 +124,7 @@ impl Coordinator {
         let now = self.now();
         let busy = scheduler.busy();
         let mut nodes: Vec<v1::NodeRow> = scheduler
-            .nodes
+            .nodes()
             .iter()
             .map(|(name, node)| v1::NodeRow {
                 name: name.clone(),
@@ -166,9 +166,9 @@ impl Coordinator {
             // Take recently finished jobs from memory. If any of them is no longer in memory, read the
             // results from the store again.
             let live = self.read_durable(|scheduler| {
-                let batch = scheduler.batches.get(id)?;
+                let batch = scheduler.batches().get(id)?;
                 let ended = batch.ended_after(at);
-                let job = |number: &u32| scheduler.jobs.get(&batch::job_id(id, *number)).cloned();
+                let job = |number: &u32| scheduler.jobs().get(&batch::job_id(id, *number)).cloned();
                 let jobs = ended.iter().filter(|number| !sent.contains(*number)).map(|n| (*n, job(n)));
                 Some((batch.running_row(), at + ended.len(), jobs.collect::<Vec<_>>()))
             });
@@ -421,7 +421,7 @@ impl Service for Coordinator {
         let cancelled = self.change(|scheduler| {
             // A caller without access to all of a batch's recordings cancels only the running jobs that it
             // may access.
-            let live = scheduler.batches.get(&batch);
+            let live = scheduler.batches().get(&batch);
             let may_access_all =
                 live.is_some_and(|live| live.all_recordings().all(|id| in_scope(&scope, id)));
             let whole = if may_access_all { scheduler.cancel_batch(&batch) } else { 0 };

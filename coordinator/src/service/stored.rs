@@ -64,7 +64,7 @@ impl Coordinator {
 
     /// Returns a running or finished job, from memory or else from the store.
     pub(super) async fn job(&self, id: &str) -> Result<Option<Job>, Status> {
-        if let Some(job) = self.read_durable(|scheduler| scheduler.jobs.get(id).cloned()).await? {
+        if let Some(job) = self.read_durable(|scheduler| scheduler.jobs().get(id).cloned()).await? {
             return Ok(Some(job));
         }
         if let Some((batch, number)) = batch::parse_job_id(id) {
@@ -86,7 +86,7 @@ impl Coordinator {
         // Prefer the state in memory for running jobs, because leases are written asynchronously.
         let scheduler = self.scheduler();
         for job in &mut jobs {
-            if let Some(live) = scheduler.jobs.get(&job.id).filter(|live| live.state == JobState::Running) {
+            if let Some(live) = scheduler.jobs().get(&job.id).filter(|live| live.state == JobState::Running) {
                 *job = live.clone();
             }
         }

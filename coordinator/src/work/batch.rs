@@ -131,6 +131,18 @@ pub enum InvalidBatch {
     Count,
 }
 
+/// An entry of a batch that has not started.
+pub struct WaitingEntry<'a> {
+    /// The entry's number in its batch.
+    pub number: u32,
+    /// The build that made the recording.
+    pub build: &'a str,
+    /// The build to replay with.
+    pub against: &'a str,
+    /// The length of the recording.
+    pub instructions: u64,
+}
+
 impl Batch {
     /// Creates a batch from the messages of its submission.
     pub fn new(requests: &[v1::BatchRequest], created_unix_ms: u64) -> Result<Batch, InvalidBatch> {
@@ -209,13 +221,17 @@ impl Batch {
         Limits { spans_max: SPANS_MAX, span_instructions: self.row.cut_above }
     }
 
-    /// Returns the entries that have not started, each as its number, the build that made the recording, the
-    /// build to replay with, and the instruction count.
-    pub fn waiting(&self) -> impl Iterator<Item = (u32, &str, &str, u64)> {
+    /// Returns the entries that have not started.
+    pub fn waiting(&self) -> impl Iterator<Item = WaitingEntry<'_>> {
         let waiting = (0..).zip(&self.entries).filter(|(_, entry)| self.may_start(entry));
         waiting.map(|(number, entry)| {
             let build = |at: u32| self.builds[at as usize].as_str();
-            (number, build(entry.build), build(entry.against), entry.instructions)
+            WaitingEntry {
+                number,
+                build: build(entry.build),
+                against: build(entry.against),
+                instructions: entry.instructions,
+            }
         })
     }
 

@@ -189,7 +189,7 @@ impl Fleet {
             let first = self.rng.gen_range(1000..200_000);
             self.schedule(first, Event::Replace);
         }
-        while self.scheduler.nodes.len() < self.nodes.len() {
+        while self.scheduler.nodes().len() < self.nodes.len() {
             self.step();
         }
         let batch = Batch::new(std::slice::from_ref(&self.batch_request), self.now)
@@ -213,7 +213,7 @@ impl Fleet {
     /// Applies a change to the scheduler and persists the resulting rows before returning, as the coordinator
     /// does.
     fn change<T>(&mut self, change: impl FnOnce(&mut Scheduler) -> T) -> T {
-        self.scheduler.unix_ms = self.now;
+        self.scheduler.set_unix_ms(self.now);
         let value = change(&mut self.scheduler);
         let Changes { results, batches, .. } = self.scheduler.take_changed();
         self.results
@@ -338,7 +338,7 @@ impl Fleet {
 
     /// Replaces the coordinator with a new one that restores its state from the store.
     fn replace(&mut self) {
-        if self.ended.is_some() || !self.scheduler.batches.contains_key("b") {
+        if self.ended.is_some() || !self.scheduler.batches().contains_key("b") {
             return;
         }
         self.replaced += 1;

@@ -99,7 +99,7 @@ fn replays_decide_the_verdict_with_and_without_failovers() {
             assert_eq!(s.take_changed().verified.pop().map(|note| note.state), verified, "{results}");
             let has_divergence = job.tasks[0].is_match() == Some(false);
             assert!(outcome == "error" || has_divergence == (outcome == "diverged"), "{results}");
-            assert_eq!(s.tasks(), (0, 0));
+            assert_eq!(s.tasks(), TaskCounts { waiting: 0, leased: 0 });
         }
     }
 }

@@ -80,7 +80,7 @@ impl Coordinator {
             has_more_findings,
             nodes,
             tasks,
-            waiting_tasks: self.scheduler().tasks().0,
+            waiting_tasks: self.scheduler().tasks().waiting,
         })
     }
 

@@ -130,7 +130,7 @@ impl Coordinator {
 
     fn is_in_recording_batch(&self, id: RecordingId) -> bool {
         let scheduler = self.scheduler();
-        let mut batches = scheduler.batches.values().filter(|batch| batch.kind() == JobKind::Record);
+        let mut batches = scheduler.batches().values().filter(|batch| batch.kind() == JobKind::Record);
         batches.any(|batch| batch.all_recordings().any(|other| other == id))
     }
 

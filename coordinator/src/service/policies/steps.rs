@@ -211,7 +211,7 @@ impl Coordinator {
         let JobSpec::Maintenance(task) = spec else { return false };
         let running: Vec<Maintenance> = {
             let scheduler = self.scheduler();
-            let batches = scheduler.batches.iter().filter(|(id, _)| policy_of_batch(id).is_some());
+            let batches = scheduler.batches().iter().filter(|(id, _)| policy_of_batch(id).is_some());
             batches.filter_map(|(_, batch)| serde_json::from_slice(&batch.plan().guest).ok()).collect()
         };
         // Comparing locations may access the file system, so the scheduler must not be locked.
@@ -227,7 +227,7 @@ impl Coordinator {
         let id = active.batch_id();
         let mut written = self.commits.subscribe();
         let mut is_cancelled = false;
-        while self.scheduler().batches.contains_key(&id) {
+        while self.scheduler().batches().contains_key(&id) {
             if let Some(reason) = self.stopping.borrow().clone() {
                 return Err(Status::unavailable(reason));
             }

@@ -37,7 +37,7 @@ fn results_are_stored_in_rows_of_fifty_and_restored() {
         again.restore(row, decode_results(value).unwrap());
     }
     assert_eq!(again.row, batch.row);
-    assert_eq!(again.waiting().map(|(number, ..)| number).collect::<Vec<_>>(), [60]);
+    assert_eq!(again.waiting().map(|entry| entry.number).collect::<Vec<_>>(), [60]);
     let last = again.start_entry(60, None).unwrap();
     assert!(again.start_entry(60, None).is_none());
     again.end(60, &last);
