@@ -4,11 +4,14 @@
 mod batch_index;
 mod commits;
 mod console;
+mod dispatcher;
 mod ended;
 mod findings;
 mod idle_nodes;
+mod jobs;
 mod leadership;
 mod metrics;
+mod node_connector;
 mod note_summary;
 mod notes;
 pub mod pages;
@@ -19,50 +22,53 @@ mod recorders;
 mod rows;
 mod rpc;
 mod scope;
+mod stop;
 mod stored;
 mod stored_notes;
+mod stored_recordings;
 mod submissions;
 mod submit;
+mod sweep;
 mod tunnel;
 
-use crate::schedule::{Scheduler, SurplusRun};
-use crate::work::batch::{self, Batch};
-use crate::work::job::Job;
+use crate::schedule::Scheduler;
 use anyhow::{Context, Result};
 use commits::Commits;
+use console::Consoles;
+use dispatcher::Dispatcher;
+use findings::Findings;
 use heddle_link::boxed;
-use heddle_link::caller::Caller;
-use heddle_link::clock::unix_ms;
 use heddle_link::serve::{ForwardTarget, Ready};
-use heddle_proto::manifest::{HOLD, Manifest};
-use heddle_proto::run::TEMPLATE;
 use heddle_proto::v1::coordinator_server::CoordinatorServer;
 use heddle_proto::v1::policies_server::PoliciesServer;
 use heddle_proto::v1::queries_server::QueriesServer;
 use heddle_proto::v1::tunnel_server::TunnelServer;
-use heddle_proto::wire::{BatchState, JobState, RecordingState};
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
-use idle_nodes::IdleNodes;
+use jobs::Jobs;
 use leadership::Leadership;
-use parking_lot::{Mutex, MutexGuard};
-use planner::BuildFinder;
+use metrics::Metrics;
+use node_connector::NodeConnector;
+use notes::Notes;
+use pages::{HealthPage, Inspector, Pages, RecordingPages, ResultPages};
+use parking_lot::Mutex;
+use planner::Planner;
+use policies::{Policies, Trash};
+use queries::{ConsoleIndex, Queries};
 use recorders::Recorders;
-use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use submissions::Submissions;
+use stop::StopSignal;
+use submit::Submitter;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tonic::Status;
 use tonic::service::Routes;
+use tunnel::Tunnels;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// The maximum number of trace contexts to remember. At this limit all of them are dropped.
-const TRACES_MAX: usize = 10_000;
-/// The label that a node sets on each recording that it makes for a job. The label's value is the job's id.
-const JOB_LABEL: &str = "job";
 
 /// Converts an error of the store to the status `Unavailable`.
 fn store_unavailable(error: impl std::fmt::Display) -> Status {
@@ -100,32 +106,39 @@ impl Default for Retention {
     }
 }
 
-/// A running coordinator.
+/// A running coordinator. It assembles the parts, starts their background tasks and passes requests to them. Clones
+/// share the parts.
+///
+/// - It writes all of its rows under one epoch, and the store rejects them once another coordinator has a newer one. A
+///   write that fails permanently raises the stop signal, and the caller of [`Coordinator::stopped`] must then exit.
+/// - Only the dispatcher changes the scheduler. The other parts get read access through `Jobs`.
+/// - A submission, report or cancellation is answered only after its rows are durable. Leases and heartbeats are
+///   answered at once, because nodes report their leases to the next coordinator.
+/// - The scheduler is never locked across an await, nor while the records of the policies are locked. It is locked
+///   before the commit queue, the batch index, the idle nodes and the slots of queries.
+/// - A part refers only to parts that were created before it.
 #[derive(Clone)]
 pub struct Coordinator {
     store: StoreClient,
     epoch: u64,
-    lease_ms: u64,
-    started: tokio::time::Instant,
-    started_unix_ms: u64,
-    scheduler: Arc<Mutex<Scheduler>>,
-    recorders: Arc<tokio::sync::Mutex<Recorders>>,
+    stop: StopSignal,
     commits: Commits,
-    idle_nodes: IdleNodes,
-    pages: Arc<pages::PageState>,
-    policies: Arc<policies::Policies>,
-    queries: Arc<queries::QueryState>,
-    submissions: Submissions,
-    tunnels: tunnel::Tunnels,
-    build_finder: Arc<OnceLock<BuildFinder>>,
-    /// The W3C trace context of each traced job or batch, by id.
-    traces: Arc<Mutex<HashMap<String, String>>>,
-    /// The reason why this coordinator must stop, or `None` while it is running.
-    stopping: Arc<watch::Sender<Option<String>>>,
+    jobs: Arc<Jobs>,
+    planner: Arc<Planner>,
+    findings: Arc<Findings>,
+    dispatcher: Arc<Dispatcher>,
+    submitter: Arc<Submitter>,
+    policies: Arc<Policies>,
+    notes: Arc<Notes>,
+    nodes: NodeConnector,
+    consoles: Arc<Consoles>,
+    console_index: Arc<ConsoleIndex>,
+    queries: Arc<Queries>,
+    tunnels: Tunnels,
+    recorders: Arc<tokio::sync::Mutex<Recorders>>,
+    pages: Arc<Pages>,
     /// The task that writes the leader's heartbeat, if this coordinator has standbys.
     heartbeat: Option<AbortHandle>,
-    /// The name to verify in the certificate of a node that advertises an IP address.
-    node_tls_name: Option<Arc<str>>,
     /// The URL at which users open the web UI.
     public_url: Option<Arc<str>>,
 }
@@ -162,10 +175,10 @@ impl Coordinator {
     #[boxed]
     pub async fn start_with(config: CoordinatorConfig, pauses_policies: bool) -> Result<Coordinator> {
         let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
-        let tunnels = tunnel::Tunnels::start(&store);
+        let stop = StopSignal::default();
+        let tunnels = Tunnels::start(&store, stop.clone());
         let epoch = leadership::warn_if_slow(&store, store.meta_acquire(&config.name)).await;
         let epoch = epoch.context("cannot take over as coordinator")?;
-        let stopping = Arc::new(watch::channel(None).0);
         let is_store_full = Arc::<AtomicBool>::default();
         let mut heartbeat = None;
         if let Some(address) = &config.address {
@@ -173,114 +186,146 @@ impl Coordinator {
             let leadership = Leadership::announce(&store, epoch, address, is_store_full.clone())
                 .await
                 .context("cannot write the leader's heartbeat")?;
-            let stopping = stopping.clone();
-            let beating = async move { drop(stopping.send_replace(Some(leadership.run().await))) };
+            let stop = stop.clone();
+            let beating = async move { stop.raise(leadership.run().await) };
             heartbeat = Some(tokio::spawn(beating).abort_handle());
         }
-        let started_unix_ms = unix_ms();
-        let scheduler = Scheduler::new(config.lease_ms).with_epoch(epoch);
+        let scheduler = Arc::new(Mutex::new(Scheduler::new(config.lease_ms).with_epoch(epoch)));
+        let commits = Commits::new(store.clone(), epoch, stop.clone());
+        let jobs = Arc::new(Jobs::new(store.clone(), commits.clone(), scheduler.clone(), config.lease_ms));
+        let planner = Arc::new(Planner::new(store.clone(), jobs.clone()));
+        let findings = Arc::new(Findings::new(store.clone(), commits.clone(), jobs.clone()));
+        let dispatcher = Arc::new(Dispatcher::new(
+            store.clone(),
+            commits.clone(),
+            stop.clone(),
+            scheduler,
+            jobs.clone(),
+            planner.clone(),
+            findings.clone(),
+        ));
+        let submitter = Arc::new(Submitter::new(
+            store.clone(),
+            commits.clone(),
+            jobs.clone(),
+            planner.clone(),
+            dispatcher.clone(),
+        ));
+        let policies = Arc::new(Policies::new(
+            store.clone(),
+            commits.clone(),
+            stop.clone(),
+            jobs.clone(),
+            dispatcher.clone(),
+            submitter.clone(),
+        ));
+        let trash = Arc::new(Trash::new(
+            store.clone(),
+            commits.clone(),
+            stop.clone(),
+            jobs.clone(),
+            policies.clone(),
+        ));
+        let metrics = Arc::new(Metrics::new(
+            store.clone(),
+            commits.clone(),
+            stop.clone(),
+            jobs.clone(),
+            policies.clone(),
+            trash.clone(),
+        ));
+        let nodes = NodeConnector::default();
+        let console_index = Arc::new(ConsoleIndex::new(store.clone(), commits.clone()));
+        let queries = Arc::new(Queries::new(
+            store.clone(),
+            stop.clone(),
+            jobs.clone(),
+            planner.clone(),
+            nodes.clone(),
+            console_index.clone(),
+        ));
+        let pages = Pages {
+            results: ResultPages::new(store.clone(), jobs.clone(), findings.clone(), submitter.clone()),
+            recordings: RecordingPages::new(store.clone(), queries.clone()),
+            inspector: Inspector::new(store.clone(), queries.clone()),
+            health: HealthPage::new(store.clone(), policies.clone(), metrics.clone()),
+        };
+
+        dispatcher.take_over().await?;
+        policies.load_policies().await?;
+        if pauses_policies {
+            policies.pause_policies().await.context("cannot pause the policies")?;
+        }
+        tokio::spawn(policies.clone().run_policies());
+        tokio::spawn(trash.run());
+        tokio::spawn(dispatcher.clone().expire_leases());
         let coordinator = Coordinator {
-            commits: Commits::new(store.clone(), epoch, stopping.clone()),
+            notes: Arc::new(Notes::new(store.clone(), commits.clone(), policies.clone())),
+            consoles: Arc::new(Consoles::new(commits.clone(), jobs.clone(), nodes.clone())),
             store,
             epoch,
-            lease_ms: config.lease_ms,
-            started: tokio::time::Instant::now(),
-            started_unix_ms,
-            scheduler: Arc::new(Mutex::new(scheduler)),
-            recorders: Arc::default(),
-            idle_nodes: IdleNodes::default(),
-            pages: Arc::default(),
-            policies: Arc::default(),
-            queries: Arc::default(),
-            submissions: Submissions::default(),
+            stop,
+            commits,
+            jobs,
+            planner,
+            findings,
+            dispatcher,
+            submitter,
+            policies,
+            nodes,
+            console_index,
+            queries,
             tunnels,
-            build_finder: Arc::default(),
-            traces: Arc::default(),
-            stopping,
+            recorders: Arc::default(),
+            pages: Arc::new(pages),
             heartbeat,
-            node_tls_name: None,
             public_url: None,
         };
-        coordinator.take_over().await?;
-        coordinator.load_policies().await?;
-        if pauses_policies {
-            coordinator.pause_policies().await.context("cannot pause the policies")?;
-        }
-        tokio::spawn(coordinator.clone().run_policies());
-        tokio::spawn(coordinator.clone().run_trash());
-        tokio::spawn(coordinator.clone().expire_leases());
         tokio::spawn(coordinator.clone().truncate_abandoned_recordings(is_store_full));
-        tokio::spawn(coordinator.clone().update_metrics());
+        tokio::spawn(metrics.run());
         tokio::spawn(coordinator.clone().sweep(config.retention));
         Ok(coordinator)
     }
 
-    /// Loads the jobs and batches that the previous coordinator left unfinished. Finished work is not loaded.
-    async fn take_over(&self) -> Result<()> {
-        let mut after = String::new();
-        loop {
-            let (rows, more) = self.store.meta_page("job/", &after).await.context("cannot read the jobs")?;
-            after = rows.last().map(|row| row.key.clone()).unwrap_or_default();
-            let jobs = rows.iter().map(|row| {
-                serde_json::from_slice::<Job>(&row.value)
-                    .with_context(|| format!("cannot parse row {}", row.key))
-            });
-            let jobs = jobs.collect::<Result<Vec<Job>>>()?;
-            let running = jobs.into_iter().filter(|job| job.state == JobState::Running);
-            self.scheduler().take_over(running, self.now());
-            if !more || rows.is_empty() {
-                break;
-            }
-        }
-        let hunting = self
-            .store
-            .meta_scan(batch::HUNTING_KEY)
-            .await
-            .context("cannot list the batches with pending hunts")?;
-        let mut hunting: HashMap<String, _> = hunting.into_iter().map(|row| (row.key, row.value)).collect();
-        for row in self.batch_rows("").await?.into_iter().filter(|row| row.state == BatchState::Running) {
-            let id = row.plan.clone().map(|plan| plan.id).unwrap_or_default();
-            let mut batch =
-                self.load_batch(&id, row).await.with_context(|| format!("cannot load batch {id}"))?;
-            if let Some(record) = hunting.remove(&format!("{}{id}", batch::HUNTING_KEY)) {
-                batch.resume_hunting(
-                    serde_json::from_slice(&record).with_context(|| format!("cannot resume batch {id}"))?,
-                );
-            }
-            let planned = self
-                .plan_entries(&mut batch, &[])
-                .await
-                .with_context(|| format!("cannot plan batch {id}"))?;
-            self.scheduler().take_over_batch(batch, planned, self.now());
-        }
-        // Delete the remaining `Hunting` records, because their batches have already ended.
-        self.commits.delete(hunting.into_keys());
-        Ok(())
+    /// Sets the DNS name for which a node's certificate must be valid if the node advertises an IP address.
+    /// By default, the certificate must be valid for that address. Only the first call has an effect.
+    pub fn with_node_tls_name(self, name: Option<String>) -> Coordinator {
+        self.nodes.set_tls_name(name);
+        self
     }
 
-    /// Rebuilds an unfinished batch from its stored submission and results.
-    async fn load_batch(&self, id: &str, row: v1::BatchRow) -> Result<Batch> {
-        let requests = self.store.meta_scan(&batch::entries_prefix(id)).await?;
-        let requests = requests.iter().map(|row| prost::Message::decode(&row.value[..]));
-        let mut batch =
-            Batch::new(&requests.collect::<Result<Vec<v1::BatchRequest>, _>>()?, row.created_unix_ms)?;
-        (batch.row.cut_above, batch.row.only) = (row.cut_above, row.only);
-        let prefix = batch::results_prefix(id);
-        for row in self.store.meta_scan(&prefix).await? {
-            let number =
-                row.key[prefix.len()..].parse().with_context(|| format!("invalid row key {}", row.key))?;
-            batch.restore(number, batch::decode_results(&row.value)?);
-        }
-        Ok(batch)
+    /// Sets the URL at which users open the web UI. Clients learn it, and print links to its pages.
+    pub fn with_public_url(self, url: Option<String>) -> Coordinator {
+        Coordinator { public_url: url.map(Into::into), ..self }
+    }
+
+    /// Sets the function that is called with the names of builds that work needs and no node offers. Its future
+    /// must complete only after a heartbeat has listed the builds that it found. Only the first call has an
+    /// effect.
+    pub fn set_build_finder<F>(&self, finder: impl Fn(Vec<String>) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        self.planner.set_build_finder(Box::new(move |names| Box::pin(finder(names))));
+    }
+
+    /// Looks for the builds of the jobs and batches that a previous coordinator left unfinished.
+    pub async fn find_builds_of_unfinished_work(&self) {
+        self.planner.find_builds_of_unfinished_work().await;
+    }
+
+    /// Returns the data of the web UI.
+    pub fn pages(&self) -> &Pages {
+        &self.pages
     }
 
     /// Adds the coordinator's gRPC service to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
         routes
             .add_service(CoordinatorServer::new(self.clone()))
-            .add_service(PoliciesServer::new(self.clone()))
-            .add_service(QueriesServer::new(self.clone()))
-            .add_service(TunnelServer::new(self.clone()))
+            .add_service(PoliciesServer::from_arc(self.policies.clone()))
+            .add_service(QueriesServer::from_arc(self.queries.clone()))
+            .add_service(TunnelServer::new(self.tunnels.clone()))
     }
 
     /// Returns a channel that reports whether the coordinator is ready, which requires a majority of the
@@ -295,143 +340,12 @@ impl Coordinator {
     /// reason.
     #[boxed]
     pub async fn stopped(&self) -> String {
-        let mut stopping = self.stopping.subscribe();
-        match stopping.wait_for(Option::is_some).await {
-            Ok(reason) => reason.clone().unwrap_or_default(),
-            Err(_) => String::new(),
-        }
-    }
-
-    fn traces(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        self.traces.lock()
-    }
-
-    /// Returns the monotonic time in milliseconds, which leases and heartbeats use. The clock starts from the
-    /// Unix time at which the coordinator started, so that the lease expiry times in stored rows read as Unix
-    /// times.
-    fn now(&self) -> u64 {
-        self.started_unix_ms + self.started.elapsed().as_millis() as u64
-    }
-
-    /// Locks the scheduler. Never hold the guard across an await; wait for a write only after releasing it.
-    fn scheduler(&self) -> MutexGuard<'_, Scheduler> {
-        self.scheduler.lock()
-    }
-
-    /// Changes the scheduler and queues the resulting writes. Returns the closure's value and the commit
-    /// group of the writes. Does not wake idle nodes, so use it only for changes that create no work.
-    fn apply<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
-        let mut scheduler = self.scheduler();
-        scheduler.set_unix_ms(unix_ms());
-        let value = change(&mut scheduler);
-        let mut changes = scheduler.take_changed();
-        let templates = std::mem::take(&mut changes.templates);
-        let to_hunt = std::mem::take(&mut changes.to_hunt);
-        let surplus_runs = std::mem::take(&mut changes.surplus_runs);
-        for (row, summaries) in std::mem::take(&mut changes.summaries) {
-            self.pages.indexes.insert(&row.into(), summaries);
-        }
-        let group = self.commits.add(changes);
-        for run in surplus_runs {
-            tokio::spawn(self.clone().delete_surplus_run(run, group));
-        }
-        for row in to_hunt {
-            tokio::spawn(self.clone().conclude_batch(row, group));
-        }
-        for id in templates {
-            tokio::spawn(self.clone().delete_template(id, group));
-        }
-        (value, group)
-    }
-
-    /// Changes the scheduler like [`Self::apply`], and wakes idle nodes if there is work for them.
-    fn apply_and_wake<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> (T, u64) {
-        let changed = self.apply(change);
-        self.idle_nodes.wake(&self.scheduler());
-        changed
-    }
-
-    /// Deletes a batch's guest template once the end of the batch is durable. The id comes from the client
-    /// and could name any recording, so the recording is deleted only if it really is a template.
-    async fn delete_template(self, id: RecordingId, group: u64) {
-        if self.commits.written(group).await.is_err() {
-            return;
-        }
-        let Ok(row) = self.store.get(id).await else { return };
-        let is_template = row.committed_events == 0
-            && Manifest::decode(&row.manifest).is_ok_and(|manifest| manifest.labels.contains_key(TEMPLATE));
-        if is_template && let Err(error) = self.store.delete(id).await {
-            tracing::warn!(recording = %id, %error, "cannot delete the batch's template recording");
-        }
-    }
-
-    /// Deletes the recording of a passing run that its batch does not keep, once the run's result is durable.
-    /// The id comes from a node and could name any recording, so the recording is deleted only if its `job`
-    /// label matches. The deletion is not retried after an error or a failover.
-    async fn delete_surplus_run(self, run: SurplusRun, group: u64) {
-        if self.commits.written(group).await.is_err() {
-            return;
-        }
-        let deleted = async {
-            let labels = self.recording_row(run.recording).await?.1.labels;
-            // The store checks the legal hold again, in case a user sets one after this read.
-            if labels.get(JOB_LABEL) == Some(&run.job) && !labels.contains_key(HOLD) {
-                self.store.delete(run.recording).await.map_err(store_unavailable)?;
-            }
-            Ok::<(), Status>(())
-        };
-        if let Err(status) = deleted.await {
-            tracing::warn!(recording = %run.recording, error = status.message(), "cannot delete a passing run");
-        }
-    }
-
-    /// Changes the scheduler and waits until the change is durable.
-    async fn change<T>(&self, change: impl FnOnce(&mut Scheduler) -> T) -> Result<T, Status> {
-        self.commits.can_write()?;
-        let (value, group) = self.apply_and_wake(change);
-        self.commits.written(group).await.map(|()| value)
-    }
-
-    /// Reads from the scheduler, and waits until the state that was read is durable.
-    async fn read_durable<T>(&self, read: impl FnOnce(&Scheduler) -> T) -> Result<T, Status> {
-        self.commits.can_write()?;
-        let (value, group) = {
-            let scheduler = self.scheduler();
-            (read(&scheduler), self.commits.add(Default::default()))
-        };
-        self.commits.written(group).await.map(|()| value)
-    }
-
-    async fn expire_leases(self) {
-        let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 8).max(20)));
-        while self.stopping.borrow().is_none() {
-            interval.tick().await;
-            // Do not expire leases while the store rejects writes, because nodes cannot deliver their results
-            // then.
-            if self.commits.can_write().is_ok() {
-                let now = self.now();
-                self.apply_and_wake(|scheduler| scheduler.expire(now));
-            }
-        }
-    }
-
-    /// Returns the recordings that a label-scoped caller may access, or `None` if the caller has no label
-    /// scope.
-    async fn scope(&self, caller: &Caller) -> Result<Option<HashSet<RecordingId>>, Status> {
-        let Some(only) = caller.only() else { return Ok(None) };
-        let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        let rows = self.store.find(v1::ListRequest { labels, ..Default::default() }).await;
-        let rows = rows.map_err(store_unavailable)?;
-        // Check the labels again here. If the store cannot read a recording's manifest, it lists that
-        // recording regardless of the label filter.
-        let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
-        let visible = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
-        Ok(Some(visible.map(|manifest| manifest.id).collect()))
+        self.stop.raised().await
     }
 
     async fn truncate_abandoned_recordings(self, is_store_full: Arc<AtomicBool>) {
         let token: [u8; 16] = rand::random();
-        let mut interval = tokio::time::interval(Duration::from_millis((self.lease_ms / 2).max(100)));
+        let mut interval = tokio::time::interval(Duration::from_millis((self.jobs.lease_ms() / 2).max(100)));
         loop {
             interval.tick().await;
             // While the store is full, several coordinators can be active. Do not truncate any recording
@@ -447,7 +361,7 @@ impl Coordinator {
                 .filter_map(|row| Some((RecordingId::from_slice(&row.recording).ok()?, row.committed_events)))
                 .collect();
             let unresponsive =
-                self.recorders.lock().await.poll_unresponsive(&open, self.now(), self.lease_ms);
+                self.recorders.lock().await.poll_unresponsive(&open, self.jobs.now(), self.jobs.lease_ms());
             for id in unresponsive {
                 match recorders::truncate(&self.store, id, &token).await {
                     Ok(epoch) => {

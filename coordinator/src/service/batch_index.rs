@@ -2,16 +2,12 @@
 //!
 //! The summaries are built while a batch runs, and from its stored results after a restart.
 
-use crate::service::Coordinator;
 use crate::work::batch;
-use crate::work::job::Job;
 use crate::work::summary::Summary;
 use heddle_proto::view::BatchView;
-use heddle_proto::wire::BatchState;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use tonic::Status;
 
 /// The maximum number of jobs, and of batches, in the cache. A job takes 24 bytes.
 const JOBS_MAX: usize = 2 * batch::JOBS_MAX;
@@ -47,30 +43,7 @@ impl IndexCache {
     }
 }
 
-fn sorted(mut summaries: Vec<Summary>) -> Index {
+pub(super) fn sorted(mut summaries: Vec<Summary>) -> Index {
     summaries.sort_unstable();
     summaries.into()
-}
-
-impl Coordinator {
-    pub(super) async fn index(&self, batch: &BatchView) -> Result<Index, Status> {
-        let running =
-            self.read_durable(|scheduler| Some(scheduler.batches().get(&batch.name)?.summaries.clone()));
-        if let Some(index) = running.await?.map(sorted).or_else(|| self.pages.indexes.get(batch)) {
-            return Ok(index);
-        }
-        let mut summaries = vec![];
-        let mut next_row = 0;
-        loop {
-            let rows = self.stored_results(&batch.name, next_row).await?;
-            let Some((last, _)) = rows.last() else { break };
-            next_row = last + 1;
-            for (row, jobs) in rows {
-                let summarize = |(number, job): (u32, Option<Job>)| Some(Summary::new(number, &job?));
-                summaries.extend((batch::first_entry(row)..).zip(jobs).filter_map(summarize));
-            }
-        }
-        let has_ended = batch.state != BatchState::Running;
-        Ok(if has_ended { self.pages.indexes.insert(batch, summaries) } else { sorted(summaries) })
-    }
 }

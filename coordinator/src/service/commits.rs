@@ -1,9 +1,10 @@
 //! Writes the coordinator's changes to the store with group commit: while one group of rows is being written,
 //! new changes collect in the next group.
 
+use super::stop::StopSignal;
+use super::stored_notes::{replay_result_rows, verification_row};
 use crate::schedule::Changes;
 use crate::service::note_summary::NoteSummary;
-use crate::service::notes::{replay_result_rows, verification_row};
 use crate::work::batch::{self, ResultsRow, encode_results};
 use crate::work::job::Job;
 use heddle_link::clock::unix_ms;
@@ -71,17 +72,12 @@ pub(super) struct Commits {
     written: Arc<watch::Sender<u64>>,
     /// The reason why the store currently rejects writes, or `None` if it accepts them.
     write_error: Arc<watch::Sender<Option<String>>>,
-    /// The reason why this coordinator must stop, or `None` while it is running.
-    stopping: Arc<watch::Sender<Option<String>>>,
+    stop: StopSignal,
     note_summary: Arc<Mutex<NoteSummary>>,
 }
 
 impl Commits {
-    pub(super) fn new(
-        store: StoreClient,
-        epoch: u64,
-        stopping: Arc<watch::Sender<Option<String>>>,
-    ) -> Commits {
+    pub(super) fn new(store: StoreClient, epoch: u64, stop: StopSignal) -> Commits {
         let commits = Commits {
             store,
             epoch,
@@ -89,7 +85,7 @@ impl Commits {
             wake: Arc::default(),
             written: Arc::new(watch::channel(0).0),
             write_error: Arc::new(watch::channel(None).0),
-            stopping,
+            stop,
             note_summary: Arc::default(),
         };
         tokio::spawn(commits.clone().write());
@@ -140,6 +136,16 @@ impl Commits {
         self.enqueue(keys.map(|key| (key, Row::Deleted)), true)
     }
 
+    /// Writes a row, or deletes it if `value` is `None`, and waits until the change is durable.
+    pub(super) async fn put_row(&self, key: String, value: Option<Vec<u8>>) -> Result<(), Status> {
+        self.can_write()?;
+        let group = match value {
+            Some(value) => self.add_encoded([(key, value)].into_iter()),
+            None => self.delete([key].into_iter()),
+        };
+        self.written(group).await
+    }
+
     /// Fails while the store rejects writes, because a change made now could be lost.
     pub(super) fn can_write(&self) -> Result<(), Status> {
         match &*self.write_error.borrow() {
@@ -154,13 +160,10 @@ impl Commits {
     /// first.
     pub(super) async fn written(&self, group: u64) -> Result<(), Status> {
         let mut written = self.written.subscribe();
-        let mut stopping = self.stopping.subscribe();
         tokio::select! {
             biased;
             _ = written.wait_for(|written| *written >= group) => Ok(()),
-            Ok(reason) = stopping.wait_for(Option::is_some) => {
-                Err(Status::unavailable(reason.clone().unwrap_or_default()))
-            }
+            reason = self.stop.raised() => Err(Status::unavailable(reason)),
         }
     }
 
@@ -240,7 +243,7 @@ impl Commits {
                 }
                 other => format!("cannot write jobs to the store: {other}"),
             };
-            self.stopping.send_replace(Some(reason));
+            self.stop.raise(reason);
             return false;
         }
         self.note_summary.lock().apply_write(&puts, &deletes, unix_ms());

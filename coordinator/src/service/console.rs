@@ -1,14 +1,15 @@
 //! Proxies the console of a guest that a node is recording, because clients can reach only the coordinator.
 
-use super::Coordinator;
+use super::commits::Commits;
+use super::jobs::Jobs;
+use super::node_connector::NodeConnector;
 use crate::work::batch;
 use crate::work::job::{TaskState, Work};
 use heddle_link::channel;
-use heddle_link::serve::host_and_port;
 use heddle_proto::v1;
 use heddle_proto::v1::node_client::NodeClient;
 use heddle_proto::wire::JobState;
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,18 +26,16 @@ struct ConsoleNode {
     has_job_ended: bool,
 }
 
-impl Coordinator {
-    /// Sets the DNS name for which a node's certificate must be valid if the node advertises an IP address.
-    /// By default, the certificate must be valid for that address.
-    pub fn with_node_tls_name(self, name: Option<String>) -> Coordinator {
-        Coordinator { node_tls_name: name.map(Into::into), ..self }
-    }
+/// Connects clients to the consoles of guests.
+pub(super) struct Consoles {
+    commits: Commits,
+    jobs: Arc<Jobs>,
+    nodes: NodeConnector,
+}
 
-    /// Returns a new connection to the node that advertises `address`.
-    pub(super) fn connect_to_node(&self, address: &str) -> Result<channel::Channel, Status> {
-        let is_ip = host_and_port(address).is_some_and(|(host, _)| host.parse::<IpAddr>().is_ok());
-        let tls_name = self.node_tls_name.as_deref().filter(|_| is_ip);
-        channel::connect_as(address, tls_name).map_err(|error| Status::unavailable(error.to_string()))
+impl Consoles {
+    pub(super) fn new(commits: Commits, jobs: Arc<Jobs>, nodes: NodeConnector) -> Consoles {
+        Consoles { commits, jobs, nodes }
     }
 
     /// Waits until the job is leased, and returns the node that runs its guest or has run it.
@@ -44,7 +43,7 @@ impl Coordinator {
         let mut written = self.commits.subscribe();
         loop {
             written.mark_unchanged();
-            let found = self.scheduler().jobs().get(job).and_then(|job| {
+            let found = self.jobs.scheduler().jobs().get(job).and_then(|job| {
                 let task = job.tasks.first().filter(|_| job.state == JobState::Running)?;
                 matches!(task.state, TaskState::Leased { .. }).then(|| task.node.clone())
             });
@@ -54,7 +53,7 @@ impl Coordinator {
                     .ok_or_else(|| Status::unavailable(format!("the address of node {node} is unknown")))?;
                 return Ok(ConsoleNode { address, has_job_ended: false });
             }
-            match self.job(job).await? {
+            match self.jobs.job(job).await? {
                 Some(job) if job.state != JobState::Running => {
                     // A short guest can end before this loop has seen its lease.
                     let task = job
@@ -76,16 +75,16 @@ impl Coordinator {
     }
 
     fn console_address(&self, node: &str) -> Option<String> {
-        self.scheduler().nodes().get(node).map(|node| node.address.clone())
+        self.jobs.scheduler().nodes().get(node).map(|node| node.address.clone())
     }
 
     /// Returns whether `job` belongs to a running batch. A batch creates an entry's job only when the entry
     /// is leased.
     fn may_start_later(&self, job: &str) -> bool {
-        batch::parse_job_id(job).is_some_and(|(batch, _)| self.scheduler().batches().contains_key(batch))
+        batch::parse_job_id(job).is_some_and(|(batch, _)| self.jobs.scheduler().batches().contains_key(batch))
     }
 
-    pub(super) async fn proxy_console(
+    pub(super) async fn proxy(
         &self,
         mut typed: Streaming<v1::ConsoleRequest>,
     ) -> Result<ReceiverStream<Result<v1::ConsoleReply, Status>>, Status> {
@@ -95,7 +94,7 @@ impl Coordinator {
             .ok_or_else(|| Status::invalid_argument("the first console message must name a job"))?;
         let job = first.job.clone();
         let ConsoleNode { address, has_job_ended } = self.wait_for_node(&job).await?;
-        let node = self.connect_to_node(&address)?;
+        let node = self.nodes.connect(&address)?;
         let (sender, forwarded) = mpsc::channel(16);
         tokio::spawn(async move {
             let mut next = Some(first);

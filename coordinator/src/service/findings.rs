@@ -1,30 +1,25 @@
-//! Runs the last phase of a batch of replays, which hunts the divergences and stores the findings. Also answers the
-//! `Findings` and `AcceptFindings` calls.
-//!
-//! The phase survives a failover because each step can be repeated. The analysis is computed from the stored results,
-//! and each hunt is a single job whose id is derived from its divergence, so a new coordinator finds the hunts that
-//! its predecessor started.
-//!
-//! A hunt runs with the batch's user and priority. Cancelling the batch stops its hunts, but the findings are still
-//! stored.
+//! Computes, stores and accepts the findings of batches.
 
-use super::notes::{NOTE_BYTES_MAX, out_of_scope, row_key};
+use super::commits::Commits;
+use super::jobs::Jobs;
 use super::rows::job_row;
-use super::scope::{Scope, in_scope, may_see_batch};
-use super::{Coordinator, store_unavailable};
-use crate::findings::{Analysis, Baseline, CONCURRENT_HUNTS, Hunt, Replay};
+use super::scope::{Scope, in_scope, may_see_batch, out_of_scope, read_scope};
+use super::store_unavailable;
+use super::stored::{batch_row, stored_results};
+use super::stored_notes::{NOTE_BYTES_MAX, read_row, row_key};
+use super::stored_recordings::read_recordings;
+use crate::findings::{Analysis, Baseline, Hunt, Replay};
 use crate::work::job::Job;
-use crate::work::spec::{JobSpec, Submission};
-use heddle_link::backoff::Backoff;
+use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
 use heddle_proto::finding::{Finding, ReplayOptions};
 use heddle_proto::report::{JobResult, ReplayReport};
 use heddle_proto::v1;
 use heddle_proto::wire::{BatchState, JobKind, JobOutcome, JobState, notes};
+use heddle_store::StoreClient;
 use std::collections::HashSet;
-use std::time::Duration;
-use tokio::task::JoinSet;
-use tonic::{Code, Status};
+use std::sync::Arc;
+use tonic::Status;
 
 /// Returns the id of the job that hunts in the span of a replay that starts at `from_icount`. The id cannot collide with
 /// a client's job id, because it contains underscores, which clients may not use.
@@ -33,7 +28,7 @@ pub(super) fn hunt_id(replay_job: &str, from_icount: u64) -> String {
 }
 
 /// Adds the result of a hunt's job to the analysis, unless the job is still running or has failed.
-fn apply(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
+pub(super) fn apply_hunt(analysis: &mut Analysis, hunt: &Hunt, job: Option<Job>) {
     if let Some(Job { result: JobResult::Hunt { hunted, .. }, outcome, .. }) = job
         && let Ok(outcome) = outcome.parse()
     {
@@ -54,110 +49,38 @@ fn to_note(findings: &[Finding]) -> Option<Vec<u8>> {
     (note.len() <= NOTE_BYTES_MAX).then_some(note)
 }
 
-impl Coordinator {
-    /// Hunts the divergences of a batch whose replays have ended, stores its findings and ends the batch. `group` is
-    /// the commit group that contains the batch's last results.
-    pub(super) async fn conclude_batch(self, row: v1::BatchRow, group: u64) {
-        let id = row.plan.as_ref().map(|plan| plan.id.clone()).unwrap_or_default();
-        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-        loop {
-            let Err(status) = self.hunt_and_store(&row, group).await else { break };
-            if self.stopping.borrow().is_some() {
-                return;
-            }
-            if status.code() != Code::Unavailable {
-                tracing::warn!(
-                    batch = id,
-                    error = status.message(),
-                    "cannot store the findings of the batch"
-                );
-                break;
-            }
-            tracing::debug!(
-                batch = id,
-                error = status.message(),
-                "cannot compute or store the batch's findings; retrying"
-            );
-            backoff.wait().await;
-        }
-        self.apply_and_wake(|scheduler| scheduler.finish_hunting(&id));
+/// The findings of all batches, and those that users have accepted.
+pub(super) struct Findings {
+    store: StoreClient,
+    commits: Commits,
+    jobs: Arc<Jobs>,
+}
+
+impl Findings {
+    pub(super) fn new(store: StoreClient, commits: Commits, jobs: Arc<Jobs>) -> Findings {
+        Findings { store, commits, jobs }
     }
 
-    async fn hunt_and_store(&self, row: &v1::BatchRow, group: u64) -> Result<(), Status> {
-        self.commits.written(group).await?;
-        let plan = row.plan.clone().unwrap_or_default();
-        let mut analysis = self.analyze(row, &None).await?;
-        let mut hunts = analysis.hunts(ReplayOptions::from_plan(&plan).hunts).into_iter();
-        let mut running = JoinSet::new();
-        loop {
-            while running.len() < CONCURRENT_HUNTS
-                && let Some(hunt) = hunts.next()
-            {
-                let coordinator = self.clone();
-                let plan = plan.clone();
-                running.spawn(async move { coordinator.run_hunt(&plan, &hunt).await.map(|job| (hunt, job)) });
-            }
-            let Some(ended) = running.join_next().await else { break };
-            let (hunt, job) = ended.map_err(|error| Status::internal(error.to_string()))??;
-            apply(&mut analysis, &hunt, job);
-        }
+    /// Stores the findings of a batch whose hunts have ended.
+    pub(super) async fn store(&self, batch: &str, analysis: &Analysis) -> Result<(), Status> {
         // If the findings are too large to store as a note, they are recomputed from the batch's jobs on each
         // request.
         match to_note(&analysis.findings()) {
-            Some(note) => self.put_row(row_key(&notes::findings(&plan.id)), Some(note)).await,
+            Some(note) => self.commits.put_row(row_key(&notes::findings(batch)), Some(note)).await,
             None => Ok(()),
         }
     }
 
-    /// Starts a hunt unless its job already exists, and waits for the job to end. Returns `None` if the hunt cannot
-    /// run, for example because the batch was cancelled or the recording was deleted.
-    async fn run_hunt(&self, plan: &v1::BatchPlan, hunt: &Hunt) -> Result<Option<Job>, Status> {
-        let id = hunt_id(&hunt.replay_job, hunt.from_icount);
-        let mut written = self.commits.subscribe();
-        if self.job(&id).await?.is_none() && self.scheduler().may_hunt(&plan.id) {
-            let submission = Submission {
-                spec: JobSpec::hunt_from(hunt.from_icount),
-                batch: plan.id.clone(),
-                user: plan.user.clone(),
-                priority: plan.priority,
-            };
-            // The submitter's access to the recording was checked when the batch was submitted.
-            let caller = Caller::default();
-            let against = hunt.against.clone().unwrap_or_default();
-            match self.plan_job(&caller, id.clone(), &submission, hunt.recording, against).await {
-                Ok(job) => self.change(|scheduler| scheduler.submit_hunt(job)).await?,
-                Err(status) if status.code() == Code::Unavailable => return Err(status),
-                Err(status) => tracing::warn!(
-                    job = id,
-                    error = status.message(),
-                    "cannot start the job that locates a divergence"
-                ),
-            }
-        }
-        loop {
-            written.mark_unchanged();
-            let is_running =
-                self.scheduler().jobs().get(&id).is_some_and(|job| job.state == JobState::Running);
-            if !is_running {
-                return self.job(&id).await;
-            }
-            tokio::select! {
-                _ = written.changed() => {}
-                reason = self.stopped() => return Err(Status::unavailable(reason)),
-            }
-        }
-    }
-
     /// Starts an analysis of the batch's stored results, leaving out the recordings that are not in `scope`.
-    async fn analyze(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Analysis, Status> {
+    pub(super) async fn analyze(&self, row: &v1::BatchRow, scope: &Scope) -> Result<Analysis, Status> {
         let mut replays = match &row.plan {
             Some(plan) if plan.kind == JobKind::Replay => self.stored_replays(&plan.id, scope).await?,
             _ => vec![],
         };
         let diverged = replays.iter().enumerate().filter(|(_, replay)| !replay.divergences.is_empty());
         let diverged = diverged.map(|(index, replay)| (index, replay.recording)).collect();
-        self.read_recordings(diverged, |index: usize, recording| {
-            if let Some((row, manifest)) = recording {
+        read_recordings(&self.store, diverged, |index: usize, recording| {
+            if let Some(Recording { row, manifest }) = recording {
                 (replays[index].name, replays[index].instructions) = (manifest.name, row.committed_icount);
             }
             Ok(())
@@ -176,7 +99,7 @@ impl Coordinator {
         let mut matched_builds = HashSet::new();
         let mut next_row = 0;
         loop {
-            let rows = self.stored_results(batch, next_row).await?;
+            let rows = stored_results(&self.store, batch, next_row).await?;
             let Some((last, _)) = rows.last() else { return Ok(replays) };
             next_row = last + 1;
             let jobs = rows.into_iter().flat_map(|(_, jobs)| jobs).flatten();
@@ -227,16 +150,10 @@ impl Coordinator {
         let mut analysis = self.analyze(row, scope).await?;
         let options = row.plan.as_ref().map(ReplayOptions::from_plan).unwrap_or_default();
         for hunt in analysis.hunts(options.hunts) {
-            let job = self.job(&hunt_id(&hunt.replay_job, hunt.from_icount)).await?;
-            apply(&mut analysis, &hunt, job);
+            let job = self.jobs.job(&hunt_id(&hunt.replay_job, hunt.from_icount)).await?;
+            apply_hunt(&mut analysis, &hunt, job);
         }
         Ok(analysis.findings())
-    }
-
-    /// Returns the value of the row with exactly this key.
-    pub(super) async fn read_row(&self, key: &str) -> Result<Option<Vec<u8>>, Status> {
-        let (rows, _) = self.store.meta_page(key, "").await.map_err(store_unavailable)?;
-        Ok(rows.first().filter(|row| row.key == key).map(|row| row.value.to_vec()))
     }
 
     /// Returns the findings of a batch as the caller may see them, and whether the batch has ended.
@@ -245,13 +162,13 @@ impl Coordinator {
         caller: &Caller,
         batch: &str,
     ) -> Result<(Vec<Finding>, bool), Status> {
-        let row = self.batch_row(batch).await?.filter(|row| may_see_batch(caller, row));
+        let row = batch_row(&self.store, batch).await?.filter(|row| may_see_batch(caller, row));
         let is_final = row.as_ref().is_none_or(|row| row.state != BatchState::Running);
         // The note can outlive the batch's row. A label-scoped caller must not read the note, because it may name
         // recordings that have left the caller's scope.
         if is_final
             && caller.only().is_none()
-            && let Some(note) = self.read_row(&row_key(&notes::findings(batch))).await?
+            && let Some(note) = read_row(&self.store, &row_key(&notes::findings(batch))).await?
         {
             let findings = serde_json::from_slice(&note).map_err(|error| {
                 Status::data_loss(format!("cannot parse the findings of {batch}: {error}"))
@@ -264,7 +181,7 @@ impl Coordinator {
         if is_final && row.diverged == 0 {
             return Ok((vec![], true));
         }
-        Ok((self.compute_findings(&row, &self.scope(caller).await?).await?, is_final))
+        Ok((self.compute_findings(&row, &read_scope(&self.store, caller).await?).await?, is_final))
     }
 
     /// Like [`Self::findings_for`], but marks the accepted findings unless the caller has a label scope.
@@ -304,9 +221,9 @@ impl Coordinator {
         let key = row_key(&notes::accepted(batch));
         // An acceptance can outlive both the batch and its findings, so withdrawing it must not depend on them.
         if request.undo
-            && let Some(note) = self.read_row(&key).await?
+            && let Some(note) = read_row(&self.store, &key).await?
         {
-            self.put_row(key, None).await?;
+            self.commits.put_row(key, None).await?;
             let findings = serde_json::from_slice::<Vec<Finding>>(&note).map_or(0, |findings| findings.len());
             return Ok(v1::AcceptFindingsReply { findings: findings as u32 });
         }
@@ -322,23 +239,8 @@ impl Coordinator {
                     "cannot accept the findings of {batch}: they exceed {NOTE_BYTES_MAX} bytes; replay fewer recordings"
                 ))
             })?;
-            self.put_row(key, Some(note)).await?;
+            self.commits.put_row(key, Some(note)).await?;
         }
         Ok(v1::AcceptFindingsReply { findings: findings.len() as u32 })
-    }
-
-    /// Waits until a cancelled batch has stored its findings and ended, so that the client's next request sees it as
-    /// ended. Gives up after a few seconds, because the batch ends whether or not the client waits.
-    pub(super) async fn wait_until_ended(&self, batch: &str) {
-        let mut written = self.commits.subscribe();
-        let ended = async {
-            while let Ok(true) = self.read_durable(|scheduler| scheduler.batches().contains_key(batch)).await
-            {
-                if written.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        let _timed_out = tokio::time::timeout(Duration::from_secs(5), ended).await;
     }
 }

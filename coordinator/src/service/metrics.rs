@@ -4,14 +4,21 @@
 mod archive;
 mod policies;
 
+use super::commits::Commits;
+use super::jobs::Jobs;
 use super::note_summary::{PREFIXES, Problem};
-use super::notes::row_key;
-use super::{Coordinator, store_unavailable};
+use super::policies::{Policies, Trash};
+use super::stop::StopSignal;
+use super::store_unavailable;
+use super::stored_notes::{archive_settings, read_number, row_key};
+use super::stored_recordings::read_recordings;
 use crate::schedule::{Scheduler, TaskCounts};
+use heddle_coordinator_client::Recording;
 use heddle_link::clock::unix_ms;
 use heddle_link::telemetry::meter;
 use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
 use heddle_proto::trash::is_in_trash;
+use heddle_store::StoreClient;
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::Gauge;
 use parking_lot::Mutex;
@@ -114,20 +121,47 @@ fn export(points: &Arc<Mutex<Points>>) {
     }
 }
 
-impl Coordinator {
+/// Collects the metrics. The health page shows some of their values too.
+pub(super) struct Metrics {
+    store: StoreClient,
+    commits: Commits,
+    stop: StopSignal,
+    jobs: Arc<Jobs>,
+    policies: Arc<Policies>,
+    trash: Arc<Trash>,
+    /// The result of the last probe of the archive.
+    archive_state: Mutex<Option<String>>,
+}
+
+impl Metrics {
+    pub(super) fn new(
+        store: StoreClient,
+        commits: Commits,
+        stop: StopSignal,
+        jobs: Arc<Jobs>,
+        policies: Arc<Policies>,
+        trash: Arc<Trash>,
+    ) -> Metrics {
+        Metrics { store, commits, stop, jobs, policies, trash, archive_state: Mutex::default() }
+    }
+
+    pub(super) fn archive_state(&self) -> Option<String> {
+        self.archive_state.lock().clone()
+    }
+
     /// Updates the metrics until this coordinator stops.
-    pub(super) async fn update_metrics(self) {
+    pub(super) async fn run(self: Arc<Self>) {
         let work = WorkMetrics::new();
         let points = Arc::<Mutex<Points>>::default();
         export(&points);
         let from_memory = async {
             loop {
                 // The alert rules assume that a coordinator which exports its slots also exports its policies.
-                let views = self.policy_views();
-                let trash = self.trash_size().map(|count| Point::new(Metric::Trash, count));
+                let views = self.policies.policy_views();
+                let trash = self.trash.size().map(|count| Point::new(Metric::Trash, count));
                 points.lock().policies =
                     views.iter().flat_map(|view| policies::points(view)).chain(trash).collect();
-                work.record(&self.scheduler(), self.now(), self.lease_ms);
+                work.record(&self.jobs.scheduler(), self.jobs.now(), self.jobs.lease_ms());
                 tokio::time::sleep(INTERVAL).await;
             }
         };
@@ -147,7 +181,7 @@ impl Coordinator {
             }
         };
         tokio::select! {
-            _ = self.stopped() => {}
+            _ = self.stop.raised() => {}
             () = from_memory => {}
             () = of_archive => {}
             () = self.watch_archive_state(|new| points.lock().archive_state = new) => {}
@@ -156,18 +190,14 @@ impl Coordinator {
     }
 
     async fn archive_points(&self) -> Result<Vec<Point>, Status> {
-        let last_backup = self.read_number(LAST_BACKUP_NOTE).await?;
+        let last_backup = read_number(&self.store, LAST_BACKUP_NOTE).await?;
         let mut points = Vec::from_iter(last_backup.map(|ms| Point::new(Metric::LastBackup, ms / 1000)));
-        if let Some(settings) = self.archive_settings().await? {
-            let size = self.read_number(BYTES_NOTE).await?;
+        if let Some(settings) = archive_settings(&self.store).await? {
+            let size = read_number(&self.store, BYTES_NOTE).await?;
             points.extend(size.map(|bytes| Point::new(Metric::ArchiveSize, bytes)));
             points.extend(settings.quota_bytes.map(|bytes| Point::new(Metric::ArchiveQuota, bytes)));
         }
         Ok(points)
-    }
-
-    pub(super) async fn read_number(&self, note: &str) -> Result<Option<u64>, Status> {
-        Ok(self.read_row(&row_key(note)).await?.and_then(|json| serde_json::from_slice(&json).ok()))
     }
 
     /// Returns the number of recordings with unrepaired damage in the archive, as of the last update of the metrics.
@@ -183,11 +213,12 @@ impl Coordinator {
             }
             summary.lock().finish_loading();
         }
-        let checks = summary.lock().next_checks().into_iter().map(|case| (case, case.1)).collect();
-        self.read_recordings(checks, |case, recording| {
-            summary
-                .lock()
-                .set_exists(case, recording.is_some_and(|(_, manifest)| !is_in_trash(&manifest.labels)));
+        let checks = summary.lock().next_checks().into_iter().map(|case| (case, case.recording)).collect();
+        read_recordings(&self.store, checks, |case, recording| {
+            summary.lock().set_exists(
+                case,
+                recording.is_some_and(|Recording { manifest, .. }| !is_in_trash(&manifest.labels)),
+            );
             Ok(())
         })
         .await?;

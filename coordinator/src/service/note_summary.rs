@@ -4,7 +4,7 @@
 //! can then keep the summary current from its own writes. Clients delete recordings without the coordinator, so the
 //! leader must still ask the store whether the recordings with a problem exist.
 
-use crate::service::notes::note_key;
+use super::stored_notes::note_key;
 use heddle_proto::archive::{AUDITED_NOTES, AuditAttempt, DAMAGED_NOTES};
 use heddle_proto::verification::{VerificationNote, VerificationState};
 use heddle_proto::wire::notes::VERIFIED;
@@ -26,7 +26,11 @@ pub(super) enum Problem {
 }
 
 /// A problem and the recording that has it.
-pub(super) type Case = (Problem, RecordingId);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Case {
+    problem: Problem,
+    pub(super) recording: RecordingId,
+}
 
 /// The summary of the notes.
 #[derive(Default)]
@@ -95,7 +99,8 @@ impl NoteSummary {
 
     /// Returns the number of existing recordings that have the problem.
     pub(super) fn count(&self, problem: Problem) -> u64 {
-        self.cases.iter().filter(|(case, exists)| case.0 == problem && **exists == Some(true)).count() as u64
+        self.cases.iter().filter(|(case, exists)| case.problem == problem && **exists == Some(true)).count()
+            as u64
     }
 
     pub(super) fn last_audit_unix_ms(&self) -> Option<u64> {
@@ -116,9 +121,9 @@ impl NoteSummary {
 fn parse_case(key: &str, value: Option<&[u8]>) -> Option<(Case, bool)> {
     let key = note_key(key)?;
     if let Some(id) = key.strip_prefix(DAMAGED_NOTES) {
-        return Some(((Problem::Damaged, id.parse().ok()?), value.is_some()));
+        return Some((Case { problem: Problem::Damaged, recording: id.parse().ok()? }, value.is_some()));
     }
-    let case = (Problem::Unreplayable, key.strip_prefix(VERIFIED)?.parse().ok()?);
+    let case = Case { problem: Problem::Unreplayable, recording: key.strip_prefix(VERIFIED)?.parse().ok()? };
     let note = value.and_then(|json| serde_json::from_slice::<VerificationNote>(json).ok());
     Some((case, note.is_some_and(|note| note.state == VerificationState::Unreplayable)))
 }
@@ -126,7 +131,7 @@ fn parse_case(key: &str, value: Option<&[u8]>) -> Option<(Case, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::notes::row_key;
+    use crate::service::stored_notes::row_key;
 
     fn damaged(number: u8) -> v1::MetaRow {
         let key = row_key(&format!("{DAMAGED_NOTES}{}", RecordingId([number; 16])));
@@ -138,7 +143,10 @@ mod tests {
         let mut summary = NoteSummary::default();
         summary.apply_write(&[], &[damaged(1).key], 0);
         summary.load(&[damaged(1), damaged(2)], 0);
-        assert_eq!(summary.next_checks(), [(Problem::Damaged, RecordingId([2; 16]))]);
+        assert_eq!(
+            summary.next_checks(),
+            [Case { problem: Problem::Damaged, recording: RecordingId([2; 16]) }]
+        );
     }
 
     #[test]

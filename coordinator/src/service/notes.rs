@@ -1,22 +1,26 @@
 //! Notes are small values that the coordinator stores under keys, such as findings and the last replay result
 //! of each recording.
 
-use super::{Coordinator, store_unavailable};
+use super::commits::Commits;
+use super::policies::Policies;
+use super::scope::{out_of_scope, read_scope};
+use super::stored_notes::{KEY, NOTE_BYTES_MAX, row_key};
+use super::stored_recordings::read_recording;
+use super::{DAY_MS, store_unavailable};
 use crate::service::ended::is_result;
+use heddle_coordinator_client::Recording;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DAMAGED_NOTES, DELETED_NOTES, RELEASED_NOTES};
-use heddle_proto::report::LastReplay;
-use heddle_proto::verification::VerificationNote;
 use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY, VERIFIED};
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use serde::Deserialize;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
+use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// The key prefix of the store's rows that hold notes.
-const KEY: &str = "note/";
 /// The key prefixes that ordinary users may write.
 const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// The key prefixes that only operators may write: the archive's settings, and replay results restored from
@@ -24,9 +28,6 @@ const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 const OPERATOR_PREFIXES: [&str; 4] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED];
 /// The key prefixes of the results that belong to one recording, whose id is the rest of the key.
 const RECORDING_PREFIXES: [&str; 5] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES, DAMAGED_NOTES];
-/// The maximum size of a note. A batch's findings that exceed it are computed again for each request, and cannot be
-/// accepted.
-pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
 /// enough to also delete the recording from a backup disk that was offline for months.
 const DELETION_DAYS: u32 = 400;
@@ -38,54 +39,29 @@ struct Dated {
     at_unix_ms: u64,
 }
 
-/// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
-/// match.
-pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-    let value = serde_json::to_vec(replay).expect("cannot encode a replay result as JSON");
-    let kinds = if replay.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
-    let id = replay.recording;
-    kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
-}
-
-/// Returns the row that marks a recording as verified or unreplayable.
-pub(super) fn verification_row(note: &VerificationNote) -> (String, Vec<u8>) {
-    let value = serde_json::to_vec(note).expect("a verification has only string keys");
-    (format!("{KEY}{VERIFIED}{}", note.recording), value)
-}
-
 /// Returns the recording id, or its prefix, in the key of a replay result or an audit attempt.
 fn recording_of(key: &str) -> Option<&str> {
     RECORDING_PREFIXES.iter().find_map(|prefix| key.strip_prefix(prefix))
 }
 
-/// Returns the key of the store's row that holds a note.
-pub(super) fn row_key(note: &str) -> String {
-    format!("{KEY}{note}")
+/// Gives clients access to the notes that their roles and label scopes allow, and deletes expired notes.
+pub(super) struct Notes {
+    store: StoreClient,
+    commits: Commits,
+    policies: Arc<Policies>,
 }
 
-/// Returns the key of the note that a row of the store holds, or `None` if the row is not a note.
-pub(super) fn note_key(row: &str) -> Option<&str> {
-    row.strip_prefix(KEY)
-}
+impl Notes {
+    pub(super) fn new(store: StoreClient, commits: Commits, policies: Arc<Policies>) -> Notes {
+        Notes { store, commits, policies }
+    }
 
-/// Returns the error for a label-scoped caller that asks for a note about all recordings.
-pub(super) fn out_of_scope(caller: &Caller) -> Status {
-    // Get a message that describes the caller's label scope. `may` returns such a message as its error, and
-    // an empty set of labels is outside every label scope.
-    let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
-    Status::permission_denied(format!(
-        "findings and archive settings need access to all recordings, but {}",
-        scope.unwrap_or_default()
-    ))
-}
-
-impl Coordinator {
     pub(super) async fn write_note(&self, caller: &Caller, note: v1::NoteRequest) -> Result<(), Status> {
         if caller.only().is_some() {
             // The only note that a label-scoped caller may write is the audit result of a recording within
             // its scope.
             match note.key.strip_prefix(AUDITED_NOTES).and_then(|id| id.parse().ok()) {
-                Some(id) => caller.may(&self.recording_row(id).await?.1.labels)?,
+                Some(id) => caller.may(&read_recording(&self.store, id).await?.manifest.labels)?,
                 None => return Err(out_of_scope(caller)),
             }
         }
@@ -96,7 +72,7 @@ impl Coordinator {
             return Err(Status::permission_denied(format!("{} needs the role operator", note.key)));
         }
         if is_policy {
-            return self.restore_policy(&note.value).await;
+            return self.policies.restore_policy(&note.value).await;
         }
         let is_result = ended.is_some_and(|key| is_result(key, &note.value));
         if !(has_prefix(&USER_PREFIXES) || has_prefix(&OPERATOR_PREFIXES) || is_result)
@@ -111,17 +87,7 @@ impl Coordinator {
             return Err(Status::invalid_argument(format!("a note may have at most {NOTE_BYTES_MAX} bytes")));
         }
         let key = ended.map_or_else(|| row_key(&note.key), String::from);
-        self.put_row(key, (!note.value.is_empty()).then(|| note.value.to_vec())).await
-    }
-
-    /// Writes a row, or deletes it if `value` is `None`, and waits until the change is durable.
-    pub(super) async fn put_row(&self, key: String, value: Option<Vec<u8>>) -> Result<(), Status> {
-        self.commits.can_write()?;
-        let group = match value {
-            Some(value) => self.commits.add_encoded([(key, value)].into_iter()),
-            None => self.commits.delete([key].into_iter()),
-        };
-        self.commits.written(group).await
+        self.commits.put_row(key, (!note.value.is_empty()).then(|| note.value.to_vec())).await
     }
 
     /// Returns a page of notes. A label-scoped caller can read only the results of its own recordings.
@@ -137,12 +103,14 @@ impl Coordinator {
         let visible = match id.parse::<RecordingId>() {
             // Look up only this recording instead of listing the caller's whole scope, because clients send
             // dozens of these requests in a row.
-            Ok(id) => match self.recording_row(id).await {
-                Ok((_, manifest)) => caller.may(&manifest.labels).ok().map(|()| id).into_iter().collect(),
+            Ok(id) => match read_recording(&self.store, id).await {
+                Ok(Recording { manifest, .. }) => {
+                    caller.may(&manifest.labels).ok().map(|()| id).into_iter().collect()
+                }
                 Err(status) if status.code() == Code::NotFound => HashSet::new(),
                 Err(status) => return Err(status),
             },
-            Err(_) => self.scope(caller).await?.unwrap_or_default(),
+            Err(_) => read_scope(&self.store, caller).await?.unwrap_or_default(),
         };
         loop {
             let mut page = self.notes_page(&request).await?;
@@ -176,7 +144,7 @@ impl Coordinator {
         let results = RECORDING_PREFIXES.map(|prefix| (prefix, days));
         let deletions = [DELETED_NOTES, RELEASED_NOTES].map(|prefix| (prefix, DELETION_DAYS));
         for (prefix, days) in results.into_iter().chain(deletions) {
-            let oldest = unix_ms().saturating_sub(u64::from(days) * super::DAY_MS);
+            let oldest = unix_ms().saturating_sub(u64::from(days) * DAY_MS);
             let mut after = String::new();
             loop {
                 let (rows, more) = self

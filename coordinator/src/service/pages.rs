@@ -16,29 +16,38 @@ mod recordings;
 mod result;
 mod retry;
 
-pub use inspection::Inspection;
-pub use recordings::{Cursor, RecordingSearch};
+pub use health::HealthPage;
+pub use inspection::{Inspection, Inspector};
+pub use recordings::{Cursor, RecordingPages, RecordingSearch};
 
-use super::Coordinator;
+use super::findings::Findings;
+use super::jobs::Jobs;
+use super::stored_recordings::read_recordings;
+use super::submit::Submitter;
+use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
 use heddle_proto::trash::is_in_trash;
 use heddle_proto::{Manifest, RecordingId};
-use parking_lot::Mutex;
+use heddle_store::StoreClient;
 use serde::Serialize;
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 /// The number of rows that a page shows at once.
 const PAGE_ROWS: usize = 50;
 
-/// The state that the pages keep between requests.
-#[derive(Default)]
-pub(super) struct PageState {
-    pub(super) indexes: super::batch_index::IndexCache,
-    timelines: inspection::timeline::TimelineCache,
-    /// The result of the last probe of the archive.
-    pub(super) archive_state: Mutex<Option<String>>,
+/// The pages of the web UI.
+pub struct Pages {
+    /// The pages about batches, jobs and their findings.
+    pub results: ResultPages,
+    /// The list of recordings, and the summary of one recording.
+    pub recordings: RecordingPages,
+    /// The parts of a recording's page that need its log or a replay.
+    pub inspector: Inspector,
+    /// The health of the cluster.
+    pub health: HealthPage,
 }
 
 /// One step of a search whose results are shown as they are found.
@@ -94,17 +103,31 @@ impl Links {
     }
 }
 
-impl Coordinator {
-    /// Sets the URL at which users open the web UI. Clients learn it, and print links to its pages.
-    pub fn with_public_url(self, url: Option<String>) -> Coordinator {
-        Coordinator { public_url: url.map(Into::into), ..self }
+/// The pages about batches, jobs and their findings.
+pub struct ResultPages {
+    store: StoreClient,
+    jobs: Arc<Jobs>,
+    findings: Arc<Findings>,
+    submitter: Arc<Submitter>,
+}
+
+impl ResultPages {
+    pub(super) fn new(
+        store: StoreClient,
+        jobs: Arc<Jobs>,
+        findings: Arc<Findings>,
+        submitter: Arc<Submitter>,
+    ) -> ResultPages {
+        ResultPages { store, jobs, findings, submitter }
     }
 
     async fn links(&self, caller: &Caller, ids: HashSet<RecordingId>) -> Result<Links, Status> {
         let mut stored = HashMap::new();
         let is_visible = |manifest: &Manifest| caller.may(&manifest.labels).is_ok();
-        self.read_recordings(ids.into_iter().map(|id| (id, id)).collect(), |id, recording| {
-            if let Some((_, manifest)) = recording.filter(|(_, manifest)| is_visible(manifest)) {
+        read_recordings(&self.store, ids.into_iter().map(|id| (id, id)).collect(), |id, recording| {
+            if let Some(Recording { manifest, .. }) =
+                recording.filter(|Recording { manifest, .. }| is_visible(manifest))
+            {
                 stored.insert(
                     id,
                     RecordingLink { id, exists: !is_in_trash(&manifest.labels), name: manifest.name },

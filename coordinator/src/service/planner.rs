@@ -1,12 +1,23 @@
-//! Lets a node in the coordinator's own process look for an emulator build when work needs it.
+//! Plans jobs: reads their recordings, splits them into tasks, and checks that a node offers their emulator builds.
 //!
 //! The node of the embedded cluster starts without probing any QEMU. Before the coordinator decides that no
 //! node offers a build, it therefore asks that node to look for it.
 
-use super::Coordinator;
+use super::jobs::Jobs;
+use super::stored_recordings::{ensure_replayable, read_recording, read_recordings};
 use crate::work::batch::Batch;
-use std::collections::BTreeSet;
+use crate::work::job::{Job, Target, is_faulty_qemu};
+use crate::work::plan::{self, Limits};
+use crate::work::spec::{InvalidSpec, Submission};
+use heddle_coordinator_client::Recording;
+use heddle_link::caller::Caller;
+use heddle_link::clock::unix_ms;
+use heddle_proto::RecordingId;
+use heddle_proto::run::files_key;
+use heddle_store::StoreClient;
+use std::collections::{BTreeSet, HashSet};
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use tonic::Status;
 
 /// Looks for the builds with the given names, and completes when the node has sent a heartbeat that lists
@@ -14,21 +25,90 @@ use tonic::Status;
 pub(super) type BuildFinder =
     Box<dyn Fn(Vec<String>) -> Pin<Box<dyn Future<Output = Result<(), Status>> + Send>> + Send + Sync>;
 
-impl Coordinator {
-    /// Sets the function that is called with the names of builds that work needs and no node offers. Its future
-    /// must complete only after a heartbeat has listed the builds that it found. Only the first call has an
-    /// effect.
-    pub fn set_build_finder<F>(&self, finder: impl Fn(Vec<String>) -> F + Send + Sync + 'static)
-    where
-        F: Future<Output = Result<(), Status>> + Send + 'static,
-    {
-        let _ = self.build_finder.set(Box::new(move |names| Box::pin(finder(names))));
+/// Turns submissions into jobs.
+pub(super) struct Planner {
+    store: StoreClient,
+    jobs: Arc<Jobs>,
+    build_finder: OnceLock<BuildFinder>,
+}
+
+impl Planner {
+    pub(super) fn new(store: StoreClient, jobs: Arc<Jobs>) -> Planner {
+        Planner { store, jobs, build_finder: OnceLock::new() }
+    }
+
+    /// Plans a single job. An empty `against` selects the build that made the recording. Fails if no node can run the job.
+    pub(super) async fn plan_job(
+        &self,
+        caller: &Caller,
+        id: String,
+        submission: &Submission,
+        recording: RecordingId,
+        against: String,
+    ) -> Result<Job, Status> {
+        let Recording { row, manifest } = read_recording(&self.store, recording).await?;
+        caller.may(&manifest.labels)?;
+        ensure_replayable(&row)?;
+        let tasks = plan::tasks(&submission.spec, &row, &manifest, Limits::SINGLE_JOB).map_err(invalid)?;
+        let against = if against.is_empty() { manifest.build.clone() } else { against };
+        self.ensure_offered(&manifest.build, &against).await?;
+        let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
+        Ok(Job::new(id, submission, target, tasks, unix_ms()))
+    }
+
+    /// Creates the jobs for those entries of a batch that must be split into spans, skipping the entries in
+    /// `left_out`. Returns each job with its entry's number. An entry that is not split gets its job only
+    /// when it is leased.
+    pub(super) async fn plan_entries(
+        &self,
+        batch: &mut Batch,
+        left_out: &[u32],
+    ) -> Result<Vec<(u32, Job)>, Status> {
+        let left_out: HashSet<&u32> = left_out.iter().collect();
+        let mut entries = batch.to_plan();
+        entries.retain(|(number, _)| !left_out.contains(number));
+        let mut jobs = vec![];
+        read_recordings(&self.store, entries, |number, recording| {
+            // If the recording is missing, plan a single task. That task then fails on a node, which reports
+            // the error.
+            let tasks = recording.map(|Recording { row, manifest }| {
+                plan::tasks(batch.spec(), &row, &manifest, batch.limits())
+            });
+            jobs.extend(
+                batch.start_entry(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)),
+            );
+            Ok(())
+        })
+        .await?;
+        Ok(jobs)
+    }
+
+    /// Fails unless at least one node offers both emulator builds: `build` or a substitute, and `against`.
+    pub(super) async fn ensure_offered(&self, build: &str, against: &str) -> Result<(), Status> {
+        self.find_builds([build.into(), against.into()].into()).await?;
+        let scheduler = self.jobs.scheduler();
+        if scheduler.is_offered(&[build, against]) {
+            return Ok(());
+        }
+        // Some nodes may not have sent their first heartbeat to a coordinator that has just taken over.
+        if self.expects_more_builds() && !is_faulty_qemu(against) {
+            return Err(Status::unavailable("no node that offers the build has registered yet"));
+        }
+        if scheduler.can_run(build, against) {
+            return Ok(());
+        }
+        Err(Status::unimplemented(scheduler.explain_unoffered(build, against)))
+    }
+
+    /// Sets the build finder. Only the first call has an effect.
+    pub(super) fn set_build_finder(&self, finder: BuildFinder) {
+        let _ = self.build_finder.set(finder);
     }
 
     /// Looks for the builds of the jobs and batches that a previous coordinator left unfinished.
-    pub async fn find_builds_of_unfinished_work(&self) {
+    pub(super) async fn find_builds_of_unfinished_work(&self) {
         let names = {
-            let scheduler = self.scheduler();
+            let scheduler = self.jobs.scheduler();
             let of_jobs = scheduler.jobs().values().flat_map(|job| [job.build.clone(), job.against.clone()]);
             of_jobs.chain(scheduler.batches().values().flat_map(waiting_builds)).collect()
         };
@@ -40,13 +120,13 @@ impl Coordinator {
     /// Calls the build finder, if there is one, for those of `names` that no node offers.
     pub(super) async fn find_builds(&self, mut names: BTreeSet<String>) -> Result<(), Status> {
         let Some(finder) = self.build_finder.get() else { return Ok(()) };
-        names.retain(|name| !self.scheduler().is_offered(&[name]));
+        names.retain(|name| !self.jobs.scheduler().is_offered(&[name]));
         if names.is_empty() { Ok(()) } else { finder(names.into_iter().collect()).await }
     }
 
     /// Returns whether a node that offers a missing build may still register.
     pub(super) fn expects_more_builds(&self) -> bool {
-        self.is_starting_up() && self.build_finder.get().is_none()
+        self.jobs.is_starting_up() && self.build_finder.get().is_none()
     }
 }
 
@@ -54,4 +134,8 @@ impl Coordinator {
 pub(super) fn waiting_builds(batch: &Batch) -> BTreeSet<String> {
     let names: BTreeSet<&str> = batch.waiting().flat_map(|entry| [entry.build, entry.against]).collect();
     names.into_iter().map(Into::into).collect()
+}
+
+pub(super) fn invalid(error: InvalidSpec) -> Status {
+    Status::invalid_argument(error.to_string())
 }

@@ -7,7 +7,13 @@ mod selection;
 mod steps;
 mod trash;
 
-use super::Coordinator;
+pub(super) use trash::Trash;
+
+use super::commits::Commits;
+use super::dispatcher::Dispatcher;
+use super::jobs::Jobs;
+use super::stop::StopSignal;
+use super::submit::Submitter;
 use crate::policies::{NO_NODE, Record, batch_id};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::policies::policy_of_batch;
@@ -15,8 +21,11 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::policy::expiry::Retention;
 use heddle_proto::policy::{KEY, Policy, RunResult, Step, StepReport};
 use heddle_proto::view::PolicyDetails;
+use heddle_store::StoreClient;
 use parking_lot::Mutex;
+use selection::Selection;
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -26,17 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of times that a step is tried before it counts as failed.
 const ATTEMPTS: u32 = 30;
-
-/// The policies of the leading coordinator.
-#[derive(Default)]
-pub(super) struct Policies {
-    records: Mutex<BTreeMap<String, Record>>,
-    /// The reasons why steps wait for a node before they start their batches, by batch id.
-    waiting: Mutex<BTreeMap<String, String>>,
-    /// Held while a step checks for a conflicting batch and starts its own.
-    starting: tokio::sync::Mutex<()>,
-    trash_size: Mutex<Option<u64>>,
-}
+/// The name that stands for a policy in the batches of a purge. No policy can have it, because of its capital letter.
+const PURGE: &str = "Trash";
 
 /// The step that a run is at.
 #[derive(Clone, PartialEq)]
@@ -59,7 +59,48 @@ impl ActiveStep {
     }
 }
 
-impl Coordinator {
+/// The policies of the leading coordinator.
+///
+/// A policy's row is queued while `records` is locked, so rows are written in the order of the changes. Only the task of
+/// [`Policies::run_policies`] starts the tasks that perform steps, at most one for each policy.
+pub(super) struct Policies {
+    store: StoreClient,
+    commits: Commits,
+    stop: StopSignal,
+    jobs: Arc<Jobs>,
+    dispatcher: Arc<Dispatcher>,
+    submitter: Arc<Submitter>,
+    selection: Selection,
+    records: Mutex<BTreeMap<String, Record>>,
+    /// The reasons why steps wait for a node before they start their batches, by batch id.
+    waiting: Mutex<BTreeMap<String, String>>,
+    /// Held while a step checks for a conflicting batch and starts its own.
+    starting: tokio::sync::Mutex<()>,
+}
+
+impl Policies {
+    pub(super) fn new(
+        store: StoreClient,
+        commits: Commits,
+        stop: StopSignal,
+        jobs: Arc<Jobs>,
+        dispatcher: Arc<Dispatcher>,
+        submitter: Arc<Submitter>,
+    ) -> Policies {
+        Policies {
+            selection: Selection::new(store.clone(), jobs.clone()),
+            store,
+            commits,
+            stop,
+            jobs,
+            dispatcher,
+            submitter,
+            records: Mutex::default(),
+            waiting: Mutex::default(),
+            starting: Default::default(),
+        }
+    }
+
     /// Loads the stored policies. A policy that this release does not fully understand is listed, but never runs.
     pub(super) async fn load_policies(&self) -> Result<()> {
         for row in self.store.meta_scan(KEY).await.context("cannot read the policies")? {
@@ -67,7 +108,7 @@ impl Coordinator {
                 tracing::error!(key = row.key, "cannot parse a policy, so it will not run: {error:#}");
                 Record::unreadable(&row.key[KEY.len()..], &row.value, unix_ms())
             });
-            self.policies.records.lock().insert(record.policy.name.clone(), record);
+            self.records.lock().insert(record.policy.name.clone(), record);
         }
         self.cancel_orphaned_batches();
         Ok(())
@@ -76,24 +117,24 @@ impl Coordinator {
     /// Cancels the batches of runs that have ended. The previous leader may have stopped before it could do that.
     fn cancel_orphaned_batches(&self) {
         let current = self.current_policy_batches();
-        let mut orphans: Vec<String> = self.scheduler().batches().keys().cloned().collect();
+        let mut orphans: Vec<String> = self.jobs.scheduler().batches().keys().cloned().collect();
         orphans.retain(|id| policy_of_batch(id).is_some() && !current.contains(id));
         for id in orphans {
             tracing::info!(batch = id, "cancelling the batch of a policy's run that has ended");
             // Do not wait for the write, because a coordinator must start even if the store is full.
-            self.apply_and_wake(|scheduler| scheduler.cancel_batch(&id));
+            self.dispatcher.apply_and_wake(|scheduler| scheduler.cancel_batch(&id));
         }
     }
 
     /// Returns the batch ids of the steps that are in progress.
     pub(super) fn current_policy_batches(&self) -> HashSet<String> {
-        let records = self.policies.records.lock();
+        let records = self.records.lock();
         records.values().filter_map(ActiveStep::of).map(|active| active.batch_id()).collect()
     }
 
     /// Pauses every policy, and cancels the batches that the policies had started. Call this before any policy runs.
     pub(super) async fn pause_policies(&self) -> Result<(), Status> {
-        let mut records = self.policies.records.lock().clone();
+        let mut records = self.records.lock().clone();
         records.retain(|_, record| !record.is_unreadable);
         for name in records.into_keys() {
             self.update_policy(&name, |record, now| record.set_paused(true, now)).await?;
@@ -106,7 +147,7 @@ impl Coordinator {
     /// Returns all policies, ordered by name.
     pub(super) fn policy_views(&self) -> Vec<PolicyDetails> {
         let mut views: Vec<PolicyDetails> =
-            self.policies.records.lock().values().map(|record| record.details(unix_ms())).collect();
+            self.records.lock().values().map(|record| record.details(unix_ms())).collect();
         for PolicyDetails { view, .. } in &mut views {
             if let Some(run) = &mut view.current_run
                 && let Some(step) = run.current_step
@@ -120,21 +161,21 @@ impl Coordinator {
 
     /// Returns the reason why a step's batch waits for a node, either before it has started or afterwards.
     fn explain_wait(&self, batch: &str) -> Option<String> {
-        let before_start = self.policies.waiting.lock().get(batch).cloned();
-        let scheduler = self.scheduler();
+        let before_start = self.waiting.lock().get(batch).cloned();
+        let scheduler = self.jobs.scheduler();
         let is_stalled = scheduler.slots() == 0 && scheduler.batches().contains_key(batch);
         before_start.or_else(|| is_stalled.then(|| NO_NODE.into()))
     }
 
     /// Starts runs and performs their steps until this coordinator stops. Each policy has at most one task at a time.
-    pub(super) async fn run_policies(self) {
+    pub(super) async fn run_policies(self: Arc<Self>) {
         let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
         let mut written = self.commits.subscribe();
-        while self.stopping.borrow().is_none() {
+        while !self.stop.is_raised() {
             wait_for_change(&mut written).await;
             tasks.retain(|_, task| !task.is_finished());
             let now = unix_ms();
-            for (name, record) in self.policies.records.lock().iter() {
+            for (name, record) in self.records.lock().iter() {
                 let is_due = record.next_run(now).is_some_and(|next| next <= now);
                 if (is_due || record.current_run().is_some()) && !tasks.contains_key(name) {
                     tasks.insert(name.clone(), tokio::spawn(self.clone().run_policy(name.clone())));
@@ -143,7 +184,7 @@ impl Coordinator {
         }
     }
 
-    async fn run_policy(self, name: String) {
+    async fn run_policy(self: Arc<Self>, name: String) {
         let start_if_due = |record: &mut Record, now| {
             if record.next_run(now).is_some_and(|next| next <= now) {
                 record.start_run(0, now);
@@ -153,7 +194,7 @@ impl Coordinator {
         let mut stored = self.update_policy(&name, start_if_due).await;
         while let (Ok(_), Some(active)) = (&stored, self.active_step(&name)) {
             let report = self.perform_with_retries(&active).await;
-            if self.stopping.borrow().is_some() {
+            if self.stop.is_raised() {
                 // The next leader continues the step.
                 return;
             }
@@ -177,7 +218,7 @@ impl Coordinator {
                 Err(status) => status,
             };
             // Nodes have one lease period to register with a new leader.
-            attempts += u32::from(!self.is_starting_up());
+            attempts += u32::from(!self.jobs.is_starting_up());
             if status.code() != Code::Unavailable || attempts >= ATTEMPTS || !self.is_active(active) {
                 let error = Some(status.message().into());
                 return StepReport { result: RunResult::Failed, error, ..StepReport::new(active.step) };
@@ -187,23 +228,22 @@ impl Coordinator {
     }
 
     fn stored_policies(&self) -> Vec<Record> {
-        self.policies.records.lock().values().cloned().collect()
+        self.records.lock().values().cloned().collect()
     }
 
     /// Returns the rules of all policies that delete.
     fn retentions(&self) -> Vec<Retention> {
-        self.policies.records.lock().values().filter_map(Record::retention).collect()
+        self.records.lock().values().filter_map(Record::retention).collect()
     }
 
     fn active_step(&self, name: &str) -> Option<ActiveStep> {
-        self.policies.records.lock().get(name).and_then(ActiveStep::of)
+        self.records.lock().get(name).and_then(ActiveStep::of)
     }
 
     /// Returns whether the step should continue: this coordinator still leads, and no user has ended the run.
     fn is_active(&self, active: &ActiveStep) -> bool {
         let name = &active.policy.name;
-        self.stopping.borrow().is_none()
-            && (name == trash::PURGE || self.active_step(name).as_ref() == Some(active))
+        !self.stop.is_raised() && (name == PURGE || self.active_step(name).as_ref() == Some(active))
     }
 
     /// Changes a policy, waits until the change is durable, and returns the policy's new view.
@@ -214,7 +254,7 @@ impl Coordinator {
     ) -> Result<PolicyDetails, Status> {
         self.commits.can_write()?;
         let (view, old_batches, group) = {
-            let mut records = self.policies.records.lock();
+            let mut records = self.records.lock();
             let now = unix_ms();
             let record = records.get_mut(name).ok_or_else(|| not_found(name))?;
             if record.is_unreadable {
@@ -226,7 +266,7 @@ impl Coordinator {
         };
         self.commits.written(group).await?;
         for id in old_batches {
-            if let Err(status) = self.delete_batch(&id).await {
+            if let Err(status) = self.jobs.delete_batch(&id).await {
                 tracing::debug!(batch = id, error = status.message(), "cannot delete a policy's old batch");
             }
         }

@@ -7,17 +7,22 @@ mod node_slots;
 mod ordered;
 mod spans;
 
-use super::Coordinator;
-use super::submit::ensure_replayable;
-use console_index::IndexedPieces;
+use super::jobs::Jobs;
+use super::node_connector::NodeConnector;
+use super::planner::Planner;
+use super::stop::StopSignal;
+use super::stored_recordings::{ensure_replayable, read_recording};
+pub(super) use console_index::ConsoleIndex;
+use heddle_coordinator_client::Recording;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::channel::is_transient;
 use heddle_proto::query::{
     Answer, Coverage, LAST_HITS_MAX, Query, QueryOptions, Question, Search, Subject, SymbolFile,
 };
-use heddle_proto::v1::queries_server::Queries;
+use heddle_proto::v1::queries_server::Queries as Service;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use node_slots::NodeSlots;
 use ordered::Task;
 use spans::RecordingQuery;
@@ -32,13 +37,6 @@ use tonic::{Request, Response, Status};
 const CONCURRENT_RECORDINGS_MIN: usize = 16;
 
 type Replies = mpsc::Sender<Result<v1::QueryReply, Status>>;
-
-/// The state that all queries share.
-#[derive(Default)]
-pub(super) struct QueryState {
-    slots: NodeSlots,
-    indexed: IndexedPieces,
-}
 
 /// The part of a request that is the same for all recordings.
 struct Asked {
@@ -82,54 +80,30 @@ impl Asked {
     }
 }
 
-#[tonic::async_trait]
-impl Queries for Coordinator {
-    type QueryStream = ReceiverStream<Result<v1::QueryReply, Status>>;
-
-    async fn query(&self, request: Request<v1::QueryRequest>) -> Result<Response<Self::QueryStream>, Status> {
-        let caller = Caller::of(&request);
-        let v1::QueryRequest { query: encoded, targets, spans } = request.into_inner();
-        let invalid = |error: serde_json::Error| {
-            Status::invalid_argument(format!(
-                "cannot parse the query: {error}; the client may be newer than the coordinator"
-            ))
-        };
-        let query = serde_json::from_slice(&encoded).map_err(invalid)?;
-        let options = serde_json::from_slice(&encoded).map_err(invalid)?;
-        let asked = Asked { query, options, encoded, spans, caller };
-        asked.validate()?;
-        let with_id =
-            |target: v1::QueryTarget| RecordingId::from_slice(&target.recording).map(|id| (id, target));
-        let targets = targets.into_iter().map(with_id).collect::<Result<Vec<_>, _>>();
-        let targets = targets.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        if let [(id, _)] = &targets[..] {
-            asked.caller.touches(id);
-        }
-        let (replies, stream) = mpsc::channel(2);
-        let coordinator = self.clone();
-        tokio::spawn(async move {
-            let result = tokio::select! {
-                result = coordinator.answer_all(Arc::new(asked), targets, &replies) => result,
-                reason = coordinator.stopped() => Err(Status::unavailable(reason)),
-                () = replies.closed() => Ok(()),
-            };
-            if let Err(status) = result {
-                let _gone = replies.send(Err(status)).await;
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn index_console(
-        &self,
-        request: Request<v1::IndexConsoleRequest>,
-    ) -> Result<Response<v1::IndexConsoleReply>, Status> {
-        self.store_console_piece(request.into_inner())?;
-        Ok(Response::new(v1::IndexConsoleReply {}))
-    }
+/// Answers queries. Clones share the slots of the nodes and the console index.
+#[derive(Clone)]
+pub(super) struct Queries {
+    store: StoreClient,
+    stop: StopSignal,
+    jobs: Arc<Jobs>,
+    planner: Arc<Planner>,
+    nodes: NodeConnector,
+    index: Arc<ConsoleIndex>,
+    slots: Arc<NodeSlots>,
 }
 
-impl Coordinator {
+impl Queries {
+    pub(super) fn new(
+        store: StoreClient,
+        stop: StopSignal,
+        jobs: Arc<Jobs>,
+        planner: Arc<Planner>,
+        nodes: NodeConnector,
+        index: Arc<ConsoleIndex>,
+    ) -> Queries {
+        Queries { slots: Arc::new(NodeSlots::new(jobs.clone())), store, stop, jobs, planner, nodes, index }
+    }
+
     /// Returns all answers to a question about one recording. Dropping the future cancels the work.
     pub(super) async fn ask(
         &self,
@@ -137,7 +111,7 @@ impl Coordinator {
         id: RecordingId,
         question: Question,
     ) -> Result<Vec<Answer>, Status> {
-        let answers = self.ask_within(caller, id, (question, QueryOptions::default()), 0..u64::MAX)?;
+        let answers = self.ask_within(caller, id, question, QueryOptions::default(), 0..u64::MAX)?;
         answers.collect().await
     }
 
@@ -147,7 +121,8 @@ impl Coordinator {
         &self,
         caller: &Caller,
         id: RecordingId,
-        (question, options): (Question, QueryOptions),
+        question: Question,
+        options: QueryOptions,
         icounts: Range<u64>,
     ) -> Result<impl Stream<Item = Result<Answer, Status>> + Unpin + use<>, Status> {
         let query = Query { question, symbol_files: vec![] };
@@ -172,13 +147,13 @@ impl Coordinator {
         targets: Vec<(RecordingId, v1::QueryTarget)>,
         replies: &Replies,
     ) -> Result<(), Status> {
-        let coordinator = self.clone();
-        let ahead = CONCURRENT_RECORDINGS_MIN.max(self.scheduler().slots() as usize);
+        let queries = self.clone();
+        let ahead = CONCURRENT_RECORDINGS_MIN.max(self.jobs.scheduler().slots() as usize);
         let start = move |(id, target): (RecordingId, v1::QueryTarget)| {
             let (sender, answers) = mpsc::channel(1);
-            let coordinator = coordinator.clone();
+            let queries = queries.clone();
             let asked = asked.clone();
-            let task = Task::spawn(async move { coordinator.answer(asked, id, target, sender).await });
+            let task = Task::spawn(async move { queries.answer(asked, id, target, sender).await });
             std::future::ready((id, answers, task))
         };
         let mut recordings = ordered::prefetch(targets, ahead, start);
@@ -206,11 +181,11 @@ impl Coordinator {
         target: v1::QueryTarget,
         answers: mpsc::Sender<Answer>,
     ) -> Result<(), Status> {
-        let (row, manifest) = self.recording_row(id).await?;
+        let Recording { row, manifest } = read_recording(&self.store, id).await?;
         asked.caller.may(&manifest.labels)?;
         ensure_replayable(&row)?;
         if let Question::Plugin { stored, .. } = &asked.query.question {
-            asked.caller.may(&self.recording_row(*stored).await?.1.labels)?;
+            asked.caller.may(&read_recording(&self.store, *stored).await?.manifest.labels)?;
         }
         if matches!(asked.query.question, Question::Profile(Coverage::Executed | Coverage::All))
             && (target.from_icount > 0 || target.before_icount.is_some())
@@ -218,7 +193,7 @@ impl Coordinator {
             return Err(Status::invalid_argument("line coverage needs the whole recording, not a range"));
         }
         if let Some((search, text)) = asked.console_search()
-            && let Some(console) = self.indexed_console(&row, &manifest).await?
+            && let Some(console) = self.index.console(&row, &manifest).await?
         {
             if let Some(window) = asked.options.lines {
                 return answers.send(Answer::json(&console.lines(window))).await.map_err(|_| client_gone());
@@ -229,16 +204,71 @@ impl Coordinator {
             }
             return Ok(());
         }
-        self.ensure_offered(&manifest.build, &manifest.build).await?;
+        self.planner.ensure_offered(&manifest.build, &manifest.build).await?;
         let adds_to_index = asked.console_search().is_some();
-        Arc::new(RecordingQuery { coordinator: self.clone(), asked, target, row, manifest })
-            .run(&answers)
-            .await?;
+        Arc::new(RecordingQuery {
+            jobs: self.jobs.clone(),
+            node_slots: self.slots.clone(),
+            nodes: self.nodes.clone(),
+            asked,
+            target,
+            row,
+            manifest,
+        })
+        .run(&answers)
+        .await?;
         if adds_to_index {
             // An embedded cluster stops when its command ends, so wait for the write. The answer does not depend on it.
-            let _written = self.read_durable(|_| ()).await;
+            let _written = self.jobs.read_durable(|_| ()).await;
         }
         Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Service for Queries {
+    type QueryStream = ReceiverStream<Result<v1::QueryReply, Status>>;
+
+    async fn query(&self, request: Request<v1::QueryRequest>) -> Result<Response<Self::QueryStream>, Status> {
+        let caller = Caller::of(&request);
+        let v1::QueryRequest { query: encoded, targets, spans } = request.into_inner();
+        let invalid = |error: serde_json::Error| {
+            Status::invalid_argument(format!(
+                "cannot parse the query: {error}; the client may be newer than the coordinator"
+            ))
+        };
+        let query = serde_json::from_slice(&encoded).map_err(invalid)?;
+        let options = serde_json::from_slice(&encoded).map_err(invalid)?;
+        let asked = Asked { query, options, encoded, spans, caller };
+        asked.validate()?;
+        let with_id =
+            |target: v1::QueryTarget| RecordingId::from_slice(&target.recording).map(|id| (id, target));
+        let targets = targets.into_iter().map(with_id).collect::<Result<Vec<_>, _>>();
+        let targets = targets.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        if let [(id, _)] = &targets[..] {
+            asked.caller.touches(id);
+        }
+        let (replies, stream) = mpsc::channel(2);
+        let queries = self.clone();
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                result = queries.answer_all(Arc::new(asked), targets, &replies) => result,
+                reason = queries.stop.raised() => Err(Status::unavailable(reason)),
+                () = replies.closed() => Ok(()),
+            };
+            if let Err(status) = result {
+                let _gone = replies.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn index_console(
+        &self,
+        request: Request<v1::IndexConsoleRequest>,
+    ) -> Result<Response<v1::IndexConsoleReply>, Status> {
+        self.index.store_piece(request.into_inner())?;
+        Ok(Response::new(v1::IndexConsoleReply {}))
     }
 }
 

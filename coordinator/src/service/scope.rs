@@ -1,13 +1,15 @@
 //! Checks a caller's role and label scope against recordings and batches.
 
+use super::store_unavailable;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::archive::{ArchiveStep, MAINTAINER};
 use heddle_proto::manifest::{EMULATOR, HOLD};
 use heddle_proto::run::{GuestPlan, TEMPLATE};
 use heddle_proto::wire::JobKind;
-use heddle_proto::{RecordingId, v1, verification};
-use std::collections::HashSet;
+use heddle_proto::{Manifest, RecordingId, v1, verification};
+use heddle_store::StoreClient;
+use std::collections::{BTreeMap, HashSet};
 use tonic::Status;
 
 /// The recordings that a label-scoped caller may access, or `None` if the caller may access all recordings.
@@ -81,6 +83,31 @@ pub(super) fn authorize_batch(caller: &Caller, requests: &[v1::BatchRequest]) ->
 /// label scope required every label that the caller's scope requires.
 pub(super) fn may_see_batch(caller: &Caller, row: &v1::BatchRow) -> bool {
     caller.only().into_iter().flatten().all(|(key, value)| row.only.get(key) == Some(value))
+}
+
+/// Returns the recordings that a label-scoped caller may access, or `None` if the caller has no label
+/// scope.
+pub(super) async fn read_scope(store: &StoreClient, caller: &Caller) -> Result<Scope, Status> {
+    let Some(only) = caller.only() else { return Ok(None) };
+    let labels = only.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+    let rows = store.find(v1::ListRequest { labels, ..Default::default() }).await;
+    let rows = rows.map_err(store_unavailable)?;
+    // Check the labels again here. If the store cannot read a recording's manifest, it lists that
+    // recording regardless of the label filter.
+    let manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
+    let visible = manifests.filter(|manifest| caller.may(&manifest.labels).is_ok());
+    Ok(Some(visible.map(|manifest| manifest.id).collect()))
+}
+
+/// Returns the error for a label-scoped caller that asks for a note about all recordings.
+pub(super) fn out_of_scope(caller: &Caller) -> Status {
+    // Get a message that describes the caller's label scope. `may` returns such a message as its error, and
+    // an empty set of labels is outside every label scope.
+    let scope = caller.may(&BTreeMap::new()).err().map(|status| status.message().to_string());
+    Status::permission_denied(format!(
+        "findings and archive settings need access to all recordings, but {}",
+        scope.unwrap_or_default()
+    ))
 }
 
 #[cfg(test)]

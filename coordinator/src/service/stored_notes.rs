@@ -1,63 +1,113 @@
-//! Reads the notes that belong to single recordings, such as the results of their last replays.
+//! Maps notes to rows of the store, and reads them: single notes, and those that belong to recordings.
 
-use super::notes::row_key;
-use super::{Coordinator, store_unavailable};
+use super::store_unavailable;
+use heddle_archive::settings::{self, Settings};
 use heddle_proto::archive::{DAMAGED_NOTES, Damaged};
+use heddle_proto::report::LastReplay;
+use heddle_proto::verification::VerificationNote;
 use heddle_proto::view::RecordingView;
-use heddle_proto::wire::notes;
+use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, VERIFIED};
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+/// The key prefix of the store's rows that hold notes.
+pub(super) const KEY: &str = "note/";
+/// The maximum size of a note. A batch's findings that exceed it are computed again for each request, and cannot be
+/// accepted.
+pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of recordings whose notes are read one by one. For more, all notes are read.
 const LOOKUPS_MAX: usize = 256;
 
-impl Coordinator {
-    /// Adds each recording's last replay, last match, verification and damage to its view.
-    pub(super) async fn add_replay_results(&self, views: Vec<&mut RecordingView>) -> Result<(), Status> {
-        let ids = Vec::from_iter(views.iter().map(|view| view.id));
-        let ids = (ids.len() <= LOOKUPS_MAX).then_some(&ids[..]);
-        let replays = self.notes_about(notes::LAST_REPLAY, ids).await?;
-        let matches = self.notes_about(notes::LAST_MATCH, ids).await?;
-        let verifications = self.notes_about(notes::VERIFIED, ids).await?;
-        let damage = self.notes_about::<Damaged>(DAMAGED_NOTES, ids).await?;
-        for view in views {
-            let id = &view.id.clone();
-            view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
-            view.archive_damage = damage.get(id).map(|note| note.reason.clone());
-        }
-        Ok(())
-    }
+/// Returns the key of the store's row that holds a note.
+pub(super) fn row_key(note: &str) -> String {
+    format!("{KEY}{note}")
+}
 
-    /// Reads the notes whose keys consist of `prefix` and the id of a recording.
-    pub(super) async fn recording_notes<T: DeserializeOwned>(
-        &self,
-        prefix: &str,
-    ) -> Result<HashMap<RecordingId, T>, Status> {
-        self.notes_about(prefix, None).await
-    }
+/// Returns the key of the note that a row of the store holds, or `None` if the row is not a note.
+pub(super) fn note_key(row: &str) -> Option<&str> {
+    row.strip_prefix(KEY)
+}
 
-    /// Like [`Self::recording_notes`], but with `ids`, reads only the notes about those recordings.
-    async fn notes_about<T: DeserializeOwned>(
-        &self,
-        prefix: &str,
-        ids: Option<&[RecordingId]>,
-    ) -> Result<HashMap<RecordingId, T>, Status> {
-        let prefix = row_key(prefix);
-        let mut scans = JoinSet::new();
-        for key in
-            ids.map_or(vec![prefix.clone()], |ids| ids.iter().map(|id| format!("{prefix}{id}")).collect())
-        {
-            let store = self.store.clone();
-            scans.spawn(async move { store.meta_scan(&key).await });
-        }
-        let rows =
-            scans.join_all().await.into_iter().collect::<Result<Vec<_>, _>>().map_err(store_unavailable)?;
-        let parse = |row: &v1::MetaRow| {
-            Some((row.key.strip_prefix(&prefix)?.parse().ok()?, serde_json::from_slice(&row.value).ok()?))
-        };
-        Ok(rows.iter().flatten().filter_map(parse).collect())
+/// Returns the rows that record a replay as the recording's last replay and, if it matched, as its last
+/// match.
+pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
+    let value = serde_json::to_vec(replay).expect("cannot encode a replay result as JSON");
+    let kinds = if replay.is_match() { &[LAST_REPLAY, LAST_MATCH][..] } else { &[LAST_REPLAY] };
+    let id = replay.recording;
+    kinds.iter().map(move |kind| (format!("{KEY}{kind}{id}"), value.clone()))
+}
+
+/// Returns the row that marks a recording as verified or unreplayable.
+pub(super) fn verification_row(note: &VerificationNote) -> (String, Vec<u8>) {
+    let value = serde_json::to_vec(note).expect("a verification has only string keys");
+    (format!("{KEY}{VERIFIED}{}", note.recording), value)
+}
+
+/// Adds each recording's last replay, last match, verification and damage to its view.
+pub(super) async fn add_replay_results(
+    store: &StoreClient,
+    views: Vec<&mut RecordingView>,
+) -> Result<(), Status> {
+    let ids = Vec::from_iter(views.iter().map(|view| view.id));
+    let ids = (ids.len() <= LOOKUPS_MAX).then_some(&ids[..]);
+    let replays = notes_about(store, LAST_REPLAY, ids).await?;
+    let matches = notes_about(store, LAST_MATCH, ids).await?;
+    let verifications = notes_about(store, VERIFIED, ids).await?;
+    let damage = notes_about::<Damaged>(store, DAMAGED_NOTES, ids).await?;
+    for view in views {
+        let id = &view.id.clone();
+        view.set_replay_results(replays.get(id), matches.get(id), verifications.get(id));
+        view.archive_damage = damage.get(id).map(|note| note.reason.clone());
     }
+    Ok(())
+}
+
+/// Reads the notes whose keys consist of `prefix` and the id of a recording.
+pub(super) async fn recording_notes<T: DeserializeOwned>(
+    store: &StoreClient,
+    prefix: &str,
+) -> Result<HashMap<RecordingId, T>, Status> {
+    notes_about(store, prefix, None).await
+}
+
+/// Like [`recording_notes`], but with `ids`, reads only the notes about those recordings.
+async fn notes_about<T: DeserializeOwned>(
+    store: &StoreClient,
+    prefix: &str,
+    ids: Option<&[RecordingId]>,
+) -> Result<HashMap<RecordingId, T>, Status> {
+    let prefix = row_key(prefix);
+    let mut scans = JoinSet::new();
+    for key in ids.map_or(vec![prefix.clone()], |ids| ids.iter().map(|id| format!("{prefix}{id}")).collect())
+    {
+        let store = store.clone();
+        scans.spawn(async move { store.meta_scan(&key).await });
+    }
+    let rows =
+        scans.join_all().await.into_iter().collect::<Result<Vec<_>, _>>().map_err(store_unavailable)?;
+    let parse = |row: &v1::MetaRow| {
+        Some((row.key.strip_prefix(&prefix)?.parse().ok()?, serde_json::from_slice(&row.value).ok()?))
+    };
+    Ok(rows.iter().flatten().filter_map(parse).collect())
+}
+
+/// Returns the value of the row with exactly this key.
+pub(super) async fn read_row(store: &StoreClient, key: &str) -> Result<Option<Vec<u8>>, Status> {
+    let (rows, _) = store.meta_page(key, "").await.map_err(store_unavailable)?;
+    Ok(rows.first().filter(|row| row.key == key).map(|row| row.value.to_vec()))
+}
+
+pub(super) async fn read_number(store: &StoreClient, note: &str) -> Result<Option<u64>, Status> {
+    Ok(read_row(store, &row_key(note)).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+}
+
+/// Returns the settings of the cluster's archive, if it has one.
+pub(super) async fn archive_settings(store: &StoreClient) -> Result<Option<Settings>, Status> {
+    let row = read_row(store, &row_key(settings::NOTE)).await?;
+    let parsed = row.map(|json| serde_json::from_slice(&json)).transpose();
+    parsed.map_err(|error| Status::data_loss(format!("cannot parse the archive's settings: {error}")))
 }

@@ -6,7 +6,7 @@
 mod members;
 mod slots;
 
-use super::Coordinator;
+use super::stop::StopSignal;
 use heddle_link::access::Peer;
 use heddle_link::caller::Caller;
 use heddle_link::channel::dial_url;
@@ -41,14 +41,15 @@ type Replies = mpsc::Sender<Result<v1::TunnelReply, Status>>;
 pub(super) struct Tunnels {
     members: watch::Receiver<Members>,
     slots: Slots,
+    stop: StopSignal,
 }
 
 impl Tunnels {
     /// Starts following the store's membership.
-    pub(super) fn start(store: &StoreClient) -> Tunnels {
+    pub(super) fn start(store: &StoreClient, stop: StopSignal) -> Tunnels {
         let (sender, members) = watch::channel(Members::default());
         tokio::spawn(members::follow(store.clone(), sender));
-        Tunnels { members, slots: Slots::new(TUNNELS_MAX) }
+        Tunnels { members, slots: Slots::new(TUNNELS_MAX), stop }
     }
 
     /// Adds the replicas' instance ids to a response, so that the client can tell whether it reaches them directly.
@@ -75,7 +76,7 @@ impl Tunnels {
 }
 
 #[tonic::async_trait]
-impl Tunnel for Coordinator {
+impl Tunnel for Tunnels {
     type OpenTunnelStream = ReceiverStream<Result<v1::TunnelReply, Status>>;
 
     async fn open_tunnel(
@@ -86,7 +87,7 @@ impl Tunnel for Coordinator {
             Some(Peer::Known { name, .. }) => Some(name.clone()),
             _ => None,
         };
-        let slot = self.tunnels.slots.take(user)?;
+        let slot = self.slots.take(user)?;
         let caller = Caller::of(&request);
         let mut requests = request.into_inner();
         let first = timeout(OPEN_TIMEOUT, requests.message()).await.unwrap_or(Ok(None))?;
@@ -94,19 +95,19 @@ impl Tunnel for Coordinator {
             .filter(|first| !first.address.is_empty())
             .ok_or_else(|| Status::invalid_argument("the first message of a tunnel must name a replica"))?;
         caller.touches(format_args!("{:.256}", first.address));
-        let id = self.tunnels.member_at(&first.address).await?;
+        let id = self.member_at(&first.address).await?;
         let replica = dial_url(&first.address).await.map_err(|error| {
             Status::unavailable(format!("the coordinator cannot connect to {}: {error}", first.address))
         })?;
         let (replies, stream) = mpsc::channel(2);
-        let coordinator = self.clone();
-        let mut members = self.tunnels.members.clone();
+        let stop = self.stop.clone();
+        let mut members = self.members.clone();
         tokio::spawn(async move {
             let _slot = slot;
             tokio::select! {
                 result = copy(first, requests, replica, &replies) => tracing::debug!(?result, "a tunnel closed"),
                 () = replies.closed() => {}
-                _ = coordinator.stopped() => {}
+                _ = stop.raised() => {}
                 _ = async { members.wait_for(|members| members.is_removed(id)).await.is_ok() } => {}
             }
         });

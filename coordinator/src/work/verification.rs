@@ -14,7 +14,8 @@ impl Job {
     pub fn verification(
         mut target: Target,
         instructions: Option<u64>,
-        (user, priority): (&str, i32),
+        user: &str,
+        priority: i32,
         created_unix_ms: u64,
     ) -> Job {
         if instructions.is_none() {
@@ -31,7 +32,7 @@ impl Job {
         let build = self.build.clone();
         let against = self.build.clone();
         let target = Target { recording: run.recording, build, against, files: self.files };
-        Job::verification(target, Some(run.instructions), (&self.user, self.priority), created_unix_ms)
+        Job::verification(target, Some(run.instructions), &self.user, self.priority, created_unix_ms)
     }
 
     /// Returns whether the job follows a recording that was open when the job was submitted. Such a job runs for as long

@@ -99,7 +99,7 @@ impl Call {
 
     /// Returns the recording with this id, if the caller has `role` and may see the recording.
     async fn inspect(&self, id: &str, role: Role) -> Result<Inspection, Status> {
-        self.coordinator.inspect(&self.caller, parse(id)?, role).await
+        self.coordinator.pages().inspector.inspect(&self.caller, parse(id)?, role).await
     }
 
     /// Returns the caller's request for a gRPC method of the coordinator, if the caller may call that method.
@@ -116,24 +116,24 @@ fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, Status> {
 }
 
 async fn overview(call: Call) -> Reply {
-    reply::json(call.coordinator.overview(&call.caller).await?)
+    reply::json(call.coordinator.pages().results.overview(&call.caller).await?)
 }
 
 async fn health(call: Call) -> Reply {
-    reply::json(call.coordinator.health(&call.caller).await?)
+    reply::json(call.coordinator.pages().health.parts(&call.caller).await?)
 }
 
 async fn batches(call: Call) -> Reply {
-    reply::json(call.coordinator.batch_list(&call.caller, call.parameters.offset).await?)
+    reply::json(call.coordinator.pages().results.batch_list(&call.caller, call.parameters.offset).await?)
 }
 
 async fn batch(call: Call, Path(id): Path<String>) -> Reply {
     let Parameters { verdict, offset, .. } = call.parameters;
-    reply::json(call.coordinator.batch_page(&call.caller, &id, verdict, offset).await?)
+    reply::json(call.coordinator.pages().results.batch_page(&call.caller, &id, verdict, offset).await?)
 }
 
 async fn batch_findings(call: Call, Path(id): Path<String>) -> Reply {
-    reply::json(call.coordinator.batch_findings(&call.caller, &id).await?)
+    reply::json(call.coordinator.pages().results.batch_findings(&call.caller, &id).await?)
 }
 
 async fn cancel(call: Call, Path(batch): Path<String>) -> Reply {
@@ -143,7 +143,9 @@ async fn cancel(call: Call, Path(batch): Path<String>) -> Reply {
 
 async fn retry(call: Call, Path(id): Path<String>) -> Reply {
     call.authorize("SubmitBatch")?;
-    reply::json(call.coordinator.retry_batch(&call.caller, &id, call.parameters.failed).await?)
+    reply::json(
+        call.coordinator.pages().results.retry_batch(&call.caller, &id, call.parameters.failed).await?,
+    )
 }
 
 async fn accept(call: Call, Path(batch): Path<String>) -> Reply {
@@ -155,10 +157,12 @@ async fn accept(call: Call, Path(batch): Path<String>) -> Reply {
 /// `name` is a job or, with the parameter `recording`, a batch.
 async fn finding(call: Call, Path(name): Path<String>) -> Reply {
     let job = match &call.parameters.recording {
-        Some(id) => call.coordinator.job_of_recording(&call.caller, &name, parse(id)?).await?,
+        Some(id) => {
+            call.coordinator.pages().results.job_of_recording(&call.caller, &name, parse(id)?).await?
+        }
         None => name,
     };
-    reply::json(call.coordinator.finding_page(&call.caller, &job, call.parameters.at).await?)
+    reply::json(call.coordinator.pages().results.finding_page(&call.caller, &job, call.parameters.at).await?)
 }
 
 async fn recordings(Call { coordinator, caller, parameters, .. }: Call) -> Reply {
@@ -168,23 +172,27 @@ async fn recordings(Call { coordinator, caller, parameters, .. }: Call) -> Reply
         console: Some(parameters.console).filter(|text| !text.is_empty()),
         after: parameters.after.as_deref().map(parse).transpose()?,
     };
-    reply::lines(async move |steps| coordinator.search_recordings(&caller, search, &steps).await)
+    reply::lines(async move |steps| {
+        coordinator.pages().recordings.search_recordings(&caller, search, &steps).await
+    })
 }
 
 async fn recording(call: Call, Path(name): Path<String>) -> Reply {
-    reply::json(call.coordinator.recording_page(&call.caller, &name).await?)
+    reply::json(call.coordinator.pages().recordings.recording_page(&call.caller, &name).await?)
 }
 
 async fn history(Call { coordinator, caller, .. }: Call, Path(id): Path<String>) -> Reply {
     // Refuse a recording outside the caller's label scope before the reply starts.
-    coordinator.recording_page(&caller, &id).await?;
+    coordinator.pages().recordings.recording_page(&caller, &id).await?;
     let id = parse(&id)?;
-    reply::lines(async move |steps| coordinator.replay_history(&caller, id, &steps).await)
+    reply::lines(async move |steps| coordinator.pages().results.replay_history(&caller, id, &steps).await)
 }
 
 async fn source(call: Call, Path(id): Path<String>) -> Reply {
     let Parameters { pc, at, .. } = call.parameters;
-    reply::json(call.coordinator.locate(&call.caller, parse(&id)?, pc.map(|pc| pc.0), at).await?)
+    reply::json(
+        call.coordinator.pages().inspector.locate(&call.caller, parse(&id)?, pc.map(|pc| pc.0), at).await?,
+    )
 }
 
 async fn timeline(call: Call, Path(id): Path<String>) -> Reply {

@@ -196,7 +196,7 @@ fn hunt_narrows_a_qemu_divergence_only_if_the_baseline_matches() {
 #[test]
 fn only_a_node_that_can_follow_gets_an_open_recording() {
     let target = Target { build: "b".into(), against: "b".into(), ..Target::default() };
-    let mut s = take_over(&Job::verification(target, None, ("", 0), 0));
+    let mut s = take_over(&Job::verification(target, None, "", 0, 0));
     assert!(lease(&mut s, "old", &builds(), 0, 2).is_none());
     let (task, _) = run_next(&mut s, 'm');
     assert_eq!((&*task.build, &*task.against), (FOLLOWER, "b"));

@@ -1,7 +1,7 @@
 //! Watches the archive's state, so that a lost archive is noticed even if no work uses it.
 
-use super::{INTERVAL, Metric, Point};
-use crate::service::Coordinator;
+use super::{INTERVAL, Metric, Metrics, Point};
+use crate::service::stored_notes::archive_settings;
 use heddle_archive::Settings;
 use heddle_proto::v1;
 use std::time::{Duration, Instant};
@@ -13,27 +13,27 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// How long to wait for a replica. It retries failed requests before it reports that the archive is unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
-impl Coordinator {
+impl Metrics {
     /// Probes the archive periodically and whenever its settings change, and passes the values to `publish`. Never
     /// returns.
     pub(super) async fn watch_archive_state(&self, publish: impl Fn(Vec<Point>)) {
         let mut last: Option<(Option<Settings>, Instant)> = None;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let Ok(settings) = self.archive_settings().await else { continue };
+            let Ok(settings) = archive_settings(&self.store).await else { continue };
             if last.as_ref().is_some_and(|(known, at)| *known == settings && at.elapsed() < PROBE_INTERVAL) {
                 continue;
             }
             let mut points = vec![];
             if last.as_ref().is_some_and(|(known, _)| *known != settings) {
-                *self.pages.archive_state.lock() = None;
+                *self.archive_state.lock() = None;
             }
             if settings.is_some() {
                 let current = self.probe_archive_state().await;
                 points.extend(STATES.map(|state| {
                     Point::new(Metric::ArchiveState, u64::from(current == state)).with("state", state)
                 }));
-                *self.pages.archive_state.lock() = Some(current);
+                *self.archive_state.lock() = Some(current);
             }
             publish(points);
             last = Some((settings, Instant::now()));

@@ -2,8 +2,8 @@
 
 use super::batch_summary::BatchSummary;
 use super::result::ResultView;
-use super::{PAGE_ROWS, not_found};
-use crate::service::Coordinator;
+use super::{PAGE_ROWS, ResultPages, not_found};
+use crate::service::stored_notes::read_row;
 use crate::work::batch;
 use crate::work::job::Job;
 use crate::work::summary::Verdict;
@@ -26,7 +26,7 @@ pub struct BatchPage {
     page_rows: usize,
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Returns a batch with its results from position `offset` on. With `verdict`, lists only those results.
     pub async fn batch_page(
         &self,
@@ -36,7 +36,7 @@ impl Coordinator {
         offset: usize,
     ) -> Result<BatchPage, Status> {
         let batch = BatchView::from(self.visible_batch(caller, id).await?);
-        let index = self.index(&batch).await?;
+        let index = self.jobs.index(&batch).await?;
         let with = |verdict: Verdict| {
             &index[index.partition_point(|job| job.verdict < verdict)
                 ..index.partition_point(|job| job.verdict <= verdict)]
@@ -63,7 +63,7 @@ impl Coordinator {
 
     /// Returns the current state of a batch, if the caller may see it.
     pub(super) async fn visible_batch(&self, caller: &Caller, id: &str) -> Result<v1::BatchRow, Status> {
-        let row = self.current_batches(caller, id).await?.pop().filter(|_| !id.is_empty());
+        let row = self.jobs.current_batches(caller, id).await?.pop().filter(|_| !id.is_empty());
         row.ok_or_else(|| not_found(caller, format!("the batch {id:?}"), "its results may have expired"))
     }
 
@@ -72,7 +72,7 @@ impl Coordinator {
         let mut rows = BTreeMap::new();
         for row in BTreeSet::from_iter(numbers.iter().map(|number| batch::row_and_index(*number).0)) {
             let key = batch::results_key(id, row);
-            let Some(value) = self.read_row(&key).await? else { continue };
+            let Some(value) = read_row(&self.store, &key).await? else { continue };
             let jobs = batch::decode_results(&value);
             rows.insert(
                 row,

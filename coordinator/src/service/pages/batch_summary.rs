@@ -1,8 +1,8 @@
 //! Summarizes a batch for a list, with the emulator that it tested and the number of its known divergences.
 
+use super::ResultPages;
 use crate::findings::Baseline;
-use crate::service::Coordinator;
-use crate::service::notes::row_key;
+use crate::service::stored_notes::{read_row, row_key};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::Finding;
@@ -26,7 +26,7 @@ pub struct BatchSummary {
     against: Option<String>,
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Returns the accepted findings that apply to the caller, if any of these batches can have findings.
     pub(super) async fn baseline_for(
         &self,
@@ -34,7 +34,7 @@ impl Coordinator {
         batches: &[BatchView],
     ) -> Result<Baseline, Status> {
         match caller.only().is_none() && batches.iter().any(|batch| batch.diverged > 0) {
-            true => self.baseline().await,
+            true => self.findings.baseline().await,
             false => Ok(Baseline::default()),
         }
     }
@@ -54,7 +54,8 @@ impl Coordinator {
                 against = jobs.into_iter().find(|job| !job.is_unchanged()).map(|job| job.against);
             }
             if view.diverged > 0 && !baseline.is_empty() {
-                let note = self.read_row(&row_key(&notes::findings(&view.name))).await?.unwrap_or_default();
+                let note =
+                    read_row(&self.store, &row_key(&notes::findings(&view.name))).await?.unwrap_or_default();
                 let mut findings: Vec<Finding> = serde_json::from_slice(&note).unwrap_or_default();
                 baseline.mark_known(&mut findings);
                 known = affected(&findings, true).difference(&affected(&findings, false)).count();

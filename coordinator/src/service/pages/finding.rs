@@ -2,9 +2,8 @@
 
 use super::findings::{FindingSummary, is_remark};
 use super::result::{divergences, hunt_result};
-use super::{PAGE_ROWS, RecordingLink, not_found};
+use super::{PAGE_ROWS, RecordingLink, ResultPages, not_found};
 use crate::findings::{debug_icount, noticed_at};
-use crate::service::Coordinator;
 use crate::service::findings::hunt_id;
 use crate::work::batch;
 use crate::work::job::Job;
@@ -12,7 +11,7 @@ use crate::work::summary::{Verdict, judgement};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::finding::{Finding, Occurrence, shell_quote};
-use heddle_proto::query::{Answer, Hex, Located, Question};
+use heddle_proto::query::Hex;
 use heddle_proto::report::Interval;
 use heddle_proto::verdict::{self, Masked, Side};
 use heddle_proto::wire::{JobKind, JobOutcome};
@@ -140,7 +139,7 @@ impl From<verdict::Finding> for Origin {
     }
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Returns the id of the job in which a batch replayed a recording.
     pub async fn job_of_recording(
         &self,
@@ -148,7 +147,7 @@ impl Coordinator {
         batch: &str,
         recording: RecordingId,
     ) -> Result<String, Status> {
-        let index = self.index(&self.visible_batch(caller, batch).await?.into()).await?;
+        let index = self.jobs.index(&self.visible_batch(caller, batch).await?.into()).await?;
         let job = index.iter().find(|job| job.recording == recording);
         job.map(|job| batch::job_id(batch, job.number)).ok_or_else(|| {
             Status::not_found(format!("{batch} has no result for recording {}", recording.short()))
@@ -165,7 +164,7 @@ impl Coordinator {
         let missing =
             || not_found(caller, format!("this divergence of the job {id:?}"), "its result may have expired");
         let job =
-            self.job(id).await?.filter(|job| job.outcome == JobOutcome::Diverged).ok_or_else(missing)?;
+            self.jobs.job(id).await?.filter(|job| job.outcome == JobOutcome::Diverged).ok_or_else(missing)?;
         let recording =
             self.links(caller, [job.recording].into()).await?.get(job.recording).ok_or_else(missing)?;
         let is_wanted = |icount: u64| at.is_none_or(|at| at == icount);
@@ -174,7 +173,7 @@ impl Coordinator {
         let mut finding = None;
         if job.kind == JobKind::Replay {
             let (from_icount, divergence) = diverged.ok_or_else(missing)?;
-            let hunt = self.job(&hunt_id(id, from_icount)).await?;
+            let hunt = self.jobs.job(&hunt_id(id, from_icount)).await?;
             hunted = hunt.as_ref().and_then(hunt_result).cloned().unwrap_or_default();
             hunted.interval = Some(divergence.into());
             finding = self.finding_with(caller, &job, divergence.position.icount).await?;
@@ -213,26 +212,6 @@ impl Coordinator {
         })
     }
 
-    /// Names the code at `pc`, and unwinds the stack at `icount`. This needs the role `replayer`.
-    pub async fn locate(
-        &self,
-        caller: &Caller,
-        id: RecordingId,
-        pc: Option<u64>,
-        icount: Option<u64>,
-    ) -> Result<Located, Status> {
-        let located = |answer| match answer {
-            Answer::Located(located) => Some(located),
-            _ => None,
-        };
-        Ok(self
-            .ask(caller, id, Question::Locate { pc, icount })
-            .await?
-            .into_iter()
-            .find_map(located)
-            .unwrap_or_default())
-    }
-
     /// Returns the finding that has the divergence which `job` noticed at `icount`, if the caller may see its batch.
     async fn finding_with(
         &self,
@@ -240,10 +219,10 @@ impl Coordinator {
         job: &Job,
         icount: u64,
     ) -> Result<Option<(Finding, Occurrence)>, Status> {
-        if job.batch.is_empty() || self.current_batches(caller, &job.batch).await?.is_empty() {
+        if job.batch.is_empty() || self.jobs.current_batches(caller, &job.batch).await?.is_empty() {
             return Ok(None);
         }
-        let (findings, _) = self.marked_findings(caller, &job.batch).await?;
+        let (findings, _) = self.findings.marked_findings(caller, &job.batch).await?;
         Ok(findings.into_iter().find_map(|finding| {
             let own = finding
                 .occurrences

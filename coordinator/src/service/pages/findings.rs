@@ -1,7 +1,8 @@
 //! Lists the findings of a batch, and compares them with the accepted ones.
 
+use super::ResultPages;
 use crate::findings::Baseline;
-use crate::service::Coordinator;
+use crate::service::stored::batch_row;
 use crate::work::summary::{Summary, Verdict};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
@@ -90,7 +91,7 @@ pub struct BatchFindings {
     ignores_accepted: bool,
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Returns the new, known and fixed findings of a batch.
     pub async fn batch_findings(&self, caller: &Caller, id: &str) -> Result<BatchFindings, Status> {
         let batch = BatchView::from(self.visible_batch(caller, id).await?);
@@ -99,20 +100,23 @@ impl Coordinator {
             return Ok(BatchFindings { is_final, ..BatchFindings::default() });
         }
         let ignores_accepted = caller.only().is_some();
-        let accepted = if ignores_accepted { vec![] } else { self.accepted_findings().await? };
-        let mut found = if batch.diverged > 0 { self.findings_for(caller, id).await?.0 } else { vec![] };
+        let accepted = if ignores_accepted { vec![] } else { self.findings.accepted_findings().await? };
+        let mut found =
+            if batch.diverged > 0 { self.findings.findings_for(caller, id).await?.0 } else { vec![] };
         Baseline::new(accepted.iter().flat_map(|(_, findings)| findings.clone())).mark_known(&mut found);
         let mut findings: Vec<_> = found.iter().map(|finding| FindingSummary::new(id, finding)).collect();
         let is_accepted = accepted.iter().any(|(batch, _)| batch == id);
         let mut earlier = vec![];
         for (name, findings) in accepted.into_iter().filter(|_| is_final) {
-            if self.batch_row(&name).await?.is_none_or(|other| other.created_unix_ms < batch.created_unix_ms)
+            if batch_row(&self.store, &name)
+                .await?
+                .is_none_or(|other| other.created_unix_ms < batch.created_unix_ms)
             {
                 earlier.push((name, findings));
             }
         }
         if !earlier.is_empty() {
-            findings.extend(fixed(&earlier, &found, &self.index(&batch).await?));
+            findings.extend(fixed(&earlier, &found, &self.jobs.index(&batch).await?));
         }
         findings.sort_by_key(|finding| finding.standing);
         let omitted = findings.len().saturating_sub(FINDINGS_MAX);

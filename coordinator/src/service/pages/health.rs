@@ -1,6 +1,8 @@
 //! The health of the store, the archive, the policies and the backups.
 
-use crate::service::Coordinator;
+use crate::service::metrics::Metrics;
+use crate::service::policies::Policies;
+use crate::service::stored_notes::{archive_settings, read_number};
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{BYTES_NOTE, LAST_BACKUP_NOTE};
@@ -9,8 +11,9 @@ use heddle_proto::units::grouped;
 use heddle_proto::v1;
 use heddle_proto::view::{PolicyDetails, ReplicaView, ShardView};
 use heddle_proto::wire::{DesiredState, ReplicaRole};
-use heddle_store::replica_id;
+use heddle_store::{StoreClient, replica_id};
 use serde::Serialize;
+use std::sync::Arc;
 use tonic::Status;
 
 /// How much attention a part of the cluster needs.
@@ -50,9 +53,24 @@ impl Health {
     }
 }
 
-impl Coordinator {
+/// The page about the cluster's health.
+pub struct HealthPage {
+    store: StoreClient,
+    policies: Arc<Policies>,
+    metrics: Arc<Metrics>,
+}
+
+impl HealthPage {
+    pub(in crate::service) fn new(
+        store: StoreClient,
+        policies: Arc<Policies>,
+        metrics: Arc<Metrics>,
+    ) -> HealthPage {
+        HealthPage { store, policies, metrics }
+    }
+
     /// Returns the health of each part. A label-scoped caller gets only that of the store.
-    pub async fn health(&self, caller: &Caller) -> Result<Vec<Health>, Status> {
+    pub async fn parts(&self, caller: &Caller) -> Result<Vec<Health>, Status> {
         let (store, has_leaders) = store(&self.store.replicas().await);
         let mut parts = vec![store];
         if caller.only().is_some() {
@@ -64,21 +82,21 @@ impl Coordinator {
                     .map(|part| Health::new(part, Level::Unknown, "The store must answer first")),
             );
         } else {
-            let views = self.policy_views();
+            let views = self.policies.policy_views();
             let now = unix_ms();
-            let last_backup = self.read_number(LAST_BACKUP_NOTE).await?;
+            let last_backup = read_number(&self.store, LAST_BACKUP_NOTE).await?;
             parts.extend([self.archive_health().await?, policies(&views), backups(&views, last_backup, now)]);
         }
         Ok(parts)
     }
 
     async fn archive_health(&self) -> Result<Health, Status> {
-        let Some(settings) = self.archive_settings().await? else {
+        let Some(settings) = archive_settings(&self.store).await? else {
             return Ok(Health::new("Archive", Level::Unused, "No archive is set"));
         };
         let mut health = Health::new("Archive", Level::Ok, settings.url);
-        health.bytes = self.read_number(BYTES_NOTE).await?;
-        match self.pages.archive_state.lock().as_deref() {
+        health.bytes = read_number(&self.store, BYTES_NOTE).await?;
+        match self.metrics.archive_state().as_deref() {
             Some("ok") => {}
             None | Some("unknown") => {
                 health.add_problem(Level::Unknown, "No replica has checked it yet".into())
@@ -90,7 +108,7 @@ impl Coordinator {
         if health.bytes.zip(settings.quota_bytes).is_some_and(|(bytes, quota)| bytes >= quota / 10 * 9) {
             health.add_problem(Level::Warning, "It uses at least 90% of its quota".into());
         }
-        if let damaged @ 1.. = self.damaged_recordings() {
+        if let damaged @ 1.. = self.metrics.damaged_recordings() {
             health.add_problem(Level::Failing, format!("Damaged recordings: {}", grouped(damaged)));
         }
         Ok(health)

@@ -1,8 +1,10 @@
 //! Finds the replays and hunts of one recording among the stored results, which are not indexed by recording.
 
 use super::result::ResultView;
-use super::{PAGE_ROWS, Step, send};
-use crate::service::{Coordinator, DAY_MS};
+use super::{PAGE_ROWS, ResultPages, Step, send};
+use crate::service::DAY_MS;
+use crate::service::stored::stored_submission;
+use crate::service::stored_recordings::read_recording;
 use crate::work::job::Job;
 use heddle_link::caller::Caller;
 use heddle_proto::view::BatchView;
@@ -11,7 +13,7 @@ use heddle_proto::{RecordingId, verification};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-impl Coordinator {
+impl ResultPages {
     /// Sends the results of the newest single jobs on a recording, and then those in the newest batches.
     pub async fn replay_history(
         &self,
@@ -27,8 +29,8 @@ impl Coordinator {
             send(steps, Step::Item(result)).await?;
         }
         // The margin allows for a recorder whose clock was ahead.
-        let earliest = self.recording_row(id).await?.1.created_unix_ms.saturating_sub(DAY_MS);
-        let batches = self.current_batches(caller, "").await?.into_iter().rev().map(BatchView::from);
+        let earliest = read_recording(&self.store, id).await?.manifest.created_unix_ms.saturating_sub(DAY_MS);
+        let batches = self.jobs.current_batches(caller, "").await?.into_iter().rev().map(BatchView::from);
         let batches = batches
             .filter(|batch| batch.kind.parse().is_ok_and(has_verdict) && batch.created_unix_ms >= earliest);
         let mut found = 0;
@@ -61,7 +63,7 @@ impl Coordinator {
 
     /// Returns the numbers of a batch's first jobs on a recording. A submission is cheaper to read than its results.
     async fn job_numbers(&self, batch: &BatchView, id: RecordingId) -> Result<Vec<u32>, Status> {
-        if let Some(index) = self.pages.indexes.get(batch) {
+        if let Some(index) = self.jobs.indexes().get(batch) {
             return Ok(index
                 .iter()
                 .filter(|job| job.recording == id)
@@ -69,7 +71,7 @@ impl Coordinator {
                 .take(PAGE_ROWS)
                 .collect());
         }
-        let submission = self.stored_submission(&batch.name, &None).await?;
+        let submission = stored_submission(&self.store, &batch.name, &None).await?;
         let entries = (0..).zip(submission.iter().flat_map(|part| &part.entries));
         Ok(entries
             .filter(|(_, entry)| entry.recording[..] == id.0)
@@ -81,10 +83,10 @@ impl Coordinator {
     /// Returns the replays and hunts of a recording that have ended and belong to no batch.
     async fn single_jobs_of(&self, id: RecordingId) -> Result<Vec<Job>, Status> {
         let is_verification = |job: &Job| verification::recording_of(&job.id).is_some();
-        let mut found = Vec::from_iter(self.job(&verification::job_id(id)).await?);
+        let mut found = Vec::from_iter(self.jobs.job(&verification::job_id(id)).await?);
         let mut after = String::new();
         loop {
-            let (jobs, has_more) = self.single_jobs(&after).await?;
+            let (jobs, has_more) = self.jobs.single_jobs(&after).await?;
             let next = match jobs.last().filter(|_| has_more) {
                 // Every recording may have a verification, so skip the rest of those.
                 Some(last) if is_verification(last) => Some(verification::job_id(RecordingId([0xff; 16]))),

@@ -2,9 +2,8 @@
 
 use super::batch_summary::BatchSummary;
 use super::findings::FindingSummary;
-use super::{PAGE_ROWS, RecordingLink};
+use super::{PAGE_ROWS, RecordingLink, ResultPages};
 use crate::findings::Baseline;
-use crate::service::Coordinator;
 use heddle_coordinator_client::policies::policy_of_batch;
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
@@ -55,10 +54,10 @@ pub struct BatchList {
     page_rows: usize,
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Returns the overview.
     pub async fn overview(&self, caller: &Caller) -> Result<Overview, Status> {
-        let batches = self.current_batches(caller, "").await?.into_iter().rev().map(BatchView::from);
+        let batches = self.jobs.current_batches(caller, "").await?.into_iter().rev().map(BatchView::from);
         let (mut running, mut ended): (Vec<_>, Vec<_>) =
             batches.partition(|batch| batch.state == BatchState::Running);
         running.truncate(PAGE_ROWS);
@@ -72,7 +71,7 @@ impl Coordinator {
         let has_more_findings = findings.len() > RECENT;
         findings.truncate(RECENT);
         let tasks = self.running_tasks(caller).await?;
-        let nodes = self.node_rows().into_iter().map(NodeView::from).collect();
+        let nodes = self.jobs.node_rows().into_iter().map(NodeView::from).collect();
         Ok(Overview {
             running,
             ended,
@@ -80,13 +79,13 @@ impl Coordinator {
             has_more_findings,
             nodes,
             tasks,
-            waiting_tasks: self.scheduler().tasks().waiting,
+            waiting_tasks: self.jobs.scheduler().tasks().waiting,
         })
     }
 
     /// Returns the batches from position `offset` on, newest first.
     pub async fn batch_list(&self, caller: &Caller, offset: usize) -> Result<BatchList, Status> {
-        let rows = self.current_batches(caller, "").await?;
+        let rows = self.jobs.current_batches(caller, "").await?;
         let total = rows.len();
         let batches =
             Vec::from_iter(rows.into_iter().rev().skip(offset).take(PAGE_ROWS).map(BatchView::from));
@@ -104,7 +103,7 @@ impl Coordinator {
     ) -> Result<Vec<FindingSummary>, Status> {
         let mut recent: Vec<(FindingSummary, Finding)> = vec![];
         for batch in batches.iter().filter(|batch| batch.kind == JobKind::Replay && batch.diverged > 0) {
-            let (mut findings, _) = self.findings_for(caller, &batch.name).await?;
+            let (mut findings, _) = self.findings.findings_for(caller, &batch.name).await?;
             baseline.mark_known(&mut findings);
             let is_same = |a: &Finding, b: &Finding| a.is_known == b.is_known && a.is_same_fault(b);
             findings.retain(|finding| !recent.iter().any(|(_, newer)| is_same(newer, finding)));
@@ -119,7 +118,7 @@ impl Coordinator {
 
     async fn running_tasks(&self, caller: &Caller) -> Result<Vec<RunningTask>, Status> {
         let mut tasks =
-            Vec::from_iter(self.scheduler().leased().take(TASKS_MAX).map(|(job, task)| RunningTask {
+            Vec::from_iter(self.jobs.scheduler().leased().take(TASKS_MAX).map(|(job, task)| RunningTask {
                 node: task.node.clone(),
                 kind: job.kind,
                 phase: task.phase,

@@ -2,7 +2,9 @@
 
 use super::{PAGE_ROWS, Step, not_found, send};
 use crate::selection::{Diagnosis, Problem, Severity};
-use crate::service::{Coordinator, store_unavailable};
+use crate::service::queries::Queries;
+use crate::service::store_unavailable;
+use crate::service::stored_notes::add_replay_results;
 use heddle_archive::format::is_current;
 use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
@@ -15,9 +17,11 @@ use heddle_proto::selector::{Selector, Term};
 use heddle_proto::view::{RecordingView, View};
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use serde::Serialize;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -94,7 +98,17 @@ impl RecordingSummary {
     }
 }
 
-impl Coordinator {
+/// The list of recordings, and the summary of one recording.
+pub struct RecordingPages {
+    store: StoreClient,
+    queries: Arc<Queries>,
+}
+
+impl RecordingPages {
+    pub(in crate::service) fn new(store: StoreClient, queries: Arc<Queries>) -> RecordingPages {
+        RecordingPages { store, queries }
+    }
+
     /// Returns the newest recording with this name, or else the one whose id starts with `name`.
     pub async fn recording_page(&self, caller: &Caller, name: &str) -> Result<RecordingSummary, Status> {
         let listing =
@@ -269,10 +283,10 @@ impl Coordinator {
         for recording in recordings.into_iter().filter(|recording| has_console(&recording.view)) {
             let search =
                 Search { subject: Subject::Console(text.into()), limit: Some(1), is_backward: false };
-            let coordinator = self.clone();
+            let queries = self.queries.clone();
             let caller = caller.clone();
             searches.spawn(async move {
-                (coordinator.ask(&caller, recording.view.id, Question::Search(search)).await, recording)
+                (queries.ask(&caller, recording.view.id, Question::Search(search)).await, recording)
             });
         }
         let first_hit = |answer| match answer {
@@ -296,6 +310,7 @@ impl Coordinator {
     }
 
     async fn add_results(&self, recordings: &mut [RecordingSummary]) -> Result<(), Status> {
-        self.add_replay_results(recordings.iter_mut().map(|recording| &mut recording.view).collect()).await
+        add_replay_results(&self.store, recordings.iter_mut().map(|recording| &mut recording.view).collect())
+            .await
     }
 }

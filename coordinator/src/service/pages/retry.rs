@@ -1,8 +1,11 @@
 //! Submits the jobs of a batch again, as `heddle retry` does.
 
-use crate::service::Coordinator;
+use super::ResultPages;
+use crate::service::scope::read_scope;
+use crate::service::stored::stored_submission;
+use crate::service::stored_recordings::read_recordings;
 use heddle_coordinator_client::batches::{SubmittedJob, retry_plan};
-use heddle_coordinator_client::{JobSpec, Recording, Work, batch_messages};
+use heddle_coordinator_client::{JobSpec, Work, batch_messages};
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use serde::Serialize;
@@ -18,17 +21,17 @@ pub struct Retried {
     skipped: usize,
 }
 
-impl Coordinator {
+impl ResultPages {
     /// Starts a batch that repeats the jobs of the batch `id`. With `only_failed`, skips the jobs that succeeded.
     pub async fn retry_batch(&self, caller: &Caller, id: &str, only_failed: bool) -> Result<Retried, Status> {
         let row = self.visible_batch(caller, id).await?;
         let work =
             Work { user: caller.name().unwrap_or("web").into(), ..Work::new(JobSpec::Replay { spans: 0 }) };
         let plan = retry_plan(&row, &work).map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let index = self.index(&row.into()).await?;
+        let index = self.jobs.index(&row.into()).await?;
         let succeeded: HashSet<u32> =
             index.iter().filter(|job| job.verdict.is_success()).map(|job| job.number).collect();
-        let submission = self.stored_submission(id, &self.scope(caller).await?).await?;
+        let submission = stored_submission(&self.store, id, &read_scope(&self.store, caller).await?).await?;
         let builds: Vec<&String> = submission.iter().flat_map(|part| &part.builds).collect();
         let mut jobs = vec![];
         for (number, entry) in (0..).zip(submission.iter().flat_map(|part| &part.entries)) {
@@ -42,8 +45,8 @@ impl Coordinator {
         }
         let wanted = jobs.len();
         let mut entries = vec![];
-        self.read_recordings(jobs, |job: SubmittedJob, recording| {
-            entries.extend(recording.map(|(row, manifest)| job.to_entry(&Recording { row, manifest })));
+        read_recordings(&self.store, jobs, |job: SubmittedJob, recording| {
+            entries.extend(recording.map(|recording| job.to_entry(&recording)));
             Ok(())
         })
         .await?;
@@ -52,6 +55,9 @@ impl Coordinator {
             return Err(Status::failed_precondition(format!("{id} has no jobs to retry{reason}")));
         }
         let skipped = wanted - entries.len();
-        Ok(Retried { batch: self.submit_batch_as(caller, batch_messages(&plan, entries)).await?, skipped })
+        Ok(Retried {
+            batch: self.submitter.submit_batch_as(caller, batch_messages(&plan, entries)).await?,
+            skipped,
+        })
     }
 }

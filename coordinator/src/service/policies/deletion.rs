@@ -4,12 +4,12 @@
 //! That batch may wait for a long time. The coordinator therefore selects the recordings again afterwards, and deletes
 //! only those that passed the check and are still expired.
 
-use super::ActiveStep;
 use super::selection::Decision;
 use super::steps::StepBatch;
+use super::{ActiveStep, Policies};
 use crate::policies::Record;
-use crate::service::notes::row_key;
-use crate::service::{Coordinator, store_unavailable};
+use crate::service::store_unavailable;
+use crate::service::stored_notes::{archive_settings, row_key};
 use heddle_archive::settings::BACKUP_NOTES;
 use heddle_coordinator_client::Recording;
 use heddle_link::clock::unix_ms;
@@ -25,7 +25,7 @@ use tonic::Status;
 /// The interval at which a coordinator that is deleting recordings confirms that it still leads.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Coordinator {
+impl Policies {
     pub(super) async fn delete_expired(&self, active: &ActiveStep) -> Result<StepReport, Status> {
         let Some(mut decision) = self.find_expired(active).await? else {
             return Ok(StepReport::new(Step::Delete));
@@ -90,7 +90,7 @@ impl Coordinator {
     /// Returns whether the cluster has an archive or a backup.
     pub(super) async fn has_copies(&self) -> Result<bool, Status> {
         let backups = self.store.meta_scan(&row_key(BACKUP_NOTES)).await.map_err(store_unavailable)?;
-        Ok(!backups.is_empty() || self.archive_settings().await?.is_some())
+        Ok(!backups.is_empty() || archive_settings(&self.store).await?.is_some())
     }
 
     /// Decides what the run deletes, and stores for later runs whether its limit stops it. Returns `None` if the policy
@@ -99,7 +99,7 @@ impl Coordinator {
         let name = &active.policy.name;
         let policies = self.retentions();
         let Some(rule) = policies.iter().find(|rule| rule.name() == name) else { return Ok(None) };
-        let decision = self.decide_expiry(rule, &policies, active.confirmed_deletions).await?;
+        let decision = self.selection.decide_expiry(rule, &policies, active.confirmed_deletions).await?;
         let is_stopped = decision.expiry.exceeds_limit();
         if is_stopped != rule.was_stopped() {
             let remember = |record: &mut Record, _now: u64| {

@@ -3,14 +3,15 @@
 //! A `PlanPolicy` request may list policies that stand in for the stored ones. `heddle policy apply` uses this to
 //! check each policy against the state after the whole file is applied.
 
-use super::{not_found, parse_record, unreadable};
+use super::backup_location::check_backup_location;
+use super::{Policies, not_found, parse_record, unreadable};
 use crate::policies::{POLICIES_MAX, Record};
-use crate::service::Coordinator;
+use crate::service::stored_notes::archive_settings;
 use heddle_coordinator_client::policies::{ASSUMED_POLICIES_KEY, IDEMPOTENCY_KEY};
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::policy::{KEY, Policy, PolicySpec};
-use heddle_proto::v1::policies_server::Policies;
+use heddle_proto::v1::policies_server::Policies as Service;
 use heddle_proto::{Hash, v1};
 use prost::bytes::Bytes;
 use serde::Serialize;
@@ -44,16 +45,16 @@ fn parse_plan_request(json: &[u8]) -> Result<(Policy, Option<Vec<Policy>>), Stat
     Ok((parse_policy(&to_json(&settings))?.policy, assumed))
 }
 
-impl Coordinator {
+impl Policies {
     /// Checks that a policy can run in this cluster, next to the policies `others`.
     async fn check_policy(&self, policy: &Policy, others: &[Record]) -> Result<(), Status> {
-        let archive = self.archive_settings().await?;
+        let archive = archive_settings(&self.store).await?;
         if archive.is_none() && (policy.archives() || policy.compact) {
             return Err(Status::failed_precondition(
                 "the cluster has no archive; set one with `heddle archive set URL`",
             ));
         }
-        self.check_backup_location(policy, others).await
+        check_backup_location(&self.store, policy, others).await
     }
 
     /// Stores the row of a policy from a backup or an archive, unless the cluster has a policy with that name.
@@ -61,7 +62,7 @@ impl Coordinator {
         let record = parse_record(json).map_err(|error| Status::invalid_argument(format!("{error:#}")))?;
         self.commits.can_write()?;
         let group = {
-            let mut records = self.policies.records.lock();
+            let mut records = self.records.lock();
             let name = record.policy.name.clone();
             if records.contains_key(&name) {
                 return Ok(());
@@ -77,7 +78,7 @@ impl Coordinator {
     async fn delete_policy(&self, name: &str) -> Result<(), Status> {
         self.commits.can_write()?;
         let group = {
-            let mut records = self.policies.records.lock();
+            let mut records = self.records.lock();
             records.remove(name).ok_or_else(|| not_found(name))?;
             self.commits.delete([format!("{KEY}{name}")].into_iter())
         };
@@ -86,7 +87,7 @@ impl Coordinator {
 }
 
 #[tonic::async_trait]
-impl Policies for Coordinator {
+impl Service for Policies {
     async fn set_policy(
         &self,
         request: Request<v1::SetPolicyRequest>,
@@ -101,7 +102,7 @@ impl Policies for Coordinator {
         }
         self.commits.can_write()?;
         let (reply, group) = {
-            let mut records = self.policies.records.lock();
+            let mut records = self.records.lock();
             let now = unix_ms();
             let is_new = !records.contains_key(&policy.name);
             if is_new && records.len() >= POLICIES_MAX {
@@ -145,7 +146,9 @@ impl Policies for Coordinator {
         self.check_policy(&policy, &all).await?;
         all.push(assume(policy.clone()));
         let retentions = Vec::from_iter(all.iter().filter_map(Record::retention));
-        Ok(Response::new(v1::PlanPolicyReply { plan: to_json(&self.dry_run(&policy, &retentions).await?) }))
+        Ok(Response::new(v1::PlanPolicyReply {
+            plan: to_json(&self.selection.dry_run(&policy, &retentions).await?),
+        }))
     }
 
     async fn list_policies(

@@ -1,11 +1,11 @@
 //! Finds the recordings that the steps of a policy apply to.
 
-use crate::service::notes::row_key;
-use crate::service::{Coordinator, store_unavailable};
+use crate::service::jobs::Jobs;
+use crate::service::store_unavailable;
+use crate::service::stored_notes::{add_replay_results, recording_notes};
 use heddle_archive::cost::Cost;
 use heddle_archive::format::is_current;
 use heddle_archive::retention::{ArchiveRule, audit_sample};
-use heddle_archive::settings::{self, Settings};
 use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
@@ -18,7 +18,9 @@ use heddle_proto::verification::VerificationState;
 use heddle_proto::view::{PolicyOverlapView, PolicyPlanView, RecordingView, View};
 use heddle_proto::wire::{JobKind, RecordingState};
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 
@@ -29,7 +31,7 @@ pub(super) struct Selected {
     view: RecordingView,
 }
 
-/// The result of [`Coordinator::decide_expiry`].
+/// The result of [`Selection::decide_expiry`].
 pub(super) struct Decision {
     pub(super) expiry: Expiry,
     /// The recordings to delete or, if the policy's own limit stops the run, all that have expired.
@@ -45,12 +47,15 @@ impl Selected {
     }
 }
 
-impl Coordinator {
-    /// Returns the settings of the cluster's archive, if it has one.
-    pub(in crate::service) async fn archive_settings(&self) -> Result<Option<Settings>, Status> {
-        let row = self.read_row(&row_key(settings::NOTE)).await?;
-        let parsed = row.map(|json| serde_json::from_slice(&json)).transpose();
-        parsed.map_err(|error| Status::data_loss(format!("cannot parse the archive's settings: {error}")))
+/// Selects recordings for policies. It changes nothing.
+pub(super) struct Selection {
+    store: StoreClient,
+    jobs: Arc<Jobs>,
+}
+
+impl Selection {
+    pub(super) fn new(store: StoreClient, jobs: Arc<Jobs>) -> Selection {
+        Selection { store, jobs }
     }
 
     /// Returns the policy's selector, and the recordings that have, or may have, the label values that it requires.
@@ -90,7 +95,7 @@ impl Coordinator {
             |Recording { row, manifest }: &Recording| RecordingView::new(row, manifest, is_current(row));
         let mut views: Vec<RecordingView> = recordings.iter().map(view).collect();
         if with_results {
-            self.add_replay_results(views.iter_mut().collect()).await?;
+            add_replay_results(&self.store, views.iter_mut().collect()).await?;
         }
         Ok(views)
     }
@@ -129,7 +134,7 @@ impl Coordinator {
     }
 
     fn is_in_recording_batch(&self, id: RecordingId) -> bool {
-        let scheduler = self.scheduler();
+        let scheduler = self.jobs.scheduler();
         let mut batches = scheduler.batches().values().filter(|batch| batch.kind() == JobKind::Record);
         batches.any(|batch| batch.all_recordings().any(|other| other == id))
     }
@@ -154,7 +159,7 @@ impl Coordinator {
         started_unix_ms: u64,
     ) -> Result<Vec<Recording>, Status> {
         let Some(sample) = policy.audit else { return Ok(vec![]) };
-        let attempts = self.recording_notes::<AuditAttempt>(AUDITED_NOTES).await?;
+        let attempts = recording_notes::<AuditAttempt>(&self.store, AUDITED_NOTES).await?;
         let attempted =
             |selected: &Selected| attempts.get(&selected.view.id).map(|attempt| attempt.at_unix_ms);
         let mut chosen: Vec<&Selected> =

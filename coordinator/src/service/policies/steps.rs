@@ -1,10 +1,12 @@
 //! Performs one step of a policy's run: plans its batch, waits for the batch, and summarizes the results.
 
-use super::{ActiveStep, POLL_INTERVAL, wait_for_change};
+use super::backup_location::check_backup_location;
+use super::{ActiveStep, POLL_INTERVAL, Policies, wait_for_change};
 use crate::policies::{batch_id, must_wait_for, waiting_reason};
-use crate::service::Coordinator;
-use crate::service::notes::row_key;
 use crate::service::planner::waiting_builds;
+use crate::service::stored::{batch_row, stored_results};
+use crate::service::stored_notes::{archive_settings, row_key};
+use crate::service::stored_recordings::read_recordings_or_errors;
 use crate::work::batch::{Batch, JOBS_MAX};
 use crate::work::job::Job;
 use heddle_archive::format::is_outdated;
@@ -26,23 +28,30 @@ const USER: &str = "policy";
 const ERROR_CHARS_MAX: usize = 1000;
 
 /// The operation and the entries of a step's batch.
-pub(super) struct StepBatch(JobSpec, Vec<Entry>);
+pub(super) struct StepBatch {
+    spec: JobSpec,
+    entries: Vec<Entry>,
+}
 
 impl StepBatch {
     fn replay(recordings: &[Recording]) -> StepBatch {
         let entries = recordings.iter().map(|recording| Entry::new(recording, None));
-        StepBatch(JobSpec::Replay { spans: 0 }, entries.collect())
+        StepBatch { spec: JobSpec::Replay { spans: 0 }, entries: entries.collect() }
     }
 
     fn archive(step: ArchiveStep, recordings: &[Recording]) -> StepBatch {
-        StepBatch(JobSpec::Archive(step), recordings.iter().map(Entry::for_archive).collect())
+        StepBatch {
+            spec: JobSpec::Archive(step),
+            entries: recordings.iter().map(Entry::for_archive).collect(),
+        }
     }
 
     pub(super) fn maintenance(
         task: Maintenance,
         recordings: impl IntoIterator<Item = RecordingId>,
     ) -> StepBatch {
-        StepBatch(JobSpec::Maintenance(task), recordings.into_iter().map(Entry::for_maintenance).collect())
+        let entries = recordings.into_iter().map(Entry::for_maintenance);
+        StepBatch { spec: JobSpec::Maintenance(task), entries: entries.collect() }
     }
 }
 
@@ -52,12 +61,12 @@ impl ActiveStep {
     }
 }
 
-impl Coordinator {
+impl Policies {
     /// Performs a step, or continues it if its batch exists. The error `Unavailable` means that it should be repeated.
     pub(super) async fn perform(&self, active: &ActiveStep) -> Result<StepReport, Status> {
         let unreadable = match active.step {
             Step::Verify | Step::Audit | Step::Delete | Step::Archive => {
-                self.unreadable_recordings(&active.policy).await?
+                self.selection.unreadable_recordings(&active.policy).await?
             }
             _ => vec![],
         };
@@ -78,7 +87,7 @@ impl Coordinator {
     /// Returns a hash of the archived recordings that have changed since they were pushed, whichever policy selects
     /// them. Returns `None` if there are none, and after an error, because the next run checks again.
     async fn outdated_entries(&self) -> Option<Hash> {
-        self.archive_settings().await.ok()??;
+        archive_settings(&self.store).await.ok()??;
         let rows = self.store.list_with_trash().await.ok()?;
         let outdated = rows.iter().filter(|row| is_outdated(row));
         let encoded: Vec<u8> = outdated.flat_map(|row| Hash::of(&row.encode_to_vec()).0).collect();
@@ -100,8 +109,8 @@ impl Coordinator {
 
     pub(super) async fn has_batch(&self, active: &ActiveStep) -> Result<bool, Status> {
         // An earlier attempt may have queued the batch's rows.
-        self.read_durable(|_| ()).await?;
-        Ok(self.batch_row(&active.batch_id()).await?.is_some())
+        self.jobs.read_durable(|_| ()).await?;
+        Ok(batch_row(&self.store, &active.batch_id()).await?.is_some())
     }
 
     async fn plan_step(&self, active: &ActiveStep) -> Result<StepBatch, Status> {
@@ -111,8 +120,12 @@ impl Coordinator {
             |verifies| Maintenance::Backup { url: policy.backup.clone().unwrap_or_default(), verifies };
         Ok(match active.step {
             Step::Verify => {
-                let unverified =
-                    self.select(policy).await?.into_iter().filter(|selected| selected.is_unverified());
+                let unverified = self
+                    .selection
+                    .select(policy)
+                    .await?
+                    .into_iter()
+                    .filter(|selected| selected.is_unverified());
                 StepBatch::replay(&Vec::from_iter(unverified.map(|selected| selected.recording)))
             }
             Step::AuditArchive => {
@@ -122,14 +135,19 @@ impl Coordinator {
             }
             Step::Audit => StepBatch::replay(&self.record_audit_sample(active).await?),
             Step::Archive => {
-                let selected =
-                    self.select(policy).await?.into_iter().map(|selected| selected.recording).collect();
-                let due = self.choose_for_archive(policy, selected).await?;
+                let selected = self
+                    .selection
+                    .select(policy)
+                    .await?
+                    .into_iter()
+                    .map(|selected| selected.recording)
+                    .collect();
+                let due = self.selection.choose_for_archive(policy, selected).await?;
                 self.update_policy(&policy.name, |record, _| record.archive_backlog = due.len() as u64)
                     .await?;
                 StepBatch::archive(ArchiveStep::Push { keeps_here: false }, &due)
             }
-            Step::Sweep if self.archive_settings().await?.is_none() => {
+            Step::Sweep if archive_settings(&self.store).await?.is_none() => {
                 StepBatch::maintenance(Maintenance::Sweep, [])
             }
             Step::Sweep => once(Maintenance::Sweep),
@@ -137,7 +155,7 @@ impl Coordinator {
             Step::Compact => once(Maintenance::Compact),
             Step::Backup | Step::VerifyBackup => {
                 // The archive may have moved since the policy was set.
-                self.check_backup_location(policy, &self.stored_policies()).await?;
+                check_backup_location(&self.store, policy, &self.stored_policies()).await?;
                 once(backup(active.step == Step::VerifyBackup))
             }
             Step::Delete => unreachable!("`perform` handles deletion"),
@@ -146,9 +164,9 @@ impl Coordinator {
 
     /// Chooses the run's audit sample and stores the choice, so that both audit steps get the same sample.
     async fn record_audit_sample(&self, active: &ActiveStep) -> Result<Vec<Recording>, Status> {
-        let selected = self.select(&active.policy).await?;
+        let selected = self.selection.select(&active.policy).await?;
         let at_unix_ms = active.run_started_unix_ms;
-        let sample = self.choose_for_audit(&active.policy, &selected, at_unix_ms).await?;
+        let sample = self.selection.choose_for_audit(&active.policy, &selected, at_unix_ms).await?;
         let rows = sample.iter().map(Recording::id).map(|recording| {
             let note = serde_json::to_vec(&AuditAttempt { recording, at_unix_ms });
             (row_key(&format!("{AUDITED_NOTES}{recording}")), note.expect("cannot encode an audit as JSON"))
@@ -164,7 +182,7 @@ impl Coordinator {
         active: &ActiveStep,
         batch: StepBatch,
     ) -> Result<bool, Status> {
-        let StepBatch(spec, mut entries) = batch;
+        let StepBatch { spec, mut entries } = batch;
         if entries.is_empty() {
             return Ok(false);
         }
@@ -177,9 +195,9 @@ impl Coordinator {
         // `start_batch` reports an invalid batch.
         let builds = Batch::new(&messages, 0).map(|batch| waiting_builds(&batch)).unwrap_or_default();
         while self.wait_for_nodes(active, &builds).await {
-            let starting = self.policies.starting.lock().await;
+            let starting = self.starting.lock().await;
             if !self.has_conflicting_batch(&work.spec) {
-                return self.start_batch(messages, Default::default()).await.map(|()| true);
+                return self.submitter.start_batch(messages, Default::default()).await.map(|()| true);
             }
             drop(starting);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -193,24 +211,24 @@ impl Coordinator {
         let mut nodes_since = None::<Instant>;
         while self.is_active(active) {
             let reason = {
-                let scheduler = self.scheduler();
+                let scheduler = self.jobs.scheduler();
                 nodes_since = scheduler.has_nodes().then(|| nodes_since.unwrap_or_else(Instant::now));
                 let missing =
                     builds.iter().map(String::as_str).find(|build| !scheduler.is_offered(&[*build]));
                 waiting_reason(nodes_since.as_ref().map(Instant::elapsed), missing)
             };
             let Some(reason) = reason else { break };
-            self.policies.waiting.lock().insert(id.clone(), reason);
+            self.waiting.lock().insert(id.clone(), reason);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.policies.waiting.lock().remove(&id);
+        self.waiting.lock().remove(&id);
         self.is_active(active)
     }
 
     fn has_conflicting_batch(&self, spec: &JobSpec) -> bool {
         let JobSpec::Maintenance(task) = spec else { return false };
         let running: Vec<Maintenance> = {
-            let scheduler = self.scheduler();
+            let scheduler = self.jobs.scheduler();
             let batches = scheduler.batches().iter().filter(|(id, _)| policy_of_batch(id).is_some());
             batches.filter_map(|(_, batch)| serde_json::from_slice(&batch.plan().guest).ok()).collect()
         };
@@ -227,23 +245,24 @@ impl Coordinator {
         let id = active.batch_id();
         let mut written = self.commits.subscribe();
         let mut is_cancelled = false;
-        while self.scheduler().batches().contains_key(&id) {
-            if let Some(reason) = self.stopping.borrow().clone() {
+        while self.jobs.scheduler().batches().contains_key(&id) {
+            if let Some(reason) = self.stop.reason() {
                 return Err(Status::unavailable(reason));
             }
             if !is_cancelled && !self.is_active(active) {
-                self.change(|scheduler| scheduler.cancel_batch(&id)).await?;
+                self.dispatcher.change(|scheduler| scheduler.cancel_batch(&id)).await?;
                 is_cancelled = true;
             }
             wait_for_change(&mut written).await;
         }
-        self.read_durable(|_| ()).await?;
-        let row = self.batch_row(&id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
+        self.jobs.read_durable(|_| ()).await?;
+        let row =
+            batch_row(&self.store, &id).await?.ok_or_else(|| Status::not_found(format!("no batch {id}")))?;
         let mut succeeded = HashSet::new();
         let mut failed = vec![];
         let mut next_row = 0;
         loop {
-            let rows = self.stored_results(&id, next_row).await?;
+            let rows = stored_results(&self.store, &id, next_row).await?;
             let Some((last, _)) = rows.last() else { break };
             next_row = last + 1;
             for job in rows.into_iter().flat_map(|(_, jobs)| jobs).flatten() {
@@ -264,9 +283,9 @@ impl Coordinator {
         of_cluster.into_iter().for_each(|(error, _)| report.add_failure(error));
         let failed: Vec<((String, RecordingId), RecordingId)> =
             failed.into_iter().map(|(error, id)| ((error, id), id)).collect();
-        self.read_recordings_or_errors(failed, |(error, id), recording| {
+        read_recordings_or_errors(&self.store, failed, |(error, id), recording| {
             match recording {
-                Ok((_, manifest)) => {
+                Ok(Recording { manifest, .. }) => {
                     report.add_failure(format!("{} ({}): {error}", manifest.name, id.short()))
                 }
                 // A job for a recording that a user has deleted in the meantime is not a failure.

@@ -3,27 +3,32 @@
 //! A purge runs the same check of labels as a policy's deletion. Its `Delete` request is limited to the trash, so
 //! the store refuses it if a user has just undeleted the recording.
 
-use super::ActiveStep;
 use super::steps::StepBatch;
+use super::{ActiveStep, PURGE, Policies};
 use crate::policies::GracePeriods;
-use crate::service::notes::row_key;
-use crate::service::{Coordinator, store_unavailable};
+use crate::service::commits::Commits;
+use crate::service::jobs::Jobs;
+use crate::service::stop::StopSignal;
+use crate::service::store_unavailable;
+use crate::service::stored_notes::{read_number, recording_notes, row_key};
+use crate::service::stored_recordings::read_recording;
+use heddle_coordinator_client::Recording;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_link::clock::unix_ms;
 use heddle_proto::RecordingId;
 use heddle_proto::archive::Maintenance;
 use heddle_proto::policy::{Policy, Step};
 use heddle_proto::trash::{CLOCK_NOTE, DEADLINE_NOTES, Deadline, TrashMark};
-use heddle_store::StoreError;
 use heddle_store::wire::TrashScope;
+use heddle_store::{StoreClient, StoreError};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// The name that stands for a policy in the batches of a purge. No policy can have it, because of its capital letter.
-pub(super) const PURGE: &str = "Trash";
 /// The pause between two listings of the trash: a minimum, and a part that bounds the cost of a large trash.
 const PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_PER_RECORDING: Duration = Duration::from_millis(10);
@@ -32,8 +37,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after a purge that could not delete all recordings.
 const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// The leader's state of the trash.
-struct Trash {
+/// The trash's clock and deadlines, as this leader has continued them.
+struct TrashClock {
     periods: GracePeriods,
     /// The stored reading of the clock, and the moment at which this leader continued from it.
     first_reading_ms: u64,
@@ -50,12 +55,32 @@ fn deadline_key(id: RecordingId) -> String {
     format!("{DEADLINE_NOTES}{id}")
 }
 
-impl Coordinator {
+/// Purges the trash.
+pub(in crate::service) struct Trash {
+    store: StoreClient,
+    commits: Commits,
+    stop: StopSignal,
+    jobs: Arc<Jobs>,
+    policies: Arc<Policies>,
+    size: Mutex<Option<u64>>,
+}
+
+impl Trash {
+    pub(in crate::service) fn new(
+        store: StoreClient,
+        commits: Commits,
+        stop: StopSignal,
+        jobs: Arc<Jobs>,
+        policies: Arc<Policies>,
+    ) -> Trash {
+        Trash { store, commits, stop, jobs, policies, size: Mutex::default() }
+    }
+
     /// Tends the trash until this coordinator stops.
-    pub(in crate::service) async fn run_trash(self) {
+    pub(in crate::service) async fn run(self: Arc<Self>) {
         let mut state = None;
-        while self.stopping.borrow().is_none() {
-            let size = self.trash_size().unwrap_or(0);
+        while !self.stop.is_raised() {
+            let size = self.size().unwrap_or(0);
             tokio::time::sleep(PAUSE + PAUSE_PER_RECORDING * u32::try_from(size).unwrap_or(u32::MAX)).await;
             if let Err(status) = self.tend_trash(&mut state).await {
                 tracing::debug!(error = status.message(), "cannot check the trash");
@@ -64,26 +89,26 @@ impl Coordinator {
     }
 
     /// Returns the number of recordings in the trash when it was last listed.
-    pub(in crate::service) fn trash_size(&self) -> Option<u64> {
-        *self.policies.trash_size.lock()
+    pub(in crate::service) fn size(&self) -> Option<u64> {
+        *self.size.lock()
     }
 
-    async fn load_trash(&self) -> Result<Trash, Status> {
+    async fn load_trash(&self) -> Result<TrashClock, Status> {
         let periods =
-            GracePeriods::new(self.recording_notes::<Deadline>(DEADLINE_NOTES).await?.into_values());
-        let first_reading_ms = self.read_number(CLOCK_NOTE).await?.unwrap_or(0);
+            GracePeriods::new(recording_notes::<Deadline>(&self.store, DEADLINE_NOTES).await?.into_values());
+        let first_reading_ms = read_number(&self.store, CLOCK_NOTE).await?.unwrap_or(0);
         let now = Instant::now();
-        Ok(Trash { periods, first_reading_ms, loaded: now, clock_stored: now, next_purge: now })
+        Ok(TrashClock { periods, first_reading_ms, loaded: now, clock_stored: now, next_purge: now })
     }
 
-    async fn tend_trash(&self, state: &mut Option<Trash>) -> Result<(), Status> {
+    async fn tend_trash(&self, state: &mut Option<TrashClock>) -> Result<(), Status> {
         let trash = match state {
             Some(trash) => trash,
             None => state.insert(self.load_trash().await?),
         };
         let listing = Listing::fetch_in(&self.store, Default::default(), TrashScope::Only).await;
         let recordings = listing.map_err(store_unavailable)?.recordings;
-        *self.policies.trash_size.lock() = Some(recordings.len() as u64);
+        *self.size.lock() = Some(recordings.len() as u64);
         let marks =
             recordings.iter().filter_map(|one| Some((one.id(), TrashMark::of(&one.manifest.labels)?)));
         let marks: BTreeMap<RecordingId, TrashMark> = marks.collect();
@@ -120,7 +145,7 @@ impl Coordinator {
     async fn purge(&self, mut due: BTreeMap<RecordingId, TrashMark>) -> Result<(), Status> {
         let mut error = None;
         // A cluster that was restored from an older copy may have forgotten that a user undeleted a recording.
-        if self.has_copies().await? {
+        if self.policies.has_copies().await? {
             let policy = Policy { name: PURGE.into(), ..Policy::default() };
             let active = ActiveStep {
                 policy,
@@ -129,19 +154,21 @@ impl Coordinator {
                 step: Step::Delete,
             };
             let checks = StepBatch::maintenance(Maintenance::CheckLabels, due.keys().copied());
-            if !self.start_step_batch(&active, checks).await? {
+            if !self.policies.start_step_batch(&active, checks).await? {
                 return Ok(());
             }
-            let (report, passed) = self.wait_for_step_batch(&active).await?;
-            self.delete_batch(&active.batch_id()).await?;
+            let (report, passed) = self.policies.wait_for_step_batch(&active).await?;
+            self.jobs.delete_batch(&active.batch_id()).await?;
             due.retain(|id, _| passed.contains(id));
             error = report
                 .error
                 .or((report.failed > 0).then(|| "a user cancelled the check of the labels".into()));
         }
         for (id, mark) in due {
-            let manifest = match self.recording_row(id).await {
-                Ok((_, manifest)) if TrashMark::of(&manifest.labels).as_ref() == Some(&mark) => manifest,
+            let manifest = match read_recording(&self.store, id).await {
+                Ok(Recording { manifest, .. }) if TrashMark::of(&manifest.labels).as_ref() == Some(&mark) => {
+                    manifest
+                }
                 _ => continue,
             };
             match self.store.purge(id).await {

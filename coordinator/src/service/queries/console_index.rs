@@ -3,11 +3,12 @@
 //! `console/ID/FROM-TO` holds one piece. `console-of/ID` marks a recording that has pieces, so that the sweep does not
 //! have to read them.
 
-use super::super::store_unavailable;
-use super::Coordinator;
+use crate::service::commits::Commits;
+use crate::service::store_unavailable;
 use heddle_proto::manifest::Manifest;
 use heddle_proto::query::console::{ConsolePiece, PIECE_BYTES_MAX};
 use heddle_proto::{Hash, RecordingId, v1};
+use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use tonic::Status;
@@ -18,17 +19,25 @@ const SEARCHED_BYTES_MAX: usize = 2 << 20;
 /// The number of pieces that the coordinator remembers. At this limit it forgets all of them.
 const REMEMBERED_MAX: usize = 200_000;
 
-/// The hashes of the pieces that this coordinator has written, so that repeated replays cause no writes.
-#[derive(Default)]
-pub(super) struct IndexedPieces(Mutex<HashSet<(RecordingId, Hash)>>);
-
 fn pieces_prefix(id: impl std::fmt::Display) -> String {
     format!("console/{id}/")
 }
 
-impl Coordinator {
+/// The console output of the recordings that nodes have replayed.
+pub(in crate::service) struct ConsoleIndex {
+    store: StoreClient,
+    commits: Commits,
+    /// The hashes of the pieces that this coordinator has written, so that repeated replays cause no writes.
+    indexed: Mutex<HashSet<(RecordingId, Hash)>>,
+}
+
+impl ConsoleIndex {
+    pub(in crate::service) fn new(store: StoreClient, commits: Commits) -> ConsoleIndex {
+        ConsoleIndex { store, commits, indexed: Mutex::default() }
+    }
+
     /// Queues the write of a piece. Does not wait for it, because a lost piece only makes a search replay the recording.
-    pub(super) fn store_console_piece(&self, request: v1::IndexConsoleRequest) -> Result<(), Status> {
+    pub(super) fn store_piece(&self, request: v1::IndexConsoleRequest) -> Result<(), Status> {
         let v1::IndexConsoleRequest { recording, from_icount, to_icount, piece } = request;
         let id = RecordingId::from_slice(&recording)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -38,7 +47,7 @@ impl Coordinator {
             )));
         }
         self.commits.can_write()?;
-        let mut indexed = self.queries.indexed.0.lock();
+        let mut indexed = self.indexed.lock();
         if indexed.len() >= REMEMBERED_MAX {
             indexed.clear();
         }
@@ -51,7 +60,7 @@ impl Coordinator {
     }
 
     /// Returns the whole console output of a recording, if the index has it.
-    pub(super) async fn indexed_console(
+    pub(super) async fn console(
         &self,
         row: &v1::RecordingRow,
         manifest: &Manifest,
@@ -84,7 +93,7 @@ impl Coordinator {
     }
 
     /// Deletes the console output of the recordings that the store no longer has.
-    pub(in crate::service) async fn sweep_console_index(&self) -> Result<(), Status> {
+    pub(in crate::service) async fn sweep(&self) -> Result<(), Status> {
         let markers = self.store.meta_scan(MARKER_PREFIX).await.map_err(store_unavailable)?;
         if markers.is_empty() {
             return Ok(());
@@ -97,7 +106,7 @@ impl Coordinator {
         {
             let prefix = pieces_prefix(&marker.key[MARKER_PREFIX.len()..]);
             let pieces = self.store.meta_scan(&prefix).await.map_err(store_unavailable)?;
-            self.queries.indexed.0.lock().clear();
+            self.indexed.lock().clear();
             let keys = pieces.into_iter().chain([marker]).map(|row| row.key);
             self.commits.written(self.commits.delete(keys)).await?;
         }

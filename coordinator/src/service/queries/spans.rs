@@ -1,8 +1,10 @@
 //! Runs a query on the spans of one recording, and joins their answers.
 
-use super::node_slots::Slot;
+use super::node_slots::{NodeSlots, Slot};
 use super::ordered::{self, Task};
-use super::{Asked, Coordinator, client_gone};
+use super::{Asked, client_gone};
+use crate::service::jobs::Jobs;
+use crate::service::node_connector::NodeConnector;
 use crate::work::job::Span;
 use crate::work::plan::{self, Limits};
 use heddle_coordinator_client::queries::AnswerStream;
@@ -24,7 +26,9 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// A query on one recording.
 pub(super) struct RecordingQuery {
-    pub(super) coordinator: Coordinator,
+    pub(super) jobs: Arc<Jobs>,
+    pub(super) node_slots: Arc<NodeSlots>,
+    pub(super) nodes: NodeConnector,
     pub(super) asked: Arc<Asked>,
     pub(super) target: v1::QueryTarget,
     pub(super) row: v1::RecordingRow,
@@ -51,7 +55,7 @@ impl RecordingQuery {
     }
 
     fn slots(&self) -> usize {
-        (self.coordinator.scheduler().slots() as usize).max(1)
+        (self.jobs.scheduler().slots() as usize).max(1)
     }
 
     fn split(&self, count: usize) -> Vec<Span> {
@@ -109,7 +113,7 @@ impl RecordingQuery {
         let start = move |span: Span| {
             let query = query.clone();
             async move {
-                let slot = query.coordinator.acquire_slot(&query.manifest.build, &[]).await;
+                let slot = query.node_slots.acquire(&query.manifest.build, &[]).await;
                 Task::spawn(async move { query.replay(span, slot).await })
             }
         };
@@ -205,7 +209,7 @@ impl RecordingQuery {
                 _ => return Err(status),
             }
             drop(held);
-            slot = self.coordinator.acquire_slot(build, &excluded).await;
+            slot = self.node_slots.acquire(build, &excluded).await;
         }
         Err(error)
     }
@@ -218,7 +222,7 @@ impl RecordingQuery {
         };
         // Each span has its own connection, because the unread answers of later spans would fill the flow control
         // window of a shared one.
-        let mut node = SpanQueriesClient::new(self.coordinator.connect_to_node(&slot.address)?);
+        let mut node = SpanQueriesClient::new(self.nodes.connect(&slot.address)?);
         let mut stream = AnswerStream::new(node.query_span(request).await?.into_inner());
         Ok((stream.next().await?.1, stream))
     }

@@ -1,6 +1,7 @@
 //! Reads logs for their timelines, and keeps the summaries of the recently viewed ones.
 
-use super::{Inspection, Step, send};
+use super::Inspection;
+use crate::service::pages::{Step, send};
 use crate::timeline::{Sink, Stretch, Summary, View};
 use heddle_proto::clock::GuestClock;
 use heddle_proto::{Event, RecordingId};
@@ -20,7 +21,7 @@ const READERS_MAX: usize = 2;
 
 type SharedSummary = Arc<tokio::sync::Mutex<Summary>>;
 
-pub(in crate::service::pages) struct TimelineCache {
+pub(super) struct TimelineCache {
     /// The summaries by recording and number of events, the most recently used last.
     summaries: Mutex<VecDeque<((RecordingId, u64), SharedSummary)>>,
     readers: Semaphore,
@@ -71,7 +72,7 @@ impl Inspection {
 
     fn cached_summary(&self) -> SharedSummary {
         let key = (self.manifest.id, self.row.committed_events);
-        let mut summaries = self.coordinator.pages.timelines.summaries.lock();
+        let mut summaries = self.inspector.timelines.summaries.lock();
         let known =
             summaries.iter().position(|(own, _)| *own == key).and_then(|index| summaries.remove(index));
         let new = || Arc::new(Summary::new(GuestClock::new(&self.manifest, &self.row.snapshots)).into());
@@ -101,9 +102,9 @@ impl Inspection {
         }
         let failed = |error: StoreError| Status::unavailable(format!("cannot read the log: {error}"));
         let mut log =
-            LogReader::open_range(&self.coordinator.store, self.manifest.id, events).await.map_err(failed)?;
+            LogReader::open_range(&self.inspector.store, self.manifest.id, events).await.map_err(failed)?;
         loop {
-            let _permit = self.coordinator.pages.timelines.readers.acquire().await;
+            let _permit = self.inspector.timelines.readers.acquire().await;
             let Some((first, events)) = log.next().await.map_err(failed)? else { return Ok(()) };
             take(first, &events);
         }
