@@ -32,7 +32,7 @@ mod zero_ahead;
 
 pub use frame::{DATA_BYTES_MAX, FRAME_BYTES, Frame, FrameKind, bulk_frame};
 pub use location::{Location, object_of};
-pub use scan::Scanned;
+pub use window::Scanned;
 pub use write_buffer::allocate_write_buffer;
 
 use crate::error::{Error, IoContext};

@@ -3,7 +3,7 @@
 use super::files::lock;
 use super::frame::{BLOCK, BatchHeader, Frame, FrameKind};
 use super::space::Space;
-use super::window::{ReadData, Window};
+use super::window::{ReadData, Scanned, Window, corrupt};
 use super::zero_ahead::ZeroAhead;
 use super::{
     Journal, JournalConfig, Location, NextSegment, Opening, Segments, is_partial_segment, parse_segment_name,
@@ -15,19 +15,6 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// A frame that was read while opening the journal.
-#[derive(Debug)]
-pub struct Scanned {
-    /// The frame. Its data is empty unless `is_read` is set.
-    pub frame: Frame,
-    /// The location of the frame's data.
-    pub at: Location,
-    /// Whether the data matches its checksum. This is also true if the data was not read.
-    pub is_intact: bool,
-    /// Whether the data was read. The scan skips the data of long entries in closed segments.
-    pub is_read: bool,
-}
 
 /// The end of the valid data in the newest segment.
 struct ValidEnd {
@@ -200,10 +187,6 @@ fn create_empty(config: JournalConfig, segments: Segments) -> Result<Journal, Er
     journal.start_segment(false);
     journal.append(&[Opening { previous_end: 0, scan_from: 1, hard_states: vec![] }.frame()])?;
     Ok(journal)
-}
-
-pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String) -> Error {
-    Error::Corrupt { path: disk.path(&segment_name(number)), offset: offset as u64, what }
 }
 
 /// Returns the segment at which recovery starts. `first` is the value in the newest segment's opening frame.

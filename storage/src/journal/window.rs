@@ -3,7 +3,6 @@
 use super::frame::{
     BATCH_BYTES, BLOCK, BatchHeader, FRAME_BYTES, Frame, FrameHeader, FrameKind, segment_number,
 };
-use super::scan::{Scanned, corrupt};
 use super::{Location, Opening, segment_name};
 use crate::error::{Error, IoContext};
 use crate::journal::disk::{Disk, DiskFile};
@@ -23,6 +22,19 @@ pub(super) enum ReadData {
     All,
     /// Skip the data of long entry and bulk frames, which is read later if it is needed.
     Short,
+}
+
+/// A frame that was read while opening the journal.
+#[derive(Debug)]
+pub struct Scanned {
+    /// The frame. Its data is empty unless `is_read` is set.
+    pub frame: Frame,
+    /// The location of the frame's data.
+    pub at: Location,
+    /// Whether the data matches its checksum. This is also true if the data was not read.
+    pub is_intact: bool,
+    /// Whether the data was read. The scan skips the data of long entries in closed segments.
+    pub is_read: bool,
 }
 
 /// A buffered reader that holds one range of a segment in memory.
@@ -133,4 +145,8 @@ impl Window {
         let first = first.filter(|(found, _)| found.is_intact && found.frame.kind == FrameKind::Opening);
         Ok(first.and_then(|(found, _)| postcard::from_bytes(&found.frame.data).ok()))
     }
+}
+
+pub(super) fn corrupt(disk: &dyn Disk, number: u64, offset: usize, what: String) -> Error {
+    Error::Corrupt { path: disk.path(&segment_name(number)), offset: offset as u64, what }
 }

@@ -1,7 +1,8 @@
 //! The inputs, outputs and replies of a replica's core.
 
 use crate::journal::{Frame, Location};
-use crate::raft::snapshot::{Page, ServePage};
+use crate::raft::Envelope;
+use crate::raft::snapshot::ServePage;
 use crate::state::apply::Outcome;
 use crate::state::command::Proposal;
 use crate::state::maintenance::{Job, JobResult};
@@ -9,29 +10,6 @@ use heddle_store::wire::Attempt;
 use raft::eraftpb::Message;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
-
-/// A message between two replicas.
-#[derive(Clone, Debug)]
-pub enum Envelope {
-    /// A message of the Raft protocol.
-    Raft {
-        /// The Raft group that the message belongs to.
-        group: u32,
-        /// The raft-rs message.
-        message: Box<Message>,
-    },
-    /// A request for the next page of a Raft snapshot.
-    Pull {
-        /// The Raft group that the snapshot belongs to.
-        group: u32,
-        /// The snapshot's index.
-        index: u64,
-        /// The number of the first requested row.
-        from: u64,
-    },
-    /// A page of a Raft snapshot, in reply to `Pull`.
-    Page(Page),
-}
 
 /// An event that the driver passes to the core.
 #[derive(Debug)]

@@ -4,6 +4,7 @@ pub(crate) mod addresses;
 mod attempts;
 mod checkpoint_policy;
 mod core;
+mod envelope;
 mod full_disk;
 mod group;
 pub(crate) mod handle;
@@ -18,8 +19,8 @@ mod upgrade;
 pub mod writer;
 
 pub use self::core::{Core, CoreConfig};
+pub use envelope::{Envelope, Page, PageRow};
 pub use group::Group;
 pub use messages::{
-    Answer, Envelope, GroupStatus, Input, Output, ReadReply, Reply, RequestError, ShutdownRequest, Status,
-    WriteToken,
+    Answer, GroupStatus, Input, Output, ReadReply, Reply, RequestError, ShutdownRequest, Status, WriteToken,
 };

@@ -6,7 +6,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Location, bulk_frame};
-use crate::raft::Envelope;
+use crate::raft::{Envelope, Page, PageRow};
 use crate::state::checkpoint::checkpoint_frames;
 use crate::state::rows::Row;
 use crate::state::schema::{GroupRow, journal_locations, relocated};
@@ -37,32 +37,6 @@ pub struct SnapshotSource {
     /// One more than the highest row number at which a requested page starts. A request that starts at a
     /// lower row counts as a repeat.
     pub pulled: u64,
-}
-
-/// A row in a snapshot page, together with the data that it points at.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PageRow {
-    /// The row's key.
-    pub key: Vec<u8>,
-    /// The row's value, with the locations that are valid in the leader's journal.
-    pub value: Vec<u8>,
-    /// The data at each of the row's journal locations, in order.
-    pub parts: Vec<Bytes>,
-}
-
-/// A consecutive range of the rows of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
-    /// The Raft group that the snapshot belongs to.
-    pub group: u32,
-    /// The snapshot's index.
-    pub index: u64,
-    /// The position of the page's first row in the snapshot.
-    pub from: u64,
-    /// The rows in this page.
-    pub rows: Vec<PageRow>,
-    /// The number of rows in the whole snapshot.
-    pub total: u64,
 }
 
 /// A request to read and send one snapshot page. The driver runs it outside the core's thread.

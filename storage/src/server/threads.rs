@@ -6,7 +6,7 @@
 
 use crate::error::{Error, IoContext};
 use crate::journal::disk::{Directory, Disk};
-use crate::journal::{Journal, JournalConfig, Location};
+use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location};
 use crate::raft::handle::{Handle, TICK, WriteRequest, WriterHandle};
 use crate::raft::snapshot::ServePage;
 use crate::raft::writer::{Waiter, Writer};
@@ -16,9 +16,11 @@ use crate::server::known_peers::older_copy_message;
 use crate::server::layout::{CATALOG, JOURNAL, NO_SPACE};
 use crate::server::transport::{Outbound, REMOVED};
 use crate::service::metrics::METRICS;
-use crate::state::levels::is_above_level_0;
+use crate::state::checkpoint::decode_rows;
+use crate::state::command::newer_version;
 use crate::state::maintenance::{self, Job};
 use crate::state::rows::{MemRows, Rows, SledRows};
+use crate::state::schema::Key;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs;
@@ -451,5 +453,16 @@ fn write_loop(
             inputs.send(Input::Full(is_full));
             was_full = is_full;
         }
+    }
+}
+
+/// Returns whether a release that supports only feature level 0 would misinterpret this frame.
+fn is_above_level_0(frame: &Frame) -> bool {
+    match frame.kind {
+        FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
+        FrameKind::Rows => {
+            decode_rows(&frame.data).is_ok_and(|rows| rows.iter().any(|(key, _)| Key::is_level(key)))
+        }
+        _ => false,
     }
 }

@@ -13,11 +13,7 @@
 //! entries again after a restart.
 
 use crate::error::Error;
-use crate::journal::{Frame, FrameKind};
 use crate::state::catalog::Catalog;
-use crate::state::checkpoint::decode_rows;
-use crate::state::command::newer_version;
-use crate::state::schema::Key;
 
 /// The highest feature level that this release supports.
 pub const LEVEL: u32 = 2;
@@ -27,16 +23,6 @@ pub const PACKS: u32 = 1;
 pub const LABELS: u32 = 1;
 /// The feature level that allows evicting data to the archive.
 pub const ARCHIVE: u32 = 2;
-/// Returns whether a release that supports only feature level 0 would misinterpret this frame.
-pub(crate) fn is_above_level_0(frame: &Frame) -> bool {
-    match frame.kind {
-        FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
-        FrameKind::Rows => {
-            decode_rows(&frame.data).is_ok_and(|rows| rows.iter().any(|(key, _)| Key::is_level(key)))
-        }
-        _ => false,
-    }
-}
 
 /// Returns the highest feature level of any group on this replica.
 pub(crate) fn highest_level(catalog: &Catalog, groups: u32) -> Result<u32, Error> {
