@@ -4,12 +4,10 @@
 //! simulated network (lost, delayed, duplicated and reordered messages, one-way and two-way partitions) and
 //! irregular clocks. The same seed always produces the same trace.
 
-mod bit_rot;
 mod checks;
 mod client;
 pub(crate) mod disk;
 pub mod fleet;
-mod members;
 mod replica;
 mod world;
 

@@ -1,9 +1,12 @@
 //! The event loop of the simulation: replicas, the network, time and fault injection, all driven by one seed.
 
-use super::bit_rot::BitRot;
+mod bit_rot;
+mod members;
+
 use super::checks::Checks;
 use super::client::{Promised, SimClient};
 use super::replica::SimReplica;
+use bit_rot::BitRot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
@@ -68,7 +71,7 @@ pub struct World {
     checks: Checks,
     /// The ids of the permanently lost replicas.
     pub(super) removed: Vec<u64>,
-    pub(super) rot: Option<BitRot>,
+    rot: Option<BitRot>,
 }
 
 /// Runs the simulation for one seed, with an optional bug injected into the store.

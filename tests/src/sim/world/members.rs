@@ -1,8 +1,8 @@
 //! Membership changes in the simulated cluster: adding, draining and removing replicas, and replacing a
 //! replica that bit rot has stopped.
 
-use super::replica::SimReplica;
-use super::world::World;
+use super::World;
+use crate::sim::replica::SimReplica;
 use bytes::Bytes;
 use heddle_storage::raft::Input;
 use heddle_storage::state::command::{Command, Proposal};

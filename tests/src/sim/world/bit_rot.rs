@@ -5,9 +5,9 @@
 //! data was synced. Without such a record, the journal cannot distinguish corruption from a torn write, and
 //! deliberately assumes a torn write.
 
-use super::disk::SimDisk;
-use super::replica::{Direct, SimReplica};
-use super::world::World;
+use super::World;
+use crate::sim::disk::SimDisk;
+use crate::sim::replica::{Direct, SimReplica};
 use bytes::Bytes;
 use heddle_storage::error::Error;
 use heddle_storage::journal::{FRAME_BYTES, FrameKind, Location};
@@ -57,7 +57,7 @@ impl BitRot {
 
 impl World {
     /// Returns whether bit rot has corrupted this replica's disk.
-    pub(super) fn has_bit_rot(&self, index: usize) -> bool {
+    pub fn has_bit_rot(&self, index: usize) -> bool {
         self.rot.as_ref().is_some_and(|rot| rot.has_started && rot.victim == index)
     }
 
@@ -129,7 +129,7 @@ impl World {
 
     /// Reads the bytes that a row of this replica refers to. Like the real reader, it tries the local journal
     /// first and repairs corrupt data from a peer.
-    pub(super) fn read(&mut self, index: usize, key: &[u8], at: Location) -> Result<Bytes, Error> {
+    pub fn read(&mut self, index: usize, key: &[u8], at: Location) -> Result<Bytes, Error> {
         let running = self.replicas[index].running.as_ref().ok_or(Error::Stopped)?;
         let read = running.writer.journal.segments().read(at);
         match read {
