@@ -1,7 +1,7 @@
 //! The invariants of the simulation, checked after every step and at the end of a run.
 
-use super::client::block;
-use super::world::World;
+use super::promised::{Promised, block};
+use super::replica::SimReplica;
 use crate::linearizability::check;
 use crate::recording_model::RecordingModel;
 use heddle_proto::compress::decompress;
@@ -65,12 +65,18 @@ impl Checks {
         })
     }
 
-    /// Checks the invariants of a replica after it has taken a step.
-    pub fn check_replica(&mut self, world: &mut World, index: usize) {
+    /// Checks the invariants of a replica after it has taken a step. Returns the violations.
+    pub fn check_replica(
+        &mut self,
+        replicas: &[SimReplica],
+        index: usize,
+        injected_fault: InjectedFault,
+        seen: &mut BTreeMap<&'static str, u64>,
+    ) -> Vec<String> {
         self.check_count += 1;
         let mut found = vec![];
-        let replica = &world.replicas[index];
-        let Some(running) = &replica.running else { return };
+        let replica = &replicas[index];
+        let Some(running) = &replica.running else { return found };
         for group in running.core.groups() {
             let raft = &group.node.raft;
             if raft.state == StateRole::Leader {
@@ -83,7 +89,7 @@ impl Checks {
                 }
             }
             // A real replica exits if it finds that it has lost log entries.
-            if group.has_lost_entries && world.injected_fault == InjectedFault::None {
+            if group.has_lost_entries && injected_fault == InjectedFault::None {
                 found.push(format!(
                     "replica {} believes that it was restored from an older copy in group {}",
                     replica.id, group.id
@@ -136,7 +142,7 @@ impl Checks {
                 }
             }
             if raft.state == StateRole::Leader && commit > before {
-                found.extend(bytes_are_held(world, group.id, commit));
+                found.extend(bytes_are_held(replicas, group.id, commit));
             }
             let (applied, _) = group.applied;
             let last = self.applied.insert(key, applied);
@@ -153,37 +159,42 @@ impl Checks {
                 }
             }
             if group.fetch.is_some() {
-                *world.seen.entry("checks during a snapshot transfer").or_default() += 1;
+                *seen.entry("checks during a snapshot transfer").or_default() += 1;
             }
         }
-        found.into_iter().for_each(|message| world.violation(message));
+        found
     }
 
     /// Checks, after the fault-free period, that every replica has all acknowledged data and that all
-    /// histories are linearizable.
-    pub fn finish(&mut self, world: &mut World) {
+    /// histories are linearizable. `lost` holds the ids of the permanently lost replicas. Returns the violations.
+    pub fn finish(
+        replicas: &[SimReplica],
+        groups: u32,
+        lost: &[u64],
+        promised: &mut Promised,
+    ) -> Vec<String> {
         let mut found = vec![];
-        let shards = world.groups - 1;
+        let shards = groups - 1;
         // A removed replica may not know of its removal, so consult all running replicas.
-        let removed = |world: &World, index: usize| {
-            let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
+        let removed = |index: usize| {
+            let running = replicas.iter().filter_map(|replica| replica.running.as_ref());
             running.filter_map(|running| running.core.members().ok()).any(|members| {
                 members.get(&(index as u64 + 1)).is_some_and(|row| row.desired_state == DesiredState::Removed)
             })
         };
-        for group in 0..world.groups {
-            let leads = |r: &super::replica::SimReplica| {
+        for group in 0..groups {
+            let leads = |r: &SimReplica| {
                 r.running.as_ref().is_some_and(|r| r.core.groups()[group as usize].is_leader())
             };
-            if !world.replicas.iter().any(leads) {
+            if !replicas.iter().any(leads) {
                 found.push(format!("group {group} has no leader after the fault-free period"));
             }
         }
-        for index in 0..world.replicas.len() {
-            if world.removed.contains(&(index as u64 + 1)) {
+        for (index, replica) in replicas.iter().enumerate() {
+            if lost.contains(&(index as u64 + 1)) {
                 continue;
             }
-            let Some(running) = &world.replicas[index].running else {
+            let Some(running) = &replica.running else {
                 found.push(format!("replica {} did not restart", index + 1));
                 continue;
             };
@@ -192,13 +203,13 @@ impl Checks {
                 .groups()
                 .iter()
                 .all(|group| group.node.store().conf_state().voters.contains(&(index as u64 + 1)));
-            if removed(world, index) || !is_member {
+            if removed(index) || !is_member {
                 continue;
             }
             let segments = running.writer.journal.segments();
             let catalog = running.core.catalog();
-            for ((id, first), chunk) in &world.promised.chunks {
-                if world.promised.deleted.contains(id) {
+            for ((id, first), chunk) in &promised.chunks {
+                if promised.deleted.contains(id) {
                     continue;
                 }
                 let at = catalog.chunks_at(placement(*id, shards), *id, *first);
@@ -214,11 +225,11 @@ impl Checks {
                     )),
                 }
             }
-            for (owner, blocks) in &world.promised.blocks {
+            for (owner, blocks) in &promised.blocks {
                 let row = catalog.get::<RecordingRow>(&Key::recording(placement(*owner, shards), *owner));
                 let is_there =
                     row.is_ok_and(|row| row.is_some_and(|row| row.state != RecordingState::Deleted));
-                if world.promised.deleted.contains(owner) || !is_there {
+                if promised.deleted.contains(owner) || !is_there {
                     continue;
                 }
                 for number in blocks {
@@ -233,22 +244,22 @@ impl Checks {
             }
         }
         let histories: Vec<(RecordingId, Vec<_>)> =
-            std::mem::take(&mut world.promised.history).into_iter().collect();
+            std::mem::take(&mut promised.history).into_iter().collect();
         for (id, history) in histories {
             if let Err(stuck) = check(&RecordingModel, &history) {
                 let ops: Vec<String> = stuck.iter().map(|i| format!("{:?}", history[*i])).collect();
                 found.push(format!("the history of recording {id} is not linearizable: {}", ops.join("; ")));
             }
         }
-        found.into_iter().for_each(|message| world.violation(message));
+        found
     }
 }
 
 /// Checks that a majority of voters has a committed entry's bytes on disk. Returns the violation, if any.
-fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
+fn bytes_are_held(replicas: &[SimReplica], group: u32, commit: u64) -> Option<String> {
     let mut voters = 0;
     let mut holders = 0;
-    let leader = world.replicas.iter().filter_map(|r| r.running.as_ref()).find(|r| {
+    let leader = replicas.iter().filter_map(|r| r.running.as_ref()).find(|r| {
         let group = &r.core.groups()[group as usize];
         group.is_leader() && group.node.raft.raft_log.committed == commit
     })?;
@@ -258,7 +269,7 @@ fn bytes_are_held(world: &World, group: u32, commit: u64) -> Option<String> {
     }
     for id in &conf.voters {
         voters += 1;
-        let replica = world.replicas.get(*id as usize - 1)?;
+        let replica = replicas.get(*id as usize - 1)?;
         let Some(running) = &replica.running else {
             // Count a stopped replica as having the entry, because it may have acknowledged the entry before
             // it went down.

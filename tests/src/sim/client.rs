@@ -1,10 +1,9 @@
 //! Simulated clients, which write recordings and blocks, fence other writers, read and delete.
 
+use super::promised::block;
 use super::world::World;
 use crate::linearizability::Op;
-use crate::recording_model::{
-    Input as Request, Output as Response, Progress, RecordingOp, Refusal as Refused,
-};
+use crate::recording_model::{Input as Request, Output as Response, Progress, Refusal as Refused};
 use bytes::Bytes;
 use heddle_proto::compress::compress;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role};
@@ -17,7 +16,6 @@ use heddle_storage::state::schema::{Key, RecordingRow, RecordingState};
 use heddle_store::placement::{block_shard, placement};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
 /// The time after which a client gives up on an operation and treats its outcome as unknown.
@@ -42,21 +40,6 @@ enum Step {
     Forget,
 }
 
-/// The responses that clients received, and the data that the store must therefore keep.
-#[derive(Default)]
-pub struct Promised {
-    /// All operations on each recording.
-    pub history: BTreeMap<RecordingId, Vec<RecordingOp>>,
-    /// The acknowledged chunks, by recording and first event.
-    pub chunks: BTreeMap<(RecordingId, u64), Chunk>,
-    /// The acknowledged blocks, by owner.
-    pub blocks: BTreeMap<RecordingId, BTreeSet<u32>>,
-    /// The recordings whose deletion has started. The store need not keep their data.
-    pub deleted: BTreeSet<RecordingId>,
-    /// The number of operations that got a response.
-    pub answered: u64,
-}
-
 /// A simulated client that works on one recording.
 pub struct SimClient {
     id: RecordingId,
@@ -72,12 +55,6 @@ pub struct SimClient {
     blocks: Vec<u32>,
     stored: usize,
     deletes: bool,
-}
-
-/// Returns the hash and contents of the test block with this number.
-pub fn block(number: u32) -> (Hash, Bytes) {
-    let bytes = Bytes::from(number.to_le_bytes().repeat(64));
-    (Hash::of(&bytes), bytes)
 }
 
 fn chunks_of(id: RecordingId, count: usize, rng: &mut ChaCha8Rng) -> Vec<Chunk> {

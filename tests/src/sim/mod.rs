@@ -7,8 +7,11 @@
 mod checks;
 mod client;
 pub(crate) mod disk;
+mod driver;
 pub mod fleet;
+mod promised;
 mod replica;
 mod world;
 
-pub use world::{Outcome, run};
+pub use driver::run;
+pub use world::SimReport;

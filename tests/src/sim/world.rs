@@ -1,16 +1,16 @@
-//! The event loop of the simulation: replicas, the network, time and fault injection, all driven by one seed.
+//! The simulated cluster: its replicas, the network, time and fault injection.
 
 mod bit_rot;
 mod members;
 
 use super::checks::Checks;
-use super::client::{Promised, SimClient};
+use super::promised::Promised;
 use super::replica::SimReplica;
 use bit_rot::BitRot;
 use heddle_storage::error::Error;
 use heddle_storage::raft::{Envelope, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
-use rand::{Rng, SeedableRng};
+use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher};
@@ -21,11 +21,11 @@ const TICK: u64 = 50;
 const FAULT_PERIOD: u64 = 24_000;
 const QUIET_PERIOD: u64 = 14_000;
 /// The number of concurrent clients.
-const CLIENTS: usize = 4;
+pub const CLIENTS: usize = 4;
 
 /// The result of a simulation run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct SimReport {
     /// A hash of all events, in order.
     pub trace: u64,
     /// The first invariant violation, if any.
@@ -57,40 +57,26 @@ pub struct World {
     pub now: u64,
     /// The responses that clients have received.
     pub promised: Promised,
-    pub(super) seen: BTreeMap<&'static str, u64>,
-    pub(super) injected_fault: InjectedFault,
+    seen: BTreeMap<&'static str, u64>,
+    injected_fault: InjectedFault,
     violation: Option<String>,
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     clock: u64,
     trace: DefaultHasher,
     /// The partitioned links, as `(from, to)` replica indices.
-    pub(super) partitions: Vec<(usize, usize)>,
+    partitions: Vec<(usize, usize)>,
     loss: f64,
-    pub(super) is_quiet: bool,
+    is_quiet: bool,
     checks: Checks,
     /// The ids of the permanently lost replicas.
-    pub(super) removed: Vec<u64>,
+    removed: Vec<u64>,
     rot: Option<BitRot>,
 }
 
-/// Runs the simulation for one seed, with an optional bug injected into the store.
-pub fn run(seed: u64, planted: InjectedFault) -> Outcome {
-    let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut world = World::new(seed, &mut rng, planted);
-    let simulation = std::panic::AssertUnwindSafe(|| world.simulate(&mut rng));
-    if let Err(panic) = std::panic::catch_unwind(simulation) {
-        let message = panic.downcast_ref::<String>().cloned();
-        let message = message.or_else(|| panic.downcast_ref::<&str>().map(|message| message.to_string()));
-        world.violation(format!("panicked: {}", message.unwrap_or_default()));
-    }
-    let answered = world.promised.answered;
-    let World { trace, violation, seen, .. } = world;
-    Outcome { trace: trace.finish(), violation, answered, seen }
-}
-
 impl World {
-    fn new(seed: u64, rng: &mut ChaCha8Rng, planted: InjectedFault) -> World {
+    /// Creates a cluster of three running replicas, and schedules the first events.
+    pub fn new(seed: u64, rng: &mut ChaCha8Rng, planted: InjectedFault) -> World {
         let voters = vec![1, 2, 3];
         // Some runs start with replicas of an older release, which are upgraded when they restart.
         let old = if rng.gen_bool(0.3) { rng.gen_range(1..=3) } else { 0 };
@@ -150,7 +136,7 @@ impl World {
         self.events.insert((self.now + delay, self.next_event), event);
     }
 
-    pub(super) fn start(&mut self, index: usize, rng: &mut ChaCha8Rng) {
+    fn start(&mut self, index: usize, rng: &mut ChaCha8Rng) {
         let groups = self.groups;
         let planted = self.injected_fault;
         match self.replicas[index].start(rng, groups, planted) {
@@ -266,9 +252,8 @@ impl World {
         if maintains {
             self.at(rng.gen_range(1..60), Event::Maintain(index, life));
         }
-        let mut checks = std::mem::take(&mut self.checks);
-        checks.check_replica(self, index);
-        self.checks = checks;
+        let found = self.checks.check_replica(&self.replicas, index, self.injected_fault, &mut self.seen);
+        found.into_iter().for_each(|message| self.violation(message));
     }
 
     fn send(&mut self, from: usize, to: u64, envelope: Envelope, rng: &mut ChaCha8Rng) {
@@ -291,8 +276,8 @@ impl World {
         self.at(rng.gen_range(1..late), Event::Deliver(to, life, from as u64 + 1, envelope));
     }
 
-    fn simulate(&mut self, rng: &mut ChaCha8Rng) {
-        let mut clients: Vec<SimClient> = (0..CLIENTS).map(|_| SimClient::new(rng)).collect();
+    /// Processes events until it is a client's turn, and returns that client's slot. Returns `None` when the run is over.
+    pub fn run_until_client(&mut self, rng: &mut ChaCha8Rng) -> Option<usize> {
         while self.now < FAULT_PERIOD + QUIET_PERIOD && self.violation.is_none() {
             let Some(((time, number), event)) = self.events.pop_first() else { break };
             self.now = time;
@@ -324,39 +309,41 @@ impl World {
                         self.start(index, rng);
                     }
                 }
-                Event::Client(slot) => {
-                    let client = &mut clients[slot];
-                    if !client.is_done() {
-                        client.act(self, rng);
-                    }
-                    let late = self.now > FAULT_PERIOD + QUIET_PERIOD / 2;
-                    if client.is_done() {
-                        // Start no new clients near the end of the run.
-                        if late {
-                            continue;
-                        }
-                        *client = if rng.gen_bool(0.3) { client.rival(rng) } else { SimClient::new(rng) };
-                    }
-                    if !late || clients[slot].is_deleting() {
-                        self.at(rng.gen_range(5..40), Event::Client(slot));
-                    }
-                    for index in 0..self.replicas.len() {
-                        self.process_outputs(index, rng);
-                    }
-                }
-                Event::Fault => self.inject_fault(&clients, rng),
+                Event::Client(slot) => return Some(slot),
+                Event::Fault => self.inject_fault(rng),
                 Event::Rot => {
                     let delay = self.rot(rng);
                     self.at(delay, Event::Rot);
                 }
             }
         }
+        None
+    }
+
+    /// Gives a client its next turn after `delay`.
+    pub fn schedule_client(&mut self, slot: usize, delay: u64) {
+        self.at(delay, Event::Client(slot));
+    }
+
+    /// Returns whether the second half of the fault-free period has begun.
+    pub fn is_ending(&self) -> bool {
+        self.now > FAULT_PERIOD + QUIET_PERIOD / 2
+    }
+
+    /// Runs the final checks, unless an invariant has already been violated.
+    pub fn finish(&mut self) {
         if self.violation.is_none() {
             self.scrub();
-            let mut checks = std::mem::take(&mut self.checks);
-            checks.finish(self);
+            let found = Checks::finish(&self.replicas, self.groups, &self.removed, &mut self.promised);
+            found.into_iter().for_each(|message| self.violation(message));
         }
         self.promised.answered.hash(&mut self.trace);
+    }
+
+    /// Returns the result of the run.
+    pub fn into_report(self) -> SimReport {
+        let World { trace, violation, seen, promised, .. } = self;
+        SimReport { trace: trace.finish(), violation, answered: promised.answered, seen }
     }
 
     fn done(&mut self, index: usize, done: Result<bool, Error>, rng: &mut ChaCha8Rng) {
@@ -410,7 +397,7 @@ impl World {
         }
     }
 
-    fn inject_fault(&mut self, clients: &[SimClient], rng: &mut ChaCha8Rng) {
+    fn inject_fault(&mut self, rng: &mut ChaCha8Rng) {
         if self.is_quiet {
             return;
         }
@@ -442,7 +429,7 @@ impl World {
             _ => self.change_members(rng),
         }
         // Crashing a busy leader is the fault most likely to expose bugs.
-        if rng.gen_bool(0.3) && !clients.is_empty() {
+        if rng.gen_bool(0.3) {
             let leads = |r: &SimReplica| r.running.as_ref().is_some_and(|r| r.core.groups()[1].is_leader());
             if let Some(leader) = self.replicas.iter().position(leads) {
                 self.crash(leader, rng);
