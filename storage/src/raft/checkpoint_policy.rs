@@ -1,6 +1,7 @@
 //! Decides when to flush the catalog, write a checkpoint or compact segments, and applies the results.
 
 use crate::error::Error;
+use crate::raft::log::EntryId;
 use crate::raft::reclaim::{Budget, Usage};
 use crate::raft::snapshot::{Fetch, SnapshotSource};
 use crate::raft::{Core, Group, Output};
@@ -96,13 +97,13 @@ impl Core {
             // only the logs in memory.
             if reclaims {
                 for id in 0..self.groups.len() {
-                    self.truncate_log(id as u32, self.groups[id].applied.0);
+                    self.truncate_log(id as u32, self.groups[id].applied.index);
                 }
             }
             let rows: Vec<(u32, GroupRow)> =
                 self.groups.iter().map(|group| (group.id, group.row())).collect();
             let current = self.newest_segment;
-            let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.0 + 1);
+            let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.index + 1);
             let scan_from = self.groups.iter().filter_map(first_unapplied).fold(current, u64::min);
             let first_kept = |group: &Group| group.node.store().segment_from(0);
             let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
@@ -142,7 +143,7 @@ impl Core {
         let mut usage = self.usage();
         let current = usage.get(&self.newest_segment).copied();
         let first_kept = |group: &Group| {
-            group.node.store().segment_from(self.truncation_index(group, group.applied.0) + 1)
+            group.node.store().segment_from(self.truncation_index(group, group.applied.index) + 1)
         };
         let below = self.groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
         let moved = &mut self.reclaiming.moved;
@@ -219,7 +220,8 @@ impl Core {
             let mut conf = ConfState::default();
             let _ = conf.merge_from_bytes(&row.conf);
             let group = &mut self.groups[id as usize];
-            group.node.mut_store().set_offer(Some((row.applied, row.term, conf.clone())));
+            let last = EntryId { index: row.applied, term: row.term };
+            group.node.mut_store().set_offer(Some((last, conf.clone())));
             let view = SnapshotSource {
                 index: row.applied,
                 term: row.term,

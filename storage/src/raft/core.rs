@@ -9,7 +9,7 @@ use crate::journal::{Frame, Location, Segments};
 use crate::raft::attempts::Attempts;
 use crate::raft::checkpoint_policy::Reclaiming;
 use crate::raft::group::{ELECTION_TICKS, Round};
-use crate::raft::recover::FIRST;
+use crate::raft::log::{EntryId, FIRST};
 use crate::raft::snapshot::{Fetch, SNAPSHOT_IDLE_TICKS, ServePage, SnapshotSource};
 use crate::raft::{
     Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status, WriteToken,
@@ -165,7 +165,7 @@ impl Core {
 
     /// Returns whether this replica has never stored a log entry or a snapshot.
     pub fn is_empty(&self) -> bool {
-        self.groups.iter().all(|group| group.node.store().last().max(group.applied.0) <= FIRST.0)
+        self.groups.iter().all(|group| group.node.store().last().max(group.applied.index) <= FIRST.index)
     }
 
     /// Processes one input. An error means that the replica must stop.
@@ -312,7 +312,7 @@ impl Core {
             self.with_group(id, |group, random_timeout| group.step(message, random_timeout));
             return Ok(());
         }
-        let at = (metadata.index, metadata.term);
+        let at = EntryId { index: metadata.index, term: metadata.term };
         // Never abandon a snapshot that is being installed, because Raft may already have seen it.
         if group.fetch.as_ref().is_some_and(|fetch| fetch.at() == at || fetch.is_installing()) {
             return Ok(());
@@ -361,7 +361,7 @@ impl Core {
                 let Some(fetch) = fetch else { return Ok(()) };
                 let message = fetch.message.clone();
                 let at = fetch.at();
-                if planted == InjectedFault::SnapshotOverNewerLog && at.0 <= group.applied.0 {
+                if planted == InjectedFault::SnapshotOverNewerLog && at.index <= group.applied.index {
                     let fetch = group.fetch.take();
                     let rows = fetch.map(|fetch| fetch.rows).unwrap_or_default();
                     return self.catalog.begin().replace_group(id, rows);
@@ -369,7 +369,7 @@ impl Core {
                 self.with_group(id, |group, random_timeout| group.step(message, random_timeout));
                 // If Raft accepted the snapshot, the next round installs it. Otherwise, discard it.
                 let group = &mut self.groups[id as usize];
-                let is_taken = group.node.snap().is_some_and(|s| s.get_metadata().index == at.0);
+                let is_taken = group.node.snap().is_some_and(|s| s.get_metadata().index == at.index);
                 if !is_taken {
                     group.fetch = None;
                 }
@@ -471,8 +471,8 @@ impl Core {
                 leader: raft.leader_id,
                 term: raft.term,
                 committed: raft.raft_log.committed,
-                applied: group.applied.0,
-                first: group.node.store().before().0 + 1,
+                applied: group.applied.index,
+                first: group.node.store().before().index + 1,
                 // During a joint membership change, the outgoing voters still count.
                 voters: conf
                     .voters

@@ -3,7 +3,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Location};
-use crate::raft::log::{RaftLog, entry_frame, hard_state_frame};
+use crate::raft::log::{EntryId, RaftLog, entry_frame, hard_state_frame};
 use crate::raft::snapshot::Fetch;
 use crate::raft::upgrade::UpgradeProgress;
 use crate::raft::{CoreConfig, ReadReply, Reply, RequestError, WriteToken};
@@ -38,8 +38,8 @@ pub struct Group {
     pub id: u32,
     /// The raft-rs state machine.
     pub node: RawNode<RaftLog>,
-    /// The index and term of the last applied entry.
-    pub applied: (u64, u64),
+    /// The last applied entry.
+    pub applied: EntryId,
     /// The snapshot that is being fetched from the leader, if any.
     pub fetch: Option<Fetch>,
     /// The tick at which this replica became the leader, if it is the leader.
@@ -51,7 +51,8 @@ pub struct Group {
     pub has_lost_entries: bool,
     pub(crate) upgrade: UpgradeProgress,
     proposals: Vec<(Proposal, Reply)>,
-    waiting: BTreeMap<u64, (u64, Vec<Reply>)>,
+    /// The entries that this replica proposed and has not applied yet, by index.
+    waiting: BTreeMap<u64, ProposedEntry>,
     new_reads: Vec<ReadReply>,
     reads: BTreeMap<u64, (u64, Vec<ReadReply>)>,
     ready_reads: Vec<(u64, ReadReply)>,
@@ -62,12 +63,22 @@ pub struct Group {
     /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
     durable_commit: u64,
-    /// The `Ready` number and the log index of a newly installed snapshot. It is cleared once that `Ready` is
-    /// durable.
-    adopted: Option<(u64, u64)>,
+    /// A newly installed snapshot, until its `Ready` is durable.
+    adopted: Option<AdoptedSnapshot>,
     injected_fault: InjectedFault,
     /// The highest feature level that this replica supports.
     level: u32,
+}
+
+struct ProposedEntry {
+    /// The term in which the entry was proposed. An entry of another term may be committed in its place.
+    term: u64,
+    replies: Vec<Reply>,
+}
+
+struct AdoptedSnapshot {
+    ready_number: u64,
+    index: u64,
 }
 
 impl Group {
@@ -83,7 +94,7 @@ impl Group {
             .map_err(|error| Error::Row(format!("cannot decode the membership of group {id}: {error}")))?;
         log.set_conf_state(conf);
         let mut hard_state = log.hard_state().clone();
-        hard_state.commit = hard_state.commit.max(row.applied).min(log.last()).max(log.before().0);
+        hard_state.commit = hard_state.commit.max(row.applied).min(log.last()).max(log.before().index);
         hard_state.term = hard_state.term.max(row.term);
         log.set_hard_state(hard_state);
         log.set_applied(row.applied);
@@ -107,7 +118,7 @@ impl Group {
         Ok(Group {
             id,
             node,
-            applied: (row.applied, row.term),
+            applied: EntryId { index: row.applied, term: row.term },
             fetch: None,
             led_since: None,
             is_handed_over: false,
@@ -138,7 +149,7 @@ impl Group {
     /// Returns the group's catalog row as of the last applied entry.
     pub fn row(&self) -> GroupRow {
         let conf = self.node.store().conf_state().write_to_bytes().unwrap_or_default();
-        GroupRow { applied: self.applied.0, term: self.applied.1, conf }
+        GroupRow { applied: self.applied.index, term: self.applied.term, conf }
     }
 
     /// Picks a new election timeout if the Raft term or role has changed. This overrides the random timeout
@@ -284,7 +295,8 @@ impl Group {
                 let first = self.node.raft.raft_log.last_index() + 1 - count;
                 let term = self.node.raft.term;
                 let indexed = replies.into_iter().enumerate();
-                self.waiting.extend(indexed.map(|(i, replies)| (first + i as u64, (term, replies))));
+                self.waiting
+                    .extend(indexed.map(|(i, replies)| (first + i as u64, ProposedEntry { term, replies })));
                 return;
             }
             Err(_) if self.is_leader() => RequestError::Retry,
@@ -312,7 +324,7 @@ impl Group {
                 self.ready_reads.extend(senders.into_iter().map(|sender| (state.index, sender)));
             }
         }
-        let applied = self.applied.0;
+        let applied = self.applied.index;
         let (ready, later) =
             std::mem::take(&mut self.ready_reads).into_iter().partition(|(index, _)| *index <= applied);
         self.ready_reads = later;
@@ -342,7 +354,8 @@ impl Group {
             let snapshot = ready.snapshot().get_metadata().index;
             let frames_before = round.frames.len();
             let entries = ready.take_entries();
-            let indexes = entries.iter().map(|entry| (entry.index, entry.term)).collect();
+            let indexes =
+                entries.iter().map(|entry| EntryId { index: entry.index, term: entry.term }).collect();
             round.frames.extend(entries.iter().map(|entry| entry_frame(self.id, entry)));
             self.node.mut_store().append(entries);
             if let Some(hard_state) = ready.hs() {
@@ -355,7 +368,7 @@ impl Group {
             let number = ready.number();
             let mut after = ready.take_persisted_messages();
             if snapshot > 0 {
-                self.adopted = Some((number, snapshot));
+                self.adopted = Some(AdoptedSnapshot { ready_number: number, index: snapshot });
             }
             self.node.advance_append_async(ready);
             let count = round.frames.len() - frames_before;
@@ -382,7 +395,7 @@ impl Group {
             return Err(error);
         }
         if !self.is_leader() && !self.waiting.is_empty() {
-            for (_, (_, replies)) in std::mem::take(&mut self.waiting) {
+            for ProposedEntry { replies, .. } in std::mem::take(&mut self.waiting).into_values() {
                 replies.into_iter().for_each(|reply| drop(reply.send(Err(RequestError::Retry))));
             }
         }
@@ -390,9 +403,9 @@ impl Group {
     }
 
     /// Records that the `Ready` with this number is durable, with its entries at the given locations.
-    pub fn persisted(&mut self, number: u64, entries: &[(u64, u64)], places: &[Location]) {
-        for ((index, term), at) in entries.iter().zip(places) {
-            self.node.mut_store().persisted(*index, *term, *at);
+    pub fn persisted(&mut self, number: u64, entries: &[EntryId], places: &[Location]) {
+        for (entry, at) in entries.iter().zip(places) {
+            self.node.mut_store().persisted(entry.index, entry.term, *at);
         }
         self.unwritten -= 1;
         self.durable(number);
@@ -400,8 +413,8 @@ impl Group {
 
     fn durable(&mut self, number: u64) {
         self.node.on_persist_ready(number);
-        if let Some((_, index)) = self.adopted.take_if(|(adopted, _)| *adopted <= number) {
-            self.node.advance_apply_to(index);
+        if let Some(adopted) = self.adopted.take_if(|adopted| adopted.ready_number <= number) {
+            self.node.advance_apply_to(adopted.index);
         }
     }
 
@@ -453,7 +466,7 @@ impl Group {
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
-            if index <= self.applied.0 {
+            if index <= self.applied.index {
                 continue;
             }
             let outcomes = if entry.get_entry_type() != EntryType::EntryNormal {
@@ -477,9 +490,9 @@ impl Group {
             } else {
                 self.apply_commands(&entry, &mut rows)?
             };
-            self.applied = (index, term);
-            if let Some((proposed_term, replies)) = self.waiting.remove(&index) {
-                answers.push((replies, (proposed_term == term).then_some(outcomes)));
+            self.applied = EntryId { index, term };
+            if let Some(proposed) = self.waiting.remove(&index) {
+                answers.push((proposed.replies, (proposed.term == term).then_some(outcomes)));
             }
         }
         if self.applied == before {
@@ -488,8 +501,8 @@ impl Group {
         rows.put(&Key::group(self.id), &self.row());
         drop(rows);
         catalog.changed().notify_waiters();
-        self.node.mut_store().set_applied(self.applied.0);
-        self.node.advance_apply_to(self.applied.0);
+        self.node.mut_store().set_applied(self.applied.index);
+        self.node.advance_apply_to(self.applied.index);
         for (replies, outcomes) in answers {
             let mut outcomes = outcomes.map(Vec::into_iter);
             for reply in replies {
@@ -547,7 +560,8 @@ impl Group {
         let term = metadata.term;
         // `self.fetch` still holds the fetch of this snapshot. Raft sees a snapshot only after it has been
         // fetched, and no other fetch starts until the snapshot is installed.
-        let fetch = self.fetch.take().filter(|fetch| fetch.at() == (index, term)).ok_or(Error::Stopped)?;
+        let fetch =
+            self.fetch.take().filter(|fetch| fetch.at() == EntryId { index, term }).ok_or(Error::Stopped)?;
         // Drop the committed entries that were waiting to be applied, because the snapshot already includes
         // them.
         self.held.clear();
@@ -555,7 +569,7 @@ impl Group {
         log.start_after(index, term);
         log.set_conf_state(metadata.get_conf_state().clone());
         log.set_applied(index);
-        self.applied = (index, term);
+        self.applied = EntryId { index, term };
         let mut rows = catalog.begin();
         rows.replace_group(self.id, fetch.rows)?;
         rows.put(&Key::group(self.id), &self.row());

@@ -8,14 +8,56 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError, util};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
+/// The entry after which every log of a new cluster starts. Because the log does not start at 1, a
+/// replica that joins later receives a snapshot, which contains the initial membership.
+pub(crate) const FIRST: EntryId = EntryId { index: 1, term: 1 };
+
+/// Identifies a log entry. Raft guarantees that two entries with the same index and term are equal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EntryId {
+    /// The entry's position in the log.
+    pub index: u64,
+    /// The term of the leader that created the entry.
+    pub term: u64,
+}
+
 /// The entries of one group's Raft log that have not been truncated.
+///
+/// The log keeps each entry's term and journal location in memory, and the data of recent entries. It never
+/// writes: its `Group` appends entries here, has them written to the journal, and then calls [`RaftLog::persisted`].
+///
+/// For example, after a checkpoint at index 10 and while entry 13 is being written:
+///
+/// ```text
+/// index | term | location | data   |
+/// ------|------|----------|--------|
+///    10 |    2 | -        | -      | `before`: only its index and term remain
+///    11 |    2 | journal  | -      | read from the journal when it is needed
+///    12 |    3 | journal  | cached | `cached_from`
+///    13 |    3 | -        | cached | `last()`, not durable yet
+/// ```
+///
+/// If a leader of term 4 now sends its own entry 12, `append` replaces entries 12 and 13. When the write of the
+/// old entry 13 completes, `persisted(13, 3, ..)` finds no entry with that index and term, and records nothing.
+///
+/// # Invariants
+///
+/// - Indexes have no gaps: `slots[i]` is the entry at `before.index + 1 + i`. `add_recovered` refuses a gap, and
+///   raft-rs passes none to `append`.
+/// - Adding an entry removes the entry with the same index and all later ones. Raft ensures that none of them
+///   is committed.
+/// - Every entry has a location or cached data, because only durable entries leave the cache. The cache can
+///   therefore exceed its limit.
+/// - No entry before `cached_from` has cached data.
+/// - Entries leave the front only through `truncate` and `start_after`. The caller ensures that they have been
+///   applied, or that a checkpoint or snapshot covers them.
 #[derive(Debug)]
 pub struct RaftLog {
     segments: Segments,
     hard_state: HardState,
     conf_state: ConfState,
-    /// The index and term of the entry that precedes the first retained entry.
-    before: (u64, u64),
+    /// The entry that precedes the first retained entry.
+    before: EntryId,
     slots: VecDeque<Slot>,
     /// Whether the start of the log is still unknown, because recovery has not found a checkpoint yet.
     is_start_unknown: bool,
@@ -25,8 +67,8 @@ pub struct RaftLog {
     cache_bytes_max: usize,
     /// The last applied index. A snapshot can replace the entries up to it.
     applied: u64,
-    /// The index, term and membership of the snapshot that is available for lagging followers.
-    offer: Option<(u64, u64, ConfState)>,
+    /// The last entry and the membership of the snapshot that is available for lagging followers.
+    offer: Option<(EntryId, ConfState)>,
     /// Whether a follower needs a newer snapshot than the one in `offer`.
     needs_snapshot: Cell<bool>,
     /// The first error that occurred while reading an entry.
@@ -54,16 +96,16 @@ struct Slot {
 }
 
 impl RaftLog {
-    /// Creates an empty log that starts after `before`, which is an index and a term.
-    pub fn new(segments: Segments, before: (u64, u64), cache_bytes_max: usize) -> RaftLog {
+    /// Creates an empty log. Recovery determines where it starts.
+    pub fn new(segments: Segments, cache_bytes_max: usize) -> RaftLog {
         RaftLog {
             segments,
             hard_state: HardState::default(),
             conf_state: ConfState::default(),
-            before,
+            before: EntryId::default(),
             slots: VecDeque::new(),
             is_start_unknown: true,
-            cached_from: before.0 + 1,
+            cached_from: 1,
             cached_bytes: 0,
             cache_bytes_max,
             applied: 0,
@@ -75,15 +117,15 @@ impl RaftLog {
 
     /// Adds an entry that recovery found, replacing any entry at the same index and all later entries.
     pub fn add_recovered(&mut self, index: u64, term: u64, kind: FrameKind, at: Location) -> Fit {
-        if self.is_start_unknown && (self.slots.is_empty() || index <= self.before.0) {
+        if self.is_start_unknown && (self.slots.is_empty() || index <= self.before.index) {
             // The journal scan started in the middle of this log.
             self.slots.clear();
-            self.before = (index - 1, 0);
+            self.before = EntryId { index: index - 1, term: 0 };
         }
-        if index <= self.before.0 {
+        if index <= self.before.index {
             return Fit::Old;
         }
-        let keep = (index - self.before.0 - 1) as usize;
+        let keep = (index - self.before.index - 1) as usize;
         if keep > self.slots.len() {
             return Fit::Gap;
         }
@@ -95,58 +137,59 @@ impl RaftLog {
 
     /// Returns whether the entry with this index and term is in the log, or immediately precedes it.
     pub fn leads_to(&self, index: u64, term: u64) -> bool {
-        self.term_at(index) == Some(term) || (self.is_start_unknown && index == self.before.0)
+        self.term_at(index) == Some(term) || (self.is_start_unknown && index == self.before.index)
     }
 
     /// Makes the log start after `index`. Later entries are kept only if the entry at `index` has this term.
     pub fn start_after(&mut self, index: u64, term: u64) {
-        if index < self.before.0 && !self.slots.is_empty() {
+        if index < self.before.index && !self.slots.is_empty() {
             return;
         }
-        if self.is_start_unknown && index == self.before.0 {
-            self.before.1 = term;
+        if self.is_start_unknown && index == self.before.index {
+            self.before.term = term;
         }
         self.is_start_unknown = false;
         if self.term_at(index) == Some(term) {
             self.truncate(index);
         } else {
             self.slots.clear();
-            self.before = (index, term);
-            (self.cached_from, self.cached_bytes) = (index + 1, 0);
+            self.before = EntryId { index, term };
+            self.cached_from = index + 1;
+            self.cached_bytes = 0;
         }
     }
 
     /// Drops the entries up to and including `index`.
     pub fn truncate(&mut self, index: u64) {
         let Some(term) = self.term_at(index) else { return };
-        while self.before.0 < index {
+        while self.before.index < index {
             if let Some(data) = self.slots.pop_front().and_then(|slot| slot.data) {
                 self.cached_bytes -= data.len();
             }
-            self.before.0 += 1;
+            self.before.index += 1;
         }
-        self.before.1 = term;
+        self.before.term = term;
         self.cached_from = self.cached_from.max(index + 1);
     }
 
     fn slot(&self, index: u64) -> Option<&Slot> {
-        self.slots.get(index.checked_sub(self.before.0 + 1)? as usize)
+        self.slots.get(index.checked_sub(self.before.index + 1)? as usize)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.before.index {
+            return Some(self.before.term);
         }
         self.slot(index).map(|slot| slot.term)
     }
 
     /// Returns the index of the last entry.
     pub fn last(&self) -> u64 {
-        self.before.0 + self.slots.len() as u64
+        self.before.index + self.slots.len() as u64
     }
 
-    /// Returns the index and term of the entry that precedes the first retained entry.
-    pub fn before(&self) -> (u64, u64) {
+    /// Returns the entry that precedes the first retained entry.
+    pub fn before(&self) -> EntryId {
         self.before
     }
 
@@ -157,13 +200,13 @@ impl RaftLog {
 
     /// Returns the segment of the first durable entry at or after `index`.
     pub fn segment_from(&self, index: u64) -> Option<u64> {
-        let skip = index.saturating_sub(self.before.0 + 1) as usize;
+        let skip = index.saturating_sub(self.before.index + 1) as usize;
         self.slots.iter().skip(skip).find_map(|slot| slot.at).map(|at| at.segment)
     }
 
     /// Returns the total size of the durable entries after `index`, in bytes.
     pub fn bytes_after(&self, index: u64) -> u64 {
-        let skip = index.saturating_sub(self.before.0) as usize;
+        let skip = index.saturating_sub(self.before.index) as usize;
         self.slots.iter().skip(skip).filter_map(|slot| slot.at).map(|at| u64::from(at.bytes)).sum()
     }
 
@@ -192,8 +235,8 @@ impl RaftLog {
         self.applied = index;
     }
 
-    /// Sets the index, term and membership of the snapshot that is available for lagging followers.
-    pub fn set_offer(&mut self, offer: Option<(u64, u64, ConfState)>) {
+    /// Sets the last entry and the membership of the snapshot that is available for lagging followers.
+    pub fn set_offer(&mut self, offer: Option<(EntryId, ConfState)>) {
         self.offer = offer;
     }
 
@@ -210,7 +253,7 @@ impl RaftLog {
     /// Appends entries that are about to be written, replacing any conflicting entries.
     pub fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
-            let Some(keep) = entry.index.checked_sub(self.before.0 + 1) else { continue };
+            let Some(keep) = entry.index.checked_sub(self.before.index + 1) else { continue };
             while self.slots.len() as u64 > keep {
                 if let Some(data) = self.slots.pop_back().and_then(|slot| slot.data) {
                     self.cached_bytes -= data.len();
@@ -225,7 +268,7 @@ impl RaftLog {
 
     /// Records the location of an entry that has become durable, and shrinks the cache to its limit.
     pub fn persisted(&mut self, index: u64, term: u64, at: Location) {
-        let before = self.before.0;
+        let before = self.before.index;
         let slot = index.checked_sub(before + 1).and_then(|i| self.slots.get_mut(i as usize));
         if let Some(slot) = slot.filter(|slot| slot.term == term) {
             slot.at = Some(at);
@@ -291,7 +334,7 @@ impl Storage for RaftLog {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.before.0 {
+        if low <= self.before.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
@@ -329,14 +372,14 @@ impl Storage for RaftLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index < self.before.0 {
+        if index < self.before.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         self.term_at(index).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.before.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -344,13 +387,14 @@ impl Storage for RaftLog {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
-        if let Some((index, term, conf)) = &self.offer
-            && *index >= request_index
-            && *index >= self.before.0
+        if let Some((last, conf)) = &self.offer
+            && last.index >= request_index
+            && last.index >= self.before.index
         {
             let mut snapshot = Snapshot::default();
             let metadata = snapshot.mut_metadata();
-            (metadata.index, metadata.term) = (*index, *term);
+            metadata.index = last.index;
+            metadata.term = last.term;
             metadata.set_conf_state(conf.clone());
             return Ok(snapshot);
         }

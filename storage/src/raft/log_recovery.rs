@@ -21,7 +21,7 @@ pub(crate) struct RecoveredLog {
 impl RecoveredLog {
     /// Creates an empty log.
     pub fn new(segments: Segments, cache_bytes: usize) -> RecoveredLog {
-        let kept = RaftLog::new(segments.clone(), (0, 0), cache_bytes);
+        let kept = RaftLog::new(segments.clone(), cache_bytes);
         RecoveredLog { contiguous: kept, after_gap: None, segments, cache_bytes }
     }
 
@@ -31,7 +31,7 @@ impl RecoveredLog {
             Fit::Added => self.after_gap = None,
             Fit::Old => {}
             Fit::Gap => {
-                let new = || RaftLog::new(self.segments.clone(), (0, 0), self.cache_bytes);
+                let new = || RaftLog::new(self.segments.clone(), self.cache_bytes);
                 let after_gap = self.after_gap.get_or_insert_with(new);
                 if after_gap.add_recovered(index, term, kind, at) == Fit::Gap {
                     *after_gap = new();
@@ -51,7 +51,7 @@ impl RecoveredLog {
                 }
                 // Keep the entries that were found after a gap, if a later checkpoint could still make them
                 // part of the log.
-                other => self.after_gap = other.filter(|after_gap| after_gap.before().0 > index),
+                other => self.after_gap = other.filter(|after_gap| after_gap.before().index > index),
             }
         }
         self.contiguous.start_after(index, term);
@@ -78,7 +78,8 @@ mod tests {
     }
 
     fn bounds(log: &RecoveredLog) -> ((u64, u64), u64) {
-        (log.contiguous.before(), log.contiguous.last())
+        let before = log.contiguous.before();
+        ((before.index, before.term), log.contiguous.last())
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl Core {
         let Some(group) = self.groups.first_mut().filter(|group| group.is_leader()) else { return Ok(()) };
         // Wait until an entry of the current term has been applied. Until then, the log may contain member
         // rows that have not reached the catalog yet.
-        if group.applied.1 != group.node.raft.term {
+        if group.applied.term != group.node.raft.term {
             return Ok(());
         }
         let known = self.catalog.members()?;

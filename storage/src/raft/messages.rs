@@ -2,6 +2,7 @@
 
 use crate::journal::{Frame, Location};
 use crate::raft::Envelope;
+use crate::raft::log::EntryId;
 use crate::raft::snapshot::ServePage;
 use crate::state::apply::Outcome;
 use crate::state::command::Proposal;
@@ -133,8 +134,8 @@ pub enum WriteToken {
         group: u32,
         /// The sequence number of the `Ready`.
         number: u64,
-        /// The index and term of each entry, in the order of the frames.
-        entries: Vec<(u64, u64)>,
+        /// The entries, in the order of the frames.
+        entries: Vec<EntryId>,
         /// The messages that may be sent only after the write is durable.
         after: Vec<Message>,
     },

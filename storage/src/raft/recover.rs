@@ -7,7 +7,7 @@
 use crate::error::Error;
 use crate::journal::disk::Disk;
 use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location, Scanned, Segments};
-use crate::raft::log::decode_hard_state;
+use crate::raft::log::{FIRST, decode_hard_state};
 use crate::raft::log_recovery::RecoveredLog;
 use crate::raft::{Core, CoreConfig, Group};
 use crate::state::apply::InjectedFault;
@@ -23,9 +23,6 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The index and term after which every log of a new cluster starts. Because the log does not start at 1, a
-/// replica that joins later receives a snapshot, which contains the initial membership.
-pub(crate) const FIRST: (u64, u64) = (1, 1);
 /// The highest valid entry index. It is far above any real value, and low enough that adding to it cannot
 /// overflow.
 const INDEX_MAX: u64 = u64::MAX >> 1;
@@ -205,7 +202,7 @@ fn bootstrap(
 ) -> Result<(), Error> {
     let conf = ConfState::from((voters.to_vec(), vec![]));
     let conf = conf.write_to_bytes().map_err(|error| Error::Row(error.to_string()))?;
-    let row = GroupRow { applied: FIRST.0, term: FIRST.1, conf };
+    let row = GroupRow { applied: FIRST.index, term: FIRST.term, conf };
     let ids = 0..found.len() as u32;
     let frames: Vec<Frame> =
         ids.clone().flat_map(|id| checkpoint_frames(id, 1, &row, std::iter::empty())).collect();

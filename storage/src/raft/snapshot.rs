@@ -6,6 +6,7 @@
 
 use crate::error::Error;
 use crate::journal::{Frame, Location, bulk_frame};
+use crate::raft::log::EntryId;
 use crate::raft::{Envelope, Page, PageRow};
 use crate::state::checkpoint::checkpoint_frames;
 use crate::state::rows::Row;
@@ -107,10 +108,10 @@ impl Fetch {
         self.is_installing
     }
 
-    /// Returns the index and term of the snapshot.
-    pub fn at(&self) -> (u64, u64) {
+    /// Returns the last entry that the snapshot includes.
+    pub fn at(&self) -> EntryId {
         let metadata = self.message.get_snapshot().get_metadata();
-        (metadata.index, metadata.term)
+        EntryId { index: metadata.index, term: metadata.term }
     }
 
     /// Returns a request for the next page, if `is_due` is set or the last request has timed out.
@@ -120,13 +121,13 @@ impl Fetch {
             return None;
         }
         self.requested_at = now;
-        Some(Envelope::Pull { group, index: self.at().0, from: self.rows.len() as u64 })
+        Some(Envelope::Pull { group, index: self.at().index, from: self.rows.len() as u64 })
     }
 
     /// Accepts a page and returns the frames that store its data. Returns `None` if the page is not the
     /// expected one, or is damaged.
     pub fn take(&mut self, page: Page) -> Option<Vec<Frame>> {
-        let is_next = page.index == self.at().0 && page.from == self.rows.len() as u64;
+        let is_next = page.index == self.at().index && page.from == self.rows.len() as u64;
         if !is_next
             || !self.writing.is_empty()
             || self.is_installing
@@ -176,7 +177,7 @@ impl Fetch {
             return None;
         }
         self.is_installing = true;
-        let (index, term) = self.at();
+        let EntryId { index, term } = self.at();
         let conf = self.message.get_snapshot().get_metadata().get_conf_state();
         let conf = conf.write_to_bytes().unwrap_or_default();
         let row = GroupRow { applied: index, term, conf };

@@ -301,7 +301,7 @@ fn lock(dir: &Path) -> Result<File, Error> {
 mod tests {
     use super::*;
     use crate::raft::Envelope;
-    use crate::raft::recover::FIRST;
+    use crate::raft::log::{EntryId, FIRST};
     use heddle_proto::v1;
     use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -334,7 +334,7 @@ mod tests {
             if is_accepted {
                 replica.service.addresses.record_reached(2, "");
             }
-            let (index, log_term) = FIRST;
+            let EntryId { index, term: log_term } = FIRST;
             let entries = vec![Entry { index: index + 1, term: 5, ..Entry::default() }].into();
             let mut append =
                 Message { from: 2, to: 1, term: 5, index, log_term, entries, ..Message::default() };

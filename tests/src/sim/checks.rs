@@ -97,7 +97,7 @@ impl Checks {
             }
             let commit = raft.raft_log.committed;
             let key = (replica.id, replica.run_number, group.id);
-            let before = self.commit.insert(key, commit).unwrap_or(group.node.store().before().0);
+            let before = self.commit.insert(key, commit).unwrap_or(group.node.store().before().index);
             for entry in before + 1..=commit {
                 let Ok(term) = group.node.store().term(entry) else { continue };
                 let known = *self.committed.entry((group.id, entry)).or_insert(term);
@@ -119,7 +119,7 @@ impl Checks {
                 let store = group.node.store();
                 let is_gone = |(index, term): &(u64, u64)| {
                     self.committed.get(&(group.id, *index)) == Some(term)
-                        && *index > store.before().0
+                        && *index > store.before().index
                         && store.term(*index).ok() != Some(*term)
                 };
                 found.extend(old.iter().filter(|&entry| is_gone(entry)).map(|(index, term)| {
@@ -144,7 +144,7 @@ impl Checks {
             if raft.state == StateRole::Leader && commit > before {
                 found.extend(bytes_are_held(replicas, group.id, commit));
             }
-            let (applied, _) = group.applied;
+            let applied = group.applied.index;
             let last = self.applied.insert(key, applied);
             // Hashing all rows is expensive, so do it only at some applied indices. Different replicas still
             // often hash their rows at the same index, which allows a comparison.
@@ -277,7 +277,7 @@ fn bytes_are_held(replicas: &[SimReplica], group: u32, commit: u64) -> Option<St
             continue;
         };
         let log = running.core.groups()[group as usize].node.store();
-        let is_held = commit <= log.before().0
+        let is_held = commit <= log.before().index
             || log.location(commit).is_some_and(|at| {
                 let name = format!("{:016x}.seg", at.segment);
                 let bytes = replica.disk.durable(&name, at.offset as usize, at.bytes as usize);

@@ -200,7 +200,7 @@ impl SimClient {
                 // Like the real service, use the highest log index that any replica has applied. That index
                 // covers every acknowledged command.
                 let running = world.replicas.iter().filter_map(|replica| replica.running.as_ref());
-                let applied = running.map(|running| running.core.groups()[shard as usize].applied.0);
+                let applied = running.map(|running| running.core.groups()[shard as usize].applied.index);
                 let command = Command::DropOwner { owner: recording, until: applied.max().unwrap_or(0) };
                 (shard, command, Bytes::new(), Request::Get)
             }
