@@ -11,7 +11,6 @@
 //! - If the retry is committed in that term, the leader has seen the retry's higher generation.
 //! - If the retry is committed in a later term, the attempt can only precede it in the log.
 
-use crate::raft::Core;
 use heddle_store::wire::Attempt;
 use std::collections::BTreeMap;
 
@@ -35,13 +34,13 @@ impl Attempts {
 
     /// Returns the leadership stamp, a value that changes whenever any group's Raft term does. `terms` is the
     /// sum of the terms of all groups.
-    fn stamp(&self, terms: u64) -> u64 {
+    pub(crate) fn stamp(&self, terms: u64) -> u64 {
         self.salt.wrapping_add(terms)
     }
 
     /// Records a client's write attempt. Returns false if the attempt must be rejected because the client may
     /// have abandoned it.
-    fn admit(&mut self, attempt: Attempt, terms: u64) -> bool {
+    pub(crate) fn admit(&mut self, attempt: Attempt, terms: u64) -> bool {
         if self.generations.len() >= CLIENTS_MAX {
             *self = Attempts::new(self.salt.wrapping_add(1));
         }
@@ -50,23 +49,6 @@ impl Attempts {
             self.generations.insert(attempt.client, attempt.generation);
         }
         attempt.stamp == self.stamp(terms) && attempt.generation >= highest
-    }
-}
-
-impl Core {
-    /// Returns the current leadership stamp. Write attempts that carry a different stamp are rejected.
-    pub(crate) fn stamp(&self) -> u64 {
-        self.attempts.stamp(self.terms())
-    }
-
-    /// Records a client's write attempt. Returns false if the attempt must be rejected because the client may
-    /// have abandoned it.
-    pub(crate) fn admit(&mut self, attempt: Attempt) -> bool {
-        self.attempts.admit(attempt, self.terms())
-    }
-
-    fn terms(&self) -> u64 {
-        self.groups.iter().map(|group| group.node.raft.term).fold(0, u64::wrapping_add)
     }
 }
 

@@ -1,10 +1,13 @@
 //! Decides when to flush the catalog, write a checkpoint or compact segments, and applies the results.
 
 use crate::error::Error;
+use crate::journal::{Frame, Location, Segments};
+use crate::raft::full_disk::DiskSpace;
 use crate::raft::log::EntryId;
-use crate::raft::reclaim::{Budget, Usage};
-use crate::raft::snapshot::{Fetch, SnapshotSource};
-use crate::raft::{Core, Group, Output};
+use crate::raft::reclaim::Usage;
+use crate::raft::snapshot::{Fetch, SnapshotSource, SnapshotSources};
+use crate::raft::{CoreConfig, Group, ShutdownRequest};
+use crate::state::catalog::Catalog;
 use crate::state::maintenance::{Checkpoint, Job, JobResult};
 use crate::state::schema::GroupRow;
 use protobuf::Message as _;
@@ -26,9 +29,36 @@ const RECLAIM_TICKS: u64 = 100;
 /// recorders give up after waiting a few seconds for space.
 const RECLAIM_TICKS_WHEN_FULL: u64 = 10;
 
+/// The newest complete checkpoint that recovery found.
+pub(crate) struct RecoveredCheckpoint {
+    pub(crate) number: u64,
+    /// The size of the checkpoint's rows, in bytes.
+    pub(crate) size: u64,
+    /// The bytes written to the journal since the checkpoint.
+    pub(crate) written_since: u64,
+}
+
+/// Schedules a replica's maintenance jobs, one at a time, and truncates its Raft logs.
+pub(crate) struct CheckpointPolicy {
+    config: CoreConfig,
+    catalog: Catalog,
+    segments: Segments,
+    /// The newest segment that is known to hold durable data.
+    newest_segment: u64,
+    is_job_running: bool,
+    last_flush: u64,
+    /// The bytes written to the journal since the last checkpoint.
+    since_checkpoint: u64,
+    checkpoint_number: u64,
+    /// Whether live data has been moved out of the segments chosen for compaction, so that the next
+    /// maintenance job writes the checkpoint.
+    is_compacted: bool,
+    reclaiming: Reclaiming,
+}
+
 /// The state that is kept between checks for reclaimable space.
 #[derive(Debug, Default)]
-pub(crate) struct Reclaiming {
+struct Reclaiming {
     /// The tick of the next check.
     next_check: u64,
     /// The current segment at the last check.
@@ -43,75 +73,120 @@ pub(crate) struct Reclaiming {
     moved: BTreeMap<u64, u64>,
 }
 
-impl Reclaiming {
+impl CheckpointPolicy {
+    pub(crate) fn new(
+        config: CoreConfig,
+        catalog: Catalog,
+        segments: Segments,
+        checkpoint: &RecoveredCheckpoint,
+    ) -> CheckpointPolicy {
+        CheckpointPolicy {
+            config,
+            catalog,
+            newest_segment: segments.current(),
+            segments,
+            is_job_running: false,
+            last_flush: 0,
+            since_checkpoint: checkpoint.written_since,
+            checkpoint_number: checkpoint.number,
+            is_compacted: false,
+            reclaiming: Reclaiming::default(),
+        }
+    }
+
+    pub(crate) fn is_job_running(&self) -> bool {
+        self.is_job_running
+    }
+
     /// Makes the next tick check for reclaimable space.
     pub(crate) fn check_now(&mut self) {
-        self.next_check = 0;
+        self.reclaiming.next_check = 0;
     }
-}
 
-impl Core {
-    /// Starts a maintenance job, if one is due and none is running.
-    pub(crate) fn schedule_maintenance(&mut self) {
+    /// Counts frames that the core is about to write toward the next checkpoint.
+    pub(crate) fn record_write(&mut self, frames: &[Frame]) {
+        self.since_checkpoint += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+    }
+
+    /// Records where a write of the core has become durable.
+    pub(crate) fn record_durable(&mut self, places: &[Location]) {
+        let newest = places.iter().map(|at| at.segment).max().unwrap_or(0);
+        self.newest_segment = self.newest_segment.max(newest);
+    }
+
+    /// Asks the journal which segment is current. The journal can start a new segment without notifying the
+    /// core, either for a maintenance write or because a segment was closed early. Call this only while all of
+    /// the core's writes are durable.
+    pub(crate) fn refresh_newest_segment(&mut self) {
+        self.newest_segment = self.segments.current();
+    }
+
+    /// Returns the maintenance job to start, if one is due and none is running.
+    pub(crate) fn schedule(
+        &mut self,
+        now: u64,
+        groups: &mut [Group],
+        snapshots: &mut SnapshotSources,
+        space: &DiskSpace,
+        leaving: Option<&ShutdownRequest>,
+    ) -> Option<Job> {
         if self.is_job_running {
-            return;
+            return None;
         }
         let (rows, bytes) = self.catalog.pending_changes();
-        let is_old = self.now - self.last_flush >= self.config.flush_ticks && rows > 0;
-        let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * self.checkpoint_size);
-        let is_last = self.wants_last_checkpoint();
+        let is_old = now - self.last_flush >= self.config.flush_ticks && rows > 0;
+        let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * space.checkpoint_size());
+        let is_last = leaving.is_some() && self.wants_last_checkpoint(space);
         let mut reclaims = false;
         let mut releases_pool = false;
-        if self.now >= self.reclaiming.next_check {
+        if now >= self.reclaiming.next_check {
             // Do not reclaim space while handing over leadership for a shutdown, because that would delay a
             // rolling restart.
-            let hands_over = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
-            reclaims = !hands_over && self.should_reclaim();
-            self.reclaiming.is_quiet = self.reclaiming.current_segment == self.newest_segment
-                || (self.leaving.is_some() && !hands_over);
+            let hands_over = leaving.is_some_and(|leaving| leaving.hands_over);
+            reclaims = !hands_over && self.should_reclaim(groups, snapshots, space);
+            self.reclaiming.is_quiet =
+                self.reclaiming.current_segment == self.newest_segment || (leaving.is_some() && !hands_over);
             releases_pool = self.reclaiming.is_quiet && self.segments.has_pooled_files();
             self.reclaiming.current_segment = self.newest_segment;
             self.reclaiming.next_check =
-                self.now + if self.is_full { RECLAIM_TICKS_WHEN_FULL } else { RECLAIM_TICKS };
+                now + if space.is_full() { RECLAIM_TICKS_WHEN_FULL } else { RECLAIM_TICKS };
         }
-        let is_regular = !self.is_full && (self.since_checkpoint >= due || is_last);
-        let follows_move = self.is_compacted && (!self.is_full || self.budget().fits_checkpoint());
+        let is_regular = !space.is_full() && (self.since_checkpoint >= due || is_last);
+        let follows_move = self.is_compacted && (!space.is_full() || space.budget().fits_checkpoint());
         let is_checkpoint = (is_regular || reclaims || follows_move)
-            && !self.groups.iter().any(|group| group.fetch.as_ref().is_some_and(Fetch::is_installing));
-        let snapshots: Vec<u32> = std::mem::take(&mut self.snapshot_requests)
-            .into_iter()
-            .filter(|id| !self.snapshots.contains_key(id))
-            .collect();
+            && !groups.iter().any(|group| group.fetch.as_ref().is_some_and(Fetch::is_installing));
+        let requested = snapshots.take_requests();
         let is_due = rows >= self.config.flush_rows || bytes > 8 << 20 || is_old;
-        if !is_due && !is_checkpoint && !releases_pool && snapshots.is_empty() {
-            return;
+        if !is_due && !is_checkpoint && !releases_pool && requested.is_empty() {
+            return None;
         }
-        let Some(changes) = self.catalog.freeze() else { return };
+        let changes = self.catalog.freeze()?;
         self.is_job_running = true;
-        self.last_flush = self.now;
-        let snapshots = snapshots.into_iter().map(|id| (id, self.groups[id as usize].row())).collect();
-        let mut job = Job { changes, snapshots, victims: BTreeSet::new(), checkpoint: None, releases_pool };
+        self.last_flush = now;
+        let copied = requested.into_iter().map(|id| (id, groups[id as usize].row())).collect();
+        let mut job =
+            Job { changes, snapshots: copied, victims: BTreeSet::new(), checkpoint: None, releases_pool };
         if is_checkpoint {
             // Truncate the Raft logs first, so that the checkpoint can also free the segments that hold
             // applied log entries. Truncating before the checkpoint is durable is safe, because it changes
             // only the logs in memory.
             if reclaims {
-                for id in 0..self.groups.len() {
-                    self.truncate_log(id as u32, self.groups[id].applied.index);
+                for id in 0..groups.len() as u32 {
+                    let applied = groups[id as usize].applied.index;
+                    self.truncate_log(groups, snapshots, id, applied);
                 }
             }
-            let rows: Vec<(u32, GroupRow)> =
-                self.groups.iter().map(|group| (group.id, group.row())).collect();
+            let rows: Vec<(u32, GroupRow)> = groups.iter().map(|group| (group.id, group.row())).collect();
             let current = self.newest_segment;
             let first_unapplied = |group: &Group| group.node.store().segment_from(group.applied.index + 1);
-            let scan_from = self.groups.iter().filter_map(first_unapplied).fold(current, u64::min);
+            let scan_from = groups.iter().filter_map(first_unapplied).fold(current, u64::min);
             let first_kept = |group: &Group| group.node.store().segment_from(0);
-            let below = self.groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
+            let below = groups.iter().filter_map(first_kept).fold(scan_from, u64::min);
             let live = self.catalog.live();
-            let may_recycle = self.may_recycle() && job.snapshots.is_empty();
+            let may_recycle = may_recycle(groups, snapshots) && job.snapshots.is_empty();
             job.releases_pool = self.reclaiming.is_quiet;
             if !self.is_compacted && (reclaims || !is_last) {
-                job.victims = self.choose_victims(below);
+                job.victims = self.choose_victims(below, space);
                 self.is_compacted = true;
             }
             if job.victims.is_empty() {
@@ -123,29 +198,32 @@ impl Core {
                     Some(Checkpoint { number, groups: rows, scan_from, below, may_recycle, live });
             }
         }
-        self.outputs.push(Output::Maintain(job));
+        Some(job)
     }
 
-    /// Returns whether the replica is stopping and should write a final checkpoint first.
-    pub(crate) fn wants_last_checkpoint(&self) -> bool {
-        let due = LAST_CHECKPOINT_BYTES + LAST_CHECKPOINT_RATIO * self.checkpoint_size;
-        self.leaving.is_some() && !self.is_full && self.since_checkpoint >= due
+    /// Returns whether a replica that is stopping should write a final checkpoint first.
+    pub(crate) fn wants_last_checkpoint(&self, space: &DiskSpace) -> bool {
+        let due = LAST_CHECKPOINT_BYTES + LAST_CHECKPOINT_RATIO * space.checkpoint_size();
+        !space.is_full() && self.since_checkpoint >= due
     }
 
     /// Returns whether enough space can be freed to justify a checkpoint now. If the reclaimable space is in
     /// the current segment, asks the journal to close that segment, so that a later compaction can reclaim
     /// it.
-    fn should_reclaim(&mut self) -> bool {
-        if !self.may_recycle() {
+    fn should_reclaim(&mut self, groups: &[Group], snapshots: &SnapshotSources, space: &DiskSpace) -> bool {
+        if !may_recycle(groups, snapshots) {
             return false;
         }
-        let budget = self.budget();
+        let budget = space.budget();
         let mut usage = self.usage();
         let current = usage.get(&self.newest_segment).copied();
         let first_kept = |group: &Group| {
-            group.node.store().segment_from(self.truncation_index(group, group.applied.index) + 1)
+            group
+                .node
+                .store()
+                .segment_from(self.truncation_index(groups, snapshots, group.id, group.applied.index) + 1)
         };
-        let below = self.groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
+        let below = groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
         let moved = &mut self.reclaiming.moved;
         moved.retain(|number, live| usage.get(number).is_some_and(|usage| usage.live == *live));
         usage.retain(|number, _| *number < below && !moved.contains_key(number));
@@ -164,22 +242,6 @@ impl Core {
         false
     }
 
-    /// Returns whether segments may be recycled. Recycling checks only the catalog's rows for references to a
-    /// segment. A Raft snapshot that is being fetched or sent has its own rows, which also point into
-    /// segments, so nothing is recycled during a transfer.
-    fn may_recycle(&self) -> bool {
-        self.snapshots.is_empty() && self.groups.iter().all(|group| group.fetch.is_none())
-    }
-
-    fn budget(&self) -> Budget {
-        Budget {
-            is_full: self.is_full,
-            segment_bytes: self.segments.segment_bytes(),
-            checkpoint_bytes: self.checkpoint_size,
-            writable_bytes: self.segments.writable_bytes(),
-        }
-    }
-
     fn usage(&self) -> BTreeMap<u64, Usage> {
         let live = self.catalog.live();
         let usage =
@@ -188,38 +250,47 @@ impl Core {
     }
 
     /// Chooses the segments below `below` whose live bytes are moved before the next checkpoint.
-    fn choose_victims(&mut self, below: u64) -> BTreeSet<u64> {
+    fn choose_victims(&mut self, below: u64, space: &DiskSpace) -> BTreeSet<u64> {
         let mut usage = self.usage();
         usage.retain(|number, _| *number < below);
-        let victims = self.budget().plan(&usage).victims;
+        let victims = space.budget().plan(&usage).victims;
         self.reclaiming.moved.extend(victims.iter().map(|number| (*number, usage[number].live)));
         victims
     }
 
     /// Returns the index up to which a group's log can be dropped, given a checkpoint at index `applied`.
-    fn truncation_index(&self, group: &Group, applied: u64) -> u64 {
+    fn truncation_index(&self, groups: &[Group], snapshots: &SnapshotSources, id: u32, applied: u64) -> u64 {
+        let group = &groups[id as usize];
         // Keep the entries that lagging followers need, up to a size limit. A follower that lags further gets
         // a snapshot instead.
         let mut to = applied.min(slowest_follower(group));
-        if group.node.store().bytes_after(to) > self.config.retain_bytes / self.groups.len() as u64 {
+        if group.node.store().bytes_after(to) > self.config.retain_bytes / groups.len() as u64 {
             to = applied;
         }
         // Keep the entries after a snapshot that is being sent, because the follower needs them next.
-        self.snapshots.get(&group.id).map_or(to, |view| to.min(view.index))
+        snapshots.index(id).map_or(to, |index| to.min(index))
     }
 
-    fn truncate_log(&mut self, id: u32, applied: u64) {
-        let to = self.truncation_index(&self.groups[id as usize], applied);
-        self.groups[id as usize].node.mut_store().truncate(to);
+    fn truncate_log(&self, groups: &mut [Group], snapshots: &SnapshotSources, id: u32, applied: u64) {
+        let to = self.truncation_index(groups, snapshots, id, applied);
+        groups[id as usize].node.mut_store().truncate(to);
     }
 
-    pub(crate) fn finish_maintenance(&mut self, result: JobResult) -> Result<(), Error> {
+    /// Applies the result of the job that `schedule` returned.
+    pub(crate) fn finish(
+        &mut self,
+        result: JobResult,
+        now: u64,
+        groups: &mut [Group],
+        snapshots: &mut SnapshotSources,
+        space: &mut DiskSpace,
+    ) -> Result<(), Error> {
         self.is_job_running = false;
         self.since_checkpoint += if result.checkpoint.is_some() { 0 } else { result.bytes };
         for (id, row, rows) in result.snapshots {
             let mut conf = ConfState::default();
             let _ = conf.merge_from_bytes(&row.conf);
-            let group = &mut self.groups[id as usize];
+            let group = &mut groups[id as usize];
             let last = EntryId { index: row.applied, term: row.term };
             group.node.mut_store().set_offer(Some((last, conf.clone())));
             let view = SnapshotSource {
@@ -227,10 +298,10 @@ impl Core {
                 term: row.term,
                 conf,
                 rows: rows.into(),
-                used: self.now,
+                used: now,
                 pulled: 0,
             };
-            self.snapshots.insert(id, view);
+            snapshots.insert(id, view);
         }
         if !result.moved_rows.is_empty() {
             let mut rows = self.catalog.begin();
@@ -238,20 +309,26 @@ impl Core {
                 rows.relocate(key, &result.moved)?;
             }
         }
-        if let Some(groups) = result.checkpoint {
-            self.checkpoint_size = result.bytes;
-            self.segments.set_checkpoint_bytes(result.bytes);
+        if let Some(rows) = result.checkpoint {
+            space.set_checkpoint_size(result.bytes);
             // On a full disk, check for more reclaimable space immediately, because recorders are waiting for
             // space.
-            if self.is_full {
-                self.reclaiming.check_now();
+            if space.is_full() {
+                self.check_now();
             }
-            for (id, row) in groups {
-                self.truncate_log(id, row.applied);
+            for (id, row) in rows {
+                self.truncate_log(groups, snapshots, id, row.applied);
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether segments may be recycled. Recycling checks only the catalog's rows for references to a
+/// segment. A Raft snapshot that is being fetched or sent has its own rows, which also point into
+/// segments, so nothing is recycled during a transfer.
+fn may_recycle(groups: &[Group], snapshots: &SnapshotSources) -> bool {
+    snapshots.is_empty() && groups.iter().all(|group| group.fetch.is_none())
 }
 
 /// Returns the highest log index that all recently active followers have, or `u64::MAX` if this replica is

@@ -7,16 +7,19 @@
 use crate::error::Error;
 use crate::journal::{Frame, Location, Segments};
 use crate::raft::attempts::Attempts;
-use crate::raft::checkpoint_policy::Reclaiming;
+use crate::raft::checkpoint_policy::{CheckpointPolicy, RecoveredCheckpoint};
+use crate::raft::full_disk::DiskSpace;
 use crate::raft::group::{ELECTION_TICKS, Round};
 use crate::raft::log::{EntryId, FIRST};
-use crate::raft::snapshot::{Fetch, SNAPSHOT_IDLE_TICKS, ServePage, SnapshotSource};
+use crate::raft::membership;
+use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources};
+use crate::raft::upgrade::Upgrade;
 use crate::raft::{
-    Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status, WriteToken,
+    CoreConfig, Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status,
+    WriteToken,
 };
 use crate::state::apply::InjectedFault;
 use crate::state::catalog::Catalog;
-use crate::state::levels::LEVEL;
 use crate::state::schema::MemberRow;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
@@ -24,100 +27,59 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The settings of a replica's core.
-#[derive(Clone, Copy, Debug)]
-pub struct CoreConfig {
-    /// The replica's id.
-    pub id: u64,
-    /// The seed for the random election timeouts.
-    pub seed: u64,
-    /// The highest feature level that the replica supports.
-    pub level: u32,
-    /// The number of changed rows that triggers a flush of the catalog.
-    pub flush_rows: usize,
-    /// The number of ticks after which changed rows are flushed, however few there are.
-    pub flush_ticks: u64,
-    /// The minimum number of bytes by which the journal must grow before the next regular checkpoint. If
-    /// checkpoints are large, `CHECKPOINT_RATIO` requires more growth than this.
-    pub checkpoint_bytes: u64,
-    /// The maximum size of the entries that are retained for lagging followers, in bytes over all groups.
-    pub retain_bytes: u64,
-    /// The size of the in-memory cache of recent entries, in bytes over all groups.
-    pub cache_bytes: usize,
-    /// The maximum size of the entries in one message, in bytes. A single entry may exceed it.
-    pub message_bytes: u64,
-    /// The bug to inject, which only the simulator sets.
-    pub injected_fault: InjectedFault,
-}
-
-impl CoreConfig {
-    /// Returns the production settings.
-    pub fn new(id: u64, seed: u64) -> CoreConfig {
-        CoreConfig {
-            id,
-            seed,
-            level: LEVEL,
-            flush_rows: 8192,
-            flush_ticks: 20,
-            checkpoint_bytes: 512 << 20,
-            retain_bytes: 256 << 20,
-            cache_bytes: 64 << 20,
-            message_bytes: 1 << 20,
-            injected_fault: InjectedFault::None,
-        }
-    }
-}
-
 /// The state machine of a replica, which drives all of its Raft groups.
+///
+/// # Invariants
+///
+/// - `groups[i]` is the group with id `i`, and the set of groups never changes.
+/// - The core never writes the journal. It counts a write as durable only when the driver returns its token in
+///   [`Input::Written`]. The driver must return each token once, and in the order of the writes.
+/// - A vote or an acknowledgement travels in the token of the write that it depends on, so it is sent only
+///   after that write is durable. A leader's entries are sent while its own write is in progress.
+/// - An entry is applied only when it is committed and durable on this replica. A membership change also waits
+///   until its commit is durable.
+/// - Raft is given a snapshot to install only after all of the snapshot's rows and data are durable.
+/// - At most one maintenance job runs at a time. A job that starts during a snapshot transfer recycles no segment.
+///
+/// An [`InjectedFault`] breaks some of these on purpose, to test the simulator's checks.
 pub struct Core {
-    pub(crate) config: CoreConfig,
-    pub(crate) groups: Vec<Group>,
-    pub(crate) catalog: Catalog,
-    pub(crate) segments: Segments,
-    pub(crate) rng: ChaCha8Rng,
+    config: CoreConfig,
+    groups: Vec<Group>,
+    catalog: Catalog,
+    segments: Segments,
+    rng: ChaCha8Rng,
     /// The number of ticks since the replica started.
-    pub(crate) now: u64,
+    now: u64,
     /// The groups that may have work to do.
-    pub(crate) touched: BTreeSet<u32>,
-    pub(crate) outputs: Vec<Output>,
+    touched: BTreeSet<u32>,
+    outputs: Vec<Output>,
     /// The number of snapshot fetches started so far.
-    pub(crate) fetches: u64,
-    /// The newest segment that is known to hold durable data.
-    pub(crate) newest_segment: u64,
-    pub(crate) is_full: bool,
-    pub(crate) snapshots: BTreeMap<u32, SnapshotSource>,
-    pub(crate) snapshot_requests: BTreeSet<u32>,
-    pub(crate) is_job_running: bool,
-    pub(crate) last_flush: u64,
-    /// The bytes written to the journal since the last checkpoint.
-    pub(crate) since_checkpoint: u64,
-    pub(crate) checkpoint_size: u64,
-    pub(crate) checkpoint_number: u64,
-    /// Whether live data has been moved out of the segments chosen for compaction, so that the next
-    /// maintenance job writes the checkpoint.
-    pub(crate) is_compacted: bool,
-    pub(crate) reclaiming: Reclaiming,
+    fetches: u64,
     /// The number of journal writes that were requested but are not durable yet.
     unwritten: usize,
-    pub(crate) leaving: Option<ShutdownRequest>,
-    /// The feature level that each peer has announced.
-    pub(crate) levels: BTreeMap<u64, u32>,
-    /// The tick at which `levels` last changed.
-    pub(crate) levels_changed: u64,
-    pub(crate) attempts: Attempts,
+    leaving: Option<ShutdownRequest>,
+    attempts: Attempts,
+    checkpoints: CheckpointPolicy,
+    snapshots: SnapshotSources,
+    space: DiskSpace,
+    upgrade: Upgrade,
 }
 
 impl Core {
-    /// Creates the core from recovered state, given the number and size of the newest checkpoint.
-    pub fn new(
+    /// Creates the core from recovered state.
+    pub(crate) fn new(
         config: CoreConfig,
         groups: Vec<Group>,
         catalog: Catalog,
         segments: Segments,
-        (checkpoint_number, checkpoint_size): (u64, u64),
-        since_checkpoint: u64,
+        checkpoint: &RecoveredCheckpoint,
     ) -> Core {
         let mut core = Core {
+            attempts: Attempts::new(config.seed),
+            checkpoints: CheckpointPolicy::new(config, catalog.clone(), segments.clone(), checkpoint),
+            snapshots: SnapshotSources::default(),
+            space: DiskSpace::new(segments.clone(), checkpoint.size),
+            upgrade: Upgrade::new(config.level, groups.len()),
             config,
             groups,
             catalog,
@@ -127,25 +89,9 @@ impl Core {
             touched: BTreeSet::new(),
             outputs: vec![],
             fetches: 0,
-            newest_segment: 0,
-            is_full: false,
-            snapshots: BTreeMap::new(),
-            snapshot_requests: BTreeSet::new(),
-            is_job_running: false,
-            last_flush: 0,
-            since_checkpoint,
-            checkpoint_size,
-            checkpoint_number,
-            is_compacted: false,
-            reclaiming: Reclaiming::default(),
             unwritten: 0,
             leaving: None,
-            levels: BTreeMap::new(),
-            levels_changed: 0,
-            attempts: Attempts::new(config.seed),
         };
-        core.newest_segment = core.segments.current();
-        core.segments.set_checkpoint_bytes(checkpoint_size);
         for group in &mut core.groups {
             group.campaign_if_sole_voter();
             core.touched.insert(group.id);
@@ -172,7 +118,7 @@ impl Core {
     pub fn take(&mut self, input: Input) -> Result<(), Error> {
         match input {
             Input::Propose(group, proposal, reply) => {
-                let is_refused = self.is_full && !self.fits_when_full(&proposal);
+                let is_refused = self.space.is_full() && !self.space.fits_when_full(&proposal);
                 let Some(group) = self.touch(group) else { return Ok(()) };
                 // Only a leader rejects a write because its own disk is full. A follower redirects
                 // the client, because the leader may have space.
@@ -184,10 +130,10 @@ impl Core {
             }
             Input::Attempt(attempt, group, proposal, reply) => {
                 let leads = self.groups.get(group as usize).is_some_and(Group::is_leader);
-                if self.admit(attempt) || !leads {
+                if self.attempts.admit(attempt, self.terms()) || !leads {
                     self.take(Input::Propose(group, proposal, reply))?;
                 } else {
-                    let _ = reply.send(Err(RequestError::Stale(self.stamp())));
+                    let _ = reply.send(Err(RequestError::Stale(self.attempts.stamp(self.terms()))));
                 }
             }
             Input::Message(from, envelope) => self.handle_message(from, envelope)?,
@@ -201,22 +147,29 @@ impl Core {
                     group.node.report_unreachable(peer);
                 }
             }
-            Input::PeerLevel(peer, level) => self.record_peer_level(peer, level),
+            Input::PeerLevel(peer, level) => self.upgrade.record_peer_level(peer, level, self.now),
             Input::Written(marks) => {
                 self.unwritten -= marks.len();
                 for (mark, places) in marks {
-                    let newest = places.iter().map(|at| at.segment).max().unwrap_or(0);
-                    self.newest_segment = self.newest_segment.max(newest);
+                    self.checkpoints.record_durable(&places);
                     self.handle_durable_write(mark, &places)?;
                 }
             }
             Input::Full(is_full) => {
-                if is_full != self.is_full {
+                if is_full != self.space.is_full() {
                     tracing::warn!(is_full, "the disk has become full or has free space again");
                 }
-                self.is_full = is_full;
+                self.space.set_full(is_full);
             }
-            Input::MaintenanceDone(result) => self.finish_maintenance(*result)?,
+            Input::MaintenanceDone(result) => {
+                self.checkpoints.finish(
+                    *result,
+                    self.now,
+                    &mut self.groups,
+                    &mut self.snapshots,
+                    &mut self.space,
+                )?;
+            }
             Input::Repaired(key, moved) => self.catalog.begin().relocate(&key, &moved)?,
             Input::Tick => self.tick()?,
             Input::Status(sender) => drop(sender.send(self.status())),
@@ -224,7 +177,7 @@ impl Core {
             Input::Leave(leaving) => {
                 // Check for reclaimable space now, because an embedded cluster usually stops right after a
                 // deletion and would miss the next periodic check.
-                self.reclaiming.check_now();
+                self.checkpoints.check_now();
                 self.leaving = Some(leaving);
             }
             Input::Stop => {}
@@ -252,9 +205,9 @@ impl Core {
             Envelope::Raft { group, message } => {
                 let kind = message.get_msg_type();
                 // A follower with a full disk falls behind rather than accept entries that it cannot write.
-                if self.is_full && kind == MessageType::MsgAppend {
+                if self.space.is_full() && kind == MessageType::MsgAppend {
                     let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
-                    if !self.follows_when_full(group, bytes as u64) {
+                    if !self.space.follows_when_full(group, bytes as u64) {
                         return Ok(());
                     }
                 }
@@ -263,22 +216,18 @@ impl Core {
                 }
                 self.with_group(group, |group, random_timeout| group.step(*message, random_timeout));
             }
-            Envelope::Pull { group, index, from: first } => match self.snapshots.get_mut(&group) {
-                Some(view) if view.index == index => {
-                    // Only a request for a new page extends the snapshot's lifetime, so a follower that keeps
-                    // repeating one request cannot keep the snapshot in memory forever.
-                    if first >= view.pulled {
-                        (view.used, view.pulled) = (self.now, first + 1);
+            Envelope::Pull { group, index, from: first } => {
+                match self.snapshots.pull(group, index, first, self.now) {
+                    Some(view) => {
+                        self.outputs.push(Output::Serve(ServePage { to: from, group, view, from: first }));
                     }
-                    let view = view.clone();
-                    self.outputs.push(Output::Serve(ServePage { to: from, group, view, from: first }));
+                    None => self.with_group(group, |group, _| {
+                        if group.is_leader() {
+                            group.node.report_snapshot(from, SnapshotStatus::Failure);
+                        }
+                    }),
                 }
-                _ => self.with_group(group, |group, _| {
-                    if group.is_leader() {
-                        group.node.report_snapshot(from, SnapshotStatus::Failure);
-                    }
-                }),
-            },
+            }
             Envelope::Page(page) => {
                 let id = page.group;
                 let Some(group) = self.groups.get_mut(id as usize) else { return Ok(()) };
@@ -295,7 +244,7 @@ impl Core {
     }
 
     fn write(&mut self, frames: Vec<Frame>, marks: Vec<(WriteToken, usize)>) {
-        self.since_checkpoint += frames.iter().map(|frame| frame.bytes() as u64).sum::<u64>();
+        self.checkpoints.record_write(&frames);
         self.unwritten += marks.len();
         self.outputs.push(Output::Write(frames, marks));
     }
@@ -393,7 +342,7 @@ impl Core {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
             let group = &mut self.groups[id as usize];
             if group.is_leader() && group.node.store().take_snapshot_request() {
-                self.snapshot_requests.insert(id);
+                self.snapshots.request(id);
             }
             let pull = group
                 .fetch
@@ -401,14 +350,7 @@ impl Core {
                 .and_then(|fetch| Some((fetch.message.from, fetch.pull(id, now, false)?)));
             self.outputs.extend(pull.map(|(from, pull)| Output::Send(from, pull)));
         }
-        let old: Vec<u32> = self
-            .snapshots
-            .iter()
-            .filter(|(_, view)| now - view.used > SNAPSHOT_IDLE_TICKS)
-            .map(|(id, _)| *id)
-            .collect();
-        for id in old {
-            self.snapshots.remove(&id);
+        for id in self.snapshots.remove_idle(now) {
             let group = &mut self.groups[id as usize];
             group.node.mut_store().set_offer(None);
             let waiting: Vec<u64> = group
@@ -424,18 +366,63 @@ impl Core {
             }
         }
         let is_moving = self.converge()?;
-        // Ask the journal which segment is current. The journal can start a new segment without notifying the
-        // core, either for a maintenance write or because a segment was closed early.
         if self.unwritten == 0 {
-            self.newest_segment = self.segments.current();
+            self.checkpoints.refresh_newest_segment();
         }
-        self.schedule_maintenance();
+        let job = self.checkpoints.schedule(
+            now,
+            &mut self.groups,
+            &mut self.snapshots,
+            &self.space,
+            self.leaving.as_ref(),
+        );
+        self.outputs.extend(job.map(Output::Maintain));
         if !is_moving
-            && !self.is_job_running
-            && !self.wants_last_checkpoint()
+            && !self.checkpoints.is_job_running()
+            && !self.checkpoints.wants_last_checkpoint(&self.space)
             && let Some(leaving) = self.leaving.take()
         {
             let _ = leaving.ready.send(());
+        }
+        Ok(())
+    }
+
+    /// Takes the next membership or leadership step in each group that this replica leads. Returns whether a
+    /// leadership transfer is pending.
+    fn converge(&mut self) -> Result<bool, Error> {
+        let leaves = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
+        if !membership::is_check_due(self.now) && !leaves {
+            return Ok(false);
+        }
+        let members = self.catalog.members()?;
+        if members.is_empty() && !leaves {
+            return Ok(false);
+        }
+        let mut is_moving = false;
+        for id in 0..self.groups.len() {
+            let now = self.now;
+            let must_step_down = self.space.is_full() || leaves;
+            let group = &mut self.groups[id];
+            if group.is_leader() {
+                let level = self.catalog.level(id as u32)?;
+                let supports_level = |id: &u64| level == 0 || self.upgrade.peer_supports(*id, level);
+                is_moving |= membership::converge(group, &members, supports_level, now, must_step_down);
+                self.touched.insert(id as u32);
+            } else if group.is_handed_over {
+                // The transfer is complete only once the new leader has announced itself.
+                group.is_handed_over = group.node.raft.leader_id == 0;
+                is_moving |= group.is_handed_over;
+            }
+        }
+        Ok(is_moving)
+    }
+
+    /// Proposes a member row for each voter that lacks one, using the addresses from the configuration. Does
+    /// nothing unless this replica leads group 0.
+    pub fn propose_members(&mut self, addresses: &BTreeMap<u64, String>) -> Result<(), Error> {
+        let Some(group) = self.groups.first_mut().filter(|group| group.is_leader()) else { return Ok(()) };
+        if membership::propose_members(group, &self.catalog, addresses)? {
+            self.touched.insert(0);
         }
         Ok(())
     }
@@ -444,8 +431,8 @@ impl Core {
     pub fn work(&mut self) -> Result<Vec<Output>, Error> {
         let mut round = Round::default();
         for id in std::mem::take(&mut self.touched) {
-            self.raise_level(id)?;
             let group = &mut self.groups[id as usize];
+            self.upgrade.raise_level(group, &self.catalog, self.now)?;
             group.round(self.now, &self.catalog, &mut round)?;
             let messages = std::mem::take(&mut round.messages);
             self.send(id, messages);
@@ -456,7 +443,17 @@ impl Core {
         Ok(std::mem::take(&mut self.outputs))
     }
 
-    fn status(&self) -> Status {
+    /// Returns the sum of the terms of all groups.
+    fn terms(&self) -> u64 {
+        self.groups.iter().map(|group| group.node.raft.term).fold(0, u64::wrapping_add)
+    }
+
+    #[cfg(test)]
+    pub(super) fn checkpoints(&self) -> &CheckpointPolicy {
+        &self.checkpoints
+    }
+
+    pub(super) fn status(&self) -> Status {
         let group = |group: &Group| {
             let raft = &group.node.raft;
             let conf = group.node.store().conf_state();
@@ -491,9 +488,9 @@ impl Core {
             groups: self.groups.iter().map(group).collect(),
             journal_bytes: self.segments.total_bytes(),
             live_bytes: self.catalog.live().values().sum(),
-            is_full: self.is_full,
-            expects_level: self.expects_level(),
-            stamp: self.stamp(),
+            is_full: self.space.is_full(),
+            expects_level: self.upgrade.expects_level(self.now),
+            stamp: self.attempts.stamp(self.terms()),
         }
     }
 

@@ -3,7 +3,8 @@
 //! Commands without bulk data, such as deletions and evictions, are always accepted. Archiving also needs to
 //! write metadata and labels, which are accepted as long as they leave space for deletions and a checkpoint.
 
-use crate::raft::Core;
+use crate::journal::Segments;
+use crate::raft::reclaim::Budget;
 use crate::state::command::{Command, Proposal};
 
 /// A follower with a full disk always accepts entries that are no larger than a segment's length divided by
@@ -16,7 +17,47 @@ const LEFT_BY_SMALL_ROWS: u64 = 1;
 const LEFT_BY_LARGE_ROWS: u64 = 4;
 const LEFT_BY_RECORDED_DATA: u64 = 6;
 
-impl Core {
+/// The space on a replica's disk, and how much of it the next checkpoint needs.
+pub(crate) struct DiskSpace {
+    segments: Segments,
+    is_full: bool,
+    /// The size of the newest checkpoint, in bytes.
+    checkpoint_size: u64,
+}
+
+impl DiskSpace {
+    pub(crate) fn new(segments: Segments, checkpoint_size: u64) -> DiskSpace {
+        segments.set_checkpoint_bytes(checkpoint_size);
+        DiskSpace { segments, is_full: false, checkpoint_size }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(crate) fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
+    }
+
+    pub(crate) fn checkpoint_size(&self) -> u64 {
+        self.checkpoint_size
+    }
+
+    pub(crate) fn set_checkpoint_size(&mut self, bytes: u64) {
+        self.checkpoint_size = bytes;
+        self.segments.set_checkpoint_bytes(bytes);
+    }
+
+    /// Returns the space that compaction can work with.
+    pub(crate) fn budget(&self) -> Budget {
+        Budget {
+            is_full: self.is_full,
+            segment_bytes: self.segments.segment_bytes(),
+            checkpoint_bytes: self.checkpoint_size,
+            writable_bytes: self.segments.writable_bytes(),
+        }
+    }
+
     /// Returns whether a leader whose disk is full accepts a proposal.
     pub(crate) fn fits_when_full(&self, proposal: &Proposal) -> bool {
         let bytes = proposal.bulk.len() as u64;

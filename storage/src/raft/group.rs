@@ -5,7 +5,6 @@ use crate::error::Error;
 use crate::journal::{Frame, Location};
 use crate::raft::log::{EntryId, RaftLog, entry_frame, hard_state_frame};
 use crate::raft::snapshot::Fetch;
-use crate::raft::upgrade::UpgradeProgress;
 use crate::raft::{CoreConfig, ReadReply, Reply, RequestError, WriteToken};
 use crate::state::apply::{ApplyContext, InjectedFault, Outcome, Refusal};
 use crate::state::catalog::Catalog;
@@ -49,7 +48,6 @@ pub struct Group {
     /// Whether a message from a leader has revealed that this replica no longer has entries that it once
     /// acknowledged.
     pub has_lost_entries: bool,
-    pub(crate) upgrade: UpgradeProgress,
     proposals: Vec<(Proposal, Reply)>,
     /// The entries that this replica proposed and has not applied yet, by index.
     waiting: BTreeMap<u64, ProposedEntry>,
@@ -123,7 +121,6 @@ impl Group {
             led_since: None,
             is_handed_over: false,
             has_lost_entries: false,
-            upgrade: UpgradeProgress::default(),
             proposals: vec![],
             waiting: BTreeMap::new(),
             new_reads: vec![],

@@ -5,7 +5,8 @@
 //! leader can continue a change that its predecessor started.
 
 use crate::error::Error;
-use crate::raft::{Core, Group};
+use crate::raft::Group;
+use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::{DesiredState, MemberRow};
 use bytes::Bytes;
@@ -22,60 +23,36 @@ const MAX_LAG_ENTRIES: u64 = 64;
 /// The number of ticks that a replica must have led a group before leadership is moved for balance.
 const MIN_LEAD_TICKS: u64 = 60;
 
-impl Core {
-    /// Takes the next membership or leadership step in each group that this replica leads. Returns whether a
-    /// leadership transfer is pending.
-    pub(crate) fn converge(&mut self) -> Result<bool, Error> {
-        let leaves = self.leaving.as_ref().is_some_and(|leaving| leaving.hands_over);
-        if self.now % CHECK_TICKS != 0 && !leaves {
-            return Ok(false);
-        }
-        let members = self.catalog.members()?;
-        if members.is_empty() && !leaves {
-            return Ok(false);
-        }
-        let mut is_moving = false;
-        for id in 0..self.groups.len() {
-            let now = self.now;
-            let must_step_down = self.is_full || leaves;
-            let group = &mut self.groups[id];
-            if group.is_leader() {
-                let level = self.catalog.level(id as u32)?;
-                let supports_level =
-                    |id: &u64| level == 0 || self.levels.get(id).is_some_and(|known| *known >= level);
-                is_moving |= converge(group, &members, supports_level, now, must_step_down);
-                self.touched.insert(id as u32);
-            } else if group.is_handed_over {
-                // The transfer is complete only once the new leader has announced itself.
-                group.is_handed_over = group.node.raft.leader_id == 0;
-                is_moving |= group.is_handed_over;
-            }
-        }
-        Ok(is_moving)
-    }
+/// Returns whether the membership is checked at this tick.
+pub(crate) fn is_check_due(now: u64) -> bool {
+    now % CHECK_TICKS == 0
+}
 
-    /// Proposes a member row for each voter that lacks one, using the addresses from the configuration. Does
-    /// nothing unless this replica leads group 0.
-    pub fn propose_members(&mut self, addresses: &BTreeMap<u64, String>) -> Result<(), Error> {
-        let Some(group) = self.groups.first_mut().filter(|group| group.is_leader()) else { return Ok(()) };
-        // Wait until an entry of the current term has been applied. Until then, the log may contain member
-        // rows that have not reached the catalog yet.
-        if group.applied.term != group.node.raft.term {
-            return Ok(());
-        }
-        let known = self.catalog.members()?;
-        for id in group.node.store().conf_state().voters.clone() {
-            if known.contains_key(&id) {
-                continue;
-            }
-            let Some(address) = addresses.get(&id).cloned() else { continue };
-            let command = Command::Member { id, address, desired_state: DesiredState::Member };
-            let (reply, _) = oneshot::channel();
-            group.propose(Proposal { command, bulk: Bytes::new() }, reply);
-            self.touched.insert(0);
-        }
-        Ok(())
+/// Proposes a member row for each voter that lacks one. `group` must be group 0, and this replica its leader.
+/// Returns whether anything was proposed.
+pub(crate) fn propose_members(
+    group: &mut Group,
+    catalog: &Catalog,
+    addresses: &BTreeMap<u64, String>,
+) -> Result<bool, Error> {
+    // Wait until an entry of the current term has been applied. Until then, the log may contain member
+    // rows that have not reached the catalog yet.
+    if group.applied.term != group.node.raft.term {
+        return Ok(false);
     }
+    let known = catalog.members()?;
+    let mut has_proposed = false;
+    for id in group.node.store().conf_state().voters.clone() {
+        if known.contains_key(&id) {
+            continue;
+        }
+        let Some(address) = addresses.get(&id).cloned() else { continue };
+        let command = Command::Member { id, address, desired_state: DesiredState::Member };
+        let (reply, _) = oneshot::channel();
+        group.propose(Proposal { command, bulk: Bytes::new() }, reply);
+        has_proposed = true;
+    }
+    Ok(has_proposed)
 }
 
 fn change(kind: ConfChangeType, node: u64) -> ConfChangeSingle {
@@ -83,7 +60,7 @@ fn change(kind: ConfChangeType, node: u64) -> ConfChangeSingle {
 }
 
 /// Takes the next step for one group. Returns whether its leadership still has to move to another replica.
-fn converge(
+pub(crate) fn converge(
     group: &mut Group,
     members: &BTreeMap<u64, MemberRow>,
     supports_level: impl Fn(&u64) -> bool,

@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 mod attempts;
 mod checkpoint_policy;
+mod config;
 mod core;
 mod envelope;
 mod full_disk;
@@ -18,7 +19,8 @@ pub mod snapshot;
 mod upgrade;
 pub mod writer;
 
-pub use self::core::{Core, CoreConfig};
+pub use self::core::Core;
+pub use config::CoreConfig;
 pub use envelope::{Envelope, Page, PageRow};
 pub use group::Group;
 pub use messages::{

@@ -7,6 +7,7 @@
 use crate::error::Error;
 use crate::journal::disk::Disk;
 use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location, Scanned, Segments};
+use crate::raft::checkpoint_policy::RecoveredCheckpoint;
 use crate::raft::log::{FIRST, decode_hard_state};
 use crate::raft::log_recovery::RecoveredLog;
 use crate::raft::{Core, CoreConfig, Group};
@@ -117,7 +118,8 @@ pub fn open(
             Group::new(id as u32, &config, found.log.contiguous, &row)
         })
         .collect();
-    let core = Core::new(config, groups?, catalog, segments, (number, checkpoint_size), since_checkpoint);
+    let checkpoint = RecoveredCheckpoint { number, size: checkpoint_size, written_since: since_checkpoint };
+    let core = Core::new(config, groups?, catalog, segments, &checkpoint);
     Ok((core, journal))
 }
 

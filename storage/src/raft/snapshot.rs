@@ -14,6 +14,7 @@ use crate::state::schema::{GroupRow, journal_locations, relocated};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Message};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The approximate size of a snapshot page, in bytes.
@@ -21,7 +22,62 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The number of ticks after which an unanswered request for a page is repeated.
 const PULL_TICKS: u64 = 20;
 /// The leader discards a snapshot after this many ticks in which no follower has made progress on it.
-pub const SNAPSHOT_IDLE_TICKS: u64 = 200;
+const SNAPSHOT_IDLE_TICKS: u64 = 200;
+
+/// The snapshots that a replica offers to lagging followers, at most one per group.
+#[derive(Default)]
+pub(crate) struct SnapshotSources {
+    sources: BTreeMap<u32, SnapshotSource>,
+    /// The groups in which a follower needs a snapshot.
+    requests: BTreeSet<u32>,
+}
+
+impl SnapshotSources {
+    /// Records that a follower in this group needs a snapshot.
+    pub(crate) fn request(&mut self, group: u32) {
+        self.requests.insert(group);
+    }
+
+    /// Clears the requests, and returns the requested groups that have no snapshot yet.
+    pub(crate) fn take_requests(&mut self) -> Vec<u32> {
+        std::mem::take(&mut self.requests).into_iter().filter(|id| !self.sources.contains_key(id)).collect()
+    }
+
+    pub(crate) fn insert(&mut self, group: u32, source: SnapshotSource) {
+        self.sources.insert(group, source);
+    }
+
+    /// Returns whether no group has a snapshot.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sources.is_empty()
+    }
+
+    /// Returns the index of a group's snapshot, if it has one.
+    pub(crate) fn index(&self, group: u32) -> Option<u64> {
+        self.sources.get(&group).map(|view| view.index)
+    }
+
+    /// Records a request for the page that starts at row `first`. Returns the group's snapshot if it is at `index`.
+    pub(crate) fn pull(&mut self, group: u32, index: u64, first: u64, now: u64) -> Option<SnapshotSource> {
+        let view = self.sources.get_mut(&group).filter(|view| view.index == index)?;
+        // Only a request for a new page extends the snapshot's lifetime, so a follower that keeps
+        // repeating one request cannot keep the snapshot in memory forever.
+        if first >= view.pulled {
+            view.used = now;
+            view.pulled = first + 1;
+        }
+        Some(view.clone())
+    }
+
+    /// Discards the snapshots on which no follower is making progress, and returns their groups.
+    pub(crate) fn remove_idle(&mut self, now: u64) -> Vec<u32> {
+        let idle = self.sources.iter().filter(|(_, view)| now - view.used > SNAPSHOT_IDLE_TICKS);
+        let idle: Vec<u32> = idle.map(|(id, _)| *id).collect();
+        self.sources.retain(|id, _| !idle.contains(id));
+        idle
+    }
+}
+
 /// The leader's copy of a group's rows at one applied index.
 #[derive(Clone, Debug)]
 pub struct SnapshotSource {

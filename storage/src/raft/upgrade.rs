@@ -1,7 +1,8 @@
 //! Raises a group's feature level once all of its members support the new level.
 
 use crate::error::Error;
-use crate::raft::{Core, Group};
+use crate::raft::Group;
+use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -15,41 +16,71 @@ const UPGRADE_TICKS: u64 = 80;
 
 /// A leader's progress in raising its group's feature level.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct UpgradeProgress {
+struct UpgradeProgress {
     is_done: bool,
     /// The tick at which the leader next checks whether the feature level can be raised.
     next: u64,
 }
 
-impl Core {
+/// The feature levels of a replica and its peers, and the progress in raising those of the groups.
+pub(crate) struct Upgrade {
+    /// The highest feature level that this replica supports.
+    level: u32,
+    /// The feature level that each peer has announced.
+    levels: BTreeMap<u64, u32>,
+    /// The tick at which `levels` last changed.
+    levels_changed: u64,
+    /// The progress of each group, indexed by its id.
+    progress: Vec<UpgradeProgress>,
+}
+
+impl Upgrade {
+    pub(crate) fn new(level: u32, groups: usize) -> Upgrade {
+        Upgrade {
+            level,
+            levels: BTreeMap::new(),
+            levels_changed: 0,
+            progress: vec![UpgradeProgress::default(); groups],
+        }
+    }
+
+    /// Returns whether a peer has announced that it supports feature level `level`.
+    pub(crate) fn peer_supports(&self, peer: u64, level: u32) -> bool {
+        self.levels.get(&peer).is_some_and(|supported| *supported >= level)
+    }
+
     /// Records the feature level that a peer supports.
-    pub(crate) fn record_peer_level(&mut self, peer: u64, level: u32) {
+    pub(crate) fn record_peer_level(&mut self, peer: u64, level: u32, now: u64) {
         if self.levels.insert(peer, level) != Some(level) {
-            self.levels_changed = self.now;
+            self.levels_changed = now;
         }
     }
 
     /// Returns whether the feature level is likely to be raised soon. This is the case if this replica has
     /// just started or heard from a new peer, and no known peer is limited to a lower level.
-    pub(crate) fn expects_level(&self) -> bool {
-        self.now < self.levels_changed + UPGRADE_TICKS
-            && self.levels.values().all(|supported| *supported >= self.config.level)
+    pub(crate) fn expects_level(&self, now: u64) -> bool {
+        now < self.levels_changed + UPGRADE_TICKS
+            && self.levels.values().all(|supported| *supported >= self.level)
     }
 
     /// Proposes raising a group's feature level, if this replica is the leader and all members support the
     /// new level.
-    pub(crate) fn raise_level(&mut self, id: u32) -> Result<(), Error> {
-        let now = self.now;
-        let supported = self.config.level;
-        let group = &mut self.groups[id as usize];
-        if group.upgrade.is_done || !group.is_leader() || now < group.upgrade.next {
+    pub(crate) fn raise_level(
+        &mut self,
+        group: &mut Group,
+        catalog: &Catalog,
+        now: u64,
+    ) -> Result<(), Error> {
+        let supported = self.level;
+        let progress = &mut self.progress[group.id as usize];
+        if progress.is_done || !group.is_leader() || now < progress.next {
             return Ok(());
         }
-        group.upgrade.next = now + 1;
-        if self.catalog.level(id)? >= supported {
-            group.upgrade.is_done = true;
+        progress.next = now + 1;
+        if catalog.level(group.id)? >= supported {
+            progress.is_done = true;
         } else if all_members_support(group, &self.levels, supported) {
-            group.upgrade.next = now + RETRY_TICKS;
+            progress.next = now + RETRY_TICKS;
             let (reply, _) = oneshot::channel();
             group.propose(
                 Proposal { command: Command::Level { level: supported }, bulk: Bytes::new() },

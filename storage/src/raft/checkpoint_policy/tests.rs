@@ -150,7 +150,7 @@ impl Replica {
 
     fn assert_has(&self, number: u8) {
         let row: BlockRow = self.core.catalog().get(&Key::block(1, Hash([number; 32]))).unwrap().unwrap();
-        assert_eq!(self.core.segments.read(row.at).unwrap(), vec![number; BLOCK_BYTES]);
+        assert_eq!(self.writer.journal.segments().read(row.at).unwrap(), vec![number; BLOCK_BYTES]);
     }
 }
 
@@ -159,15 +159,15 @@ fn deleting_frees_disk_space_without_further_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = Replica::open(&dir);
     (0..48).for_each(|number| drop(replica.put(number).unwrap()));
-    assert!(!replica.core.is_full && replica.disk.used_bytes() >= 7 * SEGMENT);
+    assert!(!replica.core.status().is_full && replica.disk.used_bytes() >= 7 * SEGMENT);
     // Release five of every six blocks, so that every segment still has some live bytes.
     (0..48).filter(|number| number % 6 != 0).for_each(|number| replica.delete(number));
     replica.wait_a_minute();
     assert!(replica.disk.used_bytes() <= 3 * SEGMENT, "{:?}", replica.disk.list());
-    assert_eq!(replica.core.segments.total_bytes(), replica.disk.used_bytes());
-    let checkpoint = replica.core.checkpoint_number;
+    assert_eq!(replica.writer.journal.segments().total_bytes(), replica.disk.used_bytes());
+    let checkpoint = replica.core.checkpoints().checkpoint_number;
     replica.wait_a_minute();
-    assert_eq!(replica.core.checkpoint_number, checkpoint, "an idle replica stops writing");
+    assert_eq!(replica.core.checkpoints().checkpoint_number, checkpoint, "an idle replica stops writing");
     drop(replica);
     let replica = Replica::open(&dir);
     (0..48).step_by(6).for_each(|number| replica.assert_has(number));
