@@ -17,7 +17,7 @@ use crate::error::{Error, IoContext};
 use crate::raft::addresses::Addresses;
 use crate::raft::handle::Handle;
 use crate::raft::{CoreConfig, Input, ShutdownRequest};
-use crate::repair::reader::Archive;
+use crate::repair::reader::{Archive, Reader};
 use crate::server::atomic_file::write_synced;
 use crate::server::identity::{IDENTITY_VERSION_MAX, Identity, check_identity, read_identity};
 use crate::server::known_peers::KnownPeers;
@@ -25,8 +25,6 @@ use crate::server::layout::IDENTITY;
 use crate::server::run_history::Run;
 use crate::server::transport::{Outbound, TransportService};
 use crate::service::StoreService;
-use crate::service::name_index::NameIndex;
-use crate::service::packs::PackIndexCache;
 use crate::state::schema::DesiredState;
 use heddle_link::boxed;
 use heddle_link::channel::MESSAGE_BYTES_MAX;
@@ -79,7 +77,8 @@ impl ReplicaConfig {
 
 /// A running replica.
 pub struct Replica {
-    service: StoreService,
+    service: Arc<StoreService>,
+    reader: Reader,
     cluster: u64,
     id: u64,
     handle: Handle,
@@ -124,7 +123,7 @@ impl Replica {
         let is_founder = !voters.is_empty();
         let identity = transport::Identity { cluster, me: id, incarnation, is_founder, run: life.clone() };
         let catalog = opened.catalog().clone();
-        let outbound = Outbound::new(identity, addresses.clone(), handle.clone(), catalog, groups);
+        let outbound = Outbound::new(identity, addresses, handle.clone(), catalog, groups);
         let (stopping, stopped) = watch::channel(None);
         let mut stored_identity = stored_identity;
         let raise_version = {
@@ -146,31 +145,17 @@ impl Replica {
                 is_first
             });
         });
-        let (shared, threads) = started.at("start the threads for", &dir)?;
-        let service = StoreService {
-            me: id,
-            cluster,
-            shards,
-            replica: shared.handle,
-            catalog: shared.catalog,
-            reader: shared.reader,
-            addresses,
-            peers: StoreClient::new(replicas),
-            budget: StoreService::new_budget(),
-            name_index: NameIndex::default(),
-            packs: PackIndexCache::default(),
-            labelling: Default::default(),
-            attempt: None,
-        };
-        tokio::spawn(service.clone().reconcile_all());
+        let (reader, threads) = started.at("start the threads for", &dir)?;
+        let service = Arc::new(StoreService::start(reader.clone(), shards, StoreClient::new(replicas)));
         tokio::spawn(Run::renew_periodically(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
-        let segments = service.reader.segments.clone();
-        tokio::spawn(ready::watch(service.replica.clone(), segments, life.clone(), readiness));
+        let segments = reader.segments.clone();
+        tokio::spawn(ready::watch(handle.clone(), segments, life.clone(), readiness));
         let (availability, is_available) = watch::channel(Err("the replica has just started".to_string()));
-        tokio::spawn(available::watch(service.replica.clone(), availability));
+        tokio::spawn(available::watch(handle.clone(), availability));
         Ok(Replica {
             service,
+            reader,
             cluster,
             id,
             handle,
@@ -198,7 +183,7 @@ impl Replica {
 
     /// Adds this replica's gRPC services to a server's routes.
     pub fn add_to(&self, routes: Routes) -> Routes {
-        let store = LogStoreServer::new(self.service.clone())
+        let store = LogStoreServer::from_arc(self.service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let transport = TransportService {
@@ -206,9 +191,9 @@ impl Replica {
             me: self.id,
             replica: self.handle.clone(),
             known: self.known.clone(),
-            addresses: self.service.addresses.clone(),
-            catalog: self.service.catalog.clone(),
-            segments: self.service.reader.segments.clone(),
+            addresses: self.reader.addresses.clone(),
+            catalog: self.reader.catalog.clone(),
+            segments: self.reader.segments.clone(),
             groups: self.groups,
             greeted: Arc::default(),
         };
@@ -252,7 +237,7 @@ impl Replica {
         self.join();
         let (has_failed, wants_room) = match *self.stopped.borrow() {
             Some(StopReason::Catalog { is_disk_full: wants_room, .. }) => (true, wants_room),
-            _ => (self.service.catalog.rows().fault().is_some(), false),
+            _ => (self.reader.catalog.rows().fault().is_some(), false),
         };
         // Remove a failed catalog now, so that the next start rebuilds it. That start reads only some rows,
         // so it might not notice the damage itself.
@@ -332,7 +317,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let replica = start(dir.path());
             if is_accepted {
-                replica.service.addresses.record_reached(2, "");
+                replica.reader.addresses.record_reached(2, "");
             }
             let EntryId { index, term: log_term } = FIRST;
             let entries = vec![Entry { index: index + 1, term: 5, ..Entry::default() }].into();

@@ -53,16 +53,6 @@ pub struct Opened {
     handle: Handle,
 }
 
-/// The handles through which the gRPC services access a running replica.
-pub struct Shared {
-    /// The handle for sending inputs to the core.
-    pub handle: Handle,
-    /// The replica's catalog.
-    pub catalog: crate::state::catalog::Catalog,
-    /// The reader of stored data.
-    pub reader: Reader,
-}
-
 /// The reason why a replica has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
@@ -183,7 +173,7 @@ impl Opened {
         raise_version: impl FnMut() -> Result<(), Error> + Send + 'static,
         archive: Option<Arc<dyn Archive>>,
         stopped: impl Fn(StopReason) + Send + Sync + 'static,
-    ) -> std::io::Result<(Shared, Vec<JoinHandle<()>>)> {
+    ) -> std::io::Result<(Reader, Vec<JoinHandle<()>>)> {
         let Opened { core, journal, inputs, handle } = self;
         let stopped = Arc::new(stopped);
         let segments = journal.segments();
@@ -260,7 +250,7 @@ impl Opened {
                 }
             }),
         )?;
-        Ok((Shared { handle, catalog, reader }, threads))
+        Ok((reader, threads))
     }
 }
 

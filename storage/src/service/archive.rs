@@ -2,9 +2,14 @@
 //! restoring.
 
 use crate::journal::Location;
-use crate::repair::reader::SETTINGS;
-use crate::service::levels::feature_unavailable;
-use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::repair::reader::{Reader, SETTINGS};
+use crate::service::authorization::Authorizer;
+use crate::service::placement::Placements;
+use crate::service::recordings::archived_row;
+use crate::service::shards::Shards;
+use crate::service::shards::feature_unavailable;
+use crate::service::{ReplyStream, hash, internal, recording_id};
+use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::levels::ARCHIVE;
 use crate::state::schema::{
@@ -14,7 +19,8 @@ use bytes::{Bytes, BytesMut};
 use heddle_link::caller::Caller;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::placement::block_shard;
-use heddle_store::wire::PIN_MAX;
+use heddle_store::wire::{Attempt, PIN_MAX};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -28,24 +34,21 @@ const PLACES_MAX: usize = 16 << 10;
 /// The maximum number of objects in one probe.
 const PROBED_MAX: usize = 16;
 
-impl StoreService {
-    pub(crate) fn archived_row(
-        &self,
-        shard: u32,
-        id: RecordingId,
-    ) -> Result<Option<v1::ArchivedRow>, Status> {
-        let row = self.catalog.get::<ArchivedRow>(&Key::archived(shard, id)).map_err(internal)?;
-        Ok(row.map(|row| v1::ArchivedRow {
-            generation: row.generation,
-            revision: row.revision.to_vec().into(),
-            unix_ms: row.unix_ms,
-            bytes: row.bytes,
-            shelved: row.is_evicted,
-        }))
+/// Moves recordings between the replicas and the archive, as the archiver directs.
+pub(crate) struct Archiving {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    reader: Reader,
+    placements: Arc<Placements>,
+}
+
+impl Archiving {
+    pub(crate) fn new(shards: Arc<Shards>, reader: Reader, placements: Arc<Placements>) -> Archiving {
+        Archiving { shards, catalog: reader.catalog.clone(), reader, placements }
     }
 
     async fn require_archive(&self, shard: u32) -> Result<(), Status> {
-        match self.has_level(shard, ARCHIVE).await? {
+        match self.shards.has_level(shard, ARCHIVE).await? {
             true => Ok(()),
             false => Err(feature_unavailable("does not support archives")),
         }
@@ -55,9 +58,9 @@ impl StoreService {
         &self,
         request: v1::ListPacksRequest,
     ) -> Result<v1::ListPacksReply, Status> {
-        let shard = self.shard(request.shard)?;
+        let shard = self.shards.validate(request.shard)?;
         let id = recording_id(&request.recording)?;
-        self.read_index(shard).await?;
+        self.shards.read_index(shard).await?;
         self.require_archive(shard).await?;
         let mut packs = vec![];
         for pack in self.catalog.packs_of(shard, id).map_err(internal)? {
@@ -81,7 +84,7 @@ impl StoreService {
     }
 
     pub(crate) fn handle_read_packs(
-        &self,
+        self: &Arc<Self>,
         request: v1::ReadPacksRequest,
     ) -> Result<ReplyStream<v1::ReadPacksReply>, Status> {
         let id = recording_id(&request.recording)?;
@@ -93,10 +96,10 @@ impl StoreService {
         }
         let names = request.packs.iter().map(|name| hash(name)).collect::<Result<Vec<Hash>, Status>>()?;
         let (replies, stream) = mpsc::channel(READ_AHEAD);
-        let service = self.clone();
+        let archiving = self.clone();
         tokio::spawn(async move {
             for name in names {
-                let reply = service.pack_of(id, name).await.map(|pack| v1::ReadPacksReply { pack });
+                let reply = archiving.pack_of(id, name).await.map(|pack| v1::ReadPacksReply { pack });
                 let is_error = reply.is_err();
                 if replies.send(reply).await.is_err() || is_error {
                     return;
@@ -107,7 +110,7 @@ impl StoreService {
     }
 
     async fn pack_of(&self, id: RecordingId, name: Hash) -> Result<Bytes, Status> {
-        let shard = block_shard(name, self.shards);
+        let shard = block_shard(name, self.shards.count());
         let owned = self.catalog.owned(shard, name, id).map_err(internal)?;
         let row = owned.ok_or_else(|| Status::not_found(format!("the recording has no pack {name}")))?;
         self.reader.read(&Key::block(shard, name).0, row.at).await.map_err(internal)
@@ -115,6 +118,7 @@ impl StoreService {
 
     pub(crate) async fn handle_set_archived(
         &self,
+        attempt: Option<Attempt>,
         request: v1::SetArchivedRequest,
     ) -> Result<v1::SetArchivedReply, Status> {
         if request.packs.len().max(request.log.len()) > PLACES_MAX {
@@ -123,15 +127,17 @@ impl StoreService {
             )));
         }
         let Some(archived) = request.archived else {
-            let shard = self.shard(request.shard)?;
+            let shard = self.shards.validate(request.shard)?;
             self.require_archive(shard).await?;
             let packs = request.packs.iter().map(|place| Ok((hash(&place.pack)?, place.object, place.from)));
             let packs = packs.collect::<Result<_, Status>>()?;
-            self.propose(shard, Command::ArchivePacks { packs }, Bytes::new()).await?;
+            self.shards
+                .propose_attempt(attempt, shard, Command::ArchivePacks { packs }, Bytes::new())
+                .await?;
             return Ok(v1::SetArchivedReply {});
         };
         let recording = recording_id(&request.recording)?;
-        let shard = self.shard_of(recording, false).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
         self.require_archive(shard).await?;
         let command = Command::Archive {
             recording,
@@ -145,37 +151,42 @@ impl StoreService {
             last_chunk: hash(&request.last_chunk)?,
             log: request.log.iter().map(|part| (part.object, part.from, part.chunks)).collect(),
         };
-        self.propose(shard, command, Bytes::new()).await?;
+        self.shards.propose_attempt(attempt, shard, command, Bytes::new()).await?;
         Ok(v1::SetArchivedReply {})
     }
 
-    pub(crate) async fn handle_shelve(&self, request: v1::ShelveRequest) -> Result<v1::ShelveReply, Status> {
-        let shard = self.shard(request.shard)?;
+    pub(crate) async fn handle_shelve(
+        &self,
+        attempt: Option<Attempt>,
+        request: v1::ShelveRequest,
+    ) -> Result<v1::ShelveReply, Status> {
+        let shard = self.shards.validate(request.shard)?;
         let recording = recording_id(&request.recording)?;
         self.require_archive(shard).await?;
-        let home = self.shard_of(recording, false).await?;
-        self.read_index(home).await?;
+        let home = self.placements.shard_of(recording, false).await?;
+        self.shards.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, recording)).map_err(internal)?;
         if row.is_none_or(|row| row.state == RecordingState::Deleted) {
             return Err(Status::not_found(format!("no recording {recording}")));
         }
         if !request.back {
-            if self.archived_row(home, recording)?.is_none() {
+            if archived_row(&self.catalog, home, recording)?.is_none() {
                 return Err(Status::failed_precondition("cannot evict a recording that is not archived"));
             }
-            self.propose(shard, Command::Evict { recording }, Bytes::new()).await?;
+            self.shards.propose_attempt(attempt, shard, Command::Evict { recording }, Bytes::new()).await?;
             return Ok(v1::ShelveReply {});
         }
-        self.propose(shard, Command::Restore { recording }, Bytes::new()).await?;
-        self.restore_packs(shard, recording).await?;
+        self.shards.propose_attempt(attempt, shard, Command::Restore { recording }, Bytes::new()).await?;
+        self.restore_packs(attempt, shard, recording).await?;
         if shard == home {
-            self.restore_log(shard, recording).await?;
+            self.restore_log(attempt, shard, recording).await?;
         }
         Ok(v1::ShelveReply {})
     }
 
     pub(crate) async fn handle_probe_archive(
         &self,
+        authorizer: &Authorizer,
         caller: &Caller,
         request: v1::ProbeArchiveRequest,
     ) -> Result<v1::ProbeArchiveReply, Status> {
@@ -186,10 +197,10 @@ impl StoreService {
             // The request covers the whole archive, so callers who are restricted to certain labels must be
             // refused. Authorizing against an empty set of labels has that effect.
             true => caller.may(&Default::default())?,
-            false => self.authorize(caller, recording_id(&request.recording)?).await?,
+            false => authorizer.authorize(caller, recording_id(&request.recording)?).await?,
         }
         // Wait for the latest committed metadata, because the archive settings may have just changed.
-        self.read_index(0).await?;
+        self.shards.read_index(0).await?;
         if self.catalog.meta(SETTINGS, "").map_err(internal)?.is_empty() {
             return Ok(v1::ProbeArchiveReply { state: "none".into(), ..Default::default() });
         }
@@ -203,8 +214,13 @@ impl StoreService {
         })
     }
 
-    async fn restore_packs(&self, shard: u32, owner: RecordingId) -> Result<(), Status> {
-        self.read_index(shard).await?;
+    async fn restore_packs(
+        &self,
+        attempt: Option<Attempt>,
+        shard: u32,
+        owner: RecordingId,
+    ) -> Result<(), Status> {
+        self.shards.read_index(shard).await?;
         for pack in self.catalog.packs_of(shard, owner).map_err(internal)? {
             let key = Key::block(shard, pack);
             let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
@@ -212,12 +228,19 @@ impl StoreService {
             let bytes = self.reader.read(&key.0, row.at).await.map_err(internal)?;
             // Send no hints (the rows that map block hashes to this pack), because they were kept while the
             // pack was evicted.
-            self.propose(shard, Command::PutPack { owner, pack, hints: vec![] }, bytes).await?;
+            self.shards
+                .propose_attempt(attempt, shard, Command::PutPack { owner, pack, hints: vec![] }, bytes)
+                .await?;
         }
         Ok(())
     }
 
-    async fn restore_log(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
+    async fn restore_log(
+        &self,
+        attempt: Option<Attempt>,
+        shard: u32,
+        recording: RecordingId,
+    ) -> Result<(), Status> {
         let mut pages = vec![];
         let span = Key::span_of(shard, b'c', &recording.0);
         let visit = |key: &[u8], page: &[u8]| {
@@ -239,7 +262,7 @@ impl StoreService {
                 let follows = chunks.peek().is_some_and(|next| next.first_event == chunk.end_event());
                 if !follows || bulk.len() >= CHUNKS_BYTES {
                     let command = Command::PutChunks { recording, first_event };
-                    self.propose(shard, command, bulk.split().freeze()).await?;
+                    self.shards.propose_attempt(attempt, shard, command, bulk.split().freeze()).await?;
                 }
             }
         }

@@ -1,6 +1,9 @@
 //! Authorizes access to individual recordings, based on label scopes, writer tokens and legal holds.
 
-use crate::service::StoreService;
+use crate::repair::reader::Reader;
+use crate::service::placement::Placements;
+use crate::service::recordings::{read_manifest, recording_row};
+use crate::service::shards::Shards;
 use bytes::Bytes;
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
@@ -8,6 +11,7 @@ use heddle_proto::manifest::HOLD;
 use heddle_proto::trash::is_in_trash;
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// The part of a manifest that authorization needs.
@@ -22,7 +26,18 @@ fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
     serde_json::from_slice(manifest).map_or_else(|_| BTreeMap::new(), |manifest: Labelled| manifest.labels)
 }
 
-impl StoreService {
+/// Decides what a caller may do with a recording.
+pub(crate) struct Authorizer {
+    shards: Arc<Shards>,
+    reader: Reader,
+    placements: Arc<Placements>,
+}
+
+impl Authorizer {
+    pub(crate) fn new(shards: Arc<Shards>, reader: Reader, placements: Arc<Placements>) -> Authorizer {
+        Authorizer { shards, reader, placements }
+    }
+
     /// Fails unless the caller may access this recording.
     pub(crate) async fn authorize(&self, caller: &Caller, id: RecordingId) -> Result<(), Status> {
         caller.touches(id);
@@ -39,9 +54,9 @@ impl StoreService {
     /// Returns a recording's manifest with all acknowledged label changes, or `None` if it does not exist.
     async fn current_manifest(&self, id: RecordingId) -> Result<Option<Bytes>, Status> {
         let manifest = async {
-            let shard = self.shard_of(id, false).await?;
-            self.read_index(shard).await?;
-            self.manifest(shard, id, &self.recording_row(shard, id)?).await
+            let shard = self.placements.shard_of(id, false).await?;
+            self.shards.read_index(shard).await?;
+            read_manifest(&self.reader, shard, id, &recording_row(&self.reader.catalog, shard, id)?).await
         };
         match manifest.await {
             Err(status) if status.code() == Code::NotFound => Ok(None),
@@ -89,8 +104,8 @@ impl StoreService {
         id: RecordingId,
         token: &[u8],
     ) -> Result<(), Status> {
-        self.read_index(shard).await?;
-        if !token.is_empty() && self.recording_row(shard, id)?.token == token {
+        self.shards.read_index(shard).await?;
+        if !token.is_empty() && recording_row(&self.reader.catalog, shard, id)?.token == token {
             return Ok(());
         }
         let message = "this needs the role operator: a recorder may only resume or delete its own recordings";

@@ -4,9 +4,14 @@
 //! Reads look in both.
 
 use crate::error::Error;
-use crate::service::packs::Lookup;
-use crate::service::{ReplyStream, StoreService, hash, internal, recording_id};
+use crate::repair::reader::Reader;
+use crate::service::packs::{Lookup, Packs};
+use crate::service::placement::Placements;
+use crate::service::recordings::archived_row;
+use crate::service::shards::Shards;
+use crate::service::{ReplyStream, hash, internal, recording_id};
 use crate::state::apply::Outcome;
+use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::schema::{BlockRow, Key};
 use bytes::Bytes;
@@ -14,11 +19,30 @@ use heddle_proto::compress::decompress;
 use heddle_proto::{Hash, RecordingId, v1};
 use heddle_store::placement::block_shard;
 use heddle_store::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, PIN_MAX};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-impl StoreService {
+/// Pins, stores and reads blocks.
+pub(crate) struct Blocks {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    reader: Reader,
+    placements: Arc<Placements>,
+    packs: Arc<Packs>,
+}
+
+impl Blocks {
+    pub(crate) fn new(
+        shards: Arc<Shards>,
+        reader: Reader,
+        placements: Arc<Placements>,
+        packs: Arc<Packs>,
+    ) -> Blocks {
+        Blocks { shards, catalog: reader.catalog.clone(), reader, placements, packs }
+    }
+
     /// Adds a recording's references to blocks or packs that are already stored, and reports the missing
     /// ones. Unless `may_share` is set, everything that the recording does not already own is reported as
     /// missing, so that the caller cannot gain access to the data of other recordings.
@@ -27,11 +51,11 @@ impl StoreService {
         r: v1::PinRequest,
         may_share: bool,
     ) -> Result<v1::PinReply, Status> {
-        let shard = self.shard(r.shard)?;
+        let shard = self.shards.validate(r.shard)?;
         let owner = recording_id(&r.owner)?;
         let hashes = self.parse_hashes(shard, &r.hashes)?;
         if r.packs {
-            self.require_packs().await?;
+            self.packs.require_packs().await?;
         }
         if !may_share {
             let is_missing = hashes.iter().map(|hash| Ok(!self.catalog.owns(shard, *hash, owner)?));
@@ -42,7 +66,7 @@ impl StoreService {
             true => Command::PinPacks { owner, packs: hashes },
             false => Command::Pin { owner, hashes },
         };
-        match self.propose(shard, command, Bytes::new()).await? {
+        match self.shards.propose(shard, command, Bytes::new()).await? {
             Outcome::Missing(is_missing) => Ok(v1::PinReply { is_missing }),
             _ => Err(Status::internal("unexpected outcome of a Pin command")),
         }
@@ -52,7 +76,7 @@ impl StoreService {
         &self,
         r: v1::PutBlocksRequest,
     ) -> Result<v1::PutBlocksReply, Status> {
-        let shard = self.shard(r.shard)?;
+        let shard = self.shards.validate(r.shard)?;
         let owner = recording_id(&r.owner)?;
         if r.data.len() > BULK_BYTES_MAX {
             let message = format!("the blocks have {} bytes; the limit is {BULK_BYTES_MAX}", r.data.len());
@@ -99,7 +123,7 @@ impl StoreService {
                 rest.len()
             )));
         }
-        self.propose(shard, Command::PutBlocks { owner, blocks: rows }, r.data).await?;
+        self.shards.propose(shard, Command::PutBlocks { owner, blocks: rows }, r.data).await?;
         Ok(v1::PutBlocksReply {})
     }
 
@@ -120,7 +144,7 @@ impl StoreService {
             )));
         }
         let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
-        match hashes.iter().find(|hash| block_shard(**hash, self.shards) != shard) {
+        match hashes.iter().find(|hash| block_shard(**hash, self.shards.count()) != shard) {
             Some(hash) => {
                 Err(Status::invalid_argument(format!("block {hash} does not belong to shard {shard}")))
             }
@@ -130,7 +154,7 @@ impl StoreService {
 
     /// Streams the requested blocks. Searches `recording` first, and only `recording` if `is_strict` is set.
     pub(crate) fn blocks_stream(
-        &self,
+        self: &Arc<Self>,
         r: v1::BlockHashes,
         recording: Option<RecordingId>,
         is_strict: bool,
@@ -143,11 +167,11 @@ impl StoreService {
             ));
         }
         let (replies, stream) = mpsc::channel(64);
-        let service = self.clone();
+        let blocks = self.clone();
         let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             for hash in hashes {
-                let block = runtime.block_on(service.block(recording, is_strict, hash));
+                let block = runtime.block_on(blocks.block(recording, is_strict, hash));
                 let is_error = block.is_err();
                 if replies.blocking_send(block).is_err() || is_error {
                     return;
@@ -167,11 +191,11 @@ impl StoreService {
         let mut data = self.find_block(recording, is_strict, hash).await?;
         if data.is_none() {
             // The block may be committed but not yet applied on this replica.
-            self.read_index_all().await?;
+            self.shards.read_index_all().await?;
             data = self.find_block(recording, is_strict, hash).await?;
         }
         if data.is_none() && recording.is_none() {
-            data = self.search_all_packs(&hash).await?;
+            data = self.packs.search_all_packs(&hash).await?;
         }
         if let Some(data) = data {
             return Ok(v1::Block { hash: hash.to_vec().into(), data });
@@ -180,8 +204,8 @@ impl StoreService {
         // the error therefore suggests checking the archive.
         let mut hint = "";
         if let Some(id) = recording
-            && let Ok(shard) = self.shard_of(id, false).await
-            && self.archived_row(shard, id)?.is_some_and(|archived| archived.shelved)
+            && let Ok(shard) = self.placements.shard_of(id, false).await
+            && archived_row(&self.catalog, shard, id)?.is_some_and(|archived| archived.shelved)
         {
             hint = "; the recording is in the archive, so check `heddle get archives` and `heddle archive verify`";
         }
@@ -195,13 +219,13 @@ impl StoreService {
         hash: Hash,
     ) -> Result<Option<Bytes>, Status> {
         let read_packed = match recording {
-            Some(id) => self.read_packed(id, &hash, Lookup::Cached).await?,
-            None => self.search_cached_indexes(&hash).await?,
+            Some(id) => self.packs.read_packed(id, &hash, Lookup::Cached).await?,
+            None => self.packs.search_cached_indexes(&hash).await?,
         };
         if read_packed.is_some() {
             return Ok(read_packed);
         }
-        let home = block_shard(hash, self.shards);
+        let home = block_shard(hash, self.shards.count());
         let key = Key::block(home, hash);
         let row = match recording {
             // Never return a whole pack here, because it can contain blocks of other recordings.
@@ -211,15 +235,15 @@ impl StoreService {
         };
         match (row.map_err(internal)?, recording) {
             (Some(row), _) => self.reader.read(&key.0, row.at).await.map(Some).map_err(internal),
-            (None, Some(id)) => self.read_packed(id, &hash, Lookup::Refresh).await,
+            (None, Some(id)) => self.packs.read_packed(id, &hash, Lookup::Refresh).await,
             (None, None) => Ok(None),
         }
     }
 
     /// Returns whether a recording references a block, according to the entries applied on this replica.
     pub(crate) async fn owns(&self, id: RecordingId, hash: Hash) -> Result<bool, Status> {
-        let home = block_shard(hash, self.shards);
+        let home = block_shard(hash, self.shards.count());
         Ok(self.catalog.owns(home, hash, id).map_err(internal)?
-            || self.read_packed(id, &hash, Lookup::Refresh).await?.is_some())
+            || self.packs.read_packed(id, &hash, Lookup::Refresh).await?.is_some())
     }
 }

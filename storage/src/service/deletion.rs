@@ -5,7 +5,10 @@
 //! records, rather than the client, so that every deletion has a record no matter which client requested it.
 //! A cluster without an archive or a backup writes no records.
 
+use crate::service::recordings::{describe, recording_row};
+use crate::service::shards::Shards;
 use crate::service::{StoreService, internal, recording_id};
+use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::schema::{Key, RecordingState};
 use bytes::Bytes;
@@ -14,8 +17,10 @@ use heddle_link::caller::Caller;
 use heddle_link::clock;
 use heddle_proto::archive::{DELETED_NOTES, Deletion, Extent, HoldRelease, RELEASED_NOTES};
 use heddle_proto::{RecordingId, v1};
-use heddle_store::StoreError;
+use heddle_store::wire::Attempt;
+use heddle_store::{StoreClient, StoreError};
 use serde::Serialize;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -31,39 +36,54 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 impl StoreService {
     pub(crate) async fn handle_delete(
         &self,
+        attempt: Option<Attempt>,
         caller: &Caller,
         request: v1::DeleteRequest,
         is_purge: bool,
     ) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
-        self.authorize(caller, recording).await?;
-        let shard = self.shard_of(recording, false).await?;
+        self.authorizer.authorize(caller, recording).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
         if !caller.has(Role::Operator) {
-            self.authorize_writer(shard, recording, &request.token).await?;
+            self.authorizer.authorize_writer(shard, recording, &request.token).await?;
         }
         {
             let _labels = self.labelling.read().await;
-            self.check_deletable(recording, is_purge).await?;
-            self.record_deletion(shard, recording).await?;
-            self.propose(shard, Command::Delete { recording }, Bytes::new()).await?;
+            self.authorizer.check_deletable(recording, is_purge).await?;
+            self.deletion_records.record_deletion(shard, recording).await?;
+            self.shards.propose_attempt(attempt, shard, Command::Delete { recording }, Bytes::new()).await?;
         }
         // If this replica stops before the blocks are released, the next leader releases them.
-        let service = StoreService { attempt: None, ..self.clone() };
-        let releasing = tokio::spawn(async move { service.reconcile(recording).await });
+        let reconciler = self.reconciler.clone();
+        let releasing = tokio::spawn(async move { reconciler.reconcile(recording).await });
         if let Ok(Ok(Err(status))) = tokio::time::timeout(RELEASE_TIMEOUT, releasing).await {
             tracing::debug!(%status, %recording, "the deleted recording's blocks will be released later");
         }
         Ok(())
     }
+}
+
+/// Writes the records of deletions and of removed legal holds.
+pub(crate) struct DeletionRecords {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    peers: StoreClient,
+}
+
+impl DeletionRecords {
+    pub(crate) fn new(shards: Arc<Shards>, catalog: Catalog, peers: StoreClient) -> DeletionRecords {
+        DeletionRecords { shards, catalog, peers }
+    }
 
     /// Records that a recording is about to be deleted. The record has no effect while the recording's row exists, so
     /// it is harmless if the deletion then fails.
     async fn record_deletion(&self, shard: u32, recording: RecordingId) -> Result<(), Status> {
-        self.read_index(shard).await?;
-        let row =
-            self.recording_row(shard, recording).ok().filter(|row| row.state != RecordingState::Recording);
+        self.shards.read_index(shard).await?;
+        let row = recording_row(&self.catalog, shard, recording)
+            .ok()
+            .filter(|row| row.state != RecordingState::Recording);
         let Some(row) = row else { return Ok(()) };
-        let row = self.describe(shard, recording, row)?;
+        let row = describe(&self.catalog, shard, recording, row)?;
         let (generation, archived_unix_ms) =
             row.archived.as_ref().map_or((0, 0), |archived| (archived.generation, archived.unix_ms));
         let at_unix_ms = clock::unix_ms();
@@ -87,7 +107,7 @@ impl StoreService {
     }
 
     async fn write_record(&self, note: String, record: &impl Serialize) -> Result<(), Status> {
-        self.read_index(0).await?;
+        self.shards.read_index(0).await?;
         let mut has_copies = false;
         for prefix in SETTINGS {
             has_copies |= !self.catalog.meta(prefix, "").map_err(internal)?.is_empty();

@@ -1,5 +1,6 @@
 //! The entry point of each `LogStore` RPC. The longer handlers are in the neighbouring modules.
 
+use crate::service::recordings::{describe, read_manifest, recording_row};
 use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, Outcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
@@ -11,7 +12,7 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::{BULK_BYTES_MAX, TrashScope, clock_of};
+use heddle_store::wire::{Attempt, BULK_BYTES_MAX, TrashScope, clock_of};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,33 +33,33 @@ impl LogStore for StoreService {
 
     async fn open(&self, request: Request<v1::OpenRequest>) -> Result<Response<v1::OpenReply>, Status> {
         let caller = Caller::of(&request);
-        let service = self.for_attempt(&request);
+        let attempt = Attempt::of(request.metadata());
         let clock = clock_of(request.metadata());
         let mut request = request.into_inner();
         let recording = recording_id(&request.recording)?;
         let is_new = !request.fence;
-        self.authorize(&caller, recording).await?;
+        self.authorizer.authorize(&caller, recording).await?;
         if is_new {
-            self.authorize_manifest(&caller, &request.manifest)?;
+            self.authorizer.authorize_manifest(&caller, &request.manifest)?;
             let owner = caller.name().filter(|_| !caller.has(Role::Operator));
             request.manifest = origin::stamped(request.manifest, owner, clock, unix_ms());
         } else if !caller.has(Role::Operator) {
             // A recorder may resume its own recording, but only an operator may take over another's.
-            let shard = self.shard_of(recording, false).await?;
-            self.authorize_writer(shard, recording, &request.token).await?;
+            let shard = self.placements.shard_of(recording, false).await?;
+            self.authorizer.authorize_writer(shard, recording, &request.token).await?;
         }
         if request.manifest.len() > MANIFEST_BYTES_MAX || request.token.len() > TOKEN_BYTES_MAX {
             return Err(Status::invalid_argument("the manifest or the writer's token is too long"));
         }
-        let shard = self.shard_of(recording, is_new).await?;
+        let shard = self.placements.shard_of(recording, is_new).await?;
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
-        match service.propose(shard, command, request.manifest).await? {
+        match self.shards.propose_attempt(attempt, shard, command, request.manifest).await? {
             Outcome::Opened { epoch, events, last_chunk } => {
                 // An earlier recording with the same id may have been deleted, and a late cleanup request for
                 // it could remove the shard assignment. Renewing the assignment makes the store refuse that
                 // request.
                 if is_new && events == 0 {
-                    self.request_placement(recording).await?;
+                    self.placements.request_placement(recording).await?;
                 }
                 let last_chunk = last_chunk.to_vec().into();
                 Ok(Response::new(v1::OpenReply { epoch, committed_events: events, last_chunk }))
@@ -72,15 +73,15 @@ impl LogStore for StoreService {
         request: Request<Streaming<v1::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
         let caller = Caller::of(&request);
-        Ok(Response::new(self.append_stream(caller, request.into_inner())))
+        Ok(Response::new(self.streams.append_stream(caller, request.into_inner())))
     }
 
     async fn seal(&self, request: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
         let caller = Caller::of(&request);
         let r = request.into_inner();
         let recording = recording_id(&r.recording)?;
-        self.authorize(&caller, recording).await?;
-        let shard = self.shard_of(recording, false).await?;
+        self.authorizer.authorize(&caller, recording).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
         let command = Command::Seal {
             recording,
             epoch: r.epoch,
@@ -88,7 +89,7 @@ impl LogStore for StoreService {
             last_chunk: hash(&r.last_chunk)?,
             cut: r.cut,
         };
-        match self.propose(shard, command, Bytes::new()).await? {
+        match self.shards.propose(shard, command, Bytes::new()).await? {
             Outcome::Committed { events } => Ok(Response::new(v1::SealReply { committed_events: events })),
             _ => Err(Status::internal("unexpected outcome of a Seal command")),
         }
@@ -99,10 +100,10 @@ impl LogStore for StoreService {
         let r = request.into_inner();
         let recording = recording_id(&r.recording)?;
         let epoch = r.epoch;
-        self.authorize(&caller, recording).await?;
+        self.authorizer.authorize(&caller, recording).await?;
         let command = Command::Adopt { recording, epoch, old: hash(&r.old)?, new: hash(&r.new)? };
-        let shard = self.shard_of(recording, false).await?;
-        self.propose(shard, command, Bytes::new()).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
+        self.shards.propose(shard, command, Bytes::new()).await?;
         Ok(Response::new(v1::AdoptReply {}))
     }
 
@@ -115,13 +116,13 @@ impl LogStore for StoreService {
         let row = r.snapshot.ok_or_else(|| Status::invalid_argument("the request contains no snapshot"))?;
         let recording = recording_id(&r.recording)?;
         let root = hash(&row.root)?;
-        self.authorize(&caller, recording).await?;
-        let shard = self.shard_of(recording, false).await?;
+        self.authorizer.authorize(&caller, recording).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
         // A recording keeps its blocks until it is deleted, so the root block cannot disappear between this
         // check and the commit of the snapshot.
-        if !self.owns(recording, root).await? {
-            self.read_index_all().await?;
-            if !self.owns(recording, root).await? {
+        if !self.blocks.owns(recording, root).await? {
+            self.shards.read_index_all().await?;
+            if !self.blocks.owns(recording, root).await? {
                 let message = "the snapshot's root block is not stored for this recording";
                 return Err(Status::invalid_argument(message));
             }
@@ -130,21 +131,21 @@ impl LogStore for StoreService {
         let event = row.event;
         let digest = hash(&row.digest)?;
         let command = Command::AddSnapshot { recording, epoch: r.epoch, icount, event, root, digest };
-        self.propose(shard, command, Bytes::new()).await?;
+        self.shards.propose(shard, command, Bytes::new()).await?;
         Ok(Response::new(v1::AddSnapshotReply {}))
     }
 
     async fn label(&self, request: Request<v1::LabelRequest>) -> Result<Response<v1::LabelReply>, Status> {
         let caller = Caller::of(&request);
-        let service = self.for_attempt(&request);
-        service.relabel(&caller, request.into_inner()).await.map(|()| Response::new(v1::LabelReply {}))
+        let attempt = Attempt::of(request.metadata());
+        self.relabel(attempt, &caller, request.into_inner()).await.map(|()| Response::new(v1::LabelReply {}))
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
         let caller = Caller::of(&request);
-        let service = self.for_attempt(&request);
+        let attempt = Attempt::of(request.metadata());
         let is_purge = TrashScope::of(request.metadata()) == TrashScope::Only;
-        service.handle_delete(&caller, request.into_inner(), is_purge).await?;
+        self.handle_delete(attempt, &caller, request.into_inner(), is_purge).await?;
         Ok(Response::new(v1::DeleteReply {}))
     }
 
@@ -159,7 +160,7 @@ impl LogStore for StoreService {
             }
         }
         let after = if request.after.is_empty() { None } else { Some(recording_id(&request.after)?) };
-        self.read_index_all().await?;
+        self.shards.read_index_all().await?;
         let found = self.name_index.find(&self.reader, request, scope, after).await.map_err(internal)?;
         let mut recordings = vec![];
         let mut bytes = 0;
@@ -167,17 +168,17 @@ impl LogStore for StoreService {
             if bytes > LISTED_BYTES {
                 return Ok(Response::new(v1::ListReply { recordings, more: true }));
             }
-            let row = match self.recording_row(shard, id) {
+            let row = match recording_row(&self.catalog, shard, id) {
                 // The recording was deleted after the index was searched.
                 Err(status) if status.code() == Code::NotFound => continue,
                 found => found?,
             };
             // A manifest that is corrupt on all replicas must not prevent listing other recordings.
-            let manifest = self.manifest(shard, id, &row).await.unwrap_or_default();
-            if self.authorize_manifest(&caller, &manifest).is_err() {
+            let manifest = read_manifest(&self.reader, shard, id, &row).await.unwrap_or_default();
+            if self.authorizer.authorize_manifest(&caller, &manifest).is_err() {
                 continue;
             }
-            let described = v1::RecordingRow { manifest, ..self.describe(shard, id, row)? };
+            let described = v1::RecordingRow { manifest, ..describe(&self.catalog, shard, id, row)? };
             bytes += described.encoded_len();
             recordings.push(described);
         }
@@ -187,26 +188,26 @@ impl LogStore for StoreService {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::RecordingRow>, Status> {
         let caller = Caller::of(&request);
         let id = recording_id(&request.into_inner().recording)?;
-        self.authorize(&caller, id).await?;
-        let shard = self.shard_of(id, false).await?;
-        self.read_index(shard).await?;
-        let row = self.recording_row(shard, id)?;
-        let manifest = self.manifest(shard, id, &row).await?;
-        Ok(Response::new(v1::RecordingRow { manifest, ..self.describe(shard, id, row)? }))
+        self.authorizer.authorize(&caller, id).await?;
+        let shard = self.placements.shard_of(id, false).await?;
+        self.shards.read_index(shard).await?;
+        let row = recording_row(&self.catalog, shard, id)?;
+        let manifest = read_manifest(&self.reader, shard, id, &row).await?;
+        Ok(Response::new(v1::RecordingRow { manifest, ..describe(&self.catalog, shard, id, row)? }))
     }
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::ReadStream>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.authorize(&caller, recording_id(&request.recording)?).await?;
-        self.read_stream(request).await.map(Response::new)
+        self.authorizer.authorize(&caller, recording_id(&request.recording)?).await?;
+        self.streams.read_stream(request).await.map(Response::new)
     }
 
     async fn pin_blocks(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.authorize(&caller, recording_id(&request.owner)?).await?;
-        self.handle_pin_blocks(request, caller.only().is_none()).await.map(Response::new)
+        self.authorizer.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.blocks.handle_pin_blocks(request, caller.only().is_none()).await.map(Response::new)
     }
 
     async fn put_blocks(
@@ -215,20 +216,20 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::PutBlocksReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.authorize(&caller, recording_id(&request.owner)?).await?;
-        self.handle_put_blocks(request).await.map(Response::new)
+        self.authorizer.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.blocks.handle_put_blocks(request).await.map(Response::new)
     }
 
     async fn find_blocks(
         &self,
         request: Request<v1::FindRequest>,
     ) -> Result<Response<v1::FindReply>, Status> {
-        let service = self.clone();
+        let packs = self.packs.clone();
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.authorizer.authorize(&caller, recording_id(&request.owner)?).await?;
         let may_share = caller.only().is_none();
-        run_blocking(async move { service.handle_find_blocks(request, may_share).await }).await
+        run_blocking(async move { packs.handle_find_blocks(request, may_share).await }).await
     }
 
     async fn put_pack(
@@ -237,8 +238,8 @@ impl LogStore for StoreService {
     ) -> Result<Response<v1::PutPackReply>, Status> {
         let caller = Caller::of(&request);
         let request = request.into_inner();
-        self.authorize(&caller, recording_id(&request.owner)?).await?;
-        self.handle_put_pack(request).await.map(Response::new)
+        self.authorizer.authorize(&caller, recording_id(&request.owner)?).await?;
+        self.packs.handle_put_pack(request).await.map(Response::new)
     }
 
     type ReadPacksStream = ReplyStream<v1::ReadPacksReply>;
@@ -247,32 +248,34 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ListPacksRequest>,
     ) -> Result<Response<v1::ListPacksReply>, Status> {
-        self.handle_list_packs(request.into_inner()).await.map(Response::new)
+        self.archiving.handle_list_packs(request.into_inner()).await.map(Response::new)
     }
 
     async fn read_packs(
         &self,
         request: Request<v1::ReadPacksRequest>,
     ) -> Result<Response<Self::ReadPacksStream>, Status> {
-        self.handle_read_packs(request.into_inner()).map(Response::new)
+        self.archiving.handle_read_packs(request.into_inner()).map(Response::new)
     }
 
     async fn set_archived(
         &self,
         request: Request<v1::SetArchivedRequest>,
     ) -> Result<Response<v1::SetArchivedReply>, Status> {
-        self.for_attempt(&request).handle_set_archived(request.into_inner()).await.map(Response::new)
+        let attempt = Attempt::of(request.metadata());
+        self.archiving.handle_set_archived(attempt, request.into_inner()).await.map(Response::new)
     }
 
     async fn shelve(&self, request: Request<v1::ShelveRequest>) -> Result<Response<v1::ShelveReply>, Status> {
-        self.for_attempt(&request).handle_shelve(request.into_inner()).await.map(Response::new)
+        let attempt = Attempt::of(request.metadata());
+        self.archiving.handle_shelve(attempt, request.into_inner()).await.map(Response::new)
     }
 
     async fn archive_objects(
         &self,
         request: Request<v1::ArchiveObjectsRequest>,
     ) -> Result<Response<v1::ArchiveObjectsReply>, Status> {
-        self.read_index_all().await?;
+        self.shards.read_index_all().await?;
         let live = self.catalog.live_objects();
         let named = request.into_inner().objects.into_iter().filter(|object| live.contains(object));
         Ok(Response::new(v1::ArchiveObjectsReply { named: named.collect() }))
@@ -282,7 +285,10 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::ProbeArchiveRequest>,
     ) -> Result<Response<v1::ProbeArchiveReply>, Status> {
-        self.handle_probe_archive(&Caller::of(&request), request.into_inner()).await.map(Response::new)
+        self.archiving
+            .handle_probe_archive(&self.authorizer, &Caller::of(&request), request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn get_blocks(
@@ -294,21 +300,21 @@ impl LogStore for StoreService {
         let recording =
             if request.recording.is_empty() { None } else { Some(recording_id(&request.recording)?) };
         match recording {
-            Some(id) => self.authorize(&caller, id).await?,
+            Some(id) => self.authorizer.authorize(&caller, id).await?,
             // A caller who is restricted to certain labels must name a recording. Otherwise the caller could
             // read any recording's block by knowing its hash.
             None => caller.may(&BTreeMap::new())?,
         }
-        self.blocks_stream(request, recording, caller.only().is_some()).map(Response::new)
+        self.blocks.blocks_stream(request, recording, caller.only().is_some()).map(Response::new)
     }
 
     async fn meta_acquire(
         &self,
         request: Request<v1::MetaAcquireRequest>,
     ) -> Result<Response<v1::MetaAcquireReply>, Status> {
-        let service = self.for_attempt(&request);
+        let attempt = Attempt::of(request.metadata());
         let holder = request.into_inner().holder;
-        match service.propose(0, Command::MetaAcquire { holder }, Bytes::new()).await? {
+        match self.shards.propose_attempt(attempt, 0, Command::MetaAcquire { holder }, Bytes::new()).await? {
             Outcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
             _ => Err(Status::internal("unexpected outcome of a MetaAcquire command")),
         }
@@ -318,7 +324,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::MetaWriteRequest>,
     ) -> Result<Response<v1::MetaWriteReply>, Status> {
-        let service = self.for_attempt(&request);
+        let attempt = Attempt::of(request.metadata());
         let r = request.into_inner();
         let mut puts = vec![];
         let mut bulk = vec![];
@@ -333,7 +339,7 @@ impl LogStore for StoreService {
             return Err(Status::invalid_argument("the metadata values are too large for one request"));
         }
         let command = Command::MetaWrite { epoch: r.epoch, puts, deletes: r.deletes };
-        service.propose(0, command, bulk.into()).await?;
+        self.shards.propose_attempt(attempt, 0, command, bulk.into()).await?;
         Ok(Response::new(v1::MetaWriteReply {}))
     }
 
@@ -341,7 +347,7 @@ impl LogStore for StoreService {
         &self,
         request: Request<v1::MetaScanRequest>,
     ) -> Result<Response<v1::MetaScanReply>, Status> {
-        self.read_index(0).await?;
+        self.shards.read_index(0).await?;
         let v1::MetaScanRequest { prefix, mut after } = request.into_inner();
         let mut rows = vec![];
         let mut bytes = 0;
@@ -363,14 +369,14 @@ impl LogStore for StoreService {
     }
 
     async fn replicas(&self, _: Request<v1::ReplicasRequest>) -> Result<Response<v1::ReplicasReply>, Status> {
-        self.handle_replicas().await
+        self.members.handle_replicas().await
     }
 
     async fn set_member(
         &self,
         request: Request<v1::SetMemberRequest>,
     ) -> Result<Response<v1::SetMemberReply>, Status> {
-        let service = self.for_attempt(&request);
+        let attempt = Attempt::of(request.metadata());
         let r = request.into_inner();
         let wish = match r.wish.parse() {
             Ok(wire::DesiredState::Member) => DesiredState::Member,
@@ -382,10 +388,10 @@ impl LogStore for StoreService {
             return Err(Status::invalid_argument("the replica's id is zero, or its address is too long"));
         }
         if r.address.is_empty() {
-            self.ensure_founder_row(r.id).await?;
+            self.members.ensure_founder_row(r.id).await?;
         }
         let command = Command::Member { id: r.id, address: r.address, desired_state: wish };
-        service.propose(0, command, Bytes::new()).await?;
+        self.shards.propose_attempt(attempt, 0, command, Bytes::new()).await?;
         Ok(Response::new(v1::SetMemberReply {}))
     }
 
@@ -398,18 +404,18 @@ impl LogStore for StoreService {
     }
 
     async fn place(&self, request: Request<v1::PlaceRequest>) -> Result<Response<v1::PlaceReply>, Status> {
-        self.handle_place(request.into_inner()).await.map(Response::new)
+        self.placements.handle_place(request.into_inner()).await.map(Response::new)
     }
 
     async fn drop_owner(
         &self,
         request: Request<v1::DropOwnerRequest>,
     ) -> Result<Response<v1::DropOwnerReply>, Status> {
-        self.handle_drop_owner(request.into_inner()).await.map(Response::new)
+        self.placements.handle_drop_owner(request.into_inner()).await.map(Response::new)
     }
 
     async fn forget(&self, request: Request<v1::ForgetRequest>) -> Result<Response<v1::ForgetReply>, Status> {
-        self.handle_forget(request.into_inner()).await.map(Response::new)
+        self.placements.handle_forget(request.into_inner()).await.map(Response::new)
     }
 }
 

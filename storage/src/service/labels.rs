@@ -1,6 +1,8 @@
 //! Changes the labels of a finished recording. Labels are the only part of a manifest that can change.
 
-use crate::service::levels::feature_unavailable;
+use crate::service::exposure::authorize_exposure;
+use crate::service::recordings::{describe, read_manifest};
+use crate::service::shards::feature_unavailable;
 use crate::service::{StoreService, internal, recording_id};
 use crate::state::command::Command;
 use crate::state::levels::LABELS;
@@ -10,6 +12,7 @@ use heddle_link::caller::Caller;
 use heddle_proto::manifest::{HOLD, MANIFEST_BYTES_MAX};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::{Manifest, v1};
+use heddle_store::wire::Attempt;
 use serde_json::Value;
 use tonic::Status;
 
@@ -54,22 +57,27 @@ fn alters_hold(old: &[u8], new: &[u8]) -> bool {
 }
 
 impl StoreService {
-    pub(crate) async fn relabel(&self, caller: &Caller, request: v1::LabelRequest) -> Result<(), Status> {
+    pub(crate) async fn relabel(
+        &self,
+        attempt: Option<Attempt>,
+        caller: &Caller,
+        request: v1::LabelRequest,
+    ) -> Result<(), Status> {
         let recording = recording_id(&request.recording)?;
         caller.audit_labels(&request);
-        self.authorize(caller, recording).await?;
-        let shard = self.shard_of(recording, false).await?;
+        self.authorizer.authorize(caller, recording).await?;
+        let shard = self.placements.shard_of(recording, false).await?;
         // Serialize label changes, because each one reads the manifest that the previous one wrote.
         let _guard = self.labelling.write().await;
-        self.read_index(shard).await?;
-        if !self.has_level(shard, LABELS).await? {
+        self.shards.read_index(shard).await?;
+        if !self.shards.has_level(shard, LABELS).await? {
             return Err(feature_unavailable("cannot change labels"));
         }
         let row = self.catalog.get::<RecordingRow>(&Key::recording(shard, recording)).map_err(internal)?;
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
             return Err(Status::not_found("no such recording"));
         };
-        let old = self.manifest(shard, recording, &row).await?;
+        let old = read_manifest(&self.reader, shard, recording, &row).await?;
         let manifest = relabelled(&old, &request)?;
         if !caller.has(Role::Operator) && alters_hold(&old, &manifest) {
             return Err(Status::permission_denied(format!(
@@ -80,16 +88,16 @@ impl StoreService {
         if !caller.has(Role::Operator) && request.set.contains_key(TrashMark::LABEL) {
             return Err(Status::permission_denied("moving a recording to the trash needs the role operator"));
         }
-        let before = v1::RecordingRow { manifest: old, ..self.describe(shard, recording, row)? };
-        self.authorize_exposure(caller, &before, &manifest).await?;
+        let before = v1::RecordingRow { manifest: old, ..describe(&self.catalog, shard, recording, row)? };
+        authorize_exposure(&self.shards, &self.reader, caller, &before, &manifest).await?;
         // A label-scoped caller must still have access to the recording with its new labels.
-        self.authorize_manifest(caller, &manifest)?;
-        self.propose(shard, Command::Relabel { recording }, manifest.into()).await?;
+        self.authorizer.authorize_manifest(caller, &manifest)?;
+        self.shards.propose_attempt(attempt, shard, Command::Relabel { recording }, manifest.into()).await?;
         // Record the removal of the legal hold even if this cluster's copy of the recording had no hold,
         // because the copy in a backup may still have one.
         let removes_hold = request.remove.iter().any(|key| key == HOLD) && !request.set.contains_key(HOLD);
         if removes_hold && caller.has(Role::Operator) {
-            self.record_hold_release(recording).await?;
+            self.deletion_records.record_hold_release(recording).await?;
         }
         Ok(())
     }

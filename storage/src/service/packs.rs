@@ -10,9 +10,12 @@
 //! pack's bytes. At least half of every referenced pack is therefore in use, so packs never need to be
 //! rewritten to reclaim space.
 
-use crate::service::levels::feature_unavailable;
-use crate::service::{StoreService, internal, recording_id};
+use crate::repair::reader::Reader;
+use crate::service::shards::Shards;
+use crate::service::shards::feature_unavailable;
+use crate::service::{internal, recording_id};
 use crate::state::apply::Outcome;
+use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::levels::PACKS;
 use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key};
@@ -23,7 +26,7 @@ use heddle_proto::{Hash, Pack, RecordingId, v1};
 use heddle_store::placement::block_shard;
 use heddle_store::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, FIND_MAX, hint_every};
 use lru::LruCache;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -42,18 +45,6 @@ const CANDIDATES_MAX: usize = 2048;
 const HINT_READS_MAX: usize = 128 << 10;
 /// How long a block lookup waits for this replica to apply the packs that the client has just uploaded.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A shared cache of the block indexes of recently used recordings.
-#[derive(Clone)]
-pub struct PackIndexCache(Arc<Shared>);
-
-struct Shared {
-    indexes: Mutex<LruCache<RecordingId, Arc<Index>>>,
-    /// Whether all groups are known to have the feature level for packs.
-    is_enabled: AtomicBool,
-    /// Ensures that only one search through all packs runs at a time.
-    search: tokio::sync::Mutex<()>,
-}
 
 /// Maps the blocks of one recording to their positions in its packs.
 #[derive(Default)]
@@ -95,43 +86,51 @@ fn hints<'a>(every: u32, hashes: impl Iterator<Item = &'a Hash>) -> impl Iterato
     hashes.enumerate().filter(move |(at, hash)| is_sampled(*at, hash)).map(|(_, hash)| hint(hash))
 }
 
-impl Default for PackIndexCache {
-    fn default() -> PackIndexCache {
-        PackIndexCache(Arc::new(Shared {
+/// Stores packs and finds the blocks in them.
+pub(crate) struct Packs {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    reader: Reader,
+    /// The block indexes of recently used recordings.
+    indexes: Mutex<LruCache<RecordingId, Arc<Index>>>,
+    /// Whether all groups are known to have the feature level for packs.
+    is_enabled: AtomicBool,
+    /// Ensures that only one search through all packs runs at a time.
+    search: tokio::sync::Mutex<()>,
+}
+
+impl Packs {
+    pub(crate) fn new(shards: Arc<Shards>, reader: Reader) -> Packs {
+        Packs {
+            shards,
+            catalog: reader.catalog.clone(),
+            reader,
             indexes: Mutex::new(LruCache::new(INDEXES_MAX)),
             is_enabled: AtomicBool::new(false),
             search: tokio::sync::Mutex::default(),
-        }))
-    }
-}
-
-impl PackIndexCache {
-    fn indexes(&self) -> MutexGuard<'_, LruCache<RecordingId, Arc<Index>>> {
-        self.0.indexes.lock()
+        }
     }
 
     fn index(&self, id: RecordingId) -> Arc<Index> {
-        self.indexes().get_or_insert(id, Arc::default).clone()
+        self.indexes.lock().get_or_insert(id, Arc::default).clone()
     }
 
     /// Evicts the least recently used indexes until the cache is within its limit.
     fn shrink(&self) {
-        let mut indexes = self.indexes();
+        let mut indexes = self.indexes.lock();
         let mut count: usize = indexes.iter().map(|(_, index)| index.count.load(Ordering::Relaxed)).sum();
         while count > INDEXED_MAX && indexes.len() > 1 {
             let Some((_, oldest)) = indexes.pop_lru() else { return };
             count -= oldest.count.load(Ordering::Relaxed).min(count);
         }
     }
-}
 
-impl StoreService {
     /// Fails unless all groups have the feature level for packs.
     pub(crate) async fn require_packs(&self) -> Result<(), Status> {
-        let known = &self.packs.0.is_enabled;
+        let known = &self.is_enabled;
         if !known.load(Ordering::Relaxed) {
-            for group in 1..=self.shards {
-                if !self.has_level(group, PACKS).await? {
+            for group in 1..=self.shards.count() {
+                if !self.shards.has_level(group, PACKS).await? {
                     return Err(feature_unavailable("cannot read packs"));
                 }
             }
@@ -141,7 +140,7 @@ impl StoreService {
     }
 
     fn pack_row(&self, name: Hash) -> Result<Option<(Key, BlockRow)>, Status> {
-        let key = Key::block(block_shard(name, self.shards), name);
+        let key = Key::block(block_shard(name, self.shards.count()), name);
         let row = self.catalog.get::<BlockRow>(&key).map_err(internal)?;
         Ok(row.map(|row| (key, row)))
     }
@@ -175,7 +174,7 @@ impl StoreService {
         {
             return Ok(Some(block));
         }
-        let key = Key::block(block_shard(name, self.shards), name);
+        let key = Key::block(block_shard(name, self.shards.count()), name);
         let whole = self.reader.read(&key.0, row.at).await.map_err(internal)?;
         let part = whole.get(place.from as usize..).and_then(|rest| rest.get(..place.bytes as usize));
         Ok(part.map(Bytes::copy_from_slice))
@@ -184,7 +183,7 @@ impl StoreService {
     /// Updates a recording's cached block index from the catalog.
     async fn update(&self, id: RecordingId, index: &Index, known: &mut IndexEntries) -> Result<(), Status> {
         let mut packs = vec![];
-        for group in 1..=self.shards {
+        for group in 1..=self.shards.count() {
             packs.extend(self.catalog.packs_of(group, id).map_err(internal)?);
         }
         let now: HashSet<Hash> = packs.iter().copied().collect();
@@ -203,7 +202,7 @@ impl StoreService {
             }
         }
         index.count.store(known.blocks.len(), Ordering::Relaxed);
-        self.packs.shrink();
+        self.shrink();
         Ok(())
     }
 
@@ -214,7 +213,7 @@ impl StoreService {
         hash: &Hash,
         rows: Lookup,
     ) -> Result<Option<Bytes>, Status> {
-        let index = self.packs.index(id);
+        let index = self.index(id);
         let mut known = index.known.lock().await;
         for is_updated in [false, true] {
             if is_updated {
@@ -227,7 +226,7 @@ impl StoreService {
             let name = known.packs[number as usize];
             // Check the ownership again, because the recording may have been deleted since it was indexed.
             if let Some(row) =
-                self.catalog.owned(block_shard(name, self.shards), name, id).map_err(internal)?
+                self.catalog.owned(block_shard(name, self.shards.count()), name, id).map_err(internal)?
                 && let Some(block) = self.block_in(name, &row, place).await?
             {
                 return Ok(Some(block));
@@ -240,7 +239,7 @@ impl StoreService {
     /// say which recording the block belongs to.
     pub(crate) async fn search_cached_indexes(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
         let indexes: Vec<(RecordingId, Arc<Index>)> =
-            self.packs.indexes().iter().map(|(id, index)| (*id, index.clone())).collect();
+            self.indexes.lock().iter().map(|(id, index)| (*id, index.clone())).collect();
         for (id, index) in indexes {
             if index.known.lock().await.blocks.contains_key(&short(hash)) {
                 let found = self.read_packed(id, hash, Lookup::Cached).await?;
@@ -254,8 +253,8 @@ impl StoreService {
 
     /// Searches the directories of all packs for a block, which is slow.
     pub(crate) async fn search_all_packs(&self, hash: &Hash) -> Result<Option<Bytes>, Status> {
-        let _one_at_a_time = self.packs.0.search.lock().await;
-        for group in 1..=self.shards {
+        let _one_at_a_time = self.search.lock().await;
+        for group in 1..=self.shards.count() {
             let (mut next, to) = Key::all_hints_of(group);
             loop {
                 let (rows, resume_at) = self.catalog.range(&next, &to, 512).map_err(internal)?;
@@ -268,7 +267,7 @@ impl StoreService {
                     let Some((_, row)) = self.pack_row(name)? else { continue };
                     // Cache the block index of the recording that owns this pack, because the next requests
                     // are probably for the same recording.
-                    let index = self.packs.index(row.owner);
+                    let index = self.index(row.owner);
                     self.update(row.owner, &index, &mut *index.known.lock().await).await?;
                     return self.block_in(name, &row, *place).await;
                 }
@@ -301,7 +300,7 @@ impl StoreService {
         self.require_packs().await?;
         let hashes: Vec<Hash> = hashes.iter().copied().map(Hash).collect();
         self.wait_for(id, after).await?;
-        let index = self.packs.index(id);
+        let index = self.index(id);
         let mut known = index.known.lock().await;
         self.update(id, &index, &mut known).await?;
         let mut found = FoundBlocks::default();
@@ -325,7 +324,7 @@ impl StoreService {
     async fn wait_for(&self, id: RecordingId, packs: &[[u8; 32]]) -> Result<(), Status> {
         let until = tokio::time::Instant::now() + APPLY_TIMEOUT;
         for pack in packs.iter().copied().map(Hash) {
-            let shard = block_shard(pack, self.shards);
+            let shard = block_shard(pack, self.shards.count());
             loop {
                 // Subscribe before checking, so that a change in between is not missed.
                 let changed = self.catalog.changed().notified();
@@ -348,8 +347,9 @@ impl StoreService {
         found: &mut FoundBlocks,
     ) -> Result<(), Status> {
         let mut hits: HashMap<Hash, usize> = HashMap::new();
-        for hint in hints(hint_every, missing.keys()).take(1 + HINT_READS_MAX / self.shards as usize) {
-            for group in 1..=self.shards {
+        for hint in hints(hint_every, missing.keys()).take(1 + HINT_READS_MAX / self.shards.count() as usize)
+        {
+            for group in 1..=self.shards.count() {
                 if let Some(pack) = self.catalog.pack_for_hint(group, hint).map_err(internal)? {
                     *hits.entry(pack).or_default() += 1;
                 }
@@ -378,11 +378,11 @@ impl StoreService {
     }
 
     pub(crate) async fn handle_put_pack(&self, r: v1::PutPackRequest) -> Result<v1::PutPackReply, Status> {
-        let shard = self.shard(r.shard)?;
+        let shard = self.shards.validate(r.shard)?;
         let owner = recording_id(&r.owner)?;
         let name = Hash::of(&r.pack);
         let bad = |message: String| Err(Status::invalid_argument(message));
-        if block_shard(name, self.shards) != shard {
+        if block_shard(name, self.shards.count()) != shard {
             return bad(format!("pack {name} does not belong to shard {shard}"));
         }
         if r.pack.len() > BULK_BYTES_MAX {
@@ -412,7 +412,7 @@ impl StoreService {
         if let Some((key, row)) = self.pack_row(name)? {
             self.reader.repair_with(&key.0, row.at, &r.pack).await.map_err(internal)?;
         }
-        match self.propose(shard, Command::PutPack { owner, pack: name, hints }, r.pack).await? {
+        match self.shards.propose(shard, Command::PutPack { owner, pack: name, hints }, r.pack).await? {
             Outcome::Done => Ok(v1::PutPackReply {}),
             _ => Err(Status::internal("unexpected outcome of a PutPack command")),
         }

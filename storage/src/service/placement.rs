@@ -6,13 +6,17 @@
 //! read before checking that the recording is deleted. Anything that was referenced after that index belongs
 //! to a new recording, and is kept.
 
-use crate::service::{StoreService, internal, recording_id};
+use crate::service::shards::Shards;
+use crate::service::{internal, recording_id};
 use crate::state::apply::Outcome;
+use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::schema::{Key, RecordingRow, RecordingState};
 use bytes::Bytes;
 use heddle_proto::{RecordingId, v1};
+use heddle_store::StoreClient;
 use heddle_store::placement::placement;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -20,7 +24,18 @@ use tonic::{Code, Status};
 /// time to ask another replica before the client's request to open the recording times out.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl StoreService {
+/// Looks up, assigns and removes the shard of each recording.
+pub(crate) struct Placements {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    peers: StoreClient,
+}
+
+impl Placements {
+    pub(crate) fn new(shards: Arc<Shards>, catalog: Catalog, peers: StoreClient) -> Placements {
+        Placements { shards, catalog, peers }
+    }
+
     /// Returns the shard of a recording. If it has none and `is_new` is set, assigns one.
     pub(crate) async fn shard_of(&self, id: RecordingId, is_new: bool) -> Result<u32, Status> {
         let lookup = || self.catalog.get::<u32>(&Key::placement(id)).map_err(internal);
@@ -31,7 +46,7 @@ impl StoreService {
             return self.request_placement(id).await;
         }
         // The assignment may be committed but not yet applied on this replica.
-        self.read_index(0).await?;
+        self.shards.read_index(0).await?;
         lookup()?.ok_or_else(|| Status::not_found(format!("no recording {id}")))
     }
 
@@ -47,8 +62,8 @@ impl StoreService {
 
     pub(crate) async fn handle_place(&self, request: v1::PlaceRequest) -> Result<v1::PlaceReply, Status> {
         let recording = recording_id(&request.recording)?;
-        let shard = placement(recording, self.shards);
-        match self.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
+        let shard = placement(recording, self.shards.count());
+        match self.shards.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
             Outcome::Placed(shard) => Ok(v1::PlaceReply { shard }),
             _ => Err(Status::internal("unexpected outcome of a Place command")),
         }
@@ -58,18 +73,18 @@ impl StoreService {
         &self,
         request: v1::DropOwnerRequest,
     ) -> Result<v1::DropOwnerReply, Status> {
-        let shard = self.shard(request.shard)?;
+        let shard = self.shards.validate(request.shard)?;
         let owner = recording_id(&request.owner)?;
-        let until = self.applied(shard).await?;
+        let until = self.shards.applied(shard).await?;
         // Confirm against the committed state that the recording is deleted, because a live recording must
         // keep its block references.
         let home = self.shard_of(owner, false).await?;
-        self.read_index(home).await?;
+        self.shards.read_index(home).await?;
         let row = self.catalog.get::<RecordingRow>(&Key::recording(home, owner)).map_err(internal)?;
         if row.is_none_or(|row| row.state != RecordingState::Deleted) {
             return Err(Status::failed_precondition("the recording is not deleted"));
         }
-        self.propose(shard, Command::DropOwner { owner, until }, Bytes::new()).await?;
+        self.shards.propose(shard, Command::DropOwner { owner, until }, Bytes::new()).await?;
         Ok(v1::DropOwnerReply {})
     }
 
@@ -78,11 +93,11 @@ impl StoreService {
         match request.step.as_str() {
             "recording" => {
                 let shard = self.shard_of(recording, false).await?;
-                self.propose(shard, Command::Forget { recording }, Bytes::new()).await?;
+                self.shards.propose(shard, Command::Forget { recording }, Bytes::new()).await?;
             }
             "abandon" => {
                 let shard = self.shard_of(recording, true).await?;
-                self.propose(shard, Command::Abandon { recording }, Bytes::new()).await?;
+                self.shards.propose(shard, Command::Abandon { recording }, Bytes::new()).await?;
             }
             _ => self.unplace(recording).await?,
         }
@@ -90,24 +105,18 @@ impl StoreService {
     }
 
     async fn unplace(&self, recording: RecordingId) -> Result<(), Status> {
-        let until = self.applied(0).await?;
+        let until = self.shards.applied(0).await?;
         let home = match self.shard_of(recording, false).await {
             Ok(home) => home,
             Err(status) if status.code() == Code::NotFound => return Ok(()),
             Err(status) => return Err(status),
         };
-        self.read_index(home).await?;
+        self.shards.read_index(home).await?;
         let row = self.catalog.raw(&Key::recording(home, recording).0).map_err(internal)?;
         // A recording needs its shard assignment as long as it has a row, even a deleted one.
         if row.is_none() {
-            self.propose(0, Command::Unplace { recording, until }, Bytes::new()).await?;
+            self.shards.propose(0, Command::Unplace { recording, until }, Bytes::new()).await?;
         }
         Ok(())
-    }
-
-    /// Waits until all committed entries of a group are applied here, and returns the applied index.
-    async fn applied(&self, group: u32) -> Result<u64, Status> {
-        self.read_index(group).await?;
-        Ok(self.catalog.group(group).map_err(internal)?.applied)
     }
 }

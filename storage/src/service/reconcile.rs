@@ -7,11 +7,16 @@
 //! An owner is stored only as a recording id, so the store cannot tell a deleted recording from a new one with that
 //! id. A client that opens the id during the deletion is therefore told to retry.
 
-use crate::raft::RequestError;
-use crate::service::{StoreService, internal};
+use crate::repair::reader::Reader;
+use crate::service::internal;
+use crate::service::name_index::NameIndex;
+use crate::service::shards::Shards;
+use crate::state::catalog::Catalog;
 use crate::state::schema::{Key, OWNED_BLOCKS, OWNED_PACKS, RecordingRow};
 use heddle_proto::RecordingId;
+use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -24,10 +29,28 @@ const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// A recording that owns blocks is abandoned if it has not been opened after this long.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-impl StoreService {
+/// Finishes deletions. It asks the leader of each shard to take the steps, through `peers`.
+pub(crate) struct Reconciler {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    reader: Reader,
+    peers: StoreClient,
+    name_index: NameIndex,
+}
+
+impl Reconciler {
+    pub(crate) fn new(
+        shards: Arc<Shards>,
+        reader: Reader,
+        peers: StoreClient,
+        name_index: NameIndex,
+    ) -> Reconciler {
+        Reconciler { shards, catalog: reader.catalog.clone(), reader, peers, name_index }
+    }
+
     /// Releases a deleted recording's blocks in all shards, and then removes its row.
     pub(crate) async fn reconcile(&self, id: RecordingId) -> Result<(), Status> {
-        for shard in 1..=self.shards {
+        for shard in 1..=self.shards.count() {
             self.peers.drop_owner(shard, id).await.map_err(|e| Status::unavailable(e.to_string()))?;
         }
         self.peers.forget(id).await.map_err(|e| Status::unavailable(e.to_string()))
@@ -35,12 +58,12 @@ impl StoreService {
 
     /// Periodically finishes deletions, and cleans up after recordings that uploaded blocks but were never
     /// opened, in the shards that this replica leads.
-    pub(crate) async fn reconcile_all(self) {
+    pub(crate) async fn reconcile_all(self: Arc<Self>) {
         let mut orphans: HashMap<RecordingId, Instant> = HashMap::new();
         let mut owners_seen: HashMap<u32, Instant> = HashMap::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(status) = self.replica.status().await else { return };
+            let Ok(status) = self.shards.status().await else { return };
             let led = status.groups.iter().filter(|group| group.role == "leader" && group.group > 0);
             let led: BTreeSet<u32> = led.map(|group| group.group).collect();
             if let Err(status) = self.finish_deletions(&led).await {
@@ -101,30 +124,5 @@ impl StoreService {
             }
         }
         Ok(())
-    }
-
-    /// Waits until this replica has applied all committed entries of every data shard.
-    pub(crate) async fn read_index_all(&self) -> Result<(), Status> {
-        let mut waiting = tokio::task::JoinSet::new();
-        for shard in 1..=self.shards {
-            let service = self.clone();
-            waiting.spawn(async move { service.read_index(shard).await });
-        }
-        while let Some(ready) = waiting.join_next().await {
-            ready.map_err(|error| Status::internal(error.to_string()))??;
-        }
-        Ok(())
-    }
-
-    /// Waits until this replica has applied all committed entries of a group, which makes reads linearizable.
-    pub(crate) async fn read_index(&self, group: u32) -> Result<(), Status> {
-        let deadline = Instant::now() + crate::service::READ_TIMEOUT;
-        loop {
-            match self.replica.read_index(group).await {
-                Ok(()) => return Ok(()),
-                Err(RequestError::Retry) if Instant::now() < deadline => {}
-                Err(other) => return Err(self.error_status(other)),
-            }
-        }
     }
 }

@@ -1,15 +1,37 @@
-//! Serves the `Replicas` RPC, which reports the status of this replica and its shards, and lists its peers.
+//! Reports the status of this replica, its shards and its peers, and prepares changes to the membership.
 
-use crate::raft::RequestError;
-use crate::service::{StoreService, internal};
+use crate::raft::addresses::Addresses;
+use crate::service::internal;
+use crate::service::shards::Shards;
+use crate::state::catalog::Catalog;
+use crate::state::command::Command;
 use crate::state::schema::DesiredState;
+use bytes::Bytes;
 use heddle_proto::{v1, wire};
 use heddle_store::wire::{CLOCK_KEY, STAMP_KEY};
+use std::sync::Arc;
 use tonic::{Response, Status};
 
-impl StoreService {
+/// The replicas of the cluster, as this replica knows them.
+pub(crate) struct Members {
+    cluster: u64,
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    addresses: Arc<Addresses>,
+}
+
+impl Members {
+    pub(crate) fn new(
+        cluster: u64,
+        shards: Arc<Shards>,
+        catalog: Catalog,
+        addresses: Arc<Addresses>,
+    ) -> Members {
+        Members { cluster, shards, catalog, addresses }
+    }
+
     pub(crate) async fn handle_replicas(&self) -> Result<Response<v1::ReplicasReply>, Status> {
-        let status = self.replica.status().await.ok_or_else(|| self.error_status(RequestError::Stopped))?;
+        let status = self.shards.status().await?;
         let members = self.catalog.members().map_err(internal)?;
         let row = |id: u64, address: String| v1::ReplicaRow {
             id,
@@ -54,10 +76,29 @@ impl StoreService {
         let peers = removed.chain(addresses.clone()).filter(|(id, _)| *id != status.id);
         let peers = peers.map(|(id, address)| row(id, address)).collect();
         let cluster = self.cluster;
-        let shards = self.shards;
+        let shards = self.shards.count();
         let mut reply = Response::new(v1::ReplicasReply { me: Some(me), leader, peers, cluster, shards });
         reply.metadata_mut().insert(STAMP_KEY, status.stamp.into());
         reply.metadata_mut().insert(CLOCK_KEY, heddle_link::clock::unix_ms().into());
         Ok(reply)
+    }
+
+    /// Ensures that one of the cluster's initial replicas has a member row. Call this before changing the
+    /// replica's desired state.
+    ///
+    /// In a new cluster, the leader periodically proposes the member rows that are missing. If the row were
+    /// still missing, such a proposal could be committed after the change and overwrite it.
+    pub(crate) async fn ensure_founder_row(&self, id: u64) -> Result<(), Status> {
+        self.shards.read_index(0).await?;
+        if self.catalog.members().map_err(internal)?.contains_key(&id) {
+            return Ok(());
+        }
+        let status = self.shards.status().await?;
+        let votes = status.groups.first().is_some_and(|meta| meta.voters.contains(&id));
+        let Some(address) = self.addresses.get(id).filter(|_| votes) else { return Ok(()) };
+        self.shards
+            .propose(0, Command::Member { id, address, desired_state: DesiredState::Member }, Bytes::new())
+            .await?;
+        Ok(())
     }
 }

@@ -1,9 +1,15 @@
 //! The streaming RPCs that append chunks to a recording and read them back, both with flow control.
 
-use crate::raft::{Answer, Input, RequestError};
+use crate::raft::{Answer, RequestError};
+use crate::repair::reader::Reader;
+use crate::service::authorization::Authorizer;
 use crate::service::metrics::METRICS;
-use crate::service::{ReplyStream, StoreService, internal, recording_id};
+use crate::service::placement::Placements;
+use crate::service::recordings::recording_row;
+use crate::service::shards::Shards;
+use crate::service::{ReplyStream, internal, recording_id};
 use crate::state::apply::Outcome;
+use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::RecordingState;
 use bytes::{Bytes, BytesMut};
@@ -48,22 +54,40 @@ struct Writer {
     last_target: Option<(RecordingId, u32)>,
 }
 
-impl StoreService {
+/// Serves the streams that append and read chunks.
+pub(crate) struct Streams {
+    shards: Arc<Shards>,
+    catalog: Catalog,
+    reader: Reader,
+    placements: Arc<Placements>,
+    authorizer: Arc<Authorizer>,
+}
+
+impl Streams {
+    pub(crate) fn new(
+        shards: Arc<Shards>,
+        reader: Reader,
+        placements: Arc<Placements>,
+        authorizer: Arc<Authorizer>,
+    ) -> Streams {
+        Streams { shards, catalog: reader.catalog.clone(), reader, placements, authorizer }
+    }
+
     pub(crate) fn append_stream(
-        &self,
+        self: &Arc<Self>,
         caller: Caller,
         requests: Streaming<v1::AppendRequest>,
     ) -> ReplyStream<v1::AppendReply> {
         let (replies, stream) = mpsc::channel(UNREAD_MAX);
         let (sender, proposed) = mpsc::channel::<Pending>(IN_FLIGHT);
-        let service = self.clone();
+        let streams = self.clone();
         let failed = replies.clone();
         tokio::spawn(async move {
             let mut requests = requests;
             let share = Arc::new(Semaphore::new(CREDIT_BYTES as usize));
             let mut writer = Writer { caller, share, last_target: None };
             while let Some(request) = requests.next().await {
-                let step = async { service.append_one(request?, &mut writer).await };
+                let step = async { streams.append_one(request?, &mut writer).await };
                 match step.await {
                     Ok(pending) => {
                         if sender.send(pending).await.is_err() {
@@ -88,8 +112,8 @@ impl StoreService {
         let shard = match writer.last_target {
             Some((id, shard)) if id == recording => shard,
             _ => {
-                self.authorize(&writer.caller, recording).await?;
-                self.shard_of(recording, false).await?
+                self.authorizer.authorize(&writer.caller, recording).await?;
+                self.placements.shard_of(recording, false).await?
             }
         };
         writer.last_target = Some((recording, shard));
@@ -104,7 +128,7 @@ impl StoreService {
         let share = bytes.clamp(1, CREDIT_BYTES as usize) as u32;
         let share = writer.share.clone().acquire_many_owned(share).await;
         let share = share.map_err(|_| Status::unavailable("the store is stopping"))?;
-        let permits = [share, self.reserve(bytes).await?];
+        let permits = [share, self.shards.reserve(bytes).await?];
         // Validate each chunk's header, length and payload hash before proposing anything.
         let parse = |bytes| Chunk::parse(bytes).map_err(|error| Status::invalid_argument(error.to_string()));
         let epoch = request.epoch;
@@ -124,14 +148,12 @@ impl StoreService {
             }
             (Command::AppendMany { recording, epoch, lengths }, all.freeze())
         };
-        let (answer, receiver) = oneshot::channel();
-        self.replica.send(Input::Propose(shard, Proposal { command, bulk }, answer));
-        Ok((receiver, permits, started))
+        Ok((self.shards.submit(shard, Proposal { command, bulk }), permits, started))
     }
 
     /// Sends the replies in request order. Appends that are committed together share one reply.
     async fn answer(
-        self,
+        self: Arc<Self>,
         mut proposed: mpsc::Receiver<Pending>,
         replies: mpsc::Sender<Result<v1::AppendReply, Status>>,
     ) {
@@ -159,7 +181,7 @@ impl StoreService {
                     Err(oneshot::error::TryRecvError::Closed) => answer = Err(RequestError::Stopped),
                 }
             }
-            let reply = self.outcome(answer).map(|outcome| match outcome {
+            let reply = self.shards.outcome(answer).map(|outcome| match outcome {
                 Outcome::Committed { events } => {
                     v1::AppendReply { committed_events: events, credit_bytes: CREDIT_BYTES }
                 }
@@ -178,11 +200,14 @@ impl StoreService {
         }
     }
 
-    pub(crate) async fn read_stream(&self, r: v1::ReadRequest) -> Result<ReplyStream<v1::ReadReply>, Status> {
+    pub(crate) async fn read_stream(
+        self: &Arc<Self>,
+        r: v1::ReadRequest,
+    ) -> Result<ReplyStream<v1::ReadReply>, Status> {
         let id = recording_id(&r.recording)?;
-        let shard = self.shard_of(id, false).await?;
-        self.read_index(shard).await?;
-        self.recording_row(shard, id)?;
+        let shard = self.placements.shard_of(id, false).await?;
+        self.shards.read_index(shard).await?;
+        recording_row(&self.catalog, shard, id)?;
         let from = match r.by_icount {
             true => self.catalog.event_at(shard, id, r.from_icount).map_err(internal)?,
             false => r.from_event,
@@ -192,9 +217,9 @@ impl StoreService {
             to_icount: if r.to_icount == 0 || !r.by_icount { u64::MAX } else { r.to_icount },
         };
         let (replies, stream) = mpsc::channel(READ_AHEAD);
-        let service = self.clone();
+        let streams = self.clone();
         tokio::spawn(async move {
-            let reading = service.send_chunks((shard, id), from, bounds, r.follow, &replies);
+            let reading = streams.send_chunks((shard, id), from, bounds, r.follow, &replies);
             if let Err(status) = reading.await {
                 let _ = replies.send(Err(status)).await;
             }
@@ -217,7 +242,7 @@ impl StoreService {
             // The log may have been rewritten into larger chunks since the last iteration, which changes the
             // chunk boundaries.
             if chunks.is_empty() {
-                let row = self.recording_row(shard, id)?;
+                let row = recording_row(&self.catalog, shard, id)?;
                 if !follows || row.state != RecordingState::Recording {
                     return Ok(());
                 }
