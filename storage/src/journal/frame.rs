@@ -13,6 +13,7 @@
 
 use crate::error::Error;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// Batches start at multiples of this size, so a torn write never damages an earlier, synced batch.
@@ -86,17 +87,29 @@ pub struct Frame {
     pub data: Bytes,
 }
 
+/// The Raft state that a group must remember across restarts. A segment's opening frame stores the fields in this order.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct StoredHardState {
+    /// The highest term that the replica has seen.
+    pub term: u64,
+    /// The replica that it voted for in that term, or zero.
+    pub vote: u64,
+    /// The index of an entry that is known to be committed.
+    pub commit: u64,
+}
+
 impl Frame {
     /// Creates the frame that stores a group's hard state.
-    pub fn from_hard_state(group: u32, (term, vote, commit): (u64, u64, u64)) -> Frame {
+    pub fn from_hard_state(group: u32, hard_state: StoredHardState) -> Frame {
+        let StoredHardState { term, vote, commit } = hard_state;
         let data = Bytes::copy_from_slice(&commit.to_le_bytes());
         Frame { kind: FrameKind::HardState, group, term, index: vote, data }
     }
 
     /// Returns the term, vote and commit index of a hard state frame.
-    pub fn hard_state(&self) -> (u64, u64, u64) {
+    pub fn hard_state(&self) -> StoredHardState {
         let commit = self.data.first_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        (self.term, self.index, commit)
+        StoredHardState { term: self.term, vote: self.index, commit }
     }
 
     /// Returns the frame's size in the journal, including its header.

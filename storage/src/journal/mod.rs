@@ -30,7 +30,7 @@ mod window;
 mod write_buffer;
 mod zero_ahead;
 
-pub use frame::{DATA_BYTES_MAX, FRAME_BYTES, Frame, FrameKind, bulk_frame};
+pub use frame::{DATA_BYTES_MAX, FRAME_BYTES, Frame, FrameKind, StoredHardState, bulk_frame};
 pub use location::{Location, object_of};
 pub use window::Scanned;
 pub use write_buffer::allocate_write_buffer;
@@ -91,8 +91,8 @@ struct Opening {
     previous_end: u64,
     /// The oldest segment that recovery must scan.
     scan_from: u64,
-    /// The hard state of every group, as (group, term, vote, commit index).
-    hard_states: Vec<(u32, u64, u64, u64)>,
+    /// The hard state of every group, with the group's id.
+    hard_states: Vec<(u32, StoredHardState)>,
 }
 
 impl Opening {
@@ -298,6 +298,17 @@ enum NextSegment {
 }
 
 /// The writing end of the journal. Each replica has exactly one.
+///
+/// # Invariants
+///
+/// - A location is returned only after its frame and all earlier frames are synced.
+/// - Frames have consecutive log sequence numbers (LSNs). Each batch starts at a block boundary after the previous
+///   one, and lies within one segment. No batch is added to a segment that has a torn tail.
+/// - A batch header records only an LSN that was synced before the batch was written. Recovery relies on this to
+///   tell corruption from a torn tail.
+/// - A segment is synced before the next one gets its opening frame. That frame repeats every group's newest hard
+///   state, so recycling old segments never loses a vote.
+/// - The caller stops writing after any error other than [`Error::Full`].
 #[derive(Debug)]
 pub struct Journal {
     segments: Segments,
@@ -318,7 +329,7 @@ pub struct Journal {
     synced_lsn: u64,
     /// The highest log sequence number (LSN) that a batch header records as synced.
     marked_lsn: u64,
-    hard_states: BTreeMap<u32, (u64, u64, u64)>,
+    hard_states: BTreeMap<u32, StoredHardState>,
     /// Whether the last attempt to create the next segment failed.
     next_failed: bool,
     /// Whether anything was written since the last sync.
@@ -476,7 +487,7 @@ impl Journal {
         let opening = Opening {
             previous_end: self.end,
             scan_from: self.segments.scan_from(),
-            hard_states: self.hard_states.iter().map(|(group, (t, v, c))| (*group, *t, *v, *c)).collect(),
+            hard_states: self.hard_states.iter().map(|(group, state)| (*group, *state)).collect(),
         };
         // Close the finished segment, because readers do not need its direct I/O descriptor and buffer.
         lock(&self.segments.files).close(self.number);

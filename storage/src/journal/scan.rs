@@ -16,6 +16,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// A segment that recovery scans.
+struct ToScan {
+    number: u64,
+    /// The offset at which the valid data of the previous segment ends.
+    previous_end: usize,
+}
+
 /// The end of the valid data in the newest segment.
 struct ValidEnd {
     at: usize,
@@ -75,7 +82,7 @@ pub(super) fn open(
     let newest_number = newest.number;
     // A damaged opening frame is a fatal error, because that frame holds the end offset of the previous
     // segment and all hard states.
-    let mut to_scan: Vec<(u64, usize)> = vec![];
+    let mut to_scan: Vec<ToScan> = vec![];
     let damaged = |number| corrupt(&*disk, number, BLOCK, "the segment's first frame is damaged".into());
     for number in rest {
         if number < begin {
@@ -85,12 +92,14 @@ pub(super) fn open(
             lock(&segments.files).insert(number, bytes, None);
         } else {
             let opening = Window::open(&*disk, number)?.opening()?.ok_or_else(|| damaged(number))?;
-            to_scan.push((number, opening.previous_end as usize));
+            to_scan.push(ToScan { number, previous_end: opening.previous_end as usize });
         }
     }
-    to_scan.push((newest_number, opening.previous_end as usize));
-    if let Some(gap) = (begin..=newest_number).zip(&to_scan).find(|(number, found)| *number != found.0) {
-        return Err(corrupt(&*disk, gap.0, 0, "the segment is missing".into()));
+    to_scan.push(ToScan { number: newest_number, previous_end: opening.previous_end as usize });
+    if let Some((missing, _)) =
+        (begin..=newest_number).zip(&to_scan).find(|(number, found)| *number != found.number)
+    {
+        return Err(corrupt(&*disk, missing, 0, "the segment is missing".into()));
     }
     let mut hard_states = BTreeMap::new();
     let mut take = |scanned: Scanned| {
@@ -101,9 +110,7 @@ pub(super) fn open(
             }
             FrameKind::Opening => {
                 let opening: Opening = postcard::from_bytes(&frame.data).unwrap_or_default();
-                for (group, term, vote, commit) in opening.hard_states {
-                    hard_states.insert(group, (term, vote, commit));
-                }
+                hard_states.extend(opening.hard_states);
             }
             _ => {}
         }
@@ -111,8 +118,8 @@ pub(super) fn open(
     };
     let mut next_lsn = 0;
     for pair in to_scan.windows(2) {
-        let (number, _) = pair[0];
-        let (_, limit) = pair[1];
+        let number = pair[0].number;
+        let limit = pair[1].previous_end;
         let (following_lsn, bytes) = scan_closed(&*disk, number, limit, next_lsn, &mut take)?;
         next_lsn = following_lsn;
         lock(&segments.files).insert(number, bytes, None);

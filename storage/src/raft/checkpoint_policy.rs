@@ -7,7 +7,7 @@ use crate::raft::log::EntryId;
 use crate::raft::reclaim::Usage;
 use crate::raft::snapshot::{Fetch, SnapshotSource, SnapshotSources};
 use crate::raft::{CoreConfig, Group, ShutdownRequest};
-use crate::state::catalog::Catalog;
+use crate::state::catalog::{Catalog, PendingChanges};
 use crate::state::maintenance::{Checkpoint, Job, JobResult};
 use crate::state::schema::GroupRow;
 use protobuf::Message as _;
@@ -133,7 +133,7 @@ impl CheckpointPolicy {
         if self.is_job_running {
             return None;
         }
-        let (rows, bytes) = self.catalog.pending_changes();
+        let PendingChanges { rows, bytes } = self.catalog.pending_changes();
         let is_old = now - self.last_flush >= self.config.flush_ticks && rows > 0;
         let due = self.config.checkpoint_bytes.max(CHECKPOINT_RATIO * space.checkpoint_size());
         let is_last = leaving.is_some() && self.wants_last_checkpoint(space);

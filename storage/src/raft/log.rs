@@ -1,7 +1,7 @@
 //! Implements the `Storage` trait of raft-rs on top of the journal, with a cache of recent entries.
 
 use crate::error::Error;
-use crate::journal::{Frame, FrameKind, Location, Segments};
+use crate::journal::{Frame, FrameKind, Location, Segments, StoredHardState};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError, util};
@@ -313,12 +313,13 @@ pub fn entry_frame(group: u32, entry: &Entry) -> Frame {
 
 /// Returns the journal frame that stores a hard state.
 pub fn hard_state_frame(group: u32, hard_state: &HardState) -> Frame {
-    Frame::from_hard_state(group, (hard_state.term, hard_state.vote, hard_state.commit))
+    let HardState { term, vote, commit, .. } = *hard_state;
+    Frame::from_hard_state(group, StoredHardState { term, vote, commit })
 }
 
 /// Decodes the hard state in a frame.
 pub fn decode_hard_state(frame: &Frame) -> HardState {
-    let (term, vote, commit) = frame.hard_state();
+    let StoredHardState { term, vote, commit } = frame.hard_state();
     HardState { term, vote, commit, ..HardState::default() }
 }
 

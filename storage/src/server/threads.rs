@@ -163,7 +163,7 @@ impl Opened {
         self.core.active_members()
     }
 
-    /// Starts the replica's threads.
+    /// Starts the replica's threads, and returns them with a reader of its data.
     ///
     /// `raise_version` is called before the first write that needs a feature level above 0. `archive`
     /// provides evicted data. `stopped` is called with the reason when a thread ends.
@@ -206,11 +206,10 @@ impl Opened {
             });
             thread.map(|thread| threads.push(thread))
         };
-        let (cluster, me) = outbound.identity();
         let writer = WriterHandle(to_write.clone());
         let reader = Reader {
-            cluster,
-            me,
+            cluster: outbound.identity().cluster,
+            me: outbound.identity().me,
             addresses: outbound.addresses().clone(),
             catalog: catalog.clone(),
             segments: segments.clone(),
@@ -293,7 +292,7 @@ impl CoreLoop {
                     return Err(why);
                 }
                 if self.core.groups().iter().any(|group| group.has_lost_entries) {
-                    return Err(Error::Refused(older_copy_message(self.outbound.identity().1)));
+                    return Err(Error::Refused(older_copy_message(self.outbound.identity().me)));
                 }
                 self.take(Input::Tick)?;
                 ticks += 1;

@@ -114,9 +114,9 @@ impl Outbound {
         sender
     }
 
-    /// Returns the cluster's id and this replica's id.
-    pub fn identity(&self) -> (u64, u64) {
-        (self.0.context.identity.cluster, self.0.context.identity.me)
+    /// Returns the identity with which this replica greets its peers.
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.0.context.identity
     }
 
     /// Returns the shared table of replica addresses.

@@ -41,9 +41,13 @@ const READ_AHEAD: usize = 4;
 /// The longest interval between checks for new chunks when a client follows a live recording.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An append in flight: the channel for its result, its permits from the per-stream and the global byte
-/// limit, and its start time.
-type Pending = (oneshot::Receiver<Answer>, [OwnedSemaphorePermit; 2], Instant);
+/// An append in flight.
+struct Pending {
+    answer: oneshot::Receiver<Answer>,
+    /// The permits from the per-stream and the global byte limit.
+    permits: [OwnedSemaphorePermit; 2],
+    started: Instant,
+}
 
 /// The state of one append stream.
 struct Writer {
@@ -148,7 +152,7 @@ impl Streams {
             }
             (Command::AppendMany { recording, epoch, lengths }, all.freeze())
         };
-        Ok((self.shards.submit(shard, Proposal { command, bulk }), permits, started))
+        Ok(Pending { answer: self.shards.submit(shard, Proposal { command, bulk }), permits, started })
     }
 
     /// Sends the replies in request order. Appends that are committed together share one reply.
@@ -163,19 +167,19 @@ impl Streams {
                 Some(pending) => Some(pending),
                 None => proposed.recv().await,
             };
-            let Some((answer, permit, started)) = pending else { return };
+            let Some(Pending { answer, permits, started }) = pending else { return };
             let mut answer = answer.await.unwrap_or(Err(RequestError::Stopped));
             METRICS.appended(started);
-            drop(permit);
+            drop(permits);
             while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Refused(_))) {
-                let Ok((mut later, permit, started)) = proposed.try_recv() else { break };
+                let Ok(Pending { answer: mut later, permits, started }) = proposed.try_recv() else { break };
                 match later.try_recv() {
                     Ok(later) => {
                         answer = later;
                         METRICS.appended(started);
                     }
                     Err(oneshot::error::TryRecvError::Empty) => {
-                        next = Some((later, permit, started));
+                        next = Some(Pending { answer: later, permits, started });
                         break;
                     }
                     Err(oneshot::error::TryRecvError::Closed) => answer = Err(RequestError::Stopped),
@@ -219,7 +223,7 @@ impl Streams {
         let (replies, stream) = mpsc::channel(READ_AHEAD);
         let streams = self.clone();
         tokio::spawn(async move {
-            let reading = streams.send_chunks((shard, id), from, bounds, r.follow, &replies);
+            let reading = streams.send_chunks(shard, id, from, bounds, r.follow, &replies);
             if let Err(status) = reading.await {
                 let _ = replies.send(Err(status)).await;
             }
@@ -229,7 +233,8 @@ impl Streams {
 
     async fn send_chunks(
         &self,
-        (shard, id): (u32, RecordingId),
+        shard: u32,
+        id: RecordingId,
         mut from: u64,
         bounds: Bounds,
         follows: bool,

@@ -52,7 +52,26 @@ impl Overlay {
     }
 }
 
+/// The amount of changes that are waiting to be written.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingChanges {
+    /// The number of changed rows.
+    pub rows: usize,
+    /// Their approximate size in bytes.
+    pub bytes: usize,
+}
+
 /// A shared handle to a replica's catalog.
+///
+/// # Invariants
+///
+/// - A read sees the newest value of a row: an active change hides a frozen one, which hides the stored row.
+/// - A [`Txn`] excludes all readers, so a single read sees all of its changes or none. It cannot be rolled back.
+/// - At most one batch is frozen. The maintenance job calls [`Catalog::thaw`] only after it has stored the batch.
+/// - A group's [`GroupRow`] holds the index of the last entry whose changes the rows include. The group writes
+///   both in one transaction, so they are in the same batch.
+/// - After [`Catalog::count_live`], a segment's live bytes are the bytes that rows point at. Code that changes a
+///   location in a row upholds this with [`Txn::retain`] and [`Txn::release`].
 #[derive(Clone, Debug)]
 pub struct Catalog {
     rows: Arc<dyn Rows>,
@@ -290,11 +309,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns the number of changed rows that are waiting to be written, and their approximate size in
-    /// bytes.
-    pub fn pending_changes(&self) -> (usize, usize) {
+    /// Returns the amount of changes that are waiting to be written.
+    pub fn pending_changes(&self) -> PendingChanges {
         let overlay = self.read();
-        (overlay.active.len(), overlay.bytes)
+        PendingChanges { rows: overlay.active.len(), bytes: overlay.bytes }
     }
 
     /// Sets the pending changes aside as an immutable (frozen) batch, and returns the batch for writing to

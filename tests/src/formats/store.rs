@@ -5,7 +5,7 @@ use bytes::Bytes;
 use heddle_proto::event::{Body, Event, Role};
 use heddle_proto::{Chunk, Hash, RecordingId, SnapshotPlace, v1};
 use heddle_storage::journal::disk::Disk;
-use heddle_storage::journal::{Frame, FrameKind, Journal, JournalConfig, Location};
+use heddle_storage::journal::{Frame, FrameKind, Journal, JournalConfig, Location, StoredHardState};
 use heddle_storage::raft::snapshot::Fetch;
 use heddle_storage::raft::{Envelope, Page, PageRow};
 use heddle_storage::server::transport;
@@ -104,7 +104,7 @@ fn journal_of(batches: u64) -> Vec<u8> {
     for index in 1..=batches {
         let data = Bytes::from(vec![index as u8; 600]);
         let entry = Frame { kind: FrameKind::Entry, group: 1, term: 3, index, data };
-        let hard_state = Frame::from_hard_state(1, (3, 2, index));
+        let hard_state = Frame::from_hard_state(1, StoredHardState { term: 3, vote: 2, commit: index });
         journal.append(&[entry, hard_state]).expect("the disk has free space");
     }
     journal.write_sync_marker().expect("the disk has free space");

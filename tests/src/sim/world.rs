@@ -37,7 +37,13 @@ pub struct SimReport {
 }
 
 enum Event {
-    Deliver(usize, u64, u64, Envelope),
+    /// A message for the replica at index `to` in its run `life`, from the replica with the id `from`.
+    Deliver {
+        to: usize,
+        life: u64,
+        from: u64,
+        envelope: Envelope,
+    },
     Tick(usize, u64),
     Write(usize, u64),
     Maintain(usize, u64),
@@ -270,10 +276,10 @@ impl World {
         let late = if !self.is_quiet && rng.gen_bool(0.03) { 600 } else { 15 };
         let life = self.replicas[to].run_number;
         if !self.is_quiet && rng.gen_bool(0.02) {
-            let again = Event::Deliver(to, life, from as u64 + 1, envelope.clone());
+            let again = Event::Deliver { to, life, from: from as u64 + 1, envelope: envelope.clone() };
             self.at(rng.gen_range(1..900), again);
         }
-        self.at(rng.gen_range(1..late), Event::Deliver(to, life, from as u64 + 1, envelope));
+        self.at(rng.gen_range(1..late), Event::Deliver { to, life, from: from as u64 + 1, envelope });
     }
 
     /// Processes events until it is a client's turn, and returns that client's slot. Returns `None` when the run is over.
@@ -286,7 +292,7 @@ impl World {
                 self.stop_faults(rng);
             }
             match event {
-                Event::Deliver(to, life, from, envelope) => {
+                Event::Deliver { to, life, from, envelope } => {
                     if self.replicas[to].run_number == life && !self.removed.contains(&from) {
                         if let Envelope::Raft { message, group } = &envelope {
                             (to, *group, message.index, message.term).hash(&mut self.trace);
