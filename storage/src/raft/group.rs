@@ -6,7 +6,7 @@ use crate::journal::{Frame, Location};
 use crate::raft::log::{EntryId, RaftLog, entry_frame, hard_state_frame};
 use crate::raft::snapshot::Fetch;
 use crate::raft::{CoreConfig, ReadReply, Reply, RequestError, WriteToken};
-use crate::state::apply::{ApplyContext, InjectedFault, Outcome, Refusal};
+use crate::state::apply::{ApplyContext, CommandOutcome, InjectedFault, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{self, ENTRY_BYTES, Proposal};
 use crate::state::schema::{GroupRow, Key};
@@ -514,7 +514,7 @@ impl Group {
         &self,
         entry: &Entry,
         rows: &mut crate::state::catalog::Txn<'_>,
-    ) -> Result<Vec<Outcome>, Error> {
+    ) -> Result<Vec<CommandOutcome>, Error> {
         if let Some(version) = command::newer_version(&entry.data, self.level) {
             return Err(Error::Newer { version, index: entry.index, group: self.id });
         }
@@ -523,7 +523,7 @@ impl Group {
             Err(error) => {
                 // Every replica fails to decode the entry in the same way, so skipping it is safe.
                 tracing::error!(%error, index = entry.index, "cannot decode a committed entry");
-                return Ok(vec![Outcome::Refused(Refusal::Invalid(error.to_string()))]);
+                return Ok(vec![CommandOutcome::Refused(Refusal::Invalid(error.to_string()))]);
             }
         };
         let at = self.node.store().location(entry.index);

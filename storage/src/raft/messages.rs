@@ -4,7 +4,7 @@ use crate::journal::{Frame, Location};
 use crate::raft::Envelope;
 use crate::raft::log::EntryId;
 use crate::raft::snapshot::ServePage;
-use crate::state::apply::Outcome;
+use crate::state::apply::CommandOutcome;
 use crate::state::command::Proposal;
 use crate::state::maintenance::{Job, JobResult};
 use heddle_store::wire::Attempt;
@@ -119,7 +119,7 @@ pub enum RequestError {
 }
 
 /// The answer to a proposal.
-pub type Answer = Result<Outcome, RequestError>;
+pub type Answer = Result<CommandOutcome, RequestError>;
 /// The channel that receives the answer to a proposal.
 pub type Reply = oneshot::Sender<Answer>;
 /// The channel that receives the answer to a read index request.

@@ -176,7 +176,7 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<BTreeMap<u64, T>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::run_history::Run;
+    use crate::server::run_history::ReplicaRun;
     use std::collections::BTreeSet;
     use std::fs;
     use std::process::Command;
@@ -193,8 +193,8 @@ mod tests {
             Directory(dir)
         }
 
-        fn start(&self) -> Run {
-            Run::start(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
+        fn start(&self) -> ReplicaRun {
+            ReplicaRun::start(self.0.path(), BTreeSet::from([1, 3]), false).unwrap()
         }
 
         /// Copies the directory with `cp -a`, as an operator would.
@@ -212,7 +212,7 @@ mod tests {
     }
 
     /// Returns whether `peer` accepts a greeting and a message from this run.
-    fn is_accepted(peer: &KnownPeers, life: &Run) -> bool {
+    fn is_accepted(peer: &KnownPeers, life: &ReplicaRun) -> bool {
         peer.greet(PEER, 7, &life.greeting()).is_ok() && peer.check(PEER, 7, life.name()).is_ok()
     }
 
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn detects_copy_restored_over_the_original() {
-        let advance: [fn(&Run); 2] = [Run::end, Run::renew];
+        let advance: [fn(&ReplicaRun); 2] = [ReplicaRun::end, ReplicaRun::renew];
         for advance in advance {
             let memory = tempfile::tempdir().unwrap();
             let peer = KnownPeers::open(memory.path()).unwrap();
@@ -281,7 +281,7 @@ mod tests {
         // A copied directory can be used without the peers' acceptance if there are no peers, or if the
         // operator trusts the copy.
         for (others, trusted) in [(BTreeSet::new(), false), (BTreeSet::from([1]), true)] {
-            assert!(Run::start(dir.copy().0.path(), others, trusted).unwrap().may_participate());
+            assert!(ReplicaRun::start(dir.copy().0.path(), others, trusted).unwrap().may_participate());
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::server::atomic_file::write_synced;
 use crate::server::identity::{IDENTITY_VERSION_MAX, Identity, check_identity, read_identity};
 use crate::server::known_peers::KnownPeers;
 use crate::server::layout::IDENTITY;
-use crate::server::run_history::Run;
+use crate::server::run_history::ReplicaRun;
 use crate::server::transport::{Outbound, TransportService};
 use crate::service::StoreService;
 use crate::state::schema::DesiredState;
@@ -87,7 +87,7 @@ pub struct Replica {
     /// The reason why the replica stopped, or `None` while it runs.
     stopped: watch::Receiver<Option<StopReason>>,
     known: Arc<KnownPeers>,
-    run: Arc<Run>,
+    run: Arc<ReplicaRun>,
     is_ready: watch::Receiver<Ready>,
     is_available: watch::Receiver<Ready>,
     dir: PathBuf,
@@ -115,7 +115,7 @@ impl Replica {
             |other: &u64| rows.get(other).is_some_and(|row| row.desired_state == DesiredState::Removed);
         let others = members.iter().flatten().chain(peers.keys()).copied();
         let others = others.filter(|other| *other != id && !is_gone(other)).collect();
-        let life = Arc::new(Run::start(&dir, others, trusts_copy)?);
+        let life = Arc::new(ReplicaRun::start(&dir, others, trusts_copy)?);
         let known = Arc::new(KnownPeers::open(&dir)?);
         let replicas: Vec<String> = peers.values().cloned().collect();
         let addresses = Arc::new(Addresses::new(peers));
@@ -147,7 +147,7 @@ impl Replica {
         });
         let (reader, threads) = started.at("start the threads for", &dir)?;
         let service = Arc::new(StoreService::start(reader.clone(), shards, StoreClient::new(replicas)));
-        tokio::spawn(Run::renew_periodically(Arc::downgrade(&life)));
+        tokio::spawn(ReplicaRun::renew_periodically(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = reader.segments.clone();
         tokio::spawn(ready::watch(handle.clone(), segments, life.clone(), readiness));

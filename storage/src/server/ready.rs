@@ -3,7 +3,7 @@
 use crate::journal::Segments;
 use crate::raft::Status;
 use crate::raft::handle::Handle;
-use crate::server::run_history::Run;
+use crate::server::run_history::ReplicaRun;
 use crate::service::metrics::METRICS;
 use heddle_link::serve::Ready;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const WARN_AFTER: Duration = Duration::from_secs(3);
 pub(crate) async fn watch(
     replica: Handle,
     segments: Segments,
-    life: Arc<Run>,
+    life: Arc<ReplicaRun>,
     is_ready: watch::Sender<Ready>,
 ) {
     let mut ready_until = Instant::now();

@@ -110,7 +110,7 @@ impl RunRecord {
 
 /// The current run of this replica.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct ReplicaRun {
     dir: PathBuf,
     stored: Mutex<RunRecord>,
     /// The members that have not yet accepted this copied directory.
@@ -121,17 +121,17 @@ pub(crate) struct Run {
     started: Instant,
 }
 
-impl Run {
+impl ReplicaRun {
     /// Starts a new run in `dir`, whose journal must already exist. `others` are the ids of the other
     /// replicas. `trusted` means that the operator guarantees that nothing was written since the directory
     /// was copied.
-    pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<Run, Error> {
+    pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<ReplicaRun, Error> {
         let path = dir.join(FILE);
         let journal = dir.join("journal");
         if others.is_empty() && !path.exists() {
             // A replica without peers needs no run history, because no other replica relies on its votes or
             // acknowledgements.
-            return Ok(Run::new(dir, RunRecord { name: 0, ..RunRecord::first(0) }, BTreeSet::new()));
+            return Ok(ReplicaRun::new(dir, RunRecord { name: 0, ..RunRecord::first(0) }, BTreeSet::new()));
         }
         let place = inode_fingerprint(&journal)?;
         let last: Option<RunRecord> = match fs::read(&path) {
@@ -171,11 +171,11 @@ impl Run {
                 "this directory is a copy; the replica will participate once all other members have accepted it"
             );
         }
-        Ok(Run::new(dir, stored, waits_for))
+        Ok(ReplicaRun::new(dir, stored, waits_for))
     }
 
-    fn new(dir: &Path, stored: RunRecord, waits_for: BTreeSet<u64>) -> Run {
-        Run {
+    fn new(dir: &Path, stored: RunRecord, waits_for: BTreeSet<u64>) -> ReplicaRun {
+        ReplicaRun {
             dir: dir.into(),
             stored: Mutex::new(stored),
             may_participate: AtomicBool::new(waits_for.is_empty()),
@@ -241,7 +241,7 @@ impl Run {
     }
 
     /// Periodically replaces `life.json`, until the run ends or is dropped.
-    pub(crate) async fn renew_periodically(life: Weak<Run>) {
+    pub(crate) async fn renew_periodically(life: Weak<ReplicaRun>) {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             let Some(life) = life.upgrade().filter(|life| !life.record().has_ended) else { return };

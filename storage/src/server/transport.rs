@@ -9,7 +9,7 @@ use crate::raft::{Envelope, Input, Page, PageRow};
 use crate::repair::reader;
 use crate::server::batch_stream::send_batches;
 use crate::server::known_peers::KnownPeers;
-use crate::server::run_history::Run;
+use crate::server::run_history::ReplicaRun;
 use crate::state::catalog::Catalog;
 use crate::state::levels::{LEVEL, highest_level};
 use crate::state::schema::{Key, VALUE_BYTES_MAX};
@@ -50,7 +50,7 @@ pub(crate) struct Identity {
     pub incarnation: u64,
     /// Whether the replica is one of the cluster's initial members.
     pub is_founder: bool,
-    pub run: Arc<Run>,
+    pub run: Arc<ReplicaRun>,
 }
 
 /// A shared handle to the outgoing streams to all peers.

@@ -10,7 +10,7 @@ use crate::service::placement::Placements;
 use crate::service::recordings::archived_row;
 use crate::service::shards::Shards;
 use crate::service::{ReplyStream, hash, internal, recording_id};
-use crate::state::apply::Outcome;
+use crate::state::apply::CommandOutcome;
 use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::schema::{BlockRow, Key};
@@ -67,7 +67,7 @@ impl Blocks {
             false => Command::Pin { owner, hashes },
         };
         match self.shards.propose(shard, command, Bytes::new()).await? {
-            Outcome::Missing(is_missing) => Ok(v1::PinReply { is_missing }),
+            CommandOutcome::Missing(is_missing) => Ok(v1::PinReply { is_missing }),
             _ => Err(Status::internal("unexpected outcome of a Pin command")),
         }
     }

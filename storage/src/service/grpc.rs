@@ -2,7 +2,7 @@
 
 use crate::service::recordings::{describe, read_manifest, recording_row};
 use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
-use crate::state::apply::{ADDRESS_BYTES_MAX, Outcome, TOKEN_BYTES_MAX};
+use crate::state::apply::{ADDRESS_BYTES_MAX, CommandOutcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
 use crate::state::schema::{DesiredState, Key};
 use bytes::Bytes;
@@ -54,7 +54,7 @@ impl LogStore for StoreService {
         let shard = self.placements.shard_of(recording, is_new).await?;
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
         match self.shards.propose_attempt(attempt, shard, command, request.manifest).await? {
-            Outcome::Opened { epoch, events, last_chunk } => {
+            CommandOutcome::Opened { epoch, events, last_chunk } => {
                 // An earlier recording with the same id may have been deleted, and a late cleanup request for
                 // it could remove the shard assignment. Renewing the assignment makes the store refuse that
                 // request.
@@ -90,7 +90,9 @@ impl LogStore for StoreService {
             cut: r.cut,
         };
         match self.shards.propose(shard, command, Bytes::new()).await? {
-            Outcome::Committed { events } => Ok(Response::new(v1::SealReply { committed_events: events })),
+            CommandOutcome::Committed { events } => {
+                Ok(Response::new(v1::SealReply { committed_events: events }))
+            }
             _ => Err(Status::internal("unexpected outcome of a Seal command")),
         }
     }
@@ -315,7 +317,7 @@ impl LogStore for StoreService {
         let attempt = Attempt::of(request.metadata());
         let holder = request.into_inner().holder;
         match self.shards.propose_attempt(attempt, 0, Command::MetaAcquire { holder }, Bytes::new()).await? {
-            Outcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
+            CommandOutcome::Epoch(epoch) => Ok(Response::new(v1::MetaAcquireReply { epoch })),
             _ => Err(Status::internal("unexpected outcome of a MetaAcquire command")),
         }
     }

@@ -14,7 +14,7 @@ use crate::repair::reader::Reader;
 use crate::service::shards::Shards;
 use crate::service::shards::feature_unavailable;
 use crate::service::{internal, recording_id};
-use crate::state::apply::Outcome;
+use crate::state::apply::CommandOutcome;
 use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::levels::PACKS;
@@ -413,7 +413,7 @@ impl Packs {
             self.reader.repair_with(&key.0, row.at, &r.pack).await.map_err(internal)?;
         }
         match self.shards.propose(shard, Command::PutPack { owner, pack: name, hints }, r.pack).await? {
-            Outcome::Done => Ok(v1::PutPackReply {}),
+            CommandOutcome::Done => Ok(v1::PutPackReply {}),
             _ => Err(Status::internal("unexpected outcome of a PutPack command")),
         }
     }

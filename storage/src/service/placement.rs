@@ -8,7 +8,7 @@
 
 use crate::service::shards::Shards;
 use crate::service::{internal, recording_id};
-use crate::state::apply::Outcome;
+use crate::state::apply::CommandOutcome;
 use crate::state::catalog::Catalog;
 use crate::state::command::Command;
 use crate::state::schema::{Key, RecordingRow, RecordingState};
@@ -64,7 +64,7 @@ impl Placements {
         let recording = recording_id(&request.recording)?;
         let shard = placement(recording, self.shards.count());
         match self.shards.propose(0, Command::Place { recording, shard }, Bytes::new()).await? {
-            Outcome::Placed(shard) => Ok(v1::PlaceReply { shard }),
+            CommandOutcome::Placed(shard) => Ok(v1::PlaceReply { shard }),
             _ => Err(Status::internal("unexpected outcome of a Place command")),
         }
     }

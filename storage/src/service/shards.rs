@@ -4,7 +4,7 @@ use crate::raft::addresses::Addresses;
 use crate::raft::handle::{Handle, TICK};
 use crate::raft::{self, Answer, Input, RequestError};
 use crate::service::internal;
-use crate::state::apply::{Outcome, Refusal};
+use crate::state::apply::{CommandOutcome, Refusal};
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use bytes::Bytes;
@@ -55,7 +55,12 @@ impl Shards {
     }
 
     /// Proposes a command, and waits until it is applied.
-    pub(crate) async fn propose(&self, group: u32, command: Command, bulk: Bytes) -> Result<Outcome, Status> {
+    pub(crate) async fn propose(
+        &self,
+        group: u32,
+        command: Command,
+        bulk: Bytes,
+    ) -> Result<CommandOutcome, Status> {
         self.propose_attempt(None, group, command, bulk).await
     }
 
@@ -66,7 +71,7 @@ impl Shards {
         group: u32,
         command: Command,
         bulk: Bytes,
-    ) -> Result<Outcome, Status> {
+    ) -> Result<CommandOutcome, Status> {
         let _permit = self.reserve(bulk.len()).await?;
         if bulk.len() > BULK_BYTES_MAX {
             let message = format!("the request has {} bytes; the limit is {BULK_BYTES_MAX}", bulk.len());
@@ -92,9 +97,9 @@ impl Shards {
         permit.map_err(|_| Status::unavailable("the store is stopping"))
     }
 
-    pub(crate) fn outcome(&self, answer: Answer) -> Result<Outcome, Status> {
+    pub(crate) fn outcome(&self, answer: Answer) -> Result<CommandOutcome, Status> {
         match answer {
-            Ok(Outcome::Refused(refusal)) => Err(refusal_status(refusal)),
+            Ok(CommandOutcome::Refused(refusal)) => Err(refusal_status(refusal)),
             Ok(outcome) => Ok(outcome),
             Err(error_status) => Err(self.error_status(error_status)),
         }

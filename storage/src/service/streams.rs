@@ -8,7 +8,7 @@ use crate::service::placement::Placements;
 use crate::service::recordings::recording_row;
 use crate::service::shards::Shards;
 use crate::service::{ReplyStream, internal, recording_id};
-use crate::state::apply::Outcome;
+use crate::state::apply::CommandOutcome;
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::RecordingState;
@@ -171,7 +171,7 @@ impl Streams {
             let mut answer = answer.await.unwrap_or(Err(RequestError::Stopped));
             METRICS.appended(started);
             drop(permits);
-            while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, Outcome::Refused(_))) {
+            while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, CommandOutcome::Refused(_))) {
                 let Ok(Pending { answer: mut later, permits, started }) = proposed.try_recv() else { break };
                 match later.try_recv() {
                     Ok(later) => {
@@ -186,7 +186,7 @@ impl Streams {
                 }
             }
             let reply = self.shards.outcome(answer).map(|outcome| match outcome {
-                Outcome::Committed { events } => {
+                CommandOutcome::Committed { events } => {
                     v1::AppendReply { committed_events: events, credit_bytes: CREDIT_BYTES }
                 }
                 _ => v1::AppendReply::default(),

@@ -24,7 +24,7 @@ pub const ADDRESS_BYTES_MAX: usize = 1024;
 
 /// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandOutcome {
     /// The recording is open, and the writer can continue at the given position.
     Opened {
         /// The writer's epoch.
@@ -108,13 +108,13 @@ pub struct ApplyContext<'a, 'b> {
     pub injected_fault: InjectedFault,
 }
 
-pub(crate) fn refused(refusal: Refusal) -> Result<Outcome, Error> {
-    Ok(Outcome::Refused(refusal))
+pub(crate) fn refused(refusal: Refusal) -> Result<CommandOutcome, Error> {
+    Ok(CommandOutcome::Refused(refusal))
 }
 
 impl ApplyContext<'_, '_> {
     /// Applies the command. An error is a local failure, and must stop the replica.
-    pub fn apply(mut self, proposal: Proposal) -> Result<Outcome, Error> {
+    pub fn apply(mut self, proposal: Proposal) -> Result<CommandOutcome, Error> {
         let level = proposal.command.level();
         if level > 0 && self.rows.get::<u32>(&Key::level(self.group))?.unwrap_or(0) < level {
             return refused(Refusal::Invalid(format!("the shard has not reached feature level {level} yet")));
@@ -137,13 +137,13 @@ impl ApplyContext<'_, '_> {
                 let key = Key::level(self.group);
                 let now = self.rows.get::<u32>(&key)?.unwrap_or(0);
                 self.rows.put(&key, &now.max(level));
-                Ok(Outcome::Done)
+                Ok(CommandOutcome::Done)
             }
             Command::DropOwner { owner, until } => self.drop_owner(owner, until),
             Command::MetaAcquire { .. } => {
                 let epoch = self.rows.get::<u64>(&Key::epoch())?.unwrap_or(0) + 1;
                 self.rows.put(&Key::epoch(), &epoch);
-                Ok(Outcome::Epoch(epoch))
+                Ok(CommandOutcome::Epoch(epoch))
             }
             Command::MetaWrite { epoch, puts, deletes } => self.meta_write(epoch, puts, deletes),
             Command::Delete { recording } => self.delete(recording),
@@ -166,7 +166,7 @@ impl ApplyContext<'_, '_> {
                     self.rows.put(&key, &shard);
                 }
                 self.record_use(recording);
-                Ok(Outcome::Placed(placed.unwrap_or(shard)))
+                Ok(CommandOutcome::Placed(placed.unwrap_or(shard)))
             }
             Command::Unplace { recording, until } => {
                 if self.is_used_after(recording, until)? {
@@ -174,7 +174,7 @@ impl ApplyContext<'_, '_> {
                 }
                 self.rows.remove(Key::placement(recording).0);
                 self.rows.remove(Key::last_use(self.group, recording).0);
-                Ok(Outcome::Done)
+                Ok(CommandOutcome::Done)
             }
             Command::Member { id, address, desired_state: wish } => self.member(id, address, wish),
         }
@@ -191,11 +191,11 @@ impl ApplyContext<'_, '_> {
         self.entry_at.subrange(self.bulk_from, &self.bulk)
     }
 
-    fn open(&mut self, id: RecordingId, token: Vec<u8>, fence: bool) -> Result<Outcome, Error> {
+    fn open(&mut self, id: RecordingId, token: Vec<u8>, fence: bool) -> Result<CommandOutcome, Error> {
         if token.len() > TOKEN_BYTES_MAX {
             return refused(Refusal::Invalid("the writer's token is too long".into()));
         }
-        let opened = |row: &RecordingRow| Outcome::Opened {
+        let opened = |row: &RecordingRow| CommandOutcome::Opened {
             epoch: row.epoch,
             events: row.chain.events,
             last_chunk: row.chain.last_chunk,
@@ -281,20 +281,20 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    fn append(&mut self, id: RecordingId, epoch: u64) -> Result<Outcome, Error> {
+    fn append(&mut self, id: RecordingId, epoch: u64) -> Result<CommandOutcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
         };
         let outcome = self.append_to(id, &mut row)?;
-        if !matches!(outcome, Outcome::Refused(_)) {
+        if !matches!(outcome, CommandOutcome::Refused(_)) {
             self.rows.put(&Key::recording(self.group, id), &row);
         }
         Ok(outcome)
     }
 
     /// Appends several chunks, reading and writing the recording's row only once.
-    fn append_many(&mut self, id: RecordingId, epoch: u64, lengths: &[u32]) -> Result<Outcome, Error> {
+    fn append_many(&mut self, id: RecordingId, epoch: u64, lengths: &[u32]) -> Result<CommandOutcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
@@ -304,14 +304,14 @@ impl ApplyContext<'_, '_> {
         if lengths.iter().map(|length| *length as usize).sum::<usize>() != all.len() {
             return refused(Refusal::Invalid("the chunk lengths do not match the data size".into()));
         }
-        let mut outcome = Outcome::Committed { events: row.chain.events };
+        let mut outcome = CommandOutcome::Committed { events: row.chain.events };
         let mut from = 0;
         for length in lengths {
             let to = from + *length as usize;
             (self.bulk, self.bulk_from) = (all.slice(from..to), all_from + from);
             from = to;
             outcome = self.append_to(id, &mut row)?;
-            if matches!(outcome, Outcome::Refused(_)) {
+            if matches!(outcome, CommandOutcome::Refused(_)) {
                 break;
             }
         }
@@ -319,7 +319,7 @@ impl ApplyContext<'_, '_> {
         Ok(outcome)
     }
 
-    fn append_to(&mut self, id: RecordingId, row: &mut RecordingRow) -> Result<Outcome, Error> {
+    fn append_to(&mut self, id: RecordingId, row: &mut RecordingRow) -> Result<CommandOutcome, Error> {
         let (header, chunk_id) = match self.parse_chunk(id) {
             Ok(found) => found,
             Err(refusal) => return refused(refusal),
@@ -330,8 +330,8 @@ impl ApplyContext<'_, '_> {
             let page = page.map(|(_, page)| page).unwrap_or_default();
             let existing = chunks_of(&page).find(|chunk| chunk.first_event == header.first_event);
             return Ok(match existing {
-                Some(chunk) if chunk.id == chunk_id => Outcome::Committed { events: row.chain.events },
-                _ => Outcome::Refused(Refusal::Conflict(format!(
+                Some(chunk) if chunk.id == chunk_id => CommandOutcome::Committed { events: row.chain.events },
+                _ => CommandOutcome::Refused(Refusal::Conflict(format!(
                     "a different chunk is already committed at event {}",
                     header.first_event
                 ))),
@@ -348,7 +348,7 @@ impl ApplyContext<'_, '_> {
             return refused(Refusal::Conflict(message));
         }
         self.push_chunk(b'c', id, &mut row.chain, &header, chunk_id)?;
-        Ok(Outcome::Committed { events: row.chain.events })
+        Ok(CommandOutcome::Committed { events: row.chain.events })
     }
 
     fn seal(
@@ -358,7 +358,7 @@ impl ApplyContext<'_, '_> {
         events: u64,
         last: Hash,
         cut: bool,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
@@ -374,21 +374,26 @@ impl ApplyContext<'_, '_> {
             row.state = if cut { RecordingState::Truncated } else { RecordingState::Sealed };
             self.rows.put(&Key::recording(self.group, id), &row);
         }
-        Ok(Outcome::Committed { events })
+        Ok(CommandOutcome::Committed { events })
     }
 
     /// Adds a snapshot row. The gRPC service has already checked that the recording owns the snapshot's root
     /// block. This function cannot check that, because the block may be in another shard. The recording can
     /// lose the block only by being deleted, and this function refuses a deleted recording.
-    fn add_snapshot(&mut self, id: RecordingId, epoch: u64, row: SnapshotPlace) -> Result<Outcome, Error> {
+    fn add_snapshot(
+        &mut self,
+        id: RecordingId,
+        epoch: u64,
+        row: SnapshotPlace,
+    ) -> Result<CommandOutcome, Error> {
         if let Err(refusal) = self.writable(id, epoch)? {
             return refused(refusal);
         }
         self.rows.put(&Key::snapshot(self.group, id, row.icount), &row);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    fn delete(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn delete(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let key = Key::recording(self.group, id);
         let Some(mut row) = self.rows.get::<RecordingRow>(&key)? else {
             return refused(Refusal::NotFound);
@@ -398,7 +403,7 @@ impl ApplyContext<'_, '_> {
             return refused(Refusal::Conflict(message));
         }
         if row.state == RecordingState::Deleted {
-            return Ok(Outcome::Done);
+            return Ok(CommandOutcome::Done);
         }
         for kind in [b'c', b'w', b's', b'g', b'z'] {
             for (key, value) in self.rows.scan(Key::span_of(self.group, kind, &id.0))? {
@@ -410,10 +415,10 @@ impl ApplyContext<'_, '_> {
         row.manifest = Location::NONE;
         row.rewriting = None;
         self.rows.put(&key, &row);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    fn relabel(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn relabel(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let key = Key::recording(self.group, id);
         match self.rows.get::<RecordingRow>(&key)? {
             None => refused(Refusal::NotFound),
@@ -426,12 +431,12 @@ impl ApplyContext<'_, '_> {
                 row.manifest = self.bulk_location();
                 self.rows.retain(row.manifest);
                 self.rows.put(&key, &row);
-                Ok(Outcome::Done)
+                Ok(CommandOutcome::Done)
             }
         }
     }
 
-    fn forget(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn forget(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let key = Key::recording(self.group, id);
         match self.rows.get::<RecordingRow>(&key)? {
             Some(row) if row.state != RecordingState::Deleted => {
@@ -440,10 +445,10 @@ impl ApplyContext<'_, '_> {
             Some(_) => self.rows.remove(key.0),
             None => {}
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    fn abandon(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn abandon(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let key = Key::recording(self.group, id);
         if self.rows.has(&key)? {
             return refused(Refusal::Conflict("cannot abandon a recording that was opened".into()));
@@ -458,7 +463,7 @@ impl ApplyContext<'_, '_> {
             rewriting: None,
         };
         self.rows.put(&key, &row);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     fn meta_write(
@@ -466,7 +471,7 @@ impl ApplyContext<'_, '_> {
         epoch: u64,
         puts: Vec<(String, u32)>,
         deletes: Vec<String>,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         let newest = self.rows.get::<u64>(&Key::epoch())?.unwrap_or(0);
         if epoch != newest {
             return refused(Refusal::Fenced { epoch: newest });
@@ -487,7 +492,7 @@ impl ApplyContext<'_, '_> {
         for key in deletes {
             self.drop_if_present(&Key::meta(&key))?;
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     fn drop_if_present(&mut self, key: &Key) -> Result<(), Error> {
@@ -497,7 +502,7 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    fn member(&mut self, id: u64, address: String, wish: DesiredState) -> Result<Outcome, Error> {
+    fn member(&mut self, id: u64, address: String, wish: DesiredState) -> Result<CommandOutcome, Error> {
         if address.len() > ADDRESS_BYTES_MAX {
             return refused(Refusal::Invalid("the replica's address is too long".into()));
         }
@@ -516,6 +521,6 @@ impl ApplyContext<'_, '_> {
             _ => address,
         };
         self.rows.put(&key, &MemberRow { address, desired_state: wish });
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 }

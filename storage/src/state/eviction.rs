@@ -10,14 +10,14 @@
 
 use crate::error::Error;
 use crate::journal::Location;
-use crate::state::apply::{ApplyContext, Outcome, Refusal, refused};
+use crate::state::apply::{ApplyContext, CommandOutcome, Refusal, refused};
 use crate::state::schema::{
     ArchivedRow, BlockRow, ChunkRow, Key, OWNED_PACKS, RecordingRow, RecordingState, chunks_of,
 };
 use heddle_proto::{Hash, RecordingId};
 
 impl ApplyContext<'_, '_> {
-    pub(crate) fn archive_packs(&mut self, packs: Vec<(Hash, u64, u32)>) -> Result<Outcome, Error> {
+    pub(crate) fn archive_packs(&mut self, packs: Vec<(Hash, u64, u32)>) -> Result<CommandOutcome, Error> {
         for (pack, object, from) in packs {
             let row_key = Key::block(self.group, pack);
             // Skip a pack that was deleted while it was being archived.
@@ -30,7 +30,7 @@ impl ApplyContext<'_, '_> {
                 self.move_row(&row_key, row, location);
             }
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     fn move_row(&mut self, key: &Key, row: BlockRow, to: Location) {
@@ -45,7 +45,7 @@ impl ApplyContext<'_, '_> {
         archived: ArchivedRow,
         last_chunk: Hash,
         log: Vec<(u64, u32, u32)>,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         let row = self.rows.get::<RecordingRow>(&Key::recording(self.group, id))?;
         let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
             return refused(Refusal::NotFound);
@@ -99,10 +99,10 @@ impl ApplyContext<'_, '_> {
         let key = Key::archived(self.group, id);
         let is_evicted = self.rows.has(&Key::evicted(self.group, id))?;
         self.rows.put(&key, &ArchivedRow { is_evicted, ..archived });
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    pub(crate) fn evict(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    pub(crate) fn evict(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         self.rows.put(&Key::evicted(self.group, id), &());
         // Evict the packs even if the recording is already marked as evicted, because it may have gained
         // packs since then.
@@ -115,9 +115,9 @@ impl ApplyContext<'_, '_> {
 
     /// Points the recording's chunks at the archive. Does nothing in shards other than the one that stores
     /// the recording's log.
-    fn evict_log(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    fn evict_log(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let key = Key::archived(self.group, id);
-        let Some(archived) = self.rows.get::<ArchivedRow>(&key)? else { return Ok(Outcome::Done) };
+        let Some(archived) = self.rows.get::<ArchivedRow>(&key)? else { return Ok(CommandOutcome::Done) };
         for (_, page) in self.rows.scan(Key::span_of(self.group, b'g', &id.0))? {
             let first = chunks_of(&page).next().map_or(0, |chunk| chunk.first_event);
             let key_of_page = Key::page(self.group, b'c', id, first);
@@ -130,10 +130,10 @@ impl ApplyContext<'_, '_> {
             }
         }
         self.rows.put(&key, &ArchivedRow { is_evicted: true, ..archived });
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    pub(crate) fn restore(&mut self, id: RecordingId) -> Result<Outcome, Error> {
+    pub(crate) fn restore(&mut self, id: RecordingId) -> Result<CommandOutcome, Error> {
         let mark = Key::evicted(self.group, id);
         if self.rows.has(&mark)? {
             self.rows.remove(mark.0);
@@ -145,10 +145,10 @@ impl ApplyContext<'_, '_> {
         if let Some(archived) = self.rows.get::<ArchivedRow>(&key)? {
             self.rows.put(&key, &ArchivedRow { is_evicted: false, ..archived });
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    pub(crate) fn put_chunks(&mut self, id: RecordingId, first_event: u64) -> Result<Outcome, Error> {
+    pub(crate) fn put_chunks(&mut self, id: RecordingId, first_event: u64) -> Result<CommandOutcome, Error> {
         let from = Key::page(self.group, b'c', id, 0);
         let found = self.rows.last(&from, &Key::page(self.group, b'c', id, first_event))?;
         let Some((key, page)) = found else { return refused(Refusal::NotFound) };
@@ -171,7 +171,7 @@ impl ApplyContext<'_, '_> {
             }
         }
         self.rows.put_raw(key, new_page);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     /// Restores an evicted pack by pointing its row at the command's bulk data. Does nothing unless that data
@@ -283,7 +283,7 @@ mod tests {
 
     const PACKS: [&[u8]; 3] = [b"one", b"two", b"three"];
 
-    fn apply(catalog: &Catalog, index: u64, command: Command, bulk: &[u8]) -> Outcome {
+    fn apply(catalog: &Catalog, index: u64, command: Command, bulk: &[u8]) -> CommandOutcome {
         let bulk = Bytes::copy_from_slice(bulk);
         let entry_at = Location { segment: index, offset: 4096, bytes: 100, crc: 0 };
         let rows = &mut catalog.begin();

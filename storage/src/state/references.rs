@@ -4,7 +4,7 @@
 //! is idempotent.
 
 use crate::error::Error;
-use crate::state::apply::{ApplyContext, InjectedFault, Outcome, Refusal, refused};
+use crate::state::apply::{ApplyContext, CommandOutcome, InjectedFault, Refusal, refused};
 use crate::state::schema::{BlockRow, HINTS_MAX, Hint, Key, OWNED_BLOCKS, OWNED_PACKS, is_owner_page_full};
 use heddle_proto::{Hash, RecordingId};
 
@@ -65,7 +65,12 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Adds references to stored blocks or packs, depending on `kind`, and reports which hashes are missing.
-    pub(crate) fn pin(&mut self, kind: u8, owner: RecordingId, hashes: Vec<Hash>) -> Result<Outcome, Error> {
+    pub(crate) fn pin(
+        &mut self,
+        kind: u8,
+        owner: RecordingId,
+        hashes: Vec<Hash>,
+    ) -> Result<CommandOutcome, Error> {
         let mut wanted = Vec::with_capacity(hashes.len());
         let mut owned = vec![];
         for hash in hashes {
@@ -81,14 +86,14 @@ impl ApplyContext<'_, '_> {
         if wanted.contains(&false) {
             self.record_use(owner);
         }
-        Ok(Outcome::Missing(wanted))
+        Ok(CommandOutcome::Missing(wanted))
     }
 
     pub(crate) fn put_blocks(
         &mut self,
         owner: RecordingId,
         blocks: Vec<(Hash, u32, u32)>,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         let total: usize = blocks.iter().map(|(_, bytes, _)| *bytes as usize).sum();
         if total != self.bulk.len() {
             return refused(Refusal::Invalid("the block lengths do not match the data size".into()));
@@ -118,7 +123,7 @@ impl ApplyContext<'_, '_> {
             from += bytes as usize;
         }
         self.add_to_owner_list(OWNED_BLOCKS, owner, &owned)?;
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     pub(crate) fn put_pack(
@@ -126,7 +131,7 @@ impl ApplyContext<'_, '_> {
         owner: RecordingId,
         pack: Hash,
         hints: Vec<Hint>,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         if hints.len() > HINTS_MAX {
             return refused(Refusal::Invalid(format!(
                 "too many hints: {}; the limit is {HINTS_MAX}",
@@ -156,10 +161,10 @@ impl ApplyContext<'_, '_> {
         if is_new {
             self.add_to_owner_list(OWNED_PACKS, owner, &[pack])?;
         }
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
-    pub(crate) fn drop_owner(&mut self, owner: RecordingId, until: u64) -> Result<Outcome, Error> {
+    pub(crate) fn drop_owner(&mut self, owner: RecordingId, until: u64) -> Result<CommandOutcome, Error> {
         if self.is_used_after(owner, until)? {
             return refused(Refusal::BeingDeleted);
         }
@@ -177,7 +182,7 @@ impl ApplyContext<'_, '_> {
         }
         self.rows.remove(Key::last_use(self.group, owner).0);
         self.rows.remove(Key::evicted(self.group, owner).0);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 
     /// Removes the hints that point at a deleted pack.
@@ -235,7 +240,13 @@ mod tests {
 
     const ID: RecordingId = RecordingId([7; 16]);
 
-    fn apply(catalog: &Catalog, group: u32, index: u64, command: Command, bulk: &'static [u8]) -> Outcome {
+    fn apply(
+        catalog: &Catalog,
+        group: u32,
+        index: u64,
+        command: Command,
+        bulk: &'static [u8],
+    ) -> CommandOutcome {
         let bulk = Bytes::from_static(bulk);
         let planted = InjectedFault::None;
         let entry_at = Location { segment: 1, offset: 4096, bytes: 100, crc: 0 };
@@ -252,8 +263,8 @@ mod tests {
         entry.apply(Proposal { command, bulk }).unwrap()
     }
 
-    fn late() -> Outcome {
-        Outcome::Refused(Refusal::BeingDeleted)
+    fn late() -> CommandOutcome {
+        CommandOutcome::Refused(Refusal::BeingDeleted)
     }
 
     /// Two replicas finish the same deletion. The second one is delayed until the id is in use again.
@@ -263,21 +274,21 @@ mod tests {
         let hash = Hash::of(b"block");
         let put = || Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5)] };
         let drop_owner = |until| Command::DropOwner { owner: ID, until };
-        assert_eq!(apply(&catalog, 1, 10, put(), b"block"), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 10, put(), b"block"), CommandOutcome::Done);
         assert_eq!(
             apply(&catalog, 1, 11, drop_owner(9), b""),
             late(),
             "`until` is before the blocks were stored"
         );
-        assert_eq!(apply(&catalog, 1, 12, drop_owner(10), b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 12, drop_owner(10), b""), CommandOutcome::Done);
         assert!(!catalog.owns(1, hash, ID).unwrap());
         assert_eq!(catalog.raw(&Key::last_use(1, ID).0).unwrap(), None, "no row of the owner remains");
-        assert_eq!(apply(&catalog, 1, 13, put(), b"block"), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 13, put(), b"block"), CommandOutcome::Done);
         assert_eq!(apply(&catalog, 1, 14, drop_owner(10), b""), late());
         assert!(catalog.owns(1, hash, ID).unwrap());
         // Pinning a block that the recording already owns also protects the block from the delayed cleanup.
         let pin = Command::Pin { owner: ID, hashes: vec![hash] };
-        assert_eq!(apply(&catalog, 1, 15, pin, b""), Outcome::Missing(vec![false]));
+        assert_eq!(apply(&catalog, 1, 15, pin, b""), CommandOutcome::Missing(vec![false]));
         assert_eq!(apply(&catalog, 1, 16, drop_owner(14), b""), late());
     }
 
@@ -288,11 +299,11 @@ mod tests {
         let hash = Hash::of(b"block");
         let pin = || Command::Pin { owner: ID, hashes: vec![hash, hash] };
         let put = Command::PutBlocks { owner: ID, blocks: vec![(hash, 5, 5), (hash, 5, 5)] };
-        assert_eq!(apply(&catalog, 1, 10, pin(), b""), Outcome::Missing(vec![true, true]));
-        assert_eq!(apply(&catalog, 1, 11, put, b"blockblock"), Outcome::Done);
-        assert_eq!(apply(&catalog, 1, 12, pin(), b""), Outcome::Missing(vec![false, false]));
+        assert_eq!(apply(&catalog, 1, 10, pin(), b""), CommandOutcome::Missing(vec![true, true]));
+        assert_eq!(apply(&catalog, 1, 11, put, b"blockblock"), CommandOutcome::Done);
+        assert_eq!(apply(&catalog, 1, 12, pin(), b""), CommandOutcome::Missing(vec![false, false]));
         let drop_owner = Command::DropOwner { owner: ID, until: 12 };
-        assert_eq!(apply(&catalog, 1, 13, drop_owner, b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 13, drop_owner, b""), CommandOutcome::Done);
         assert_eq!(catalog.raw(&Key::block(1, hash).0).unwrap(), None, "the block has no owner left");
     }
 
@@ -309,20 +320,20 @@ mod tests {
             hints: hints.iter().map(|number| hint(*number)).collect(),
         };
         let early = apply(&catalog, 1, 9, put(first, &[1, 2]), b"first");
-        assert!(matches!(early, Outcome::Refused(Refusal::Invalid(_))), "packs need feature level 1");
-        assert_eq!(apply(&catalog, 1, 9, Command::Level { level: 1 }, b""), Outcome::Done);
-        assert_eq!(apply(&catalog, 1, 10, put(first, &[1, 2]), b"first"), Outcome::Done);
-        assert_eq!(apply(&catalog, 1, 11, put(second, &[2, 3]), b"second"), Outcome::Done);
+        assert!(matches!(early, CommandOutcome::Refused(Refusal::Invalid(_))), "packs need feature level 1");
+        assert_eq!(apply(&catalog, 1, 9, Command::Level { level: 1 }, b""), CommandOutcome::Done);
+        assert_eq!(apply(&catalog, 1, 10, put(first, &[1, 2]), b"first"), CommandOutcome::Done);
+        assert_eq!(apply(&catalog, 1, 11, put(second, &[2, 3]), b"second"), CommandOutcome::Done);
         let pin = Command::PinPacks { owner: other, packs: vec![first, Hash::ZERO] };
-        assert_eq!(apply(&catalog, 1, 12, pin, b""), Outcome::Missing(vec![false, true]));
+        assert_eq!(apply(&catalog, 1, 12, pin, b""), CommandOutcome::Missing(vec![false, true]));
         assert_eq!(catalog.packs_of(1, ID).unwrap(), [first, second]);
         let found = || [1, 2, 3].map(|number| catalog.pack_for_hint(1, hint(number)).unwrap());
         assert_eq!(found(), [Some(first), Some(second), Some(second)]);
         let drop_owner = |owner| Command::DropOwner { owner, until: 12 };
-        assert_eq!(apply(&catalog, 1, 13, drop_owner(ID), b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 13, drop_owner(ID), b""), CommandOutcome::Done);
         assert_eq!(found(), [Some(first), None, None]);
         assert!(catalog.owns(1, first, other).unwrap() && !catalog.owns(1, second, ID).unwrap());
-        assert_eq!(apply(&catalog, 1, 14, drop_owner(other), b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 1, 14, drop_owner(other), b""), CommandOutcome::Done);
         let (rows, _) = catalog.range(&[], &[0xff; 8], 100).unwrap();
         assert_eq!(rows.len(), 1, "only the level row should remain: {rows:?}");
     }
@@ -332,11 +343,11 @@ mod tests {
         let catalog = Catalog::new(Arc::new(MemRows::default()));
         let place = || Command::Place { recording: ID, shard: 3 };
         let unplace = |until| Command::Unplace { recording: ID, until };
-        assert_eq!(apply(&catalog, 0, 10, place(), b""), Outcome::Placed(3));
-        assert_eq!(apply(&catalog, 0, 12, place(), b""), Outcome::Placed(3));
+        assert_eq!(apply(&catalog, 0, 10, place(), b""), CommandOutcome::Placed(3));
+        assert_eq!(apply(&catalog, 0, 12, place(), b""), CommandOutcome::Placed(3));
         assert_eq!(apply(&catalog, 0, 13, unplace(11), b""), late());
         assert_eq!(catalog.get::<u32>(&Key::placement(ID)).unwrap(), Some(3));
-        assert_eq!(apply(&catalog, 0, 14, unplace(13), b""), Outcome::Done);
+        assert_eq!(apply(&catalog, 0, 14, unplace(13), b""), CommandOutcome::Done);
         assert_eq!(catalog.get::<u32>(&Key::placement(ID)).unwrap(), None);
     }
 }

@@ -4,14 +4,14 @@
 //! first new chunk has the last old chunk as its predecessor, which keeps the hash chain unbroken.
 
 use crate::error::Error;
-use crate::state::apply::{ApplyContext, Outcome, Refusal, refused};
+use crate::state::apply::{ApplyContext, CommandOutcome, Refusal, refused};
 use crate::state::schema::{Chain, Key, RecordingState, chunks_of};
 use heddle_proto::{Hash, RecordingId};
 
 impl ApplyContext<'_, '_> {
     /// Stages a new chunk. A chunk that starts at event 0 restarts the rewrite, because an earlier writer may
     /// have stopped partway.
-    pub(crate) fn rewrite(&mut self, id: RecordingId, epoch: u64) -> Result<Outcome, Error> {
+    pub(crate) fn rewrite(&mut self, id: RecordingId, epoch: u64) -> Result<CommandOutcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
@@ -45,7 +45,7 @@ impl ApplyContext<'_, '_> {
         let events = new.events;
         row.rewriting = Some(new);
         self.rows.put(&Key::recording(self.group, id), &row);
-        Ok(Outcome::Committed { events })
+        Ok(CommandOutcome::Committed { events })
     }
 
     /// Replaces the old chunks with the staged ones, provided that both have the same events of each kind.
@@ -55,14 +55,14 @@ impl ApplyContext<'_, '_> {
         epoch: u64,
         old: Hash,
         last: Hash,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<CommandOutcome, Error> {
         let mut row = match self.writable(id, epoch)? {
             Ok(row) => row,
             Err(refusal) => return refused(refusal),
         };
         if row.chain.last_chunk == last && row.rewritten_from == old {
             // The chunks have already been replaced, so this command is a retry.
-            return Ok(Outcome::Done);
+            return Ok(CommandOutcome::Done);
         }
         let Some(new) = row.rewriting.take() else {
             return refused(Refusal::Conflict("no chunks were rewritten".into()));
@@ -94,6 +94,6 @@ impl ApplyContext<'_, '_> {
         row.rewritten_from = old;
         row.chain = new;
         self.rows.put(&Key::recording(self.group, id), &row);
-        Ok(Outcome::Done)
+        Ok(CommandOutcome::Done)
     }
 }

@@ -9,7 +9,7 @@ use heddle_proto::compress::compress;
 use heddle_proto::{Body, Chunk, ChunkBuilder, Event, Hash, RecordingId, Role};
 use heddle_storage::raft::Input;
 use heddle_storage::raft::{Answer, RequestError};
-use heddle_storage::state::apply::{Outcome, Refusal};
+use heddle_storage::state::apply::{CommandOutcome, Refusal};
 use heddle_storage::state::command::{Command, Proposal};
 use heddle_storage::state::levels;
 use heddle_storage::state::schema::{Key, RecordingRow, RecordingState};
@@ -332,13 +332,15 @@ impl SimClient {
         }
     }
 
-    fn handle_outcome(&mut self, world: &mut World, request: Request, since: u64, outcome: Outcome) {
+    fn handle_outcome(&mut self, world: &mut World, request: Request, since: u64, outcome: CommandOutcome) {
         world.promised.answered += 1;
         let response = match &outcome {
-            Outcome::Opened { epoch, events, .. } => Response::Opened { epoch: *epoch, events: *events },
-            Outcome::Committed { events } => Response::Committed { events: *events },
-            Outcome::Done => Response::Done,
-            Outcome::Refused(refusal) => match refusal {
+            CommandOutcome::Opened { epoch, events, .. } => {
+                Response::Opened { epoch: *epoch, events: *events }
+            }
+            CommandOutcome::Committed { events } => Response::Committed { events: *events },
+            CommandOutcome::Done => Response::Done,
+            CommandOutcome::Refused(refusal) => match refusal {
                 Refusal::Fenced { .. } => Response::Refused(Refused::Fenced),
                 Refusal::Conflict(_) => Response::Refused(Refused::Conflict),
                 Refusal::Gap { events } => Response::Refused(Refused::Gap { events: *events }),
@@ -356,22 +358,22 @@ impl SimClient {
         if request != Request::Get {
             self.record_op(world, request.clone(), since, Some(response));
         }
-        let is_refused = matches!(outcome, Outcome::Refused(_));
+        let is_refused = matches!(outcome, CommandOutcome::Refused(_));
         match (self.step, outcome) {
-            (Step::Open, Outcome::Opened { epoch, events, .. }) => {
+            (Step::Open, CommandOutcome::Opened { epoch, events, .. }) => {
                 self.epoch = epoch;
                 self.next = self.chunks.partition_point(|chunk| chunk.header.end_event() <= events);
                 self.step = Step::Blocks;
             }
             (Step::Blocks, outcome) => {
-                let is_wanted = matches!(&outcome, Outcome::Missing(wanted) if wanted.contains(&true));
+                let is_wanted = matches!(&outcome, CommandOutcome::Missing(wanted) if wanted.contains(&true));
                 if !is_wanted {
                     let number = self.blocks[self.stored];
                     world.promised.blocks.entry(self.id).or_default().insert(number);
                     self.stored += 1;
                 }
             }
-            (Step::Write, Outcome::Committed { events }) if self.next < self.goal => {
+            (Step::Write, CommandOutcome::Committed { events }) if self.next < self.goal => {
                 let chunk = &self.chunks[self.next];
                 if events >= chunk.header.end_event() {
                     let key = (self.id, chunk.header.first_event);
@@ -379,13 +381,13 @@ impl SimClient {
                     self.next += 1;
                 }
             }
-            (Step::Write, Outcome::Committed { .. }) if self.deletes => self.step = Step::Delete,
-            (Step::Delete, Outcome::Done) => self.step = Step::DropOwner(1),
-            (Step::DropOwner(shard), Outcome::Done) => {
+            (Step::Write, CommandOutcome::Committed { .. }) if self.deletes => self.step = Step::Delete,
+            (Step::Delete, CommandOutcome::Done) => self.step = Step::DropOwner(1),
+            (Step::DropOwner(shard), CommandOutcome::Done) => {
                 let is_last = shard + 1 >= world.groups;
                 self.step = if is_last { Step::Forget } else { Step::DropOwner(shard + 1) };
             }
-            (Step::Write, Outcome::Committed { .. }) | (Step::Forget, _) => self.finish(),
+            (Step::Write, CommandOutcome::Committed { .. }) | (Step::Forget, _) => self.finish(),
             // Another writer has taken over, or the recording has ended.
             _ if is_refused => self.finish(),
             _ => {}
