@@ -87,7 +87,8 @@ pub struct Frame {
     pub data: Bytes,
 }
 
-/// The Raft state that a group must remember across restarts. A segment's opening frame stores the fields in this order.
+/// The Raft state that a group must remember across restarts. A segment's opening frame stores the fields
+/// in this order.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct StoredHardState {
     /// The highest term that the replica has seen.

@@ -218,10 +218,8 @@ impl CheckpointPolicy {
         let mut usage = self.usage();
         let current = usage.get(&self.newest_segment).copied();
         let first_kept = |group: &Group| {
-            group
-                .node
-                .store()
-                .segment_from(self.truncation_index(groups, snapshots, group.id, group.applied.index) + 1)
+            let to = self.truncation_index(groups, snapshots, group.id, group.applied.index);
+            group.node.store().segment_from(to + 1)
         };
         let below = groups.iter().filter_map(first_kept).fold(self.newest_segment, u64::min);
         let moved = &mut self.reclaiming.moved;

@@ -49,7 +49,7 @@ pub(crate) async fn authorize_exposure(
     }
     Err(Status::permission_denied(format!(
         "changing these labels of recording {} needs the role operator, because a policy would then delete it \
-             sooner, and the caller did not record it",
+         sooner, and the caller did not record it",
         before.id.short()
     )))
 }

@@ -11,8 +11,7 @@
 //! rewritten to reclaim space.
 
 use crate::repair::reader::Reader;
-use crate::service::shards::Shards;
-use crate::service::shards::feature_unavailable;
+use crate::service::shards::{Shards, feature_unavailable};
 use crate::service::{internal, recording_id};
 use crate::state::apply::CommandOutcome;
 use crate::state::catalog::Catalog;

@@ -64,7 +64,8 @@ impl Shards {
         self.propose_attempt(None, group, command, bulk).await
     }
 
-    /// Like [`Shards::propose`], but the command is refused if the client has given up on `attempt` and retried the request.
+    /// Like [`Shards::propose`], but the command is refused if the client has given up on `attempt` and
+    /// retried the request.
     pub(crate) async fn propose_attempt(
         &self,
         attempt: Option<Attempt>,

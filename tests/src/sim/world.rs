@@ -282,7 +282,8 @@ impl World {
         self.at(rng.gen_range(1..late), Event::Deliver { to, life, from: from as u64 + 1, envelope });
     }
 
-    /// Processes events until it is a client's turn, and returns that client's slot. Returns `None` when the run is over.
+    /// Processes events until it is a client's turn, and returns that client's slot. Returns `None`
+    /// when the run is over.
     pub fn run_until_client(&mut self, rng: &mut ChaCha8Rng) -> Option<usize> {
         while self.now < FAULT_PERIOD + QUIET_PERIOD && self.violation.is_none() {
             let Some(((time, number), event)) = self.events.pop_first() else { break };
