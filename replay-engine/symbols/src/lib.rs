@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod architecture;
 mod discarded;
 mod elf_file;
 mod kallsyms;
@@ -14,9 +15,10 @@ mod symbol;
 mod table;
 mod unwind;
 
+pub use architecture::Architecture;
 pub use elf_file::{ElfError, ElfFile, FILE_BYTES_MAX};
 pub use kallsyms::{Kallsyms, PhysicalMemory};
 pub use stale::is_other_build;
 pub use symbol::{Symbol, SymbolKind};
 pub use table::{LookupError, Statement, Symbols};
-pub use unwind::{Architecture, Backtrace, CortexM, Cpu, Stack, is_thunk};
+pub use unwind::{Backtrace, CortexM, Cpu, Stack, is_thunk};

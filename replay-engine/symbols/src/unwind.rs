@@ -10,6 +10,7 @@
 mod cortex_m;
 mod orc;
 
+use crate::architecture::Architecture;
 use crate::discarded::Section;
 use crate::table::Symbols;
 pub use cortex_m::CortexM;
@@ -25,35 +26,6 @@ const GUESSED_FRAMES_MAX: usize = 16;
 /// The number of words above the stack pointer that such a scan reads.
 const SCANNED_WORDS_MAX: u64 = 1024;
 const REGISTERS: usize = 33;
-
-/// An instruction set whose stack can be unwound.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Architecture {
-    X86,
-    X86_64,
-    Arm,
-    Aarch64,
-    Riscv32,
-    Riscv64,
-}
-
-impl Architecture {
-    fn word_bytes(self) -> u64 {
-        if matches!(self, Architecture::X86 | Architecture::Arm | Architecture::Riscv32) { 4 } else { 8 }
-    }
-
-    /// Returns the DWARF numbers of the stack pointer, the frame pointer and the return address.
-    fn special_registers(self) -> [usize; 3] {
-        match self {
-            Architecture::X86 => [4, 5, 8],
-            Architecture::X86_64 => [7, 6, 16],
-            Architecture::Arm => [13, 11, 14],
-            Architecture::Aarch64 => [31, 29, 30],
-            Architecture::Riscv32 | Architecture::Riscv64 => [2, 8, 1],
-        }
-    }
-}
 
 /// The registers of a CPU, or of one frame.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //! kernel's table at the moment of a snapshot.
 
 use super::u64_at;
-use crate::unwind::Architecture;
+use crate::architecture::Architecture;
 
 const PAGE: usize = 4096;
 
