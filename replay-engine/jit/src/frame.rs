@@ -1,6 +1,17 @@
 //! The state that the machine passes to native code, and its layout in memory.
 
 use crate::Tlb;
+use std::ops::Range;
+
+/// The work that native code does for observers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Instrumentation {
+    /// Whether native code keeps the list for [`Jit::executed_blocks`](crate::Jit::executed_blocks).
+    pub lists_blocks: bool,
+    /// The offsets within a watched page at which native code leaves each access to the interpreter. With `None`, it
+    /// does so at all offsets.
+    pub watched_offsets: Option<Range<u16>>,
+}
 
 /// The floating-point instructions that native code may execute. It never changes `fcsr` or `mstatus.FS`, so it
 /// executes only those that would not change them either.

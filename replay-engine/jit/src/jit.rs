@@ -1,13 +1,12 @@
 //! The cache of native code: compiles pages, finds their entry points, and runs them.
 
 use crate::code_buffer::CodeBuffer;
-use crate::frame::{ExecutedBlock, ExitPoint, Frame, Guest, NO_RESERVATION};
+use crate::frame::{ExecutedBlock, ExitPoint, Frame, Guest, Instrumentation, NO_RESERVATION};
 use crate::ir::{BLOCK_MAX, Block};
 use crate::{Access, PAGE, peephole, x86};
 use memmap2::{MmapMut, MmapOptions};
 use std::collections::HashSet;
 use std::io;
-use std::ops::Range;
 
 /// The size of a page's table of entry points, which has four bytes for each possible instruction offset.
 const TABLE_BYTES: usize = 2 * PAGE;
@@ -43,16 +42,6 @@ pub enum Exit {
         /// The number of its instructions that have already run.
         executed: usize,
     },
-}
-
-/// The work that native code does for observers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Instrumentation {
-    /// Whether native code keeps the list for [`Jit::executed_blocks`].
-    pub lists_blocks: bool,
-    /// The offsets within a watched page at which native code leaves each access to the interpreter. With `None`, it
-    /// does so at all offsets.
-    pub watched_offsets: Option<Range<u16>>,
 }
 
 /// The native code for one machine.

@@ -21,8 +21,8 @@ mod peephole;
 mod tlb;
 mod x86;
 
-pub use frame::{BlockExit, ExecutedBlock, FloatMode, Guest};
-pub use jit::{Error, Exit, Instrumentation, Jit};
+pub use frame::{BlockExit, ExecutedBlock, FloatMode, Guest, Instrumentation};
+pub use jit::{Error, Exit, Jit};
 pub use tlb::{Access, MmuIndex, TLB_ENTRIES, Tlb};
 
 /// The size of a guest page in bytes.

@@ -2,8 +2,7 @@
 
 use super::assembler::{Alu, Assembler, Reg};
 use super::registers::*;
-use crate::Instrumentation;
-use crate::frame::Frame;
+use crate::frame::{Frame, Instrumentation};
 use crate::ir::Size::{Double, Half, Word};
 use std::mem::offset_of;
 
