@@ -2,10 +2,12 @@
 //!
 //! The blocks are laid out in the order of their guest addresses. Code that rarely runs follows the last block.
 
+mod float;
+mod integer;
+mod memory;
+
 use super::Runtime;
 use super::assembler::{Alu, Assembler, Cc, Label, Operand, Reg, Single};
-use super::float::TinyResult;
-use super::memory::WatchedPage;
 use super::registers::*;
 use super::runtime::LEAVE_TO_ADDRESS;
 use crate::PAGE;
@@ -14,6 +16,8 @@ use crate::groups::Group;
 use crate::ir::Size::{Double, Word};
 use crate::ir::{Block, Condition, Instruction, Register, Size, StatusUpdate};
 use crate::tlb::Entry;
+use float::TinyResult;
+use memory::WatchedPage;
 use std::mem::offset_of;
 
 /// Compiles blocks for the offset `origin` of the code buffer. Returns the code, and the offset of each block.
@@ -41,7 +45,7 @@ pub(crate) fn compile(runtime: &Runtime, blocks: &[Block], origin: usize) -> (Ve
 }
 
 /// Code that rarely runs.
-pub(super) enum Cold {
+enum Cold {
     Leave(ExitPoint),
     /// A jump to this offset from the start of the page, which lies in another page.
     FarJump(i32),
@@ -57,9 +61,9 @@ pub(super) enum Cold {
     },
 }
 
-pub(super) struct Compiler<'a> {
-    pub(super) asm: Assembler,
-    pub(super) runtime: &'a Runtime,
+struct Compiler<'a> {
+    asm: Assembler,
+    runtime: &'a Runtime,
     blocks: &'a [Block],
     /// The label of each block.
     labels: Vec<Label>,
@@ -67,17 +71,17 @@ pub(super) struct Compiler<'a> {
     leave_to_address: Label,
     /// The block being compiled, and the index of the instruction in it.
     block: usize,
-    pub(super) index: usize,
+    index: usize,
     /// The label of the code that leaves the current instruction to the interpreter, once it is needed.
     exit: Option<Label>,
     /// The label of the block whose code follows, to which no jump is needed.
     next_label: Option<Label>,
     /// The floating-point mode that the current block has already checked for.
-    pub(super) float_mode: FloatMode,
+    float_mode: FloatMode,
     /// The latest group of memory accesses, and the index of its first member.
-    pub(super) group: Option<(Group, usize)>,
+    group: Option<(Group, usize)>,
     /// The labels at which the current block's groups continue if their lookup fails. `None` disables groups.
-    pub(super) group_fallbacks: Option<Vec<(usize, Label)>>,
+    group_fallbacks: Option<Vec<(usize, Label)>>,
     cold: Vec<(Label, Cold)>,
 }
 
@@ -116,7 +120,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the current instruction and the rest of its block.
-    pub(super) fn remaining_instructions(&self) -> &'a [Instruction] {
+    fn remaining_instructions(&self) -> &'a [Instruction] {
         &self.blocks[self.block].instructions[self.index..]
     }
 
@@ -199,7 +203,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the label of code that will be emitted after the last block.
-    pub(super) fn defer(&mut self, cold: Cold) -> Label {
+    fn defer(&mut self, cold: Cold) -> Label {
         let label = self.asm.new_label();
         self.cold.push((label, cold));
         label
@@ -207,7 +211,7 @@ impl<'a> Compiler<'a> {
 
     /// Returns the label of code that leaves the current instruction to the interpreter. The instruction must not
     /// have had any effect when it jumps there.
-    pub(super) fn exit_label(&mut self) -> Label {
+    fn exit_label(&mut self) -> Label {
         let executed = self.index as u8;
         let unexecuted = self.remaining_instructions().len() as u8;
         let point = ExitPoint { start: self.blocks[self.block].start, executed, unexecuted };
@@ -215,18 +219,18 @@ impl<'a> Compiler<'a> {
         *self.exit.insert(label)
     }
 
-    pub(super) fn exit_if(&mut self, condition: Cc) {
+    fn exit_if(&mut self, condition: Cc) {
         let label = self.exit_label();
         self.asm.jump_if(condition, label);
     }
 
-    pub(super) fn exit_always(&mut self) {
+    fn exit_always(&mut self) {
         let label = self.exit_label();
         self.asm.jump(label);
     }
 
     /// Writes a value to `rd`. Overwrites rax if both are in memory.
-    pub(super) fn set(&mut self, rd: Register, value: impl Into<Operand>) {
+    fn set(&mut self, rd: Register, value: impl Into<Operand>) {
         match (place(rd), value.into()) {
             (Operand::Imm(_), _) => {}
             (to @ Operand::Mem(_), from @ Operand::Mem(_)) => {
@@ -238,7 +242,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns a register that holds `value`, and loads `scratch` with it if necessary.
-    pub(super) fn in_register(&mut self, value: Operand, scratch: Reg) -> Reg {
+    fn in_register(&mut self, value: Operand, scratch: Reg) -> Reg {
         if let Operand::Reg(reg) = value {
             return reg;
         }
@@ -247,7 +251,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Emits `to = value + constant`.
-    pub(super) fn add_constant(&mut self, to: Reg, value: Operand, constant: i32) {
+    fn add_constant(&mut self, to: Reg, value: Operand, constant: i32) {
         match self.in_register(value, to) {
             reg if constant == 0 => self.asm.mov(Double, to, reg),
             reg => self.asm.lea(Double, to, reg.at(constant)),
@@ -292,7 +296,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Compares two values, and returns the condition code that corresponds to `condition` for them.
-    pub(super) fn compare(&mut self, condition: Cc, a: Operand, b: Operand) -> Cc {
+    fn compare(&mut self, condition: Cc, a: Operand, b: Operand) -> Cc {
         match (a, b) {
             (Operand::Imm(_), Operand::Reg(_) | Operand::Mem(_)) => {
                 return self.compare(condition.mirrored(), b, a);

@@ -2,9 +2,6 @@
 
 mod assembler;
 mod compiler;
-mod float;
-mod integer;
-mod memory;
 mod registers;
 mod runtime;
 

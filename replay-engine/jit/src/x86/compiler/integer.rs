@@ -1,10 +1,10 @@
 //! Compiles integer arithmetic.
 
-use super::assembler::{Alu, Bit, Cc, Count, Label, Operand, Packed, Reg, Shift, Single};
-use super::compiler::{Cold, Compiler};
-use super::registers::*;
+use super::{Cold, Compiler};
 use crate::ir::Size::{Double, Word};
 use crate::ir::{Binary, Register, Size, Unary, Width};
+use crate::x86::assembler::{Alu, Bit, Cc, Count, Label, Operand, Packed, Reg, Shift, Single};
+use crate::x86::registers::*;
 
 impl Compiler<'_> {
     pub(super) fn binary(&mut self, operation: Binary, width: Width, rd: Register, a: Operand, b: Operand) {

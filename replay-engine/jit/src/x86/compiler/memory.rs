@@ -3,14 +3,14 @@
 //! Every address in guest RAM that native code uses comes from [`Compiler::look_up`], which checks that all accessed
 //! bytes lie in a page that the TLB holds.
 
-use super::assembler::{Alu, Cc, Label, Mem, Operand, Reg, Shift};
-use super::compiler::{Cold, Compiler};
-use super::registers::*;
+use super::{Cold, Compiler};
 use crate::frame::NO_RESERVATION;
 use crate::groups::Group;
 use crate::ir::Size::{Double, Word};
 use crate::ir::{Atomic, Location, Register, Size, Width};
 use crate::tlb::{Entry, TABLE_BYTES, WATCHED};
+use crate::x86::assembler::{Alu, Cc, Label, Mem, Operand, Reg, Shift};
+use crate::x86::registers::*;
 use crate::{Access, PAGE, TLB_ENTRIES};
 use std::mem::offset_of;
 use std::ops::Range;

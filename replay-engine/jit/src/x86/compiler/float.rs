@@ -12,11 +12,11 @@
 //!
 //! The floating-point registers stay in memory, and rcx points to them during each instruction.
 
-use super::assembler::{Alu, Bit, Cc, Conversion, Label, Mem, Packed, Scalar, Shift, Single};
-use super::compiler::{Cold, Compiler};
-use super::registers::*;
+use super::{Cold, Compiler};
 use crate::ir::Size::{Double, Word};
 use crate::ir::{Float, Location, Register, Size, Width};
+use crate::x86::assembler::{Alu, Bit, Cc, Conversion, Label, Mem, Packed, Scalar, Shift, Single};
+use crate::x86::registers::*;
 use crate::{Access, FloatMode};
 
 /// The check of a result whose exponent is outside the safe range. The result is used only if it is finite and a
