@@ -5,8 +5,9 @@
 //! each network gets a `filter-replay`. Host-only options, such as a monitor or a forwarded port, apply while
 //! the guest is being recorded but are not stored in the recording.
 
+pub mod allowlist;
 mod boolean;
-pub(crate) mod console;
+mod console;
 mod devices;
 mod disks;
 mod everyday;
@@ -26,15 +27,14 @@ pub use disks::{LiveDisks, WritableImage};
 pub use lifecycle::Lifecycle;
 pub use plan::{Disk, HostArgument, Plan, StateSource};
 
-use super::allowlist::refusals;
 use super::log::Dialect;
 use super::options::{
     DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, REMOVED_IN_10, is_builtin_firmware,
 };
-pub(crate) use machine::{is_single_cpu, memory};
+use allowlist::refusals;
+use machine::{is_single_cpu, memory};
 use std::fmt;
 use std::path::{Path, PathBuf};
-pub(crate) use tables::parts;
 
 /// An option that cannot be recorded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Target<'_> {
 /// The placeholders that stand for paths in a recorded command line.
 const PLACEHOLDERS: [&str; 3] = ["{file:", "{disk:", "{scratch}"];
 
-pub(super) fn has_placeholder(argument: &str) -> bool {
+fn has_placeholder(argument: &str) -> bool {
     PLACEHOLDERS.iter().any(|placeholder| argument.contains(placeholder))
 }
 

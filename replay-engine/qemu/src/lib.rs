@@ -2,7 +2,6 @@
 //!
 //! This crate does no I/O. The node crate manages QEMU's processes and files.
 
-pub mod allowlist;
 pub mod command;
 pub mod feed;
 pub mod log;
@@ -13,3 +12,5 @@ pub mod roles;
 pub mod saved_state;
 pub mod semihosting;
 pub mod vmstate;
+
+pub use command::allowlist;

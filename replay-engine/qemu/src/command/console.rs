@@ -16,7 +16,7 @@ pub(super) use stored::check_device;
 pub use stored::{
     CONSOLE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
-pub(crate) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
+pub(super) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
 
 use super::{HostArgument, PlanMode, Planner, Refused, refuse};
 use survey::{Chardev, Guest, MONITOR_OPTIONS, Survey};

@@ -157,7 +157,7 @@ impl Planner<'_> {
     }
 }
 
-pub(crate) fn is_single_cpu(key: &str, value: &str) -> bool {
+pub(super) fn is_single_cpu(key: &str, value: &str) -> bool {
     match (key, value) {
         (count, "") => count == "1",
         ("cpus" | "maxcpus" | "cores" | "threads" | "sockets" | "dies" | "clusters", count) => count == "1",
@@ -177,7 +177,7 @@ pub(super) fn normalize_size(value: &str) -> Option<String> {
 }
 
 /// Parses the value of `-m` into bytes. As in QEMU, a number without a suffix is in MiB.
-pub(crate) fn memory(value: &str) -> Option<u64> {
+pub(super) fn memory(value: &str) -> Option<u64> {
     let properties = pairs(value);
     let size = properties
         .iter()

@@ -5,7 +5,7 @@ use super::{Plan, Planner};
 
 /// Splits an option's value at single commas. Unlike [`pairs`](super::pairs), this keeps each part as it was written,
 /// so `serial=` stays different from `serial`.
-pub(crate) fn parts(value: &str) -> Vec<&str> {
+pub(super) fn parts(value: &str) -> Vec<&str> {
     let mut parts = vec![];
     let mut start = 0;
     let mut commas = value.match_indices(',').map(|(at, _)| at).peekable();

@@ -1,7 +1,7 @@
 //! Tests the conversion of a user's QEMU command line into a recordable one.
 
 use super::*;
-use crate::allowlist::check;
+use crate::command::allowlist::check;
 use crate::recorded::{arguments, isolated};
 use heddle_proto::QemuSpec;
 

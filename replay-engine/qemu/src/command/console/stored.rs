@@ -65,19 +65,19 @@ pub(in crate::command) fn check_device(name: &str, properties: &[(String, String
 }
 
 /// Returns whether a recording may attach a character device to `device` with the property `key=value`.
-pub(crate) fn is_stored_reference(device: &str, key: &str, value: &str) -> bool {
+pub(in crate::command) fn is_stored_reference(device: &str, key: &str, value: &str) -> bool {
     DEVICES.contains(&device) && is_chardev_key(key) && is_id(value)
 }
 
 /// Returns whether a recording may give `value` to `-serial`, `-parallel` or `-debugcon`.
-pub(crate) fn is_stored_port(option: &str, value: &str) -> bool {
+pub(in crate::command) fn is_stored_port(option: &str, value: &str) -> bool {
     ["none", "null", "stdio", "vc"].contains(&value)
         || value.strip_prefix("file:").is_some_and(|path| is_scratch_file(path, option))
         || value.strip_prefix("chardev:").is_some_and(is_id)
 }
 
 /// Returns whether a recording may give `value` to `-chardev`.
-pub(crate) fn is_stored_chardev(value: &str) -> bool {
+pub(in crate::command) fn is_stored_chardev(value: &str) -> bool {
     let has_id = |property: &str| property.strip_prefix("id=").is_some_and(is_id);
     match value.split(',').collect::<Vec<_>>()[..] {
         ["null" | "stdio" | "testdev", id] => has_id(id),

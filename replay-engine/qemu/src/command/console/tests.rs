@@ -1,7 +1,7 @@
 //! Tests the stored form and the live form of character devices.
 
 use super::*;
-use crate::allowlist::check;
+use crate::command::allowlist::check;
 use crate::command::{Plan, Refusals, Target, plan};
 use crate::log::Dialect;
 

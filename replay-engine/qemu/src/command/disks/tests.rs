@@ -1,6 +1,6 @@
 //! Tests the spellings of drives, and the choice of the images that receive the guest's writes.
 
-use crate::allowlist::check;
+use crate::command::allowlist::check;
 use crate::command::{Plan, PlanMode, Refusals, Target, plan};
 use crate::log::Dialect;
 

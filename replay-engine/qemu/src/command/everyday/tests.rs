@@ -1,6 +1,6 @@
 //! Tests the conversion of the options that test harnesses commonly pass.
 
-use crate::allowlist::check;
+use crate::command::allowlist::check;
 use crate::command::{Plan, PlanMode, Refusals, Target, plan};
 use crate::log::Dialect;
 use std::path::PathBuf;

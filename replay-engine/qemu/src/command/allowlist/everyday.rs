@@ -1,7 +1,8 @@
 //! Validates the recorded forms of semihosting, firmware tables, multiboot modules and NUMA nodes.
 
 use super::{Keys, has_only_keys, is_file, is_name, is_text, is_word};
-use crate::command::{pairs, parts};
+use crate::command::pairs;
+use crate::command::tables::parts;
 
 /// The keys of `-semihosting-config` that may follow `enable=on,target=native`.
 const SEMIHOSTING: Keys = &[("userspace", is_word), ("chardev", is_word), ("arg", is_text)];

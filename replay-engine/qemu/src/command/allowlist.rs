@@ -1,4 +1,4 @@
-//! Validates a recorded command line against the forms that [`plan`](super::command::plan) can produce.
+//! Validates a recorded command line against the forms that [`plan`](super::plan) can produce.
 //!
 //! Recordings are untrusted, so replaying one must not give QEMU access to the host. Each option has a list
 //! of allowed keys, and each key has a validator for its value. A file can only be named by a placeholder
@@ -7,9 +7,10 @@
 
 mod everyday;
 
-use super::command::console::{is_stored_chardev, is_stored_port, is_stored_reference};
-use super::command::{Refused, has_placeholder, is_single_cpu, memory, pairs, refuse};
-use super::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
+use super::console::{is_stored_chardev, is_stored_port, is_stored_reference};
+use super::machine::{is_single_cpu, memory};
+use super::{Refused, has_placeholder, pairs, refuse};
+use crate::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
 
 /// The allowed keys of an option, each with the validator for its value. The empty key stands for a leading
 /// value without a key.
@@ -105,7 +106,7 @@ const HOST_PROPERTIES: [&str; 27] = [
     "dtb",
 ];
 
-/// Checks that a recorded command line has only options that [`plan`](super::command::plan) can produce, and
+/// Checks that a recorded command line has only options that [`plan`](super::plan) can produce, and
 /// returns the first violation. A command line that a node receives over the network must follow the same
 /// rules as one that a user types.
 pub fn check(recorded: &[String]) -> Result<(), Refused> {
@@ -113,7 +114,7 @@ pub fn check(recorded: &[String]) -> Result<(), Refused> {
 }
 
 /// Returns all violations in a recorded command line.
-pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
+pub(super) fn refusals(recorded: &[String]) -> Vec<Refused> {
     let mut networks = vec![];
     let mut filtered = vec![];
     let mut refused = vec![];
@@ -157,7 +158,7 @@ pub(crate) fn refusals(recorded: &[String]) -> Vec<Refused> {
     refused
 }
 
-/// Checks that the options of `-icount` are ones that [`plan`](super::command::plan) can produce.
+/// Checks that the options of `-icount` are ones that [`plan`](super::plan) can produce.
 pub fn check_icount(icount: &str) -> Result<(), Refused> {
     let is_known = |key: &str, value: &str| match key {
         "shift" => value == "auto" || value.parse::<u32>().is_ok_and(|shift| shift <= 10),
