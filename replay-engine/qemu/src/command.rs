@@ -7,6 +7,7 @@
 
 pub mod allowlist;
 mod boolean;
+mod channel;
 mod console;
 mod devices;
 mod disks;
@@ -19,9 +20,9 @@ mod semihosting;
 mod tables;
 pub mod validity;
 
+pub use channel::{Address, Backend, Channel, OutputFile, Port, PortKind, Socket, StdinUse};
 pub use console::{
-    Address, Backend, CONSOLE_FILE, Channel, GATE_FILE, OutputFile, Port, PortKind, Socket, StdinUse,
-    chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
+    CONSOLE_FILE, GATE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
 pub use disks::{LiveDisks, WritableImage};
 pub use lifecycle::Lifecycle;

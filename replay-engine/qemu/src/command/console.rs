@@ -11,13 +11,13 @@ mod stored;
 mod survey;
 
 pub(super) use backend::with_absolute_paths;
-pub use backend::{Address, Backend, OutputFile, Socket};
 pub(super) use stored::check_device;
 pub use stored::{
     CONSOLE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
 pub(super) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
 
+use super::channel::{Backend, Channel, Port, PortKind, Socket, StdinUse};
 use super::{HostArgument, PlanMode, Planner, Refused, refuse};
 use survey::{Chardev, Guest, MONITOR_OPTIONS, Survey};
 
@@ -25,38 +25,10 @@ use survey::{Chardev, Guest, MONITOR_OPTIONS, Survey};
 /// does so when every socket with `wait=on` has a client.
 pub const GATE_FILE: &str = "gate";
 
-/// The way in which QEMU uses its standard input.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StdinUse {
-    /// QEMU neither reads it nor changes the terminal's settings.
-    #[default]
-    Unused,
-    /// QEMU reads it for a semihosting guest, and does not change the terminal's settings.
-    Cooked,
-    /// QEMU reads it key by key, but Ctrl-C on a terminal still sends SIGINT.
-    WithSignals,
-    /// QEMU reads it key by key, including Ctrl-C.
-    WithoutSignals,
-}
+/// The host-only options that concern character devices. An option that is not passed to QEMU becomes `None`.
+type HostOptions = Vec<Option<(String, String)>>;
 
-/// A host connection that the node relays while recording.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Channel {
-    /// QEMU's name for the character device.
-    pub label: String,
-    /// The option that defines the character device, for messages.
-    pub option: String,
-    /// The host side of the connection.
-    pub backend: Backend,
-    /// The file that receives a copy of the output.
-    pub log: Option<OutputFile>,
-    /// The multiplexer's escape key, or `None` if all input goes to the port that has the focus.
-    pub escape: Option<u8>,
-    /// The users of the connection, in the order in which the multiplexer switches between them.
-    pub ports: Vec<Port>,
-    /// The index of the port that receives the input at first.
-    pub focus: usize,
-}
+const CTRL_A: u8 = 1;
 
 impl Channel {
     /// Returns the channel that connects the user directly to the standard input and output of a QEMU that runs
@@ -79,55 +51,7 @@ impl Channel {
             focus: 0,
         }
     }
-
-    /// Returns how many times the channel's output appears on standard output. The backend and the log can each put
-    /// it there.
-    pub fn stdout_copies(&self) -> usize {
-        let is_on_stdout = match &self.backend {
-            Backend::Stdio => true,
-            Backend::File(output, _) => output.is_stdout(),
-            _ => false,
-        };
-        usize::from(is_on_stdout) + usize::from(self.log.as_ref().is_some_and(OutputFile::is_stdout))
-    }
 }
-
-/// A user of a [`Channel`] inside QEMU.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Port {
-    /// The kind of user.
-    pub kind: PortKind,
-    /// The name of the pipes `NAME.in` and `NAME.out` in the scratch directory, or `None` for QEMU's standard input
-    /// and output.
-    pub pipe: Option<String>,
-}
-
-/// The kind of a [`Port`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PortKind {
-    /// A port of the board, whose input QEMU always logs.
-    Board,
-    /// A device with `chardev=`, whose input QEMU logs only if the tap has registered it.
-    Device,
-    /// The guest's semihosting reads of standard input. They lose nothing, so the input needs no pacing.
-    Semihosting,
-    /// The human monitor.
-    Hmp,
-    /// A QMP monitor.
-    Qmp,
-}
-
-impl PortKind {
-    /// Returns whether the port belongs to the guest.
-    pub fn is_guest(self) -> bool {
-        matches!(self, PortKind::Board | PortKind::Device)
-    }
-}
-
-/// The host-only options that concern character devices. An option that is not passed to QEMU becomes `None`.
-type HostOptions = Vec<Option<(String, String)>>;
-
-const CTRL_A: u8 = 1;
 
 impl Planner<'_> {
     /// Keeps an option for [`Planner::connect_chardevs`], which needs the whole command line.

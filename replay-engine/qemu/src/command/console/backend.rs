@@ -1,72 +1,10 @@
 //! Parses the host side of a character device, from `-chardev` or from a short form such as `tcp::4444,server`.
 
 use crate::command::boolean::boolean;
+use crate::command::channel::{Address, Backend, OutputFile, Socket, standard_stream};
 use crate::command::{absolute, join, pairs, take};
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
-
-/// A host connection that the node can open in QEMU's place.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Backend {
-    /// The user's standard input and output.
-    Stdio,
-    /// A connection that discards output and has no input.
-    Null,
-    /// A file for the output, and optionally a file for the input.
-    File(OutputFile, Option<PathBuf>),
-    /// The named pipes `PATH.in` and `PATH.out`, or else `PATH` itself.
-    Pipe(PathBuf),
-    /// A new pseudo-terminal.
-    Pty,
-    /// A stream socket.
-    Socket(Socket),
-}
-
-/// A file that receives output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OutputFile {
-    /// The path as the user gave it.
-    pub path: PathBuf,
-    /// Whether the file keeps its contents.
-    pub appends: bool,
-}
-
-impl OutputFile {
-    /// Returns whether the path names standard output, as `/dev/stdout` does.
-    pub fn is_stdout(&self) -> bool {
-        standard_stream(&self.path) == Some(1)
-    }
-}
-
-/// Returns the descriptor of the standard stream that `path` names, if it names one.
-fn standard_stream(path: &Path) -> Option<usize> {
-    ["stdin", "stdout", "stderr"].iter().enumerate().position(|(fd, name)| {
-        let forms = [format!("/dev/{name}"), format!("/dev/fd/{fd}"), format!("/proc/self/fd/{fd}")];
-        forms.iter().any(|form| path == Path::new(form))
-    })
-}
-
-/// The settings of a stream socket.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Socket {
-    /// The address to listen on or to connect to.
-    pub address: Address,
-    /// Whether the socket listens.
-    pub is_server: bool,
-    /// Whether the guest starts only after a client has connected.
-    pub waits: bool,
-    /// Whether the connection uses the telnet protocol.
-    pub is_telnet: bool,
-}
-
-/// The address of a stream socket.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Address {
-    /// The path of a Unix socket.
-    Unix(PathBuf),
-    /// A host and a port. An empty host stands for all of this host's addresses.
-    Tcp(String, u16),
-}
+use std::path::PathBuf;
 
 /// A parsed character device.
 pub(super) struct Spec {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::allowlist::check;
-use crate::command::{Plan, Refusals, Target, plan};
+use crate::command::{Address, Plan, Refusals, Target, plan};
 use crate::log::Dialect;
 
 fn words(line: &str) -> Vec<String> {
