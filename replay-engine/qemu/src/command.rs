@@ -24,9 +24,8 @@ pub use channel::{Address, Backend, Channel, OutputFile, Port, PortKind, Socket,
 pub use console::{
     CONSOLE_FILE, GATE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
 };
-pub use disks::{LiveDisks, WritableImage};
 pub use lifecycle::Lifecycle;
-pub use plan::{Disk, HostArgument, Plan, StateSource};
+pub use plan::{Disk, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
 
 use super::log::Dialect;
 use super::options::{

@@ -1,16 +1,14 @@
 //! Converts drive options into a recordable form. Each drive becomes a copy-on-write overlay on its image,
 //! with a `blkreplay` layer on top, and is attached to the bus that QEMU would choose.
 
-mod live;
 mod spellings;
 mod writes;
 
-pub use live::LiveDisks;
 pub(super) use spellings::with_drives;
-pub use writes::WritableImage;
 pub(super) use writes::WriteSettings;
 
 use super::boolean::is_on;
+use super::plan::find_drives;
 use super::{Disk, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
 use std::path::PathBuf;
 
@@ -232,7 +230,7 @@ impl Planner<'_> {
     pub(super) fn remove_layers_of_synchronous_devices(&mut self) {
         let plan = &mut self.plan;
         for disk in 0..plan.disks.len() {
-            let Some((overlay, Some(layer))) = writes::find_drives(&plan.arguments, disk) else { continue };
+            let Some((overlay, Some(layer))) = find_drives(&plan.arguments, disk) else { continue };
             let device = writes::find_device(&plan.arguments, &plan.arguments[layer]);
             let device = device.first().map_or("", |(name, _)| name.as_str());
             let mut properties = pairs(&plan.arguments[layer]);

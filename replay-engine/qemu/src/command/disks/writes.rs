@@ -1,28 +1,8 @@
 //! Determines which images plain QEMU would write to, and how.
 
 use super::{READ_ONLY, is_on};
-use crate::command::{Plan, PlanMode, Planner, Refused, StateSource, pairs, refuse, take};
-use std::path::PathBuf;
-
-/// The suffix of a `-drive` that makes QEMU carry out the guest's discards.
-const WITH_DISCARDS: &str = ",discard=unmap";
-
-/// An image to which plain QEMU would send the guest's writes, at once or at the monitor command `commit`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WritableImage {
-    /// The index of the disk in [`Plan::disks`].
-    pub disk: usize,
-    /// The path as the user gave it. The disk's own path may be replaced by that of a copy.
-    pub path: PathBuf,
-    /// The image format, or `None` to detect it from the file's first bytes.
-    pub format: Option<String>,
-    /// Whether QEMU would lock the image.
-    pub uses_locks: bool,
-    /// Whether QEMU would carry out the guest's discards.
-    pub has_discards: bool,
-    /// The internal snapshot to which `-loadvm` would revert the image.
-    pub start_snapshot: Option<String>,
-}
+use crate::command::plan::{StateSource, WritableImage, find_drives};
+use crate::command::{PlanMode, Planner, Refused, pairs, refuse, take};
 
 /// The properties of a drive that determine what happens to its image.
 pub(in crate::command) struct WriteSettings {
@@ -119,40 +99,8 @@ impl Planner<'_> {
     }
 }
 
-impl Plan {
-    /// Prepares the command line for a run whose writes will be copied to [`Plan::writable_images`]. QEMU then carries
-    /// out discards as the user asked, and leaves the images' locks to the caller.
-    pub fn prepare_write_back(&mut self) {
-        for image in &self.writable_images {
-            let Some((overlay, layer)) = find_drives(&self.arguments, image.disk) else { continue };
-            match layer {
-                Some(layer) if image.has_discards => {
-                    self.arguments[overlay].push_str(WITH_DISCARDS);
-                    self.arguments[layer].push_str(WITH_DISCARDS);
-                }
-                Some(_) => {}
-                // A guest cannot flush a synchronous device, and cannot see its cache mode. Without a cache, its writes
-                // survive a crash.
-                None => _ = self.live_disks.uncached.insert(image.disk),
-            }
-            self.live_disks.unlocked.insert(image.disk);
-        }
-    }
-}
-
 fn take_snapshot(properties: &mut Vec<(String, String)>) -> Option<bool> {
     take(properties, "snapshot").map(|value| is_on(&value))
-}
-
-/// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash and the other
-/// synchronous devices have no such layer.
-pub(super) fn find_drives(arguments: &[String], disk: usize) -> Option<(usize, Option<usize>)> {
-    let start = format!("file={{disk:{disk}}},");
-    let overlay = arguments.iter().position(|argument| argument.starts_with(&start))?;
-    // The layer is always the next option.
-    let has_layer = arguments.get(overlay + 1).is_some_and(|option| option == "-drive")
-        && arguments.get(overlay + 2).is_some_and(|drive| drive.starts_with("driver=blkreplay,"));
-    Some((overlay, has_layer.then_some(overlay + 2)))
 }
 
 /// Returns the properties of the `-device` that uses the drive `layer`, or none if there is no such device.
