@@ -12,7 +12,7 @@
 use crate::machine::cpu::chaos::{ChaosAction, SCALE_MAX, STARVATION_MAX};
 use crate::machine::{Communication, Machine};
 use crate::queue::AsyncQueue;
-use crate::schedule::SeededRng;
+use crate::rng::SeededRng;
 use heddle_proto::{AsyncEvent, Hash};
 use std::collections::VecDeque;
 

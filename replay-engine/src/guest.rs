@@ -25,7 +25,7 @@ const DISK_BYTES: usize = 1 << 20;
 
 /// Returns the default guest's disk image, which is pseudo-random with a fixed seed.
 pub fn disk() -> Vec<u8> {
-    let mut rng = crate::schedule::SeededRng::new(7);
+    let mut rng = crate::rng::SeededRng::new(7);
     (0..DISK_BYTES / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
 }
 

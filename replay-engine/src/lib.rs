@@ -23,6 +23,7 @@ pub mod record;
 pub mod recorder;
 pub mod replay;
 pub mod replayer;
+pub mod rng;
 pub mod role;
 pub mod schedule;
 mod sparse_tree;

@@ -154,7 +154,7 @@ fn repeated_word(bytes: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::SeededRng;
+    use crate::rng::SeededRng;
 
     /// Batched hashes equal plain BLAKE3 for any number of pages, including zero-filled and short pages.
     #[test]

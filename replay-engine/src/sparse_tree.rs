@@ -143,7 +143,7 @@ impl SparseTree {
 mod tests {
     use super::*;
     use crate::page_tree::{Blocks, PageTree};
-    use crate::schedule::SeededRng;
+    use crate::rng::SeededRng;
 
     #[test]
     fn has_the_same_root_and_blocks_as_a_page_tree() {

@@ -11,7 +11,7 @@ use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::SeededRng;
+use heddle_replay_engine::rng::SeededRng;
 use heddle_replay_engine::standalone::{Standalone, StopReason};
 use heddle_replay_engine::state::{ControlState, StateTree};
 use heddle_replay_engine::warp::Warp;

@@ -7,7 +7,8 @@ use heddle_proto::manifest::{Positions, Sleep};
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, DivergenceKind, Event, Position, Role, Verdict};
 use heddle_replay_engine::machine::Execution;
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::{self, SeededRng};
+use heddle_replay_engine::rng::SeededRng;
+use heddle_replay_engine::schedule;
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, Fault, LogEnd, Replayer, guest};
 
 const STEPS_MAX: u64 = 4_000_000;

@@ -14,7 +14,7 @@ use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::loader::{self, Images};
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Disk, Exit, Machine, MachineVersion, NullHost, RAM_BASE};
-use heddle_replay_engine::schedule::SeededRng;
+use heddle_replay_engine::rng::SeededRng;
 
 const RAM_BYTES: usize = 2 << 20;
 

@@ -7,7 +7,8 @@ use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
-use heddle_replay_engine::schedule::{self, SeededRng};
+use heddle_replay_engine::rng::SeededRng;
+use heddle_replay_engine::schedule;
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer};
 
 const RAM_BYTES: usize = 2 << 20;

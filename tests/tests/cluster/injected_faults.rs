@@ -1,6 +1,6 @@
 //! Tests that hunts find every injected fault, and that replays match repeatedly under CPU load.
 
-use heddle_replay_engine::schedule::SeededRng;
+use heddle_replay_engine::rng::SeededRng;
 use heddle_replay_engine::{Build, Fault};
 use heddle_tests::{Child, Processes, count};
 use rustix::process::{Pid, Signal};

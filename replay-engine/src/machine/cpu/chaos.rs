@@ -13,7 +13,7 @@
 
 use crate::machine::Machine;
 use crate::machine::hart::irq;
-use crate::schedule::SeededRng;
+use crate::rng::SeededRng;
 use crate::stored::stored;
 use crate::timer::{TimerClock, TimerId};
 use heddle_proto::{Body, QemuEvent};

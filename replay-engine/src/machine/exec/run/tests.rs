@@ -5,7 +5,7 @@ use crate::machine::exec::run::POLL_INTERVAL;
 use crate::machine::hart::Hart;
 use crate::machine::ram::Ram;
 use crate::machine::{Exit, HostInterface, Machine, NullHost, RAM_BASE};
-use crate::schedule::SeededRng;
+use crate::rng::SeededRng;
 use heddle_proto::ClockKind;
 
 /// The RAM offset of the guest's data.

@@ -111,7 +111,7 @@ mod tests {
     use crate::machine::isa::op::{SINK, unfused_handler};
     use crate::machine::ram::Ram;
     use crate::machine::{Machine, NullHost, RAM_BASE};
-    use crate::schedule::SeededRng;
+    use crate::rng::SeededRng;
 
     /// The RAM page that holds the test data.
     const DATA_PAGE: u32 = 16;
