@@ -15,6 +15,7 @@ pub mod guest;
 pub mod io;
 pub mod lockstep;
 pub mod machine;
+mod machine_version;
 pub mod page_hash;
 pub mod page_patch;
 pub mod page_tree;

@@ -11,7 +11,7 @@
 //! and get their default value. Only this list defines the format, so the struct's declaration can change
 //! freely.
 
-use crate::machine::MachineVersion;
+use crate::machine_version::MachineVersion;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -58,11 +58,11 @@ pub(crate) fn take_whole<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, po
 macro_rules! stored_whole {
     ($($kind:ty),+ $(,)?) => {$(
         impl $crate::stored::Stored for $kind {
-            fn put(&self, _: $crate::machine::MachineVersion, out: &mut Vec<u8>) {
+            fn put(&self, _: $crate::machine_version::MachineVersion, out: &mut Vec<u8>) {
                 $crate::stored::put_whole(self, out);
             }
 
-            fn take(_: $crate::machine::MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
+            fn take(_: $crate::machine_version::MachineVersion, bytes: &mut &[u8]) -> Result<Self, postcard::Error> {
                 $crate::stored::take_whole(bytes)
             }
         }
@@ -73,7 +73,7 @@ macro_rules! stored_whole {
 macro_rules! stored {
     ($kind:ident { $($field:ident $(since $since:literal = $before:expr)?),+ $(,)? $(; $($other:ident),+)? }) => {
         impl $crate::stored::Stored for $kind {
-            fn put(&self, machine: $crate::machine::MachineVersion, out: &mut Vec<u8>) {
+            fn put(&self, machine: $crate::machine_version::MachineVersion, out: &mut Vec<u8>) {
                 $(
                     let _is_stored = true $(&& machine.is_at_least($since))?;
                     if _is_stored {
@@ -83,7 +83,7 @@ macro_rules! stored {
             }
 
             fn take(
-                machine: $crate::machine::MachineVersion,
+                machine: $crate::machine_version::MachineVersion,
                 bytes: &mut &[u8],
             ) -> Result<Self, postcard::Error> {
                 $(

@@ -19,12 +19,12 @@ pub mod observe;
 mod outputs;
 mod race_hints;
 mod trap_loop;
-mod version;
 mod wake;
 
 pub use board::{fdt, loader, ram};
 pub use cpu::{float, hart, pmp};
 
+pub use crate::machine_version::MachineVersion;
 pub use board::disk::{BaseImage, Disk, ReadImage, SECTOR};
 pub use devices::virtio_net::FRAME_BYTES_MAX;
 pub(crate) use devices::virtio_slots::VirtioDevice;
@@ -32,7 +32,6 @@ pub use exec::native::Execution;
 pub use memory_view::MemoryView;
 pub(crate) use race_hints::Communication;
 pub use trap_loop::TrapLoop;
-pub use version::MachineVersion;
 pub(crate) use wake::WakeSources;
 
 use crate::stored::stored;
