@@ -4,35 +4,15 @@
 //! replay, which takes these events from the log.
 
 use crate::machine::FRAME_BYTES_MAX;
+use crate::machine::inputs::{CONSOLE_INPUT_BYTES_MAX, CONSOLE_NUMBER, InputCapacity, Port};
 use heddle_proto::{AsyncEvent, Body, QemuEvent};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The maximum number of console input bytes in one event. The queue holds back further input while at least
-/// this many bytes are waiting in the console device's backlog.
-pub const CONSOLE_INPUT_BYTES_MAX: usize = 1024;
 /// The maximum number of frames that wait for receive buffers, equal to the size of the guest's virtqueue.
 /// Further frames are dropped, as on a real network card.
 const FRAMES_MAX: usize = 256;
-/// The device number of the virtio console in a `CharRead` event.
-pub(crate) const CONSOLE_NUMBER: u8 = 1;
-
-/// The device that receives console input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
-    Uart,
-    Virtio,
-}
-
-/// The kinds of input that the guest can accept now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InputCapacity {
-    /// The device that can accept console input, if any.
-    pub(crate) console: Option<Port>,
-    /// Whether the guest can accept a network frame.
-    pub(crate) frames: bool,
-}
 
 /// A handle to the queue. All clones refer to the same queue.
 #[derive(Clone, Debug, Default)]

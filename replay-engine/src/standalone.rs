@@ -4,8 +4,8 @@
 //! run of a program is identical. Disks and optional devices are not supported.
 
 use crate::machine::hart::Hart;
+use crate::machine::inputs::CONSOLE_INPUT_BYTES_MAX;
 use crate::machine::{HostInterface, Machine};
-use crate::queue::CONSOLE_INPUT_BYTES_MAX;
 use crate::timer::TimerClock;
 use heddle_proto::{AsyncEvent, ClockKind};
 

@@ -13,6 +13,7 @@ pub mod debug_hook;
 mod devices;
 mod exec;
 mod hex_format;
+pub(crate) mod inputs;
 pub mod isa;
 mod memory_view;
 pub mod observe;
