@@ -19,14 +19,15 @@ mod memory_view;
 pub mod observe;
 mod outputs;
 mod race_hints;
+pub mod ram;
 mod trap_loop;
 mod wake;
 
-pub use board::{fdt, loader, ram};
+pub use board::{fdt, loader};
 pub use cpu::{float, hart, pmp};
 
 pub use crate::machine_version::MachineVersion;
-pub use board::disk::{BaseImage, Disk, ReadImage, SECTOR};
+pub use devices::disk::{BaseImage, Disk, ReadImage, SECTOR};
 pub use devices::virtio_net::FRAME_BYTES_MAX;
 pub(crate) use devices::virtio_slots::VirtioDevice;
 pub use exec::native::Execution;

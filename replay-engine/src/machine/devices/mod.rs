@@ -2,6 +2,7 @@
 
 pub(in crate::machine) mod bus;
 pub(in crate::machine) mod clint;
+pub(in crate::machine) mod disk;
 pub(in crate::machine) mod htif;
 pub(in crate::machine) mod output_checksum;
 pub(in crate::machine) mod plic;

@@ -3,7 +3,7 @@
 //! A queue notification schedules a bottom half, which pops the requests and marks them as in flight. Each
 //! request later completes in an async event, which transfers the data and interrupts the guest.
 
-use crate::machine::board::disk::{Disk, SECTOR};
+use crate::machine::devices::disk::{Disk, SECTOR};
 use crate::machine::devices::virtio::{FEATURE_VERSION_1, Identity, Transport};
 use crate::machine::devices::virtqueue::{Chain, DriverError, QUEUE_MAX, Segment, store};
 use crate::machine::ram::Ram;
