@@ -1,8 +1,8 @@
 //! Translates decoded operations into the JIT's intermediate representation.
 
 use crate::machine::cpu::mode::Mode;
-use crate::machine::float::decode::DYNAMIC;
 use crate::machine::hart::status;
+use crate::machine::isa::decode::float::DYNAMIC;
 use crate::machine::isa::op::{Code, Op};
 use heddle_jit::ir::Width::{Double, Word};
 use heddle_jit::ir::{

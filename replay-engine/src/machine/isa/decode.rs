@@ -1,6 +1,7 @@
 //! Decodes 16-bit and 32-bit instructions into the compact [`Op`] form.
 
-use crate::machine::float;
+pub(in crate::machine) mod float;
+
 use crate::machine::isa::bitmanip;
 use crate::machine::isa::op::{Code, Op, SINK, unfused_handler};
 
@@ -115,7 +116,7 @@ fn decode_32(w: u32, len: u8) -> Op {
             _ => bitmanip::decode(w),
         },
         0x07 | 0x27 | 0x43 | 0x47 | 0x4b | 0x4f | 0x53 => {
-            return float::decode::decode(w, len).unwrap_or_else(|| illegal(w, len));
+            return float::decode(w, len).unwrap_or_else(|| illegal(w, len));
         }
         0x2f => (atomic(w >> 27, f3, rs2), 0),
         0x0f => match f3 {

@@ -1,6 +1,7 @@
 //! The disassembler, used in verdicts and divergence reports.
 
-use crate::machine::float;
+mod float;
+
 use crate::machine::isa::op::{Code, Op, SINK};
 
 const NAMES: [&str; 33] = [
@@ -45,7 +46,7 @@ pub fn disassemble(op: &Op, pc: u64) -> String {
             format!("{name} {rd}, {rs1}, {imm}")
         }
         code if code.is_unary() => format!("{name} {rd}, {rs1}"),
-        code if code.is_float() => float::disasm::disassemble(op),
+        code if code.is_float() => float::disassemble(op),
         LrW | LrD => format!("{name} {rd}, ({rs1})"),
         code if (ScW as u8..=AmomaxuD as u8).contains(&(code as u8)) => {
             format!("{name} {rd}, {rs2}, ({rs1})")

@@ -43,7 +43,7 @@ pub const SINK: u8 = 32;
 ///
 /// - `rd` is [`SINK`] if the destination is x0, so that handlers need no special case.
 /// - `imm` is the sign-extended immediate. For `Csr*` it is the CSR number, and for `Illegal` it is the raw
-///   encoding. Floating-point instructions use the layout in `float/decode.rs`.
+///   encoding. Floating-point instructions use the layout in `decode/float.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Op {

@@ -1,9 +1,9 @@
 //! Executes F and D instructions, including NaN boxing and the updates of `fcsr` and `mstatus.FS`.
 
 use super::convert::Integer;
-use super::decode::DYNAMIC;
 use super::{Double, Environment, Format, Rounding, Single, arithmetic, compare, convert, flag};
 use crate::machine::hart::{Trap, status};
+use crate::machine::isa::decode::float::DYNAMIC;
 use crate::machine::isa::op::{Code, Op};
 use crate::machine::{HostInterface, Machine};
 

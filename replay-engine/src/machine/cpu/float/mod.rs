@@ -10,8 +10,6 @@
 pub mod arithmetic;
 pub mod compare;
 pub mod convert;
-pub(in crate::machine) mod decode;
-pub(in crate::machine) mod disasm;
 mod execute;
 mod host;
 mod number;

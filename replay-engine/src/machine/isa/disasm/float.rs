@@ -1,13 +1,13 @@
 //! Disassembles the instructions of the F and D extensions.
 
-use super::decode::DYNAMIC;
-use crate::machine::isa::disasm::{float_register_name, mnemonic, register_name};
+use super::{float_register_name, mnemonic, register_name};
+use crate::machine::isa::decode::float::DYNAMIC;
 use crate::machine::isa::op::{Code, Op};
 
 const ROUNDINGS: [&str; 8] = ["rne", "rtz", "rdn", "rup", "rmm", "reserved", "reserved", "dyn"];
 
 /// Formats a floating-point instruction in assembler syntax.
-pub(in crate::machine) fn disassemble(op: &Op) -> String {
+pub(super) fn disassemble(op: &Op) -> String {
     use Code::*;
     let f = |n: u8| float_register_name(usize::from(n));
     let x = |n: u8| register_name(usize::from(n));

@@ -10,11 +10,12 @@
 //! For loads and stores, `imm` is the address offset instead. Register numbers are copied from the
 //! instruction, except that x0 as an integer destination becomes [`SINK`].
 
-use super::Rounding;
 use crate::machine::isa::op::{Code, Op, SINK, unfused_handler};
 
 /// The value of the `rm` field that selects the dynamic rounding mode in `frm`.
 pub(in crate::machine) const DYNAMIC: u8 = 7;
+/// The values of the `rm` field that select no rounding mode.
+const RESERVED: [u32; 2] = [5, 6];
 const DOUBLE: i32 = 1 << 3;
 const RS3: u32 = 8;
 
@@ -37,7 +38,7 @@ impl Op {
 }
 
 /// Decodes the instruction `w`, which must have a floating-point opcode. Returns `None` if it is illegal.
-pub(in crate::machine) fn decode(w: u32, len: u8) -> Option<Op> {
+pub(super) fn decode(w: u32, len: u8) -> Option<Op> {
     use Code::*;
     let field = |at: u32| (w >> at & 31) as u8;
     let f3 = w >> 12 & 7;
@@ -68,8 +69,7 @@ pub(in crate::machine) fn decode(w: u32, len: u8) -> Option<Op> {
     };
     let mut imm = format;
     if code.rounds() {
-        let is_reserved = Rounding::from_bits(f3 as u8).is_none() && f3 as u8 != DYNAMIC;
-        if is_reserved {
+        if RESERVED.contains(&f3) {
             return None;
         }
         imm |= f3 as i32;
@@ -123,13 +123,13 @@ impl Code {
     }
 
     /// Returns whether this is a floating-point instruction that writes an integer register.
-    pub(super) fn writes_integer(self) -> bool {
+    fn writes_integer(self) -> bool {
         (Code::FcvtW as u8..=Code::Fclass as u8).contains(&(self as u8))
     }
 
     /// Returns whether the instruction has an `rm` field. Such an instruction is illegal with a reserved
     /// rounding mode, even if its result never needs rounding.
-    pub(super) fn rounds(self) -> bool {
+    pub(in crate::machine::isa) fn rounds(self) -> bool {
         use Code::*;
         matches!(self, Fmadd | Fmsub | Fnmsub | Fnmadd | Fadd | Fsub | Fmul | Fdiv | Fsqrt | FcvtFormat)
             || matches!(
