@@ -194,7 +194,7 @@ pub struct Machine {
     outputs: Outputs,
     observers: Observers,
     /// The first trap of the current hart's latest chain of traps, used to diagnose trap loops.
-    first_trap: Option<trap_loop::FirstTrap>,
+    first_trap: Option<cpu::trap_chain::FirstTrap>,
     /// Whether the guest shut down by requesting a reset.
     wants_reset: bool,
     /// The number of instructions that have faulted since this `Machine` was created.

@@ -9,3 +9,4 @@ pub(in crate::machine) mod mode;
 pub(in crate::machine) mod page_table;
 pub mod pmp;
 pub(crate) mod scheduler;
+pub(in crate::machine) mod trap_chain;

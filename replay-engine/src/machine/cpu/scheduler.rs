@@ -19,9 +19,9 @@
 
 use crate::machine::Machine;
 use crate::machine::cpu::page_table::NO_PAGE;
+use crate::machine::cpu::trap_chain::FirstTrap;
 use crate::machine::hart::Hart;
 use crate::machine::pmp::Regions;
-use crate::machine::trap_loop::FirstTrap;
 use crate::stored::stored;
 use heddle_jit::Tlb;
 use heddle_proto::manifest;
