@@ -6,46 +6,19 @@
 //! table, and would have to be removed whenever the guest overwrites code.
 
 use crate::machine::exec::native::{Execution, NativeCode};
+use crate::machine::exec::page::{BLOCK_MAX, Block, Page, SLOTS};
 use crate::machine::exec::threaded::pairs::fuse_pairs;
 use crate::machine::hart::{Hart, status};
 use crate::machine::isa::decode::decode;
 use crate::machine::isa::op::{Code, Op, unfused_handler};
 use crate::machine::ram::PAGE;
 
-/// The number of offsets in a page at which an instruction can start.
-pub(super) const SLOTS: usize = PAGE / 2;
 /// The maximum number of cached pages (32 MB of block tables). Exceeding it flushes the whole cache.
 const PAGES_MAX: usize = 4096;
 /// The maximum number of stored operations (48 MB), including invalidated ones. Exceeding it flushes the
 /// whole cache.
 const OPS_MAX: usize = 1 << 22;
-/// The maximum number of operations in a block. A run can still stop at any instruction, because the
-/// interpreter truncates the run's last block if necessary.
-pub(in crate::machine) const BLOCK_MAX: usize = (1 << Block::COUNT_BITS) - 1;
 const NONE: u32 = u32::MAX;
-
-/// The start index and length of a block in the operation array, packed into 32 bits. A length of 0 means
-/// that the block has not been decoded.
-#[derive(Clone, Copy, Debug, Default)]
-struct Block(u32);
-
-impl Block {
-    const COUNT_BITS: u32 = 6;
-
-    fn new(from: usize, count: usize) -> Block {
-        Block((from << Block::COUNT_BITS | count) as u32)
-    }
-
-    #[inline(always)]
-    fn from(self) -> usize {
-        (self.0 >> Block::COUNT_BITS) as usize
-    }
-
-    #[inline(always)]
-    fn count(self) -> usize {
-        self.0 as usize % (1 << Block::COUNT_BITS)
-    }
-}
 
 /// Returns a copy of the first `count` operations of a block. If the last copied operation was fused with the
 /// next one, it is changed to execute alone.
@@ -56,48 +29,6 @@ pub(in crate::machine) fn truncate(ops: &[Op], count: usize) -> Vec<Op> {
         last.handler = unfused_handler(last.code);
     }
     ops
-}
-
-/// The code page being executed, as the interpreter's inner loop sees it.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::machine) struct Page<'a> {
-    /// The virtual address of the start of the page.
-    pub at: u64,
-    blocks: &'a [Block; SLOTS],
-    ops: &'a [Op],
-}
-
-impl<'a> Page<'a> {
-    /// Creates a `Page` for running `ops`, which are not in the cache. This `Page` contains no other blocks,
-    /// so the inner loop returns after it has executed `ops`.
-    pub(in crate::machine) fn uncached(pc: u64, ops: &'a [Op]) -> Page<'a> {
-        static NONE: [Block; SLOTS] = [Block(0); SLOTS];
-        Page { at: pc & !(PAGE as u64 - 1), blocks: &NONE, ops }
-    }
-
-    /// Returns the block at offset `at` from the start of the page. Returns `None` if the offset is outside
-    /// the page, and an empty slice if the block has not been decoded.
-    #[inline(always)]
-    pub(in crate::machine) fn block(&self, at: u64) -> Option<&'a [Op]> {
-        self.block_ops(*self.blocks.get(at as usize / 2)?)
-    }
-
-    #[inline(always)]
-    fn block_ops(&self, block: Block) -> Option<&'a [Op]> {
-        self.ops.get(block.from()..block.from() + block.count())
-    }
-
-    /// Encodes a subslice of this page's operations as an integer that fits in a register. An empty slice
-    /// gives 0.
-    pub(in crate::machine) fn encode_range(&self, ops: &[Op]) -> u64 {
-        let from = (ops.as_ptr().addr() - self.ops.as_ptr().addr()) / size_of::<Op>();
-        if ops.is_empty() { 0 } else { u64::from(Block::new(from, ops.len()).0) }
-    }
-
-    /// Returns the operations that [`Page::encode_range`] encoded as `range`.
-    pub(in crate::machine) fn decode_range(&self, range: u64) -> &'a [Op] {
-        self.block_ops(Block(range as u32)).unwrap_or(&[])
-    }
 }
 
 /// The decoded basic blocks of executed pages. Overlapping blocks each store their own copy of the shared

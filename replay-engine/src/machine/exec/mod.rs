@@ -4,6 +4,7 @@
 pub(in crate::machine) mod code_cache;
 mod lower;
 pub(in crate::machine) mod native;
+mod page;
 pub(in crate::machine) mod run;
 mod slow_path;
 mod threaded;

@@ -7,7 +7,10 @@
 //! translation runs on the slow path ([`Machine::execute`]), and ends the block if it does any of these.
 //! Native code may enable interrupts without a check, but only while none is pending.
 
-use super::code_cache::{self, BLOCK_MAX, CodeCache, Page};
+mod native;
+
+use super::code_cache::{self, CodeCache};
+use super::page::{BLOCK_MAX, Page};
 use super::threaded::{self, CHAIN_MAX};
 use crate::machine::cpu::page_table::NO_PAGE;
 use crate::machine::hart::Trap;

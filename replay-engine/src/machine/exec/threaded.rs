@@ -11,7 +11,7 @@ mod operations;
 pub(super) mod pairs;
 
 use crate::machine::Machine;
-use crate::machine::exec::code_cache::Page;
+use crate::machine::exec::page::Page;
 use crate::machine::exec::threaded::operations::*;
 use crate::machine::exec::threaded::pairs::{Link, PAIRS};
 use crate::machine::isa::op::{BITS, Code, FENCE, Op, PAIR};

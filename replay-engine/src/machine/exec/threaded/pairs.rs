@@ -105,7 +105,7 @@ fn pair(first: &Op, second: &Op) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::exec::code_cache::Page;
+    use crate::machine::exec::page::Page;
     use crate::machine::exec::threaded::run_block;
     use crate::machine::hart::Hart;
     use crate::machine::isa::op::{SINK, unfused_handler};
