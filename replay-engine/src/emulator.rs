@@ -241,7 +241,7 @@ impl Emulator {
     /// Ends the execution with the error `reason`. A replay has no verdict, and a recording logs no more events.
     pub fn abort(&mut self, reason: &str) {
         match &mut self.log {
-            Log::Recorder(recorder) => drop(recorder.failure.get_or_insert_with(|| reason.into())),
+            Log::Recorder(recorder) => recorder.fail(reason),
             Log::Replayer(replayer) => replayer.finish(ReplayEnd::Failed(reason.into())),
         }
         self.has_ended = true;

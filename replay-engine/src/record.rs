@@ -1,9 +1,7 @@
 //! The steps of the vCPU thread and the iothread during a recording.
 
-use crate::chaos::Director;
-use crate::controls::{CUTOFF_CODE, Cutoff, RecordControls, Supervisor};
+use crate::controls::{Cutoff, RecordControls};
 use crate::emulator::{Emulator, Log, Step, World};
-use crate::recorder::Recorder;
 use crate::timer::TimerClock;
 use heddle_proto::ClockKind;
 
@@ -19,25 +17,20 @@ impl Emulator {
     /// Panics if `controls` has a chaos seed and the machine's version has no chaos scheduling.
     pub fn set_controls(&mut self, controls: RecordControls) {
         if let Log::Recorder(recorder) = &mut self.log {
-            assert!(
-                controls.chaos_seed.is_none() || self.machine.version().has_chaos(),
-                "chaos scheduling needs machine 3 or later"
-            );
-            recorder.director = controls.chaos_seed.map(|seed| Director::new(seed, &mut self.machine));
-            recorder.supervisor = Some(Supervisor::new(controls, &mut self.machine));
+            recorder.set_controls(controls, &mut self.machine);
         }
     }
 
     /// Returns the reason why the recorder ends the guest, if it does.
     pub fn cutoff(&self) -> Option<Cutoff> {
         let Log::Recorder(recorder) = &self.log else { return None };
-        recorder.cutoff
+        recorder.cutoff()
     }
 
     /// Returns the error that ended the recording, if there was one.
     pub fn failure(&self) -> Option<&str> {
         let Log::Recorder(recorder) = &self.log else { return None };
-        recorder.failure.as_deref()
+        recorder.failure()
     }
 
     /// Runs one iteration of the vCPU thread's loop. The guest executes up to `instructions` instructions,
@@ -51,7 +44,9 @@ impl Emulator {
         }
         self.direct_chaos();
         self.queue_due_input();
-        if self.must_cut_off() {
+        if let Log::Recorder(recorder) = &mut self.log
+            && recorder.decide_cutoff(&self.machine, self.positions.check_every).is_some()
+        {
             return Step::Wait;
         }
         let slice = (SLICE_NS >> self.machine.clock.shift).max(1);
@@ -93,7 +88,9 @@ impl Emulator {
             self.start(world);
             return Step::Continue;
         }
-        if let Some(code) = self.shutdown_code() {
+        if let Log::Recorder(recorder) = &mut self.log
+            && let Some(code) = recorder.shutdown_code()
+        {
             self.power_off(code, world);
             return Step::Ended;
         }
@@ -121,54 +118,26 @@ impl Emulator {
     }
 
     fn has_async(&self) -> bool {
-        let Log::Recorder(recorder) = &self.log else { return false };
-        !self.machine.bottom_halves.is_empty() || !recorder.queue.is_empty(self.machine.input_capacity())
-    }
-
-    /// Returns the exit code with which the iothread must power the machine off now, if it must.
-    fn shutdown_code(&mut self) -> Option<u16> {
-        let Log::Recorder(recorder) = &mut self.log else { return None };
-        let requested = recorder.queue.shutdown_requested();
-        // The host's request takes precedence, because it may be a reaction to the guest's last output.
-        recorder.cutoff = recorder.cutoff.filter(|_| requested.is_none());
-        requested.or(recorder.cutoff.map(|_| CUTOFF_CODE))
+        matches!(&self.log, Log::Recorder(recorder) if recorder.has_async(&self.machine))
     }
 
     /// Records and applies the chaos actions for the current icount, unless that has already been done.
     fn direct_chaos(&mut self) {
         let Log::Recorder(recorder) = &mut self.log else { return };
-        let Some(director) = &mut recorder.director else { return };
-        for action in director.decide(&mut self.machine) {
+        for action in recorder.decide_chaos(&mut self.machine) {
             let event = recorder.event(self.machine.icount, action.to_event());
             self.checks.event(&event, &self.machine.hart);
             self.machine.apply_chaos(action);
         }
     }
 
-    /// Queues the scripted input and the delayed completions that are due, and returns whether there were any.
     fn queue_due_input(&mut self) -> bool {
-        let Log::Recorder(Recorder { queue, supervisor, director, .. }) = &mut self.log else { return false };
-        let machine = &mut self.machine;
-        let has_completed =
-            director.as_mut().is_some_and(|director| director.complete_requests(machine, queue));
-        supervisor.as_mut().is_some_and(|supervisor| supervisor.run_script(machine, queue)) || has_completed
-    }
-
-    /// Decides whether the guest must end here. If so, the iothread powers it off in its next step.
-    fn must_cut_off(&mut self) -> bool {
         let Log::Recorder(recorder) = &mut self.log else { return false };
-        if let (None, Some(supervisor)) = (recorder.cutoff, &mut recorder.supervisor) {
-            recorder.cutoff = supervisor.cutoff(&self.machine, &recorder.queue, self.positions.check_every);
-        }
-        recorder.cutoff.is_some()
+        recorder.queue_due_input(&mut self.machine)
     }
 
-    /// Returns the icount at which the controls need the guest to stop next.
     fn run_limit(&self) -> u64 {
         let Log::Recorder(recorder) = &self.log else { return u64::MAX };
-        let supervised =
-            recorder.supervisor.as_ref().map(|supervisor| supervisor.run_limit(self.machine.icount));
-        let directed = recorder.director.as_ref().map(|director| director.run_limit(&self.machine));
-        supervised.into_iter().chain(directed).min().unwrap_or(u64::MAX)
+        recorder.run_limit(&self.machine)
     }
 }

@@ -5,7 +5,7 @@ use crate::machine::HostInterface;
 use crate::timer::{TimerClock, TimerId};
 use crate::warp::Warp;
 use heddle_proto::manifest::Sleep;
-use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, QemuEvent};
+use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent};
 
 impl Emulator {
     /// Records or consumes a checkpoint event, and then runs the pending async events on the calling thread.
@@ -69,20 +69,7 @@ impl Emulator {
         let icount = self.machine.icount;
         let pc = self.pc();
         match &mut self.log {
-            Log::Recorder(recorder) => {
-                let half = self.machine.bottom_halves.first();
-                let body = match half {
-                    Some(half) => Body::Async(AsyncEvent::BottomHalf { id: half.id }),
-                    None => loop {
-                        let body = recorder.queue.pop(self.machine.input_capacity())?;
-                        let Body::Async(event) = &body else { break body };
-                        if self.machine.can_run_async(event) {
-                            break body;
-                        }
-                    },
-                };
-                Some(recorder.event(icount, body))
-            }
+            Log::Recorder(recorder) => recorder.next_async(&self.machine),
             Log::Replayer(replayer) => replayer.next_async(icount, pc),
         }
     }
