@@ -48,7 +48,20 @@ pub enum ReplayEnd {
     Failed(String),
 }
 
-/// The replaying side of the log.
+/// The replaying side of the log. It hands out the recorded events, and decides how the replay ends.
+///
+/// # Invariants
+///
+/// - Events are consumed once each and in order, and the first buffered event is the one with the index `index`. The
+///   caller must supply a source that starts at the replay's first event.
+/// - An event is consumed only at its recorded icount. While the replayer is pinned, it is also consumed only on its
+///   recorded thread, unless it is a state check or a digest. For a checkpoint, the caller upholds this by calling
+///   [`Replayer::take_checkpoint`] only directly after [`Replayer::checkpoint`] has returned one.
+/// - The first outcome is final. No event is consumed after it, or from the index in [`LogEnd::Before`] onwards.
+/// - `last_good` is the start of the replay, or the position just after the latest state check or digest that was
+///   accepted.
+/// - A blocked replay diverges only once both threads have made an offer since the last progress. Consuming an event
+///   is progress, and the caller reports executed instructions with [`Replayer::progress`].
 pub struct Replayer {
     source: Box<dyn EventSource>,
     buffer: VecDeque<Event>,
@@ -64,11 +77,8 @@ pub struct Replayer {
     offers: [Option<Vec<CheckpointKind>>; 2],
     outcome: Option<ReplayEnd>,
     last_good: Position,
-    /// The number of events for which the replay checked that they ran on the same thread as in the
-    /// recording.
-    pub role_checked: u64,
-    /// The number of events that ran on a different thread than in the recording.
-    pub role_mismatches: u64,
+    role_checked: u64,
+    role_mismatches: u64,
     /// The number of checkpoints that have run, indexed by checkpoint kind and thread role.
     checkpoints: [[u64; 2]; CheckpointKind::ALL.len()],
 }
@@ -117,6 +127,17 @@ impl Replayer {
     /// Returns the last position at which a state check or digest matched the recording.
     pub fn last_good(&self) -> Position {
         self.last_good
+    }
+
+    /// Returns the number of events for which the replay checked that they ran on the same thread as in the
+    /// recording.
+    pub fn role_checked(&self) -> u64 {
+        self.role_checked
+    }
+
+    /// Returns the number of events that ran on a different thread than in the recording.
+    pub fn role_mismatches(&self) -> u64 {
+        self.role_mismatches
     }
 
     /// Ends the replay with the outcome `end`, unless it has already ended.

@@ -29,8 +29,9 @@ impl Counts {
     fn from_emulator(emulator: &mut Emulator) -> Counts {
         let position = emulator.position();
         let replayer = emulator.replayer();
-        let (role_checked, role_mismatches) =
-            replayer.as_ref().map_or((0, 0), |replayer| (replayer.role_checked, replayer.role_mismatches));
+        let (role_checked, role_mismatches) = replayer
+            .as_ref()
+            .map_or((0, 0), |replayer| (replayer.role_checked(), replayer.role_mismatches()));
         let checkpoints = replayer.map_or_else(Checkpoints::new, |replayer| replayer.checkpoints());
         Counts { position, role_checked, role_mismatches, checkpoints }
     }
