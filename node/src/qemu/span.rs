@@ -371,9 +371,9 @@ impl QemuSpan {
         let file = File::create(path).with_context(context)?;
         let dialect = dialect_for_version(&self.spec()?.version)?;
         file.write_all_at(&header(dialect), 0).with_context(context)?;
-        let before = feed.offset.saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
+        let before = feed.offset().saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
         file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
-        file.write_all_at(&feed.bytes, feed.offset).with_context(context)
+        file.write_all_at(feed.bytes(), feed.offset()).with_context(context)
     }
 
     /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
@@ -406,7 +406,7 @@ impl QemuSpan {
         let holds_path = scratch.path().join("holds");
         let context = || format!("cannot write {}", holds_path.display());
         let holds = File::create(&holds_path).with_context(context)?;
-        holds.write_all_at(&encode_holds(&feed.vcpu_only, !run.is_stopped), 0).with_context(context)?;
+        holds.write_all_at(&encode_holds(feed.vcpu_only(), !run.is_stopped), 0).with_context(context)?;
         if mode == Mode::Follow {
             holds.set_len(HOLDS_MAX * HOLD_BYTES).with_context(context)?;
         }
@@ -497,7 +497,7 @@ pub struct RunningReplay {
 impl RunningReplay {
     /// Lists the ranges of the next part of a growing feed. Call this before QEMU gets that part's bytes.
     pub(crate) fn add_holds(&mut self, feed: &Feed) -> Result<()> {
-        let bytes = encode_holds(&feed.vcpu_only, true);
+        let bytes = encode_holds(feed.vcpu_only(), true);
         for range in bytes.chunks(HOLD_BYTES as usize) {
             let at = self.holds_listed % HOLDS_MAX * HOLD_BYTES;
             self.holds.write_all_at(range, at).context("cannot write the file of holds for the tap")?;

@@ -121,7 +121,7 @@ impl Feeder {
             self.log.take_slot()?;
             limit_console(started)?;
             started.add_holds(&feed)?;
-            self.unsent.extend(&feed.bytes);
+            self.unsent.extend(feed.bytes());
             if self.is_finished {
                 tracer.add_last(first_event, events.into(), feed, self.span.to);
             } else {

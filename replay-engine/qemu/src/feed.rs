@@ -30,19 +30,24 @@ pub struct EventRange {
 }
 
 /// A range of a recording's events, encoded as a log file for QEMU to replay.
+///
+/// # Invariants
+///
+/// - The bytes are whole records. They end with END, except in the parts of a [`growing::GrowingFeed`] before the last
+///   one, and in the default feed, which is empty.
+/// - Each event that was not skipped has exactly one range within those bytes. The ranges ascend and do not overlap,
+///   but the events' indexes need not ascend, because some events are moved.
+/// - The vCPU-only ranges ascend and do not overlap, and no event inside one needs QEMU's main loop.
+/// - The clock reads for saving the final state come directly before END, and have no ranges.
 #[derive(Clone, Debug, Default)]
 pub struct Feed {
-    /// The offset in the log file at which `bytes` must be written.
-    pub offset: u64,
-    /// The encoded records, followed by END.
-    pub bytes: Vec<u8>,
-    /// The byte range of each event, in feed order.
-    pub event_ranges: Vec<EventRange>,
+    offset: u64,
+    bytes: Vec<u8>,
+    event_ranges: Vec<EventRange>,
     /// The size in bytes of the clock-read events that follow the last event. QEMU consumes them when it
     /// saves the final state.
-    pub reads_bytes: u64,
-    /// The ranges of offsets in which QEMU's main loop has no events to handle.
-    pub vcpu_only: Vec<VcpuOnly>,
+    reads_bytes: u64,
+    vcpu_only: Vec<VcpuOnly>,
 }
 
 /// A range of feed offsets whose events are all handled by the vCPU thread.
@@ -310,8 +315,28 @@ fn range<'e>(
 }
 
 impl Feed {
+    /// Returns the offset in the log file at which [`Feed::bytes`] must be written.
+    pub fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns the encoded records.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the ranges of offsets in which QEMU's main loop has no events to handle.
+    pub fn vcpu_only(&self) -> &[VcpuOnly] {
+        &self.vcpu_only
+    }
+
+    /// Returns the byte range of each event, in feed order.
+    pub fn into_event_ranges(self) -> Vec<EventRange> {
+        self.event_ranges
+    }
+
     /// Returns the offset after the last event and its trailing instructions. Once QEMU reads there, it has
-    /// replayed the whole feed.
+    /// replayed the whole feed. The feed must end with END.
     pub fn end_offset(&self) -> u64 {
         self.offset + self.bytes.len() as u64 - 1 - self.reads_bytes
     }

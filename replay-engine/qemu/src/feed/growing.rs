@@ -12,6 +12,13 @@ use heddle_proto::{Body, ClockKind, Event, Position, QemuEvent, Role};
 use std::collections::BTreeSet;
 
 /// The feed of a log from power-on, whose thread roles were observed by the tap.
+///
+/// # Invariants
+///
+/// - Each part starts at the offset, icount and event index at which the previous one ended.
+/// - `events[context]` is the event with the index `fed.event`, and `context` is at most `HOST_TIMER_WINDOW`.
+/// - Every part but the last ends between two icounts, and is followed by an event of the vCPU thread.
+/// - The caller pushes each event once and in order, and takes no part after [`GrowingFeed::finish`] has returned one.
 pub struct GrowingFeed {
     /// The last few events that were fed, which [`stray_reads`] needs, followed by the events that are held back.
     events: Vec<Event>,
