@@ -5,7 +5,7 @@
 
 use super::Machine;
 use super::cpu::page_table;
-use super::hart::{Mode, TLB_ENTRIES};
+use super::hart::{Privilege, TLB_ENTRIES};
 use super::isa::decode::decode;
 pub use super::isa::op::AccessKind;
 use super::observe::{Interest, Observer};
@@ -134,7 +134,7 @@ fn next_instruction_bits(machine: &Machine) -> Option<u32> {
         let entry = hart.tlb[vpn as usize % TLB_ENTRIES];
         let ppn = match fetch_page {
             Some((page, ppn)) if page == vpn => ppn,
-            _ if hart.mode == Mode::Machine => vpn,
+            _ if hart.mode == Privilege::Machine => vpn,
             _ if entry.vpn == vpn && hart.allows(u64::from(entry.permissions), fetch, hart.mode) => entry.ppn,
             _ if hart.is_bare(hart.mode) => vpn,
             _ => machine.view().find_leaf(va, fetch, hart.mode).ok()?.address(va) >> 12,
@@ -221,7 +221,7 @@ mod tests {
         let mut hart = Hart::new(VA);
         hart.pmp.set_address(15, u64::MAX);
         hart.pmp.set_configs(8, 0x1f << 56);
-        (hart.mode, hart.satp) = (Mode::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
+        (hart.mode, hart.satp) = (Privilege::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
         let mut machine = Machine::new(ram, hart, 0, vec![]);
         assert_eq!(next_instruction_bits(&machine), Some(code[0]));
 

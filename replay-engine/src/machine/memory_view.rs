@@ -2,8 +2,8 @@
 //!
 //! These functions have no side effects on the TLB, the page tables or devices.
 
-use super::cpu::mode::Mode;
 use super::cpu::page_table::{self, Access, AccessRules, Leaf, PPN, pte};
+use super::cpu::privilege::Privilege;
 use super::hart::{Hart, Trap};
 use super::isa::decode;
 use super::isa::disasm;
@@ -62,14 +62,14 @@ impl<'a> MemoryView<'a> {
 
     /// Translates like [`MemoryView::translate`], but uses the page table even while the hart is in M-mode.
     pub fn translate_as_supervisor(&self, va: u64) -> Option<u64> {
-        if self.hart.is_bare(Mode::Supervisor) {
+        if self.hart.is_bare(Privilege::Supervisor) {
             return Some(va);
         }
         let attempts = [
-            (Access::Load, Mode::Supervisor),
-            (Access::Load, Mode::User),
-            (Access::Fetch, Mode::Supervisor),
-            (Access::Fetch, Mode::User),
+            (Access::Load, Privilege::Supervisor),
+            (Access::Load, Privilege::User),
+            (Access::Fetch, Privilege::Supervisor),
+            (Access::Fetch, Privilege::User),
         ];
         let leaf = attempts.into_iter().find_map(|(access, mode)| self.find_leaf(va, access, mode).ok())?;
         Some(leaf.address(va))
@@ -123,7 +123,7 @@ impl<'a> MemoryView<'a> {
 
     /// Walks the page table and returns the leaf entry that maps `va`, or the trap that the access would
     /// raise.
-    pub(super) fn find_leaf(&self, va: u64, access: Access, mode: Mode) -> Result<Leaf, Trap> {
+    pub(super) fn find_leaf(&self, va: u64, access: Access, mode: Privilege) -> Result<Leaf, Trap> {
         let fault = access.page_fault(va);
         let levels = page_table::levels(self.hart.satp);
         let unused = 64 - (12 + 9 * levels);
@@ -159,7 +159,7 @@ impl<'a> MemoryView<'a> {
     /// permissions.
     pub(super) fn check_pte_access(&self, at: u64, access: Access) -> Option<()> {
         let from = at.wrapping_add(RAM_BASE);
-        let permissions = self.regions.permissions(from, from.saturating_add(7), Mode::Supervisor)?;
+        let permissions = self.regions.permissions(from, from.saturating_add(7), Privilege::Supervisor)?;
         (u64::from(permissions) & access.permission() != 0).then_some(())
     }
 }
@@ -182,7 +182,7 @@ mod tests {
             hart.pmp.set_address(15, u64::MAX);
             hart.pmp.set_configs(8, 0x1f << 56);
         }
-        (hart.mode, hart.satp) = (Mode::Supervisor, satp);
+        (hart.mode, hart.satp) = (Privilege::Supervisor, satp);
         hart
     }
 

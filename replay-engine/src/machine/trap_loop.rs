@@ -3,7 +3,7 @@
 //! If a guest has no trap handler, its first trap jumps to an address whose instruction also traps, and this
 //! repeats forever. If its stack pointer is invalid, the handler traps again as soon as it saves a register.
 
-use super::cpu::mode::Mode;
+use super::cpu::privilege::Privilege;
 use super::cpu::trap_chain::FirstTrap;
 use super::hart::{Hart, Trap, status};
 use super::{Machine, WakeSources};
@@ -49,7 +49,7 @@ impl Machine {
     fn trap_loop_of(&self, number: usize) -> Option<TrapLoop> {
         let hart = self.hart_at(number).filter(|hart| self.is_in_trap_loop(number, hart))?;
         let FirstTrap { pc, trap, .. } = self.first_trap_of(number)?;
-        let vector = if hart.mode == Mode::Supervisor { hart.stvec } else { hart.mtvec };
+        let vector = if hart.mode == Privilege::Supervisor { hart.stvec } else { hart.mtvec };
         Some(TrapLoop { pc, trap, vector: vector & !3 })
     }
 
@@ -60,7 +60,7 @@ impl Machine {
 
     /// Returns whether a hart executes a jump to itself that no interrupt can leave.
     fn jumps_to_itself(&self, number: usize, hart: &Hart) -> bool {
-        let is_masked = hart.mie == 0 || (hart.mode == Mode::Machine && hart.mstatus & status::MIE == 0);
+        let is_masked = hart.mie == 0 || (hart.mode == Privilege::Machine && hart.mstatus & status::MIE == 0);
         let bits = self.hart_view(number).and_then(|view| view.instruction_bits(hart.pc));
         is_masked && bits.is_some_and(|bits| SELF_JUMPS.contains(&bits))
     }
@@ -70,7 +70,7 @@ impl Hart {
     /// Returns whether the first instruction of the M-mode trap handler has just raised an exception. The
     /// hart is then about to execute that instruction again with the same privilege mode and registers.
     fn is_trapped_at_vector(&self) -> bool {
-        let trapped_from_machine_mode = self.mode == Mode::Machine && self.is_in_nested_trap();
+        let trapped_from_machine_mode = self.mode == Privilege::Machine && self.is_in_nested_trap();
         let is_exception = self.mcause >> 63 == 0;
         trapped_from_machine_mode && is_exception && self.mepc == self.pc && self.pc == self.mtvec & !3
     }

@@ -7,7 +7,7 @@ use guest::{BY_AMO, BY_LR, DONE, IPIS, counting_guest};
 use heddle_proto::{AsyncEvent, Block, Hash};
 use heddle_replay_engine::Snapshot;
 use heddle_replay_engine::checks::Checks;
-use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg, irq, status};
+use heddle_replay_engine::machine::hart::{Hart, Privilege, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::Ram;
 use heddle_replay_engine::machine::{Exit, Machine, NullHost, RAM_BASE};
 use heddle_replay_engine::page_tree::Blocks;
@@ -308,7 +308,7 @@ fn device_interrupts_only_the_enabled_context() {
         (hart.pc, hart.mie) = (RAM_BASE + 0xc, irq::ALL & !irq::MTI);
     }
     let hart = m.hart_at_mut(1).unwrap();
-    (hart.mode, hart.stvec, hart.mideleg) = (Mode::Supervisor, RAM_BASE + 0x14, irq::SUPERVISOR);
+    (hart.mode, hart.stvec, hart.mideleg) = (Privilege::Supervisor, RAM_BASE + 0x14, irq::SUPERVISOR);
     hart.mstatus |= status::SIE;
     assert_eq!(run_to(&mut m, 1000), Exit::Idle);
     assert!(m.run_async(&AsyncEvent::Char { data: b"x".to_vec() }));

@@ -7,7 +7,7 @@ use heddle_node::blocks::BlockCache;
 use heddle_node::builtin::debug::RecordingOrigin;
 use heddle_proto::Manifest;
 use heddle_replay_engine::debugger::{AccessKind, Session as Replay, Stop, StopPoints, Watchpoint};
-use heddle_replay_engine::machine::hart::Mode;
+use heddle_replay_engine::machine::hart::Privilege;
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
 use heddle_tests::gdb::{Session, icounts, values};
 use heddle_tests::{Processes, root, run, skip};
@@ -52,7 +52,7 @@ impl Walk {
         let mut now: [u8; PAGE] = [0; PAGE];
         for icount in from..to {
             let machine = replay.machine();
-            walk.steps.push((machine.hart().pc, machine.hart().mode == Mode::Supervisor));
+            walk.steps.push((machine.hart().pc, machine.hart().mode == Privilege::Supervisor));
             if machine.peek(page, &mut now) == PAGE {
                 walk.compare(page, before.as_ref().unwrap_or(&now), &now, icount);
                 before = Some(now);

@@ -1,8 +1,8 @@
 //! Reads and writes of the control and status registers (CSRs).
 
 use crate::machine::Machine;
-use crate::machine::cpu::mode::Mode;
 use crate::machine::cpu::page_table::{SV39, SV48, SV57};
+use crate::machine::cpu::privilege::Privilege;
 use crate::machine::hart::{Hart, envcfg, inhibit, irq, status};
 
 /// The value of `misa`: RV64 with extensions A, B, C, D, F, I and M, plus supervisor and user mode.
@@ -22,7 +22,7 @@ impl Machine {
     /// Reads a CSR. Returns `None` if the access must raise an illegal-instruction exception.
     pub(in crate::machine) fn csr_read(&self, csr: u32) -> Option<u64> {
         let h = &self.hart;
-        if Mode::from_bits(u64::from(csr >> 8 & 3)) > h.mode {
+        if Privilege::from_bits(u64::from(csr >> 8 & 3)) > h.mode {
             return None;
         }
         Some(match csr {
@@ -77,8 +77,8 @@ impl Machine {
     fn user_counter(&self, csr: u32) -> Option<u64> {
         let h = &self.hart;
         let bit = 1 << (csr & 31);
-        let allowed = (h.mode == Mode::Machine || h.mcounteren & bit != 0)
-            && (h.mode != Mode::User || h.scounteren & bit != 0);
+        let allowed = (h.mode == Privilege::Machine || h.mcounteren & bit != 0)
+            && (h.mode != Privilege::User || h.scounteren & bit != 0);
         if !allowed {
             return None;
         }
@@ -92,12 +92,12 @@ impl Machine {
     }
 
     fn satp_is_trapped(&self) -> bool {
-        self.hart.mode == Mode::Supervisor && self.hart.mstatus & status::TVM != 0
+        self.hart.mode == Privilege::Supervisor && self.hart.mstatus & status::TVM != 0
     }
 
     /// Writes a CSR. Returns `None` if the access must raise an illegal-instruction exception.
     pub(in crate::machine) fn csr_write(&mut self, csr: u32, value: u64) -> Option<()> {
-        if csr >> 10 == 3 || Mode::from_bits(u64::from(csr >> 8 & 3)) > self.hart.mode {
+        if csr >> 10 == 3 || Privilege::from_bits(u64::from(csr >> 8 & 3)) > self.hart.mode {
             return None;
         }
         let icount = self.icount;
@@ -221,5 +221,5 @@ impl Machine {
 
 /// Returns whether the hart may access `stimecmp` in its current privilege mode.
 fn can_access_stimecmp(hart: &Hart) -> bool {
-    hart.mode == Mode::Machine || (hart.mcounteren & TIME != 0 && hart.menvcfg & envcfg::STCE != 0)
+    hart.mode == Privilege::Machine || (hart.mcounteren & TIME != 0 && hart.menvcfg & envcfg::STCE != 0)
 }

@@ -1,7 +1,7 @@
 //! The architectural state of a hart: registers, CSRs, TLB and LR/SC reservation.
 
 use crate::machine::MachineVersion;
-pub use crate::machine::cpu::mode::Mode;
+pub use crate::machine::cpu::privilege::Privilege;
 use crate::machine::isa::op::SINK;
 use crate::machine::pmp::Pmp;
 use crate::stored::{Stored, stored};
@@ -113,7 +113,7 @@ pub struct Hart {
     pub f: [u64; 32],
     /// The rounding mode (`frm`) and the accrued exception flags (`fflags`).
     pub fcsr: u8,
-    pub mode: Mode,
+    pub mode: Privilege,
     /// The RAM offset and the loaded value of the last LR instruction, while its reservation is valid.
     pub reservation: Option<(u64, u64)>,
     pub mstatus: u64,
@@ -272,7 +272,7 @@ impl Hart {
             pc,
             f: [0; 32],
             fcsr: 0,
-            mode: Mode::Machine,
+            mode: Privilege::Machine,
             reservation: None,
             mstatus: status::XL,
             mie: 0,
@@ -384,9 +384,9 @@ impl Hart {
         if pending == 0 {
             return None;
         }
-        let machine_on = self.mode < Mode::Machine || self.mstatus & status::MIE != 0;
-        let supervisor_on = self.mode < Mode::Supervisor
-            || (self.mode == Mode::Supervisor && self.mstatus & status::SIE != 0);
+        let machine_on = self.mode < Privilege::Machine || self.mstatus & status::MIE != 0;
+        let supervisor_on = self.mode < Privilege::Supervisor
+            || (self.mode == Privilege::Supervisor && self.mstatus & status::SIE != 0);
         let machine = pending & !self.mideleg;
         let supervisor = pending & self.mideleg;
         let chosen = if machine_on && machine != 0 {
@@ -409,16 +409,16 @@ impl Hart {
         if !is_interrupt && self.mcountinhibit & inhibit::IR == 0 {
             self.instret_offset = self.instret_offset.wrapping_sub(1);
         }
-        let to_supervisor = self.mode <= Mode::Supervisor && delegated >> code & 1 != 0;
+        let to_supervisor = self.mode <= Privilege::Supervisor && delegated >> code & 1 != 0;
         let vector = if to_supervisor {
             self.scause = cause;
             self.sepc = self.pc;
             self.stval = tval;
             let spie = if self.mstatus & status::SIE != 0 { status::SPIE } else { 0 };
-            let spp = if self.mode == Mode::Supervisor { status::SPP } else { 0 };
+            let spp = if self.mode == Privilege::Supervisor { status::SPP } else { 0 };
             self.mstatus &= !(status::SPIE | status::SPP | status::SIE);
             self.mstatus |= spie | spp;
-            self.mode = Mode::Supervisor;
+            self.mode = Privilege::Supervisor;
             self.stvec
         } else {
             self.mcause = cause;
@@ -427,7 +427,7 @@ impl Hart {
             let mpie = if self.mstatus & status::MIE != 0 { status::MPIE } else { 0 };
             self.mstatus &= !(status::MPIE | status::MPP | status::MIE);
             self.mstatus |= mpie | (self.mode as u64) << status::MPP_SHIFT;
-            self.mode = Mode::Machine;
+            self.mode = Privilege::Machine;
             self.mtvec
         };
         let vectored = vector & 3 == 1 && is_interrupt;
@@ -439,11 +439,11 @@ impl Hart {
 
     /// Updates the privilege mode and `mstatus` for `mret`. The caller sets pc.
     pub fn return_machine(&mut self) {
-        let mode = Mode::from_bits(self.mstatus >> status::MPP_SHIFT);
+        let mode = Privilege::from_bits(self.mstatus >> status::MPP_SHIFT);
         let mie = if self.mstatus & status::MPIE != 0 { status::MIE } else { 0 };
         self.mstatus &= !(status::MPP | status::MIE);
         self.mstatus |= mie | status::MPIE;
-        if mode != Mode::Machine {
+        if mode != Privilege::Machine {
             self.mstatus &= !status::MPRV;
         }
         self.mode = mode;
@@ -452,7 +452,7 @@ impl Hart {
 
     /// Updates the privilege mode and `mstatus` for `sret`. The caller sets pc.
     pub fn return_supervisor(&mut self) {
-        let mode = if self.mstatus & status::SPP != 0 { Mode::Supervisor } else { Mode::User };
+        let mode = if self.mstatus & status::SPP != 0 { Privilege::Supervisor } else { Privilege::User };
         let sie = if self.mstatus & status::SPIE != 0 { status::SIE } else { 0 };
         self.mstatus &= !(status::SPP | status::SIE | status::MPRV);
         self.mstatus |= sie | status::SPIE;

@@ -4,8 +4,8 @@
 //! translation is off. A page that contains a PMP region boundary is never cached, so every access to it is
 //! checked.
 
-use crate::machine::cpu::mode::Mode;
 use crate::machine::cpu::page_table::{Access, AccessRules, Leaf, NO_PAGE, pte};
+use crate::machine::cpu::privilege::Privilege;
 use crate::machine::hart::{Hart, TLB_ENTRIES, TlbEntry, Trap, envcfg, status};
 use crate::machine::pmp::Regions;
 use crate::machine::ram::PAGE;
@@ -17,7 +17,7 @@ impl Machine {
     /// changes.
     pub(in crate::machine) fn update_paging(&mut self) {
         let mode = self.hart.data_mode();
-        let is_unchecked = mode == Mode::Machine && !self.exec.regions.can_deny_machine();
+        let is_unchecked = mode == Privilege::Machine && !self.exec.regions.can_deny_machine();
         self.exec.data_paging = (!is_unchecked).then_some(mode);
         let data_index = match self.mmu_index(mode) {
             MmuIndex::Bare => MmuIndex::Bare,
@@ -33,13 +33,13 @@ impl Machine {
     }
 
     /// Returns the set of the fast TLB for accesses with the privileges of `mode`.
-    fn mmu_index(&self, mode: Mode) -> MmuIndex {
+    fn mmu_index(&self, mode: Privilege) -> MmuIndex {
         match mode {
-            Mode::User => MmuIndex::User,
-            Mode::Supervisor => MmuIndex::Supervisor,
+            Privilege::User => MmuIndex::User,
+            Privilege::Supervisor => MmuIndex::Supervisor,
             // The architectural TLB has no M-mode entries to copy, so PMP must check every access.
-            Mode::Machine if self.exec.regions.can_deny_machine() => MmuIndex::Uncached,
-            Mode::Machine => MmuIndex::Bare,
+            Privilege::Machine if self.exec.regions.can_deny_machine() => MmuIndex::Uncached,
+            Privilege::Machine => MmuIndex::Bare,
         }
     }
 
@@ -56,7 +56,7 @@ impl Machine {
     pub(in crate::machine) fn translate(&mut self, va: u64, access: Access, len: u64) -> Result<u64, Trap> {
         match self.exec.data_paging {
             None => Ok(va),
-            Some(Mode::Machine) => self.walk(va, access, len, Mode::Machine),
+            Some(Privilege::Machine) => self.walk(va, access, len, Privilege::Machine),
             Some(mode) => self.translate_paged(va, access, len, mode),
         }
     }
@@ -64,14 +64,14 @@ impl Machine {
     /// Returns the physical address for fetching two instruction bytes at `va`.
     fn translate_fetch(&mut self, va: u64) -> Result<u64, Trap> {
         match self.hart.mode {
-            Mode::Machine if !self.exec.regions.can_deny_machine() => Ok(va),
-            Mode::Machine => self.walk(va, Access::Fetch, 2, Mode::Machine),
+            Privilege::Machine if !self.exec.regions.can_deny_machine() => Ok(va),
+            Privilege::Machine => self.walk(va, Access::Fetch, 2, Privilege::Machine),
             mode => self.translate_paged(va, Access::Fetch, 2, mode),
         }
     }
 
     #[inline]
-    fn translate_paged(&mut self, va: u64, access: Access, len: u64, mode: Mode) -> Result<u64, Trap> {
+    fn translate_paged(&mut self, va: u64, access: Access, len: u64, mode: Privilege) -> Result<u64, Trap> {
         let vpn = va >> 12;
         let entry = self.hart.tlb[vpn as usize % TLB_ENTRIES];
         if entry.vpn == vpn && self.hart.allows(u64::from(entry.permissions), access, mode) {
@@ -90,7 +90,7 @@ impl Machine {
         let paging = if access == Access::Fetch { Some(self.hart.mode) } else { self.exec.data_paging };
         let allows = |access: Access| match paging {
             // If PMP must check M-mode, the selected set is `Uncached`, and `insert` does nothing.
-            None | Some(Mode::Machine) => vpn == ppn,
+            None | Some(Privilege::Machine) => vpn == ppn,
             Some(mode) => {
                 let entry = &self.hart.tlb[vpn as usize % TLB_ENTRIES];
                 (entry.vpn, entry.ppn) == (vpn, ppn)
@@ -119,7 +119,7 @@ impl Machine {
     /// Handles a TLB miss: walks the page table, checks PMP, and fills the TLB if the permissions apply to
     /// the whole page.
     #[cold]
-    fn walk(&mut self, va: u64, access: Access, len: u64, mode: Mode) -> Result<u64, Trap> {
+    fn walk(&mut self, va: u64, access: Access, len: u64, mode: Privilege) -> Result<u64, Trap> {
         let mut entry =
             if self.hart.is_bare(mode) { bare_page(va, mode) } else { self.walk_table(va, access, mode)? };
         let pa = entry.ppn << 12 | va & 0xfff;
@@ -132,7 +132,7 @@ impl Machine {
         // Do not add a page to the TLB if PMP makes it execute-only. With `mstatus.MXR` set, a TLB hit would
         // let the guest read the page, although PMP forbids that.
         let is_unreadable = u64::from(permissions) & (pte::R | pte::X) == pte::X;
-        if page_permissions.is_some() && mode != Mode::Machine && !is_unreadable {
+        if page_permissions.is_some() && mode != Privilege::Machine && !is_unreadable {
             entry.permissions &= permissions | pte::U as u8;
             self.hart.tlb[entry.vpn as usize % TLB_ENTRIES] = entry;
             self.exec.fast_tlb.flush_entry(entry.vpn);
@@ -141,7 +141,7 @@ impl Machine {
     }
 
     /// Walks the page table and sets the A and D bits, or raises a page fault if software manages those bits.
-    fn walk_table(&mut self, va: u64, access: Access, mode: Mode) -> Result<TlbEntry, Trap> {
+    fn walk_table(&mut self, va: u64, access: Access, mode: Privilege) -> Result<TlbEntry, Trap> {
         let leaf = self.view().find_leaf(va, access, mode)?;
         let Leaf { at, entry, level, .. } = leaf;
         let mut updated = entry | pte::A;
@@ -331,27 +331,27 @@ impl Machine {
 
 impl Hart {
     /// Returns the effective privilege mode for loads and stores, taking `mstatus.MPRV` into account.
-    pub(in crate::machine) fn data_mode(&self) -> Mode {
+    pub(in crate::machine) fn data_mode(&self) -> Privilege {
         if self.mstatus & status::MPRV != 0 {
-            Mode::from_bits(self.mstatus >> status::MPP_SHIFT)
+            Privilege::from_bits(self.mstatus >> status::MPP_SHIFT)
         } else {
             self.mode
         }
     }
 
     /// Returns whether address translation is off for `mode`.
-    pub(in crate::machine) fn is_bare(&self, mode: Mode) -> bool {
-        mode == Mode::Machine || self.satp >> 60 == 0
+    pub(in crate::machine) fn is_bare(&self, mode: Privilege) -> bool {
+        mode == Privilege::Machine || self.satp >> 60 == 0
     }
 
     /// Returns whether the permission bits of a page-table entry allow an access in `mode`.
     #[inline(always)]
-    pub(in crate::machine) fn allows(&self, bits: u64, access: Access, mode: Mode) -> bool {
+    pub(in crate::machine) fn allows(&self, bits: u64, access: Access, mode: Privilege) -> bool {
         let readable = if self.mstatus & status::MXR != 0 { pte::R | pte::X } else { pte::R };
         let required = if access == Access::Load { readable } else { access.permission() };
         let user_page = bits & pte::U != 0;
         let mode_allowed = match mode {
-            Mode::User => user_page,
+            Privilege::User => user_page,
             _ if access == Access::Fetch => !user_page,
             _ => !user_page || self.mstatus & status::SUM != 0,
         };
@@ -360,8 +360,8 @@ impl Hart {
 }
 
 /// Returns an identity mapping for the page of `va` with all permissions. The caller still has to apply PMP.
-fn bare_page(va: u64, mode: Mode) -> TlbEntry {
-    let user_bit = if mode == Mode::User { pte::U } else { 0 };
+fn bare_page(va: u64, mode: Privilege) -> TlbEntry {
+    let user_bit = if mode == Privilege::User { pte::U } else { 0 };
     let permissions = (pte::R | pte::W | pte::X | user_bit) as u8;
     TlbEntry { vpn: va >> 12, ppn: va >> 12, permissions, level: 0 }
 }

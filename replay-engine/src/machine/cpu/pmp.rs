@@ -5,7 +5,7 @@
 //! access that crosses a page boundary is checked byte by byte. If no entry matches, the access is allowed in
 //! M-mode and denied in S-mode and U-mode. The `mseccfg` register is not implemented.
 
-use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::privilege::Privilege;
 use crate::stored::stored;
 use serde::Serialize;
 
@@ -143,8 +143,8 @@ impl Regions {
 
     /// Returns the permissions that `mode` has for `first..=last`, or `None` if the matching region covers
     /// only part of that range.
-    pub(in crate::machine) fn permissions(&self, first: u64, last: u64, mode: Mode) -> Option<u8> {
-        let is_machine = mode == Mode::Machine;
+    pub(in crate::machine) fn permissions(&self, first: u64, last: u64, mode: Privilege) -> Option<u8> {
+        let is_machine = mode == Privilege::Machine;
         let touched = self.list.iter().find(|region| region.first <= last && first <= region.last);
         match touched {
             None => Some(if is_machine { ALL_PERMISSIONS } else { 0 }),
@@ -155,7 +155,7 @@ impl Regions {
     }
 
     /// Returns whether the same PMP permissions apply to every address in the physical page.
-    pub(in crate::machine) fn is_uniform_page(&self, page: u64, mode: Mode) -> bool {
+    pub(in crate::machine) fn is_uniform_page(&self, page: u64, mode: Privilege) -> bool {
         !self.splits_pages || self.permissions(page << 12, page << 12 | 0xfff, mode).is_some()
     }
 }
@@ -211,10 +211,14 @@ mod tests {
             (0x2ffc, 8, None, None),
         ];
         for (at, bytes, supervisor, machine) in cases {
-            assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Supervisor), supervisor, "S at {at:#x}");
-            assert_eq!(regions.permissions(at, at + bytes - 1, Mode::Machine), machine, "M at {at:#x}");
+            assert_eq!(
+                regions.permissions(at, at + bytes - 1, Privilege::Supervisor),
+                supervisor,
+                "S at {at:#x}"
+            );
+            assert_eq!(regions.permissions(at, at + bytes - 1, Privilege::Machine), machine, "M at {at:#x}");
         }
-        assert!(regions.can_deny_machine() && regions.is_uniform_page(1, Mode::User));
+        assert!(regions.can_deny_machine() && regions.is_uniform_page(1, Privilege::User));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Follows each hart's chain of traps, in which every handler traps again before it has done any work.
 
 use crate::machine::Machine;
-use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::privilege::Privilege;
 use crate::machine::hart::{Hart, Trap, status};
 
 /// The most instructions that a trap handler executes before it first uses its stack.
@@ -73,9 +73,9 @@ impl Hart {
     /// Returns whether the latest trap came from the mode that handles it, and its handler has not returned.
     pub(in crate::machine) fn is_in_nested_trap(&self) -> bool {
         match self.mode {
-            Mode::Machine => self.mstatus & status::MPP == status::MPP,
-            Mode::Supervisor => self.mstatus & status::SPP != 0,
-            Mode::User => false,
+            Privilege::Machine => self.mstatus & status::MPP == status::MPP,
+            Privilege::Supervisor => self.mstatus & status::SPP != 0,
+            Privilege::User => false,
         }
     }
 }

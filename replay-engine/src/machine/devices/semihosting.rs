@@ -12,7 +12,7 @@
 //! Semihosting has no guest state of its own. A console read blocks by executing the `ebreak` again until
 //! input arrives.
 
-use crate::machine::hart::Mode;
+use crate::machine::hart::Privilege;
 use crate::machine::{HostInterface, Machine, RAM_BASE};
 use heddle_proto::ClockKind;
 
@@ -77,7 +77,7 @@ impl Machine {
     pub(in crate::machine) fn is_semihosting_call(&self, pc: u64) -> bool {
         let has_instruction = |at: u64, bits: u32| self.view().instruction_bits(at) == Some(bits);
         self.semihosting.is_some()
-            && self.hart.mode != Mode::User
+            && self.hart.mode != Privilege::User
             && has_instruction(pc, EBREAK)
             && has_instruction(pc.wrapping_sub(4), ENTRY_NOP)
             && has_instruction(pc.wrapping_add(4), EXIT_NOP)

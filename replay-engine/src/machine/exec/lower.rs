@@ -1,6 +1,6 @@
 //! Translates decoded operations into the JIT's intermediate representation.
 
-use crate::machine::cpu::mode::Mode;
+use crate::machine::cpu::privilege::Privilege;
 use crate::machine::hart::status;
 use crate::machine::isa::decode::float::DYNAMIC;
 use crate::machine::isa::op::{Code, Op};
@@ -192,8 +192,8 @@ fn lower(op: &Op) -> Instruction {
 /// instructions around every critical section.
 fn status_update(op: &Op) -> Option<StatusUpdate> {
     let (mode, visible, enable_bits) = match op.imm {
-        SSTATUS => (Mode::Supervisor, status::SSTATUS | status::SD, status::SIE),
-        MSTATUS => (Mode::Machine, u64::MAX, status::SIE | status::MIE),
+        SSTATUS => (Privilege::Supervisor, status::SSTATUS | status::SD, status::SIE),
+        MSTATUS => (Privilege::Machine, u64::MAX, status::SIE | status::MIE),
         _ => return None,
     };
     let mask = match op.code {

@@ -10,7 +10,7 @@ mod slow_path;
 mod threaded;
 
 use crate::machine::cpu::page_table::NO_PAGE;
-use crate::machine::hart::{Hart, Mode};
+use crate::machine::hart::{Hart, Privilege};
 use crate::machine::pmp::Regions;
 use crate::machine::ram::{PAGE, Ram};
 use code_cache::CodeCache;
@@ -28,7 +28,7 @@ pub(super) struct Exec {
     pub(super) native_instructions: u64,
     /// The privilege mode with which data accesses are translated and checked, or `None` if they need
     /// neither.
-    pub(super) data_paging: Option<Mode>,
+    pub(super) data_paging: Option<Privilege>,
     /// Whether the run loop must check for interrupts and exit conditions before the next instruction.
     pub(super) check_requested: bool,
     /// Whether the run loop must return [`Exit::Work`](super::Exit::Work) when it next checks its exit conditions.

@@ -1,7 +1,7 @@
 //! The interpreter's slow path, for instructions that can trap, wait or access a device.
 
-use crate::machine::cpu::mode::Mode;
 use crate::machine::cpu::page_table::{Access, AccessRules, NO_PAGE};
+use crate::machine::cpu::privilege::Privilege;
 use crate::machine::hart::{Trap, status};
 use crate::machine::isa::op::{Code, Op};
 use crate::machine::{HostInterface, Machine, RAM_BASE};
@@ -85,7 +85,7 @@ impl Machine {
                 self.hart.fetch_page = None;
                 self.exec.code_vpn = NO_PAGE;
             }
-            Mret if self.hart.mode == Mode::Machine => {
+            Mret if self.hart.mode == Privilege::Machine => {
                 self.hart.return_machine();
                 self.update_paging();
                 return Ok(self.hart.mepc);
@@ -124,9 +124,9 @@ impl Machine {
     /// disable.
     fn is_permitted(&self, trap_bit: u64) -> bool {
         match self.hart.mode {
-            Mode::Machine => true,
-            Mode::Supervisor => self.hart.mstatus & trap_bit == 0,
-            Mode::User => false,
+            Privilege::Machine => true,
+            Privilege::Supervisor => self.hart.mstatus & trap_bit == 0,
+            Privilege::User => false,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::reference::encoding::{b_type, i_type, j_type, r_type, s_type, u_type}
 use crate::reference::instructions::{COUNTERS, Generator, HANDLERS, POINTERS, halves};
 use crate::reference::program::{MEPC, MRET, back_over, handler, write};
 use heddle_replay_engine::machine::float::flag;
-use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg, irq, status};
+use heddle_replay_engine::machine::hart::{Hart, Privilege, envcfg, irq, status};
 use heddle_replay_engine::machine::ram::{PAGE, Ram};
 use heddle_replay_engine::machine::{Machine, RAM_BASE};
 use rand::{Rng, SeedableRng};
@@ -50,7 +50,7 @@ const TEMPORARY: [u32; 2] = [6, 12];
 pub fn machine(seed: u64) -> Machine {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let has_floats = rng.gen_ratio(1, 3);
-    let mode = [Mode::Machine, Mode::Supervisor, Mode::User][seed as usize % 3];
+    let mode = [Privilege::Machine, Privilege::Supervisor, Privilege::User][seed as usize % 3];
     let mut program = Program { random: Generator { rng, has_floats }, mode };
     let mut memory = vec![0; PAGES * PAGE];
     program.random.rng.fill(&mut memory[5 * PAGE..TABLES]);
@@ -73,7 +73,7 @@ pub fn machine(seed: u64) -> Machine {
 
 struct Program {
     random: Generator,
-    mode: Mode,
+    mode: Privilege,
 }
 
 fn assemble(words: impl IntoIterator<Item = u32>) -> Vec<u16> {
@@ -95,7 +95,7 @@ impl Program {
         let mut hart = Hart::new(RAM_BASE + timer_entry as u64);
         hart.x[..32].copy_from_slice(&self.random.registers());
         for pointer in POINTERS {
-            let alias = if self.mode != Mode::Machine && self.random.one_in(64) { ALIAS } else { 0 };
+            let alias = if self.mode != Privilege::Machine && self.random.one_in(64) { ALIAS } else { 0 };
             hart.x[pointer as usize] = DATA + u64::from(2048 + 8 * self.random.below(600) + alias);
         }
         for (number, register) in hart.f.iter_mut().enumerate() {
@@ -113,10 +113,10 @@ impl Program {
         hart.mstatus |= if self.random.has_floats { self.random.one_of(&[3, 3, 2]) << 13 } else { 0 };
         hart.pmp.set_address(0, u64::MAX);
         hart.pmp.set_configs(0, 0x1f);
-        if self.mode != Mode::Machine {
-            (hart.mode, hart.medeleg, hart.mideleg) = (Mode::Supervisor, 0xb3ff, irq::SUPERVISOR);
+        if self.mode != Privilege::Machine {
+            (hart.mode, hart.medeleg, hart.mideleg) = (Privilege::Supervisor, 0xb3ff, irq::SUPERVISOR);
             hart.satp = 8 << 60 | (RAM_BASE + TABLES as u64) >> 12;
-            hart.mstatus |= if self.mode == Mode::Supervisor { status::SPP } else { 0 };
+            hart.mstatus |= if self.mode == Privilege::Supervisor { status::SPP } else { 0 };
         }
         hart
     }
@@ -129,7 +129,7 @@ impl Program {
         put(TABLES + 8 * (RAM_BASE >> 30) as usize, TABLES / PAGE + 1, 1);
         put(TABLES + PAGE, LEAF_TABLE / PAGE, 1);
         for page in 0..PAGES {
-            let user = if self.mode == Mode::User && page != 0 { 0x10 } else { 0 };
+            let user = if self.mode == Privilege::User && page != 0 { 0x10 } else { 0 };
             let read_only = if page == 7 && self.random.one_in(2) { 0x4 } else { 0 };
             // The accessed and dirty bits are clear, so the hardware sets them.
             for entry in [page, page + ALIAS as usize / PAGE] {
@@ -141,7 +141,7 @@ impl Program {
     /// Returns the trap handler, and the offset of its part that handles the timer.
     fn trap_handler(&mut self, main: usize) -> (Vec<u16>, usize) {
         let [cause, scratch] = HANDLERS;
-        let (epc, back) = if self.mode == Mode::Machine { (MEPC, MRET) } else { (SEPC, SRET) };
+        let (epc, back) = if self.mode == Privilege::Machine { (MEPC, MRET) } else { (SEPC, SRET) };
         let timer_entry = 24;
         let restart = 40;
         let skip = 56;
@@ -205,7 +205,8 @@ impl Program {
     }
 
     fn call(&mut self, at: usize) -> Vec<u16> {
-        let alias = if self.mode != Mode::Machine && self.random.one_in(16) { ALIAS as usize } else { 0 };
+        let alias =
+            if self.mode != Privilege::Machine && self.random.one_in(16) { ALIAS as usize } else { 0 };
         let function = FUNCTIONS + self.random.below(FUNCTION_COUNT) as usize * FUNCTION_BYTES;
         let distance = distance(at, function + alias);
         let base = self.random.one_of(&[LINK, TEMPORARY[0], TEMPORARY[1]]);
@@ -286,7 +287,7 @@ impl Program {
             10..=14 => self.idiom(),
             15 => assemble([self.random.atomic()]),
             16 if self.random.one_in(2) => self.random.reserving(&[]),
-            17 if self.mode != Mode::User || self.random.one_in(16) => self.status_update(),
+            17 if self.mode != Privilege::User || self.random.one_in(16) => self.status_update(),
             18 if self.random.one_in(4) => self.random.straight(),
             21..=32 if self.random.has_floats => assemble([self.float()]),
             33..=42 => vec![self.random.compressed()],
@@ -346,7 +347,8 @@ impl Program {
 
     /// Returns a critical section, or a read of a status register.
     fn status_update(&mut self) -> Vec<u16> {
-        let csr = if self.mode == Mode::Machine { self.random.one_of(&[0x100, 0x300, 0x300]) } else { 0x100 };
+        let csr =
+            if self.mode == Privilege::Machine { self.random.one_of(&[0x100, 0x300, 0x300]) } else { 0x100 };
         let rd = self.random.target();
         let bits = self.random.one_of(&[2, 8, 10]);
         let mask = self.random.one_of(&TEMPORARY);

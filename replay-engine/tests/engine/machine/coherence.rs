@@ -1,7 +1,7 @@
 //! Tests self-modifying code: a store to a page must invalidate the instructions cached for it.
 
 use super::{Machine, RAM_BASE, i, machine, run};
-use heddle_replay_engine::machine::hart::Mode;
+use heddle_replay_engine::machine::hart::Privilege;
 
 /// The RAM offsets of the stored routine and of the root page table.
 const ROUTINE: u64 = 0x1000;
@@ -16,7 +16,7 @@ fn routine(value: u64) -> u64 {
 
 /// Alternately stores one of two routines at `stored_at` and calls it at `called_at`, in the given mode.
 /// Returns the results of eight calls, one per byte.
-fn calls(mode: Mode, satp: u64, stored_at: u64, called_at: u64) -> u64 {
+fn calls(mode: Privilege, satp: u64, stored_at: u64, called_at: u64) -> u64 {
     let code = [
         0x0020_b023,           // sd x2, 0(x1)
         i(0, 4, 0, 31, 0x67),  // jalr x31, 0(x4)
@@ -43,12 +43,12 @@ fn calls(mode: Mode, satp: u64, stored_at: u64, called_at: u64) -> u64 {
 #[test]
 fn executes_rewritten_code() {
     let at = RAM_BASE + ROUTINE;
-    for mode in [Mode::Machine, Mode::Supervisor, Mode::User] {
+    for mode in [Privilege::Machine, Privilege::Supervisor, Privilege::User] {
         assert_eq!(calls(mode, 0, at, at), 0x0102_0102_0102_0102, "{mode:?}");
     }
     let satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
     for (stored_at, called_at) in [(at, at), (ALIAS + ROUTINE, at), (at, ALIAS + ROUTINE)] {
-        let found = calls(Mode::Supervisor, satp, stored_at, called_at);
+        let found = calls(Privilege::Supervisor, satp, stored_at, called_at);
         assert_eq!(found, 0x0102_0102_0102_0102, "stored at {stored_at:#x}, called at {called_at:#x}");
     }
 }

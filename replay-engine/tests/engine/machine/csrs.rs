@@ -2,7 +2,7 @@
 //! forbids.
 
 use super::{ECALL, MRET, Machine, RAM_BASE, WFI, csr, i, machine, step};
-use heddle_replay_engine::machine::hart::{Mode, envcfg, irq, status};
+use heddle_replay_engine::machine::hart::{Privilege, envcfg, irq, status};
 
 const ILLEGAL: u64 = 2;
 const SRET: u32 = 0x1020_0073;
@@ -43,7 +43,7 @@ fn all() -> Machine {
     machine
 }
 
-fn is_legal(machine: &mut Machine, mode: Mode, number: u32, writes: bool) -> bool {
+fn is_legal(machine: &mut Machine, mode: Privilege, number: u32, writes: bool) -> bool {
     let hart = machine.hart_mut();
     hart.mode = mode;
     hart.pc = RAM_BASE + u64::from(number) * 8 + u64::from(writes) * 4;
@@ -57,15 +57,15 @@ fn is_legal(machine: &mut Machine, mode: Mode, number: u32, writes: bool) -> boo
 fn csr_access_depends_on_mode_and_enable_bits() {
     let time = 1u64 << 1;
     let everything = 0xffff_ffffu64;
-    let cases: [(Mode, u64, u64, u64); 8] = [
-        (Mode::Machine, 0, 0, 0),
-        (Mode::Supervisor, 0, everything, envcfg::STCE),
-        (Mode::Supervisor, everything, 0, 0),
-        (Mode::Supervisor, everything & !time, 0, envcfg::STCE),
-        (Mode::Supervisor, everything, 0, envcfg::STCE),
-        (Mode::User, everything, 0, envcfg::STCE),
-        (Mode::User, 0, everything, 0),
-        (Mode::User, everything, everything & !time, envcfg::STCE),
+    let cases: [(Privilege, u64, u64, u64); 8] = [
+        (Privilege::Machine, 0, 0, 0),
+        (Privilege::Supervisor, 0, everything, envcfg::STCE),
+        (Privilege::Supervisor, everything, 0, 0),
+        (Privilege::Supervisor, everything & !time, 0, envcfg::STCE),
+        (Privilege::Supervisor, everything, 0, envcfg::STCE),
+        (Privilege::User, everything, 0, envcfg::STCE),
+        (Privilege::User, 0, everything, 0),
+        (Privilege::User, everything, everything & !time, envcfg::STCE),
     ];
     let mut machine = all();
     for (mode, mcounteren, scounteren, menvcfg) in cases {
@@ -74,13 +74,13 @@ fn csr_access_depends_on_mode_and_enable_bits() {
             (hart.mcounteren, hart.scounteren, hart.menvcfg) = (mcounteren, scounteren, menvcfg);
             let is_privileged = u64::from(number >> 8 & 3) <= mode as u64;
             let enabled = match mode {
-                Mode::Machine => everything,
-                Mode::Supervisor => mcounteren,
-                Mode::User => mcounteren & scounteren,
+                Privilege::Machine => everything,
+                Privilege::Supervisor => mcounteren,
+                Privilege::User => mcounteren & scounteren,
             };
             let is_enabled = match number {
                 0xc00..=0xc1f => enabled >> (number & 31) & 1 != 0,
-                STIMECMP => mode == Mode::Machine || (menvcfg != 0 && mcounteren & time != 0),
+                STIMECMP => mode == Privilege::Machine || (menvcfg != 0 && mcounteren & time != 0),
                 _ => true,
             };
             let expected = exists(number) && is_privileged && is_enabled;
@@ -187,7 +187,7 @@ fn mstatus_traps_instructions_and_return_clears_mprv() {
         (csr(2, 0x180, 0, 5), status::TVM),
         (csr(1, 0x180, 6, 0), status::TVM),
     ];
-    let cause = |code: u32, mode: Mode, status: u64| {
+    let cause = |code: u32, mode: Privilege, status: u64| {
         let mut m = machine(&[code], &[]);
         let hart = m.hart_mut();
         (hart.mode, hart.sepc) = (mode, RAM_BASE + 64);
@@ -198,12 +198,12 @@ fn mstatus_traps_instructions_and_return_clears_mprv() {
         m.hart().mcause
     };
     for (code, bit) in cases {
-        assert_eq!(cause(code, Mode::Machine, bit), 0, "{code:#x} in M");
-        assert_eq!(cause(code, Mode::Supervisor, bit), ILLEGAL, "{code:#x} in S, forbidden");
-        assert_eq!(cause(code, Mode::Supervisor, 0), 0, "{code:#x} in S");
-        assert_eq!(cause(code, Mode::User, 0), ILLEGAL, "{code:#x} in U");
+        assert_eq!(cause(code, Privilege::Machine, bit), 0, "{code:#x} in M");
+        assert_eq!(cause(code, Privilege::Supervisor, bit), ILLEGAL, "{code:#x} in S, forbidden");
+        assert_eq!(cause(code, Privilege::Supervisor, 0), 0, "{code:#x} in S");
+        assert_eq!(cause(code, Privilege::User, 0), ILLEGAL, "{code:#x} in U");
     }
-    assert_eq!(cause(MRET, Mode::Supervisor, 0), ILLEGAL);
+    assert_eq!(cause(MRET, Privilege::Supervisor, 0), ILLEGAL);
     for (code, previous, stays) in [(MRET, 3u64, true), (MRET, 1, false), (MRET, 0, false), (SRET, 3, false)]
     {
         let mut m = machine(&[code], &[]);

@@ -2,7 +2,7 @@
 //! boundary.
 
 use super::{Machine, RAM_BASE, csr, i, machine, run, step};
-use heddle_replay_engine::machine::hart::{Hart, Mode, envcfg};
+use heddle_replay_engine::machine::hart::{Hart, Privilege, envcfg};
 
 const ROOT: u64 = 0x4000;
 const MIDDLE: u64 = 0x5000;
@@ -46,7 +46,7 @@ fn reads(fence: &[u32], registers: &[(usize, u64)]) -> [u64; 2] {
     for (at, value) in memory {
         ram.write(at, &value.to_le_bytes()).unwrap();
     }
-    m.hart_mut().mode = Mode::Supervisor;
+    m.hart_mut().mode = Privilege::Supervisor;
     m.hart_mut().satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
     let mut m = Machine::new(ram, m.hart().clone(), 0, vec![]);
     run(&mut m, code.len() as u64);
@@ -113,7 +113,7 @@ fn touch(code: u32, bits: u64, menvcfg: u64) -> (u64, u64) {
         ram.write(at, &value.to_le_bytes()).unwrap();
     }
     let hart = m.hart_mut();
-    (hart.mode, hart.menvcfg) = (Mode::Supervisor, menvcfg);
+    (hart.mode, hart.menvcfg) = (Privilege::Supervisor, menvcfg);
     hart.satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
     let mut m = Machine::new(ram, m.hart().clone(), 0, vec![]);
     step(&mut m);
@@ -195,7 +195,7 @@ fn neighbours(code: &[u32], at: u64, bits: [u64; 2], rights: u64) -> Machine {
         ram.write(at, &value.to_le_bytes()).unwrap();
     }
     let hart = m.hart_mut();
-    (hart.mode, hart.satp) = (Mode::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
+    (hart.mode, hart.satp) = (Privilege::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
     (hart.medeleg, hart.stvec) = (1 << 5 | 1 << 7 | 1 << 13 | 1 << 15, TRAPS);
     // PMP entry 0 covers the second frame as a NAPOT region.
     hart.pmp.set_address(0, (RAM_BASE + FRAMES[1]) >> 2 | 0x1ff);

@@ -1,7 +1,7 @@
 //! Tests physical memory protection (PMP) for each kind of access.
 
 use super::{ECALL, MRET, Machine, RAM_BASE, RAM_BYTES, csr, step};
-use heddle_replay_engine::machine::hart::{Hart, Mode, status};
+use heddle_replay_engine::machine::hart::{Hart, Privilege, status};
 use heddle_replay_engine::machine::ram::Ram;
 
 const R: u8 = 1;
@@ -38,7 +38,13 @@ fn code_page() -> (u8, u64) {
 
 /// Returns a machine in `mode` that is about to execute `code`, with the given PMP entries and memory
 /// contents, and with `at` in x1.
-fn guarded(mode: Mode, entries: &[(u8, u64)], code: &[u32], memory: &[(u64, &[u8])], at: u64) -> Machine {
+fn guarded(
+    mode: Privilege,
+    entries: &[(u8, u64)],
+    code: &[u32],
+    memory: &[(u64, &[u8])],
+    at: u64,
+) -> Machine {
     let mut ram = Ram::new(RAM_BYTES);
     let code: Vec<u8> = code.iter().flat_map(|word| word.to_le_bytes()).collect();
     ram.write(0, &code).unwrap();
@@ -59,7 +65,7 @@ fn guarded(mode: Mode, entries: &[(u8, u64)], code: &[u32], memory: &[(u64, &[u8
 
 /// Accesses `at` and returns `mcause`, which is zero on success. Asserts that a fault puts the address in
 /// `mtval`.
-fn cause(mode: Mode, entries: &[(u8, u64)], code: u32, at: u64) -> u64 {
+fn cause(mode: Privilege, entries: &[(u8, u64)], code: u32, at: u64) -> u64 {
     let mut m = guarded(mode, entries, &[code], &[(0x8000, &SET_X5.to_le_bytes())], at);
     step(&mut m);
     if code == JUMP && m.hart().mcause == 0 {
@@ -85,7 +91,7 @@ fn regions(config: u8) -> [Vec<(u8, u64)>; 4] {
 #[test]
 fn entry_permissions_apply_to_supervisor_and_user() {
     for rights in [0, R, R | W, X, R | X, R | W | X] {
-        for (mode, lock) in [(Mode::Supervisor, 0), (Mode::User, 0), (Mode::User, LOCKED)] {
+        for (mode, lock) in [(Privilege::Supervisor, 0), (Privilege::User, 0), (Privilege::User, LOCKED)] {
             for entries in regions(rights | lock) {
                 let expected = |right: u8, denied: u64| if rights & right != 0 { 0 } else { denied };
                 assert_eq!(cause(mode, &entries, LW, DATA), expected(R, LOAD_DENIED), "{entries:x?}");
@@ -100,7 +106,8 @@ fn entry_permissions_apply_to_supervisor_and_user() {
 
 #[test]
 fn only_machine_mode_has_access_without_an_entry() {
-    for (mode, expected) in [(Mode::Machine, 0), (Mode::Supervisor, FETCH_DENIED), (Mode::User, FETCH_DENIED)]
+    for (mode, expected) in
+        [(Privilege::Machine, 0), (Privilege::Supervisor, FETCH_DENIED), (Privilege::User, FETCH_DENIED)]
     {
         let mut m = guarded(mode, &[], &[LW], &[], DATA);
         step(&mut m);
@@ -108,7 +115,7 @@ fn only_machine_mode_has_access_without_an_entry() {
         assert_eq!(m.hart().mtval, if expected == 0 { 0 } else { RAM_BASE });
     }
     // With MPRV set, data accesses use the permissions of S-mode.
-    let mut m = guarded(Mode::Machine, &[code_page()], &[LW], &[], DATA);
+    let mut m = guarded(Privilege::Machine, &[code_page()], &[LW], &[], DATA);
     m.hart_mut().mstatus |= status::MPRV | 1 << status::MPP_SHIFT;
     let mut m = Machine::new(m.ram().clone(), m.hart().clone(), 0, vec![]);
     step(&mut m);
@@ -120,20 +127,32 @@ fn only_locked_entries_restrict_machine_mode() {
     for rights in [0, R, R | W, X, R | W | X] {
         for entries in regions(rights) {
             for code in [LW, SW, JUMP] {
-                assert_eq!(cause(Mode::Machine, &entries, code, DATA), 0, "{entries:x?}");
+                assert_eq!(cause(Privilege::Machine, &entries, code, DATA), 0, "{entries:x?}");
             }
         }
         for entries in regions(rights | LOCKED) {
             let expected = |right: u8, denied: u64| if rights & right != 0 { 0 } else { denied };
-            assert_eq!(cause(Mode::Machine, &entries, LW, DATA), expected(R, LOAD_DENIED), "{entries:x?}");
-            assert_eq!(cause(Mode::Machine, &entries, SW, DATA), expected(W, STORE_DENIED), "{entries:x?}");
-            assert_eq!(cause(Mode::Machine, &entries, JUMP, DATA), expected(X, FETCH_DENIED), "{entries:x?}");
-            assert_eq!(cause(Mode::Machine, &entries, SW, DATA - 4), 0, "{entries:x?}");
+            assert_eq!(
+                cause(Privilege::Machine, &entries, LW, DATA),
+                expected(R, LOAD_DENIED),
+                "{entries:x?}"
+            );
+            assert_eq!(
+                cause(Privilege::Machine, &entries, SW, DATA),
+                expected(W, STORE_DENIED),
+                "{entries:x?}"
+            );
+            assert_eq!(
+                cause(Privilege::Machine, &entries, JUMP, DATA),
+                expected(X, FETCH_DENIED),
+                "{entries:x?}"
+            );
+            assert_eq!(cause(Privilege::Machine, &entries, SW, DATA - 4), 0, "{entries:x?}");
         }
     }
     // A locked entry ignores writes: csrw pmpcfg0, x0; csrw pmpaddr1, x0; lw.
     let code = [csr(1, 0x3a0, 0, 0), csr(1, 0x3b1, 0, 0), LW];
-    let mut m = guarded(Mode::Machine, &[code_page(), (LOCKED | NA4, DATA >> 2)], &code, &[], DATA);
+    let mut m = guarded(Privilege::Machine, &[code_page(), (LOCKED | NA4, DATA >> 2)], &code, &[], DATA);
     (0..3).for_each(|_| step(&mut m));
     assert_eq!((m.hart().mcause, m.hart().mtval), (LOAD_DENIED, DATA));
     assert_eq!((m.hart().pmp.configs(0), m.hart().pmp.address(0)), (0x9000, napot(RAM_BASE, 4096)));
@@ -144,12 +163,12 @@ fn an_access_across_a_border_is_denied() {
     let end = DATA + 0x804;
     let top = [code_page(), (0, DATA >> 2), (TOR | R | W, end >> 2), (NAPOT | R | W | X, u64::MAX)];
     for (mode, entries) in [
-        (Mode::Supervisor, &top[..3]),
-        (Mode::Supervisor, &top[..]),
-        (Mode::User, &top[..]),
-        (Mode::Machine, &top[..]),
+        (Privilege::Supervisor, &top[..3]),
+        (Privilege::Supervisor, &top[..]),
+        (Privilege::User, &top[..]),
+        (Privilege::Machine, &top[..]),
     ] {
-        let outside = if mode != Mode::Machine && entries.len() == 3 { LOAD_DENIED } else { 0 };
+        let outside = if mode != Privilege::Machine && entries.len() == 3 { LOAD_DENIED } else { 0 };
         assert_eq!(cause(mode, entries, LW, end - 4), 0, "{mode:?}");
         assert_eq!(cause(mode, entries, LW, end), outside, "{mode:?}");
         assert_eq!(cause(mode, entries, LD, end - 4), LOAD_DENIED, "{mode:?}");
@@ -160,7 +179,7 @@ fn an_access_across_a_border_is_denied() {
     // crosses a page boundary is checked as two accesses, so each half may match a different entry.
     let all = R | W | X;
     let small = [code_page(), (NAPOT | all, napot(DATA, 8)), (NAPOT | all, u64::MAX)];
-    for mode in [Mode::Machine, Mode::Supervisor] {
+    for mode in [Privilege::Machine, Privilege::Supervisor] {
         for (at, straddles) in [(DATA - 4, false), (DATA, false), (DATA + 1, true), (DATA + 8, false)] {
             let (load, store) = if straddles { (LOAD_DENIED, STORE_DENIED) } else { (0, 0) };
             assert_eq!(cause(mode, &small, LD, at), load, "{mode:?} at {at:#x}");
@@ -170,7 +189,7 @@ fn an_access_across_a_border_is_denied() {
     }
     // A store across a page boundary writes nothing unless all of its bytes are permitted.
     let entries = [code_page(), (NAPOT | R | W, napot(DATA, 4096))];
-    let mut m = guarded(Mode::User, &entries, &[SD], &[], DATA + 4092);
+    let mut m = guarded(Privilege::User, &entries, &[SD], &[], DATA + 4092);
     m.hart_mut().x[2] = u64::MAX;
     step(&mut m);
     assert_eq!((m.hart().mcause, m.ram().load::<4>(0x8ffc)), (STORE_DENIED, Some(0)));
@@ -182,7 +201,7 @@ fn code_runs_up_to_a_border() {
     let code: [&[u8]; 3] =
         [&0x0012_8293u32.to_le_bytes(), &1u16.to_le_bytes(), &0x0012_8293u32.to_le_bytes()];
     let code = code.concat();
-    for (mode, lock) in [(Mode::Supervisor, 0), (Mode::Machine, LOCKED)] {
+    for (mode, lock) in [(Privilege::Supervisor, 0), (Privilege::Machine, LOCKED)] {
         let entries =
             [code_page(), (0, DATA >> 2), (TOR | X, (DATA + 8) >> 2), (lock | NAPOT, napot(DATA, 4096))];
         let mut m = guarded(mode, &entries, &[JUMP], &[(0x8000, &code[..])], DATA);
@@ -203,13 +222,13 @@ fn changed_entry_applies_to_next_access() {
     // The guest then repeats the lw in S-mode.
     let handler = [csr(1, 0x3a0, 3, 0), csr(1, 0x341, 6, 0), MRET].map(u32::to_le_bytes).concat();
     let entries = [code_page(), (NAPOT | R, napot(DATA, 4096))];
-    let mut m = guarded(Mode::Supervisor, &entries, &[LW, ECALL], &[(HANDLER, &handler)], DATA);
+    let mut m = guarded(Privilege::Supervisor, &entries, &[LW, ECALL], &[(HANDLER, &handler)], DATA);
     let closed = u64::from(code_page().0);
     (m.hart_mut().x[3], m.hart_mut().x[6]) = (closed, RAM_BASE);
     for _ in 0..5 {
         step(&mut m);
     }
-    assert_eq!((m.hart().mode, m.hart().pc, m.hart().mcause), (Mode::Supervisor, RAM_BASE, 9));
+    assert_eq!((m.hart().mode, m.hart().pc, m.hart().mcause), (Privilege::Supervisor, RAM_BASE, 9));
     step(&mut m);
     assert_eq!((m.hart().mcause, m.hart().mtval), (LOAD_DENIED, DATA));
 }
@@ -227,7 +246,7 @@ fn paged(closed: &[(u8, u64)], code: u32, bits: u64) -> Machine {
     ];
     let memory: Vec<(u64, &[u8])> = tables.iter().map(|(at, bytes)| (*at, &bytes[..])).collect();
     let entries = [closed, &[(NAPOT | R | W | X, u64::MAX)]].concat();
-    let mut m = guarded(Mode::Supervisor, &entries, &[code], &memory, VA);
+    let mut m = guarded(Privilege::Supervisor, &entries, &[code], &memory, VA);
     m.hart_mut().satp = 8 << 60 | (RAM_BASE + 0x4000) >> 12;
     Machine::new(m.ram().clone(), m.hart().clone(), 0, vec![])
 }

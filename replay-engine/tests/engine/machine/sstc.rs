@@ -4,7 +4,7 @@ use super::{Machine, NullHost, RAM_BASE, csr, machine, step};
 use heddle_proto::Position;
 use heddle_proto::manifest::{Positions, Sleep};
 use heddle_replay_engine::machine::Exit;
-use heddle_replay_engine::machine::hart::{Mode, envcfg, irq, status};
+use heddle_replay_engine::machine::hart::{Privilege, envcfg, irq, status};
 use heddle_replay_engine::page_tree::Blocks;
 use heddle_replay_engine::{AsyncQueue, Build, Emulator, LogEnd, Replayer, schedule};
 
@@ -27,7 +27,7 @@ fn waiting(due: u64, shift: u32) -> Machine {
     code.extend([csr(2, CYCLE, 0, 5), switch_off, STAY]);
     let mut m = machine(&code, &[(1, due), (10, 0x10_0000), (11, 0x5555)]);
     let hart = m.hart_mut();
-    hart.mode = Mode::Supervisor;
+    hart.mode = Privilege::Supervisor;
     hart.stvec = (RAM_BASE + VECTOR) | 1;
     (hart.mideleg, hart.mie) = (irq::SUPERVISOR, irq::STI);
     hart.mstatus |= status::SIE;
@@ -52,7 +52,7 @@ fn interrupt_becomes_pending_at_the_programmed_tick() {
     }
     step(&mut m);
     let hart = m.hart();
-    assert_eq!((hart.mode, hart.scause, hart.sepc), (Mode::Supervisor, SUPERVISOR_TIMER, RAM_BASE + 4));
+    assert_eq!((hart.mode, hart.scause, hart.sepc), (Privilege::Supervisor, SUPERVISOR_TIMER, RAM_BASE + 4));
     assert_eq!((hart.x[5], hart.pc), (5001, RAM_BASE + VECTOR + 5 * 4 + 4));
     // A deadline in the past raises the interrupt immediately, but only if STCE is set.
     let mut m = waiting(0, 0);
@@ -60,7 +60,7 @@ fn interrupt_becomes_pending_at_the_programmed_tick() {
     step(&mut m);
     assert_eq!((m.hart().scause, m.hart().sepc, m.hart().x[5]), (SUPERVISOR_TIMER, RAM_BASE + 4, 1));
     let mut m = waiting(0, 0);
-    (m.hart_mut().mode, m.hart_mut().menvcfg) = (Mode::Machine, 0);
+    (m.hart_mut().mode, m.hart_mut().menvcfg) = (Privilege::Machine, 0);
     step(&mut m);
     step(&mut m);
     m.run_virtual_timers();

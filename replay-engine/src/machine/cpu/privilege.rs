@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[repr(u8)]
 #[allow(missing_docs)]
-pub enum Mode {
+pub enum Privilege {
     User = 0,
     Supervisor = 1,
     Machine = 3,
 }
 
-stored_whole!(Mode);
+stored_whole!(Privilege);
 
-impl Mode {
+impl Privilege {
     /// Decodes a mode from the low two bits, as stored in `mstatus.MPP`. That field never holds the reserved
     /// value 2.
-    pub fn from_bits(bits: u64) -> Mode {
+    pub fn from_bits(bits: u64) -> Privilege {
         match bits & 3 {
-            0 => Mode::User,
-            1 => Mode::Supervisor,
-            _ => Mode::Machine,
+            0 => Privilege::User,
+            1 => Privilege::Supervisor,
+            _ => Privilege::Machine,
         }
     }
 }
