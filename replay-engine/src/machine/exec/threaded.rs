@@ -72,10 +72,10 @@ fn run_single<O: Operation>(machine: &mut Machine, ops: &[Op], page: &Page, budg
     let b = machine.x(op.rs2);
     let imm = op.imm as i64 as u64;
     match O::run(machine, Operands { op, a, b, imm, page: page.at }) {
-        Outcome::Value(value) => machine.set_x(op.rd, value),
-        Outcome::Nothing => {}
-        Outcome::Jump(to) => return jump(machine, to, page, budget),
-        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
+        Effect::Value(value) => machine.set_x(op.rd, value),
+        Effect::Nothing => {}
+        Effect::Jump(to) => return jump(machine, to, page, budget),
+        Effect::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     }
     next(machine, op, rest, page, budget)
 }
@@ -94,13 +94,13 @@ pub(in crate::machine) fn run_pair<First: Operation, Second: Operation, const LI
     let b = machine.x(op.rs2);
     let imm = op.imm as i64 as u64;
     let value = match First::run(machine, Operands { op, a, b, imm, page: page.at }) {
-        Outcome::Value(value) => {
+        Effect::Value(value) => {
             machine.set_x(op.rd, value);
             Some(value)
         }
-        Outcome::Nothing => None,
-        Outcome::Jump(to) => return jump(machine, to, page, budget),
-        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
+        Effect::Nothing => None,
+        Effect::Jump(to) => return jump(machine, to, page, budget),
+        Effect::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     };
     let ops = rest;
     let [op, rest @ ..] = ops else { return 0 };
@@ -108,10 +108,10 @@ pub(in crate::machine) fn run_pair<First: Operation, Second: Operation, const LI
     let a = linked(Link::First).unwrap_or_else(|| machine.x(op.rs1));
     let b = linked(Link::Second).unwrap_or_else(|| machine.x(op.rs2));
     match Second::run(machine, Operands { op, a, b, imm: op.imm as i64 as u64, page: page.at }) {
-        Outcome::Value(value) => machine.set_x(op.rd, value),
-        Outcome::Nothing => {}
-        Outcome::Jump(to) => return jump(machine, to, page, budget),
-        Outcome::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
+        Effect::Value(value) => machine.set_x(op.rd, value),
+        Effect::Nothing => {}
+        Effect::Jump(to) => return jump(machine, to, page, budget),
+        Effect::SlowPath => return exit_to_slow_path(machine, ops, page, budget),
     }
     next(machine, op, rest, page, budget)
 }

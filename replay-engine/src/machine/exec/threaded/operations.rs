@@ -6,7 +6,7 @@ use crate::machine::isa::bitmanip;
 use crate::machine::isa::op::Op;
 
 /// The result of executing an operation on the fast path.
-pub(in crate::machine) enum Outcome {
+pub(in crate::machine) enum Effect {
     /// A value to write to `rd`.
     Value(u64),
     /// The operation finished and writes no register.
@@ -32,7 +32,7 @@ pub(in crate::machine) struct Operands<'a> {
 /// The fast path of one instruction. Each implementing type is named after its [`crate::machine::isa::op::Code`]
 /// variant.
 pub(in crate::machine) trait Operation {
-    fn run(machine: &mut Machine, operands: Operands) -> Outcome;
+    fn run(machine: &mut Machine, operands: Operands) -> Effect;
 }
 
 macro_rules! operations {
@@ -40,7 +40,7 @@ macro_rules! operations {
         pub(in crate::machine) struct $name;
         impl Operation for $name {
             #[inline(always)]
-            fn run($machine: &mut Machine, $operands: Operands) -> Outcome {
+            fn run($machine: &mut Machine, $operands: Operands) -> Effect {
                 $done
             }
         }
@@ -49,7 +49,7 @@ macro_rules! operations {
 
 macro_rules! values {
     ($($name:ident: |$a:pat_param, $b:pat_param, $imm:pat_param| $value:expr;)*) => {
-        operations! { $($name: |_, Operands { a: $a, b: $b, imm: $imm, .. }| Outcome::Value($value);)* }
+        operations! { $($name: |_, Operands { a: $a, b: $b, imm: $imm, .. }| Effect::Value($value);)* }
     };
 }
 
@@ -101,7 +101,7 @@ values! {
 macro_rules! branches {
     ($($name:ident: |$a:ident, $b:ident| $is_taken:expr;)*) => {
         operations! { $($name: |_, Operands { op, a: $a, b: $b, imm, .. }| {
-            Outcome::Jump(if $is_taken { imm } else { u64::from(op.next) })
+            Effect::Jump(if $is_taken { imm } else { u64::from(op.next) })
         };)* }
     };
 }
@@ -119,8 +119,8 @@ macro_rules! loads {
     ($($name:ident($bytes:literal): |$raw:ident| $value:expr;)*) => {
         operations! { $($name: |machine, Operands { a, imm, .. }| {
             match machine.load_fast::<$bytes>(a.wrapping_add(imm)) {
-                Some($raw) => Outcome::Value($value),
-                None => Outcome::SlowPath,
+                Some($raw) => Effect::Value($value),
+                None => Effect::SlowPath,
             }
         };)* }
     };
@@ -140,8 +140,8 @@ macro_rules! stores {
     ($($name:ident($bytes:literal);)*) => {
         operations! { $($name: |machine, Operands { a, b, imm, .. }| {
             match machine.store_fast::<$bytes>(a.wrapping_add(imm), b) {
-                true => Outcome::Nothing,
-                false => Outcome::SlowPath,
+                true => Effect::Nothing,
+                false => Effect::SlowPath,
             }
         };)* }
     };
@@ -155,20 +155,20 @@ stores! {
 }
 
 operations! {
-    Auipc: |_, Operands { page, imm, .. }| Outcome::Value(page.wrapping_add(imm));
+    Auipc: |_, Operands { page, imm, .. }| Effect::Value(page.wrapping_add(imm));
     Jal: |machine, Operands { op, page, imm, .. }| {
         machine.set_x(op.rd, page.wrapping_add(u64::from(op.next)));
-        Outcome::Jump(imm)
+        Effect::Jump(imm)
     };
     Jalr: |machine, Operands { op, a, page, imm, .. }| {
         machine.set_x(op.rd, page.wrapping_add(u64::from(op.next)));
-        Outcome::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
+        Effect::Jump((a.wrapping_add(imm) & !1).wrapping_sub(page))
     };
-    Fence: |_, _| Outcome::Nothing;
+    Fence: |_, _| Effect::Nothing;
     // The code for bit-manipulation instructions is not inlined here, so that it does not slow down guests
     // that never use them.
-    Bits: |_, Operands { op, a, b, imm, .. }| Outcome::Value(bitmanip::execute(op.code, a, b, imm));
-    SlowPath: |_, _| Outcome::SlowPath;
+    Bits: |_, Operands { op, a, b, imm, .. }| Effect::Value(bitmanip::execute(op.code, a, b, imm));
+    SlowPath: |_, _| Effect::SlowPath;
 }
 
 fn divide_signed(a: i64, b: i64) -> i64 {
