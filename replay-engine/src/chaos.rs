@@ -134,6 +134,13 @@ impl Watch {
     }
 }
 
+/// The delayed completion of a block request. The order of the fields is the sort order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Completion {
+    icount: u64,
+    id: u64,
+}
+
 /// Derives the chaos actions of a recording from a seed and from the guest's behaviour.
 pub(crate) struct Director {
     rng: SeededRng,
@@ -149,8 +156,8 @@ pub(crate) struct Director {
     has_collided: bool,
     /// No hart is starved before this icount.
     lockstep_end: u64,
-    /// The icount at which each outstanding block request completes, and its id.
-    completions: Vec<(u64, u64)>,
+    /// The outstanding block requests, in ascending order.
+    completions: Vec<Completion>,
     disturbances: Allowance,
     single_steps: Allowance,
     switches: Allowance,
@@ -204,7 +211,7 @@ impl Director {
         } else {
             u64::MAX
         };
-        let completions = self.completions.iter().map(|(icount, _)| *icount);
+        let completions = self.completions.iter().map(|completion| completion.icount);
         completions.fold(watch_limit.min(self.phase_end), u64::min).max(next)
     }
 
@@ -215,13 +222,15 @@ impl Director {
         let icount = machine.icount();
         for id in machine.take_submitted() {
             let scale = scale(&mut self.rng, 0);
-            self.completions.push((icount + self.rng.below(1 << scale), id));
+            self.completions.push(Completion { icount: icount + self.rng.below(1 << scale), id });
             self.completions.sort_unstable();
         }
-        let Some(&(earliest, _)) = self.completions.first() else { return false };
-        let until = if machine.is_idle() { earliest } else { icount };
-        let count = self.completions.partition_point(|(due, _)| *due <= until);
-        self.completions.drain(..count).for_each(|(_, id)| queue.push(AsyncEvent::Block { id }));
+        let Some(earliest) = self.completions.first() else { return false };
+        let until = if machine.is_idle() { earliest.icount } else { icount };
+        let count = self.completions.partition_point(|completion| completion.icount <= until);
+        self.completions
+            .drain(..count)
+            .for_each(|Completion { id, .. }| queue.push(AsyncEvent::Block { id }));
         count > 0
     }
 

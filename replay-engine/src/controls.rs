@@ -50,8 +50,10 @@ pub enum Cutoff {
 pub(crate) struct Supervisor {
     max_instructions: Option<u64>,
     script: Option<Box<dyn InputScript>>,
-    /// The icount and the virtual time of the latest search for a trap loop.
-    inspected_at: (u64, i64),
+    /// The icount of the latest search for a trap loop.
+    inspected_icount: u64,
+    /// The virtual time of that search.
+    inspected_ns: i64,
 }
 
 impl Supervisor {
@@ -109,9 +111,10 @@ impl Supervisor {
         let icount = machine.icount();
         let now = machine.virtual_now();
         let is_at_limit = self.max_instructions.is_some_and(|limit| icount >= limit);
-        if is_at_limit || (icount % check_every == 0 && icount > self.inspected_at.0) {
+        if is_at_limit || (icount % check_every == 0 && icount > self.inspected_icount) {
+            self.inspected_icount = icount;
             // Faulting instructions take no virtual time, so a trap loop can keep timers from expiring.
-            let (_, before) = std::mem::replace(&mut self.inspected_at, (icount, now));
+            let before = std::mem::replace(&mut self.inspected_ns, now);
             let sources = WakeSources { timers: now != before, ..self.wake_sources(machine, queue) };
             if let Some(trap_loop) = machine.hopeless_trap_loop(sources) {
                 return Some(Cutoff::TrapLoop(trap_loop));

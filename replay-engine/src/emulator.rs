@@ -154,9 +154,9 @@ impl Emulator {
         &mut self.machine
     }
 
-    /// Returns the state tree and the emulator state that is not part of the machine.
-    pub fn state_tree(&self) -> (&StateTree, &ControlState) {
-        (&self.tree, &self.control)
+    /// Returns the state tree.
+    pub fn state_tree(&self) -> &StateTree {
+        &self.tree
     }
 
     /// Returns the digest of the current state.

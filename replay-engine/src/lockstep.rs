@@ -106,10 +106,9 @@ impl Pair {
         };
         self.a.digest();
         self.b.digest();
-        let (tree_a, control_a) = self.a.state_tree();
-        let (tree_b, control_b) = self.b.state_tree();
         let machines = [self.a.machine(), self.b.machine()];
-        out.extend(tree_a.differences(tree_b, machines, [control_a, control_b]));
+        let controls = [&self.a.control, &self.b.control];
+        out.extend(self.a.state_tree().differences(self.b.state_tree(), machines, controls));
         out
     }
 }

@@ -62,7 +62,8 @@ fn hash_all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, 
     let mut group: Vec<Page> = Vec::with_capacity(LANES);
     // Guest kernels fill freed memory with one byte value, so hundreds of pages can be identical. Remember
     // the repeated word and the hash of the last such page, to avoid hashing it again.
-    let mut filled = (0, Hash::ZERO);
+    let mut filled_word = 0;
+    let mut filled_hash = Hash::ZERO;
     for (name, bytes, is_followed) in pages {
         match (repeated_word(bytes), bytes.try_into()) {
             (None, Ok(page)) => {
@@ -70,10 +71,11 @@ fn hash_all<'a, K>(pages: impl Iterator<Item = (K, &'a [u8], bool)>) -> Vec<(K, 
                 group.push(Page { bytes: page, is_followed });
             }
             (Some(word), Ok(_)) => {
-                if filled.0 != word {
-                    filled = (word, page_hash(bytes));
+                if filled_word != word {
+                    filled_word = word;
+                    filled_hash = page_hash(bytes);
                 }
-                hashes.push((name, filled.1));
+                hashes.push((name, filled_hash));
             }
             (_, Err(_)) => hashes.push((name, page_hash(bytes))),
         }

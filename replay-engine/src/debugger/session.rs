@@ -184,7 +184,8 @@ impl Session {
         // time to keep the number of windows small.
         let mut end = self.icount();
         let mut window = 1;
-        let mut stop = (to, Stop::Reached);
+        let mut stop_icount = to;
+        let mut stop = Stop::Reached;
         while end > to && !self.points.is_empty() {
             let nearest = self.nearest(end.saturating_sub(window));
             let from = nearest.map_or(0, |(position, _)| position.icount).max(to);
@@ -194,18 +195,20 @@ impl Session {
             let scanned = self.advance(end, is_interrupted);
             let found = self.end_search();
             if scanned? == Stop::Interrupted {
-                stop = (end, Stop::Interrupted);
+                stop_icount = end;
+                stop = Stop::Interrupted;
                 break;
             }
             if let Some((at, found)) = found {
-                stop = (at, Stop::Found(found));
+                stop_icount = at;
+                stop = Stop::Found(found);
                 break;
             }
             end = from;
         }
-        self.goto(stop.0)?;
+        self.goto(stop_icount)?;
         self.settle();
-        Ok(stop.1)
+        Ok(stop)
     }
 
     /// Returns the last snapshot at or before `icount`, or `None` if the replay must start at power-on.

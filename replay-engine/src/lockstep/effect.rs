@@ -89,7 +89,7 @@ impl Comparer {
             let a = pair.a.machine.ram();
             let b = pair.b.machine.ram();
             // `differing_devices` has brought the page hashes up to date.
-            let pages = pair.a.state_tree().0.differing_pages(pair.b.state_tree().0, a.len() / PAGE);
+            let pages = pair.a.state_tree().differing_pages(pair.b.state_tree(), a.len() / PAGE);
             let written = pages.into_iter().filter_map(|page| first_written_difference(a, b, page));
             effects.extend(written.map(|address| format!("memory at {address:#x}")));
         }

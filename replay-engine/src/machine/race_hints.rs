@@ -36,13 +36,20 @@ pub(crate) struct NewCode {
     pub(crate) first: Option<Communication>,
 }
 
+/// Identifies a block that a hart has entered. A block that is decoded again from the middle, after a run or a time
+/// slice ended there, still has the same end.
+#[derive(PartialEq, Eq, Hash)]
+struct BlockEnd {
+    hart: u8,
+    ram_page: u32,
+    offset: u16,
+}
+
 /// The basic blocks that the guest has entered. Blocks are noticed when they are decoded, which costs the
 /// interpreter nothing. A hart therefore does not notice a block that another hart left in the code cache.
 #[derive(Default)]
 pub(super) struct SeenCode {
-    /// The hart, the RAM page and the end offset of each block. A block that is decoded again from the middle,
-    /// after a run or a time slice ended there, still has the same end.
-    ends: HashSet<(u8, u32, u16)>,
+    ends: HashSet<BlockEnd>,
     /// The new block that ended the latest run.
     found: Option<NewCode>,
 }
@@ -69,7 +76,7 @@ impl Machine {
 
     /// Notes a block that has just been decoded. Returns whether the run ends after its first instruction.
     pub(super) fn note_block(&mut self, ram_page: u32, end: usize, instructions: usize) -> bool {
-        let block = (self.current_hart() as u8, ram_page, end as u16);
+        let block = BlockEnd { hart: self.current_hart() as u8, ram_page, offset: end as u16 };
         let Some(seen) = &mut self.seen_code else { return false };
         if seen.ends.len() >= BLOCKS_MAX || !seen.ends.insert(block) {
             return false;

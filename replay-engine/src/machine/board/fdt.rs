@@ -3,6 +3,7 @@
 
 use crate::machine::devices::bus::map;
 use crate::machine::{MachineVersion, RAM_BASE};
+use std::ops::Range;
 use vm_fdt::{Error, FdtWriter};
 
 const PLIC_PHANDLE: u32 = 1;
@@ -63,14 +64,14 @@ fn interrupts_extended(harts: u32, interrupts: [u32; 2]) -> Vec<u32> {
     (0..harts).flat_map(|hart| interrupts.map(|number| [intc_phandle(hart), number])).flatten().collect()
 }
 
-/// Builds the device tree blob for a machine. `initrd` is the start and end address of the initrd. If `seed`
+/// Builds the device tree blob for a machine. `initrd` is the address range of the initrd. If `seed`
 /// is set, the tree includes an [`rng_seed`] for the kernel's random number generator.
 pub fn build(
     version: MachineVersion,
     harts: u32,
     memory_bytes: u64,
     append: &str,
-    initrd: Option<(u64, u64)>,
+    initrd: Option<Range<u64>>,
     seed: Option<u64>,
 ) -> Result<Vec<u8>, Error> {
     let mut fdt = FdtWriter::new()?;
@@ -83,9 +84,9 @@ pub fn build(
     let chosen = fdt.begin_node("chosen")?;
     fdt.property_string("bootargs", append)?;
     fdt.property_string("stdout-path", &format!("/soc/serial@{:x}", map::UART))?;
-    if let Some((from, to)) = initrd {
-        fdt.property_u64("linux,initrd-start", from)?;
-        fdt.property_u64("linux,initrd-end", to)?;
+    if let Some(initrd) = initrd {
+        fdt.property_u64("linux,initrd-start", initrd.start)?;
+        fdt.property_u64("linux,initrd-end", initrd.end)?;
     }
     if let Some(seed) = seed {
         fdt.property("rng-seed", &rng_seed(seed))?;
@@ -265,7 +266,7 @@ mod tests {
     const PROPERTY: usize = 3;
 
     fn tree(seed: Option<u64>) -> Vec<u8> {
-        build(MachineVersion::NEWEST, 2, 128 << 20, "console=ttyS0", Some((RAM_BASE, RAM_BASE + 4096)), seed)
+        build(MachineVersion::NEWEST, 2, 128 << 20, "console=ttyS0", Some(RAM_BASE..RAM_BASE + 4096), seed)
             .unwrap()
     }
 

@@ -145,7 +145,7 @@ fn select_device_tree(
     version: MachineVersion,
     spec: &MachineSpec,
     images: &Images,
-    initrd: Option<(u64, u64)>,
+    initrd: Option<Range<u64>>,
 ) -> Result<Vec<u8>, LoadError> {
     match &images.dtb {
         Some(dtb) => Ok(fdt::check(dtb).map_err(LoadError::InvalidFdt)?.to_vec()),
@@ -223,21 +223,27 @@ struct Placement {
     entry: u64,
     /// The address that the firmware jumps to, or 0 unless both firmware and a kernel are loaded.
     kernel_entry: u64,
-    initrd: Option<(u64, u64)>,
+    initrd: Option<Range<u64>>,
 }
 
-/// The entry point and address range of a loaded ELF file.
-struct ElfPlacement {
+/// The entry point and address range of a loaded image.
+struct LoadedImage {
     entry: u64,
     lowest: u64,
     top: u64,
 }
 
+/// An address range that an image already uses.
+struct ReservedRange {
+    image: &'static str,
+    from: u64,
+    to: u64,
+}
+
 /// Guest RAM while images are being loaded into it.
 struct Layout {
     ram: Ram,
-    /// The kind, start address and end address of each range that is already in use.
-    reserved: Vec<(&'static str, u64, u64)>,
+    reserved: Vec<ReservedRange>,
 }
 
 impl Layout {
@@ -246,9 +252,9 @@ impl Layout {
             (None, None) => return Err(LoadError::NoImage),
             (None, Some(kernel)) if !is_elf(kernel) => return Err(LoadError::RawWithoutFirmware),
             (None, Some(kernel)) => (self.place_elf("kernel", kernel)?.entry, 0),
-            (Some(bios), None) => (self.place("firmware", bios, RAM_BASE)?.0, 0),
+            (Some(bios), None) => (self.place("firmware", bios, RAM_BASE)?.entry, 0),
             (Some(bios), Some(kernel)) => {
-                let (entry, top) = self.place("firmware", bios, RAM_BASE)?;
+                let LoadedImage { entry, top, .. } = self.place("firmware", bios, RAM_BASE)?;
                 (entry, self.place_kernel(kernel, top.next_multiple_of(ALIGN))?)
             }
         };
@@ -258,32 +264,27 @@ impl Layout {
             // MiB.
             let from = kernel_entry.max(RAM_BASE).saturating_add((spec.memory_bytes / 2).min(512 << 20));
             self.load_raw("initrd", from, bytes)?;
-            initrd = Some((from, from + bytes.len() as u64));
+            initrd = Some(from..from + bytes.len() as u64);
         }
         Ok(Placement { entry, kernel_entry, initrd })
     }
 
-    /// Loads an ELF file at its own addresses, or a raw image at `at`. Returns the entry point and the end
-    /// address.
-    fn place(&mut self, image: &'static str, bytes: &Bytes, at: u64) -> Result<(u64, u64), LoadError> {
+    /// Loads an ELF file at its own addresses, or a raw image at `at`.
+    fn place(&mut self, image: &'static str, bytes: &Bytes, at: u64) -> Result<LoadedImage, LoadError> {
         if is_elf(bytes) {
-            let ElfPlacement { entry, top, .. } = self.place_elf(image, bytes)?;
-            return Ok((entry, top));
+            return self.place_elf(image, bytes);
         }
         self.load_raw(image, at, bytes)?;
-        Ok((at, at + bytes.len() as u64))
+        Ok(LoadedImage { entry: at, lowest: at, top: at + bytes.len() as u64 })
     }
 
     /// Loads a kernel that firmware will start, and returns the address that the firmware jumps to. As in
     /// QEMU, this is the lowest address of an ELF file, or the first byte of a raw image.
     fn place_kernel(&mut self, kernel: &Bytes, at: u64) -> Result<u64, LoadError> {
-        if !is_elf(kernel) {
-            return Ok(self.place("kernel", kernel, at)?.0);
-        }
-        Ok(self.place_elf("kernel", kernel)?.lowest)
+        Ok(self.place("kernel", kernel, at)?.lowest)
     }
 
-    fn place_elf(&mut self, image: &'static str, bytes: &Bytes) -> Result<ElfPlacement, LoadError> {
+    fn place_elf(&mut self, image: &'static str, bytes: &Bytes) -> Result<LoadedImage, LoadError> {
         let invalid = |reason: String| LoadError::Elf { image, reason };
         let file = ElfBytes::<LittleEndian>::minimal_parse(bytes).map_err(|e| invalid(e.to_string()))?;
         if file.ehdr.class != elf::file::Class::ELF64 {
@@ -354,7 +355,7 @@ impl Layout {
         for (from, to) in bss_ranges.into_iter().filter(|(from, to)| from < to) {
             self.reserve_bss(image, from, to)?;
         }
-        Ok(ElfPlacement { entry: entry.or(physical).unwrap_or(lowest), lowest, top })
+        Ok(LoadedImage { entry: entry.or(physical).unwrap_or(lowest), lowest, top })
     }
 
     fn load_raw(&mut self, image: &'static str, at: u64, bytes: &Bytes) -> Result<(), LoadError> {
@@ -392,11 +393,11 @@ impl Layout {
         if from < RAM_BASE || to > end {
             return Err(LoadError::DoesNotFit { image, from, to, end });
         }
-        let mut others = self.reserved.iter().filter(|(other, ..)| can_conflict(other));
-        if let Some((other, ..)) = others.find(|(_, a, b)| from < *b && *a < to) {
-            return Err(LoadError::Overlap { image, other, from, to });
+        let mut others = self.reserved.iter().filter(|other| can_conflict(other.image));
+        if let Some(other) = others.find(|other| from < other.to && other.from < to) {
+            return Err(LoadError::Overlap { image, other: other.image, from, to });
         }
-        self.reserved.push((image, from, to));
+        self.reserved.push(ReservedRange { image, from, to });
         Ok(())
     }
 }

@@ -227,7 +227,8 @@ impl Uart {
         match offset {
             0 if divisor_on => self.divisor[0] = value,
             0 => {
-                (self.sent_pending, self.has_transmit_event) = (true, true);
+                self.sent_pending = true;
+                self.has_transmit_event = true;
                 if self.mcr & MCR_LOOP != 0 {
                     match machine.is_at_least(2) {
                         true => self.loop_back(value),

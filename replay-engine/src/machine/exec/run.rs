@@ -118,7 +118,8 @@ impl Machine {
                 ops = match self.enter(cache, at.pc) {
                     Ok(None) => cache.block(at.pc),
                     Ok(Some(op)) => {
-                        (single, is_uncached) = (op, true);
+                        single = op;
+                        is_uncached = true;
                         std::slice::from_ref(&single)
                     }
                     Err(trap) => {
@@ -141,7 +142,8 @@ impl Machine {
             }
             let max_ops = if steps { 1 } else { at.budget };
             if ops.len() as u64 > max_ops {
-                (truncated, is_uncached) = (code_cache::truncate(ops, max_ops as usize), true);
+                truncated = code_cache::truncate(ops, max_ops as usize);
+                is_uncached = true;
                 ops = &truncated;
             }
             let page = if is_uncached { Page::uncached(at.pc, ops) } else { cache.page(at.pc) };
@@ -164,7 +166,8 @@ impl Machine {
     }
 
     fn write_back(&mut self, at: &Cursor) {
-        (self.hart.pc, self.icount) = (at.pc, at.icount());
+        self.hart.pc = at.pc;
+        self.icount = at.icount();
     }
 
     /// Handles pending events, and moves the cursor's limits on. Returns an [`Exit`] if the run must end.
