@@ -135,7 +135,7 @@ impl Jit {
 
         let ram = guest.ram.as_mut_ptr().expose_provenance() as u64;
         let code_address = guest.code_address & !(PAGE as u64 - 1);
-        let reservation =
+        let (reserved_address, reserved_value) =
             guest.reservation.map_or((NO_RESERVATION, 0), |(at, value)| (ram.wrapping_add(at), value));
         let budget =
             if self.executed.is_empty() { guest.budget } else { guest.budget.min(LISTED_MAX as u64) };
@@ -145,8 +145,8 @@ impl Jit {
             code_addend: (ram + page_offset as u64).wrapping_sub(code_address),
             budget,
             next_block: first_block,
-            reserved_address: reservation.0,
-            reserved_value: reservation.1,
+            reserved_address,
+            reserved_value,
             status: guest.status,
             x: guest.x.as_mut_ptr().expose_provenance() as u64,
             f: guest.f.as_mut_ptr().expose_provenance() as u64,
@@ -174,7 +174,7 @@ impl Jit {
         guest.code_page =
             (frame.code_address.wrapping_add(frame.code_addend).wrapping_sub(ram) / PAGE as u64) as u32;
         guest.status = frame.status;
-        if (frame.reserved_address, frame.reserved_value) != reservation {
+        if frame.reserved_address != reserved_address || frame.reserved_value != reserved_value {
             *guest.reservation = (frame.reserved_address != NO_RESERVATION)
                 .then(|| (frame.reserved_address.wrapping_sub(ram), frame.reserved_value));
         }

@@ -91,7 +91,8 @@ impl Tlb {
     /// Selects the sets that later data accesses and instruction fetches use.
     #[inline]
     pub fn select(&mut self, data_index: MmuIndex, fetch_index: MmuIndex) {
-        (self.data_index, self.fetch_index) = (data_index, fetch_index);
+        self.data_index = data_index;
+        self.fetch_index = fetch_index;
     }
 
     /// Returns the selected set for an access.

@@ -90,7 +90,7 @@ impl<'a> Compiler<'a> {
     fn emit_block(&mut self, block: usize) -> usize {
         let offset = self.asm.offset();
         self.asm.bind(self.labels[block]);
-        (self.block, self.index, self.exit) = (block, 0, None);
+        self.move_to(block, 0);
         self.next_label = self.labels.get(block + 1).copied();
         let instructions = self.remaining_instructions().len() as i32;
         if self.runtime.instrumentation.lists_blocks {
@@ -103,6 +103,13 @@ impl<'a> Compiler<'a> {
             self.defer(Cold::Ungrouped(block, fallbacks));
         }
         offset
+    }
+
+    /// Makes the instruction at `index` in `block` the current one.
+    fn move_to(&mut self, block: usize, index: usize) {
+        self.block = block;
+        self.index = index;
+        self.exit = None;
     }
 
     fn list_block(&mut self, &Block { start, end, ref instructions, exit }: &Block) {
@@ -126,13 +133,14 @@ impl<'a> Compiler<'a> {
 
     /// Emits the rest of the current block, and binds each label to the instruction with its index.
     fn emit_instructions(&mut self, labels: &[(usize, Label)]) {
-        (self.group, self.float_mode) = (None, FloatMode::Off);
+        self.group = None;
+        self.float_mode = FloatMode::Off;
         for instruction in self.remaining_instructions() {
             if let Some((_, label)) = labels.iter().find(|(index, _)| *index == self.index) {
                 self.asm.bind(*label);
             }
             self.emit_instruction(*instruction);
-            (self.index, self.exit) = (self.index + 1, None);
+            self.move_to(self.block, self.index + 1);
         }
         let block = &self.blocks[self.block];
         if !matches!(
@@ -182,7 +190,8 @@ impl<'a> Compiler<'a> {
     }
 
     fn emit_cold_code(&mut self) {
-        (self.next_label, self.group_fallbacks) = (None, None);
+        self.next_label = None;
+        self.group_fallbacks = None;
         while let Some((label, cold)) = self.cold.pop() {
             self.asm.bind(label);
             match cold {
@@ -192,7 +201,8 @@ impl<'a> Compiler<'a> {
                 }
                 Cold::FarJump(target) => self.far_jump(target),
                 Cold::Ungrouped(block, labels) => {
-                    (self.block, self.index, self.exit) = (block, labels[0].0, None);
+                    let (first_index, _) = labels[0];
+                    self.move_to(block, first_index);
                     self.emit_instructions(&labels);
                 }
                 Cold::SpecialDivisor { size, divisor, done } => self.divide_by_special(size, divisor, done),
