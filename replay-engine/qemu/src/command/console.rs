@@ -139,11 +139,11 @@ impl Planner<'_> {
         let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
         let has_defaults = has_flag("-nographic") && !has_flag("-nodefaults");
         let options = stored::options(arguments);
-        let has_serial = options.iter().any(|(_, name, value)| {
+        let has_serial = options.iter().any(|stored::Argument { name, value, .. }| {
             *name == "serial" || (matches!(*name, "device" | "global") && value.contains("isa-serial"))
         });
         let has_monitor = host.iter().any(|(name, _)| MONITOR_OPTIONS.contains(&name.as_str()))
-            || options.iter().any(|(_, name, value)| {
+            || options.iter().any(|stored::Argument { name, value, .. }| {
                 *name == "monitor" || (matches!(*name, "serial" | "parallel") && value.starts_with("mon:"))
             });
         // QEMU omits its default monitor because of Heddle's own, so a stand-in has to add it.

@@ -8,7 +8,7 @@ pub(super) use spellings::with_drives;
 pub(super) use writes::WriteSettings;
 
 use super::boolean::is_on;
-use super::plan::find_drives;
+use super::plan::{Drives, find_drives};
 use super::{Disk, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
 use std::path::PathBuf;
 
@@ -230,7 +230,9 @@ impl Planner<'_> {
     pub(super) fn remove_layers_of_synchronous_devices(&mut self) {
         let plan = &mut self.plan;
         for disk in 0..plan.disks.len() {
-            let Some((overlay, Some(layer))) = find_drives(&plan.arguments, disk) else { continue };
+            let Some(Drives { overlay, layer: Some(layer) }) = find_drives(&plan.arguments, disk) else {
+                continue;
+            };
             let device = writes::find_device(&plan.arguments, &plan.arguments[layer]);
             let device = device.first().map_or("", |(name, _)| name.as_str());
             let mut properties = pairs(&plan.arguments[layer]);

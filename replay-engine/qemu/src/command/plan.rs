@@ -115,7 +115,7 @@ impl Plan {
     /// out discards as the user asked, and leaves the images' locks to the caller.
     pub fn prepare_write_back(&mut self) {
         for image in &self.writable_images {
-            let Some((overlay, layer)) = find_drives(&self.arguments, image.disk) else { continue };
+            let Some(Drives { overlay, layer }) = find_drives(&self.arguments, image.disk) else { continue };
             match layer {
                 Some(layer) if image.has_discards => {
                     self.arguments[overlay].push_str(WITH_DISCARDS);
@@ -131,13 +131,18 @@ impl Plan {
     }
 }
 
-/// Returns the indexes of the arguments for a disk's overlay and for its `blkreplay` layer. Flash and the other
-/// synchronous devices have no such layer.
-pub(super) fn find_drives(arguments: &[String], disk: usize) -> Option<(usize, Option<usize>)> {
+/// The indexes of the arguments that define a disk's drives.
+pub(super) struct Drives {
+    pub(super) overlay: usize,
+    /// The `blkreplay` layer. Flash and the other synchronous devices have none.
+    pub(super) layer: Option<usize>,
+}
+
+pub(super) fn find_drives(arguments: &[String], disk: usize) -> Option<Drives> {
     let start = format!("file={{disk:{disk}}},");
     let overlay = arguments.iter().position(|argument| argument.starts_with(&start))?;
     // The layer is always the next option.
     let has_layer = arguments.get(overlay + 1).is_some_and(|option| option == "-drive")
         && arguments.get(overlay + 2).is_some_and(|drive| drive.starts_with("driver=blkreplay,"));
-    Some((overlay, has_layer.then_some(overlay + 2)))
+    Some(Drives { overlay, layer: has_layer.then_some(overlay + 2) })
 }

@@ -29,8 +29,17 @@ const DEVICES: [&str; 10] = [
     "spapr-vty",
 ];
 
-/// Returns the name and value of each option that has a value, together with the index of that value.
-pub(super) fn options(arguments: &[String]) -> Vec<(usize, &str, &str)> {
+/// An option of a command line, with its value.
+#[derive(Clone, Copy)]
+pub(super) struct Argument<'a> {
+    /// The index of the value in the command line.
+    pub(super) at: usize,
+    pub(super) name: &'a str,
+    pub(super) value: &'a str,
+}
+
+/// Returns the options that have a value.
+pub(super) fn options(arguments: &[String]) -> Vec<Argument<'_>> {
     let mut options = vec![];
     let mut arguments = arguments.iter().enumerate();
     while let Some((_, option)) = arguments.next() {
@@ -38,7 +47,7 @@ pub(super) fn options(arguments: &[String]) -> Vec<(usize, &str, &str)> {
         if !FLAGS.contains(&name)
             && let Some((at, value)) = arguments.next()
         {
-            options.push((at, name, value.as_str()));
+            options.push(Argument { at, name, value });
         }
     }
     options
@@ -108,9 +117,9 @@ fn is_id(text: &str) -> bool {
 /// it ends QEMU before the write is logged.
 fn unregistered(arguments: &[String]) -> Vec<(String, String)> {
     let options = options(arguments);
-    let used: Vec<_> = options.iter().flat_map(|(_, name, value)| references(name, value)).collect();
+    let used: Vec<_> = options.iter().flat_map(|option| references(option.name, option.value)).collect();
     let mut chardevs = vec![];
-    for (_, _, value) in options.iter().filter(|(_, name, _)| *name == "chardev") {
+    for Argument { value, .. } in options.iter().filter(|option| option.name == "chardev") {
         let kind = Spec::from_chardev(value).kind;
         if let Some(id) = take(&mut pairs(value), "id")
             && used.iter().any(|(_, used)| *used == id)
@@ -135,14 +144,16 @@ pub(super) fn is_device_on_stdio(arguments: &[String]) -> bool {
 
 /// Returns whether the guest has a virtio-serial device, whose snapshots load only with the tap's help.
 pub fn has_virtio_serial(arguments: &[String]) -> bool {
-    options(arguments).iter().any(|(_, name, value)| *name == "device" && value.starts_with("virtio-serial"))
+    options(arguments)
+        .iter()
+        .any(|option| option.name == "device" && option.value.starts_with("virtio-serial"))
 }
 
 /// Returns whether the log of a recording may have writes to more than one character device.
 pub fn has_several_ports(arguments: &[String]) -> bool {
     let options = options(arguments);
-    let serials = options.iter().filter(|(_, name, _)| *name == "serial").count();
-    let is_other = |(_, name, value): &&(usize, &str, &str)| {
+    let serials = options.iter().filter(|option| option.name == "serial").count();
+    let is_other = |Argument { name, value, .. }: &&Argument| {
         *name == "debugcon" || (*name == "parallel" && !["none", "null"].contains(value))
     };
     // Without `-serial`, QEMU may add a serial port.

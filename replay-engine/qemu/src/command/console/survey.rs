@@ -1,7 +1,7 @@
 //! Finds the character devices of a command line, and the guest ports and monitors that use each of them.
 
 use super::backend::{Spec, take_flag};
-use super::stored::{PORT_OPTIONS, options, references};
+use super::stored::{Argument, PORT_OPTIONS, options, references};
 use crate::command::{Refused, pairs, take};
 
 /// The options that add a monitor.
@@ -98,7 +98,9 @@ impl Survey {
         let options = options(&given);
         self.add_devices(&options, "semihosting-config");
         for option in PORT_OPTIONS {
-            for (number, &(at, _, value)) in options.iter().filter(|found| found.1 == option).enumerate() {
+            for (number, &Argument { at, value, .. }) in
+                options.iter().filter(|found| found.name == option).enumerate()
+            {
                 if ["none", "null", "vc"].contains(&value) {
                     continue;
                 }
@@ -121,8 +123,8 @@ impl Survey {
         self.define_port("serial0".into(), "-nographic".into(), value).guests.push(Guest::Implied);
     }
 
-    fn add_devices(&mut self, options: &[(usize, &str, &str)], option: &str) {
-        for &(at, name, value) in options.iter().filter(|found| found.1 == option) {
+    fn add_devices(&mut self, options: &[Argument], option: &str) {
+        for &Argument { at, name, value } in options.iter().filter(|found| found.name == option) {
             let has_input = !value.starts_with("isa-debugcon") && !value.starts_with("isa-parallel");
             for (key, id) in references(name, value) {
                 if let Some(chardev) = self.find(&id, format!("-{name} {value}")) {

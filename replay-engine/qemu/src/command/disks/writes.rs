@@ -1,7 +1,7 @@
 //! Determines which images plain QEMU would write to, and how.
 
 use super::{READ_ONLY, is_on};
-use crate::command::plan::{StateSource, WritableImage, find_drives};
+use crate::command::plan::{Drives, StateSource, WritableImage, find_drives};
 use crate::command::{PlanMode, Planner, Refused, pairs, refuse, take};
 
 /// The properties of a drive that determine what happens to its image.
@@ -31,7 +31,7 @@ impl Planner<'_> {
     /// Applies the `snapshot=` property of a user's `blkreplay` drive to the disk whose layer is the argument `at`.
     pub(super) fn take_layer_snapshot(&mut self, at: usize, properties: &mut Vec<(String, String)>) {
         for (number, settings) in self.write_settings.iter_mut().enumerate() {
-            if find_drives(&self.plan.arguments, number).is_some_and(|(_, layer)| layer == Some(at)) {
+            if find_drives(&self.plan.arguments, number).is_some_and(|drives| drives.layer == Some(at)) {
                 settings.snapshots.push(take_snapshot(properties));
             }
         }
@@ -42,7 +42,7 @@ impl Planner<'_> {
     pub(in crate::command) fn find_writable_images(&mut self) -> Result<(), Refused> {
         for (number, settings) in self.write_settings.iter().enumerate() {
             let plan = &mut self.plan;
-            let Some((_, layer)) = find_drives(&plan.arguments, number) else { continue };
+            let Some(Drives { layer, .. }) = find_drives(&plan.arguments, number) else { continue };
             plan.live_disks.unlocked.extend((!settings.uses_locks).then_some(number));
             let layer = layer.map_or("", |at| plan.arguments[at].as_str());
             let device = find_device(&plan.arguments, layer);

@@ -8,7 +8,7 @@
 //! The monitor command `commit` applies to every drive that has a backing file, as an overlay always does. A `raw` node
 //! hides the overlay's backing file, unless plain QEMU's drive would have one too.
 
-use super::{Plan, find_drives};
+use super::{Drives, Plan, find_drives};
 use std::collections::BTreeSet;
 
 /// The exceptions to the usual options of an overlay. Each set holds indexes of [`Plan::disks`].
@@ -26,7 +26,7 @@ impl Plan {
     /// Replaces the overlays' drives in `arguments`, which must have the same indexes as [`Plan::arguments`].
     pub(super) fn use_live_disks(&self, arguments: &mut [String]) {
         for disk in 0..self.disks.len() {
-            if let Some((overlay, _)) = find_drives(&self.arguments, disk) {
+            if let Some(Drives { overlay, .. }) = find_drives(&self.arguments, disk) {
                 arguments[overlay] = self.live_disks.drive(disk, &self.arguments[overlay]);
             }
         }
