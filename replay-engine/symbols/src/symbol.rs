@@ -118,7 +118,8 @@ pub(crate) fn mark_per_cpu(symbols: &mut [Symbol]) -> Option<u64> {
         |name: &str| symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address);
     let section = address_of("__per_cpu_start")?..address_of("__per_cpu_end")?;
     for symbol in symbols.iter_mut().filter(|symbol| section.contains(&symbol.address)) {
-        (symbol.kind, symbol.address) = (SymbolKind::PerCpu, symbol.address - section.start);
+        symbol.kind = SymbolKind::PerCpu;
+        symbol.address -= section.start;
     }
     Some(section.start)
 }

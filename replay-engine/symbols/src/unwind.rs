@@ -59,7 +59,8 @@ impl Cpu {
     fn caller(&self, pc: u64, sp: Option<u64>, fp: Option<u64>) -> Cpu {
         let [sp_number, fp_number, _] = self.architecture.special_registers();
         let mut caller = Cpu::new(self.architecture, pc, []);
-        (caller.registers[sp_number], caller.registers[fp_number]) = (sp, fp);
+        caller.registers[sp_number] = sp;
+        caller.registers[fp_number] = fp;
         caller.cortex_m = self.cortex_m;
         caller
     }
@@ -183,7 +184,8 @@ impl Symbols {
             let code =
                 function.filter(|_| !crosses_traps && found.handler.is_none()).map(|f| f.address..f.end());
             if code.is_some_and(|code| unwinder.stack.has_trap_return(code)) {
-                (found.handler, unwinder.is_guessing) = (Some(found.frames.len()), true);
+                found.handler = Some(found.frames.len());
+                unwinder.is_guessing = true;
             }
             steps += 1;
             if found.frames.len().max(steps) >= FRAMES_MAX {
@@ -378,7 +380,8 @@ impl Unwinder<'_> {
 
     /// Adds a guessed frame for each return address on the stack.
     fn scan(&mut self, cpu: &Cpu, found: &mut Backtrace) {
-        let (Some(sp), word_bytes) = (cpu.sp(), self.architecture.word_bytes()) else { return };
+        let Some(sp) = cpu.sp() else { return };
+        let word_bytes = self.architecture.word_bytes();
         let limit = found.frames.len() + GUESSED_FRAMES_MAX;
         for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
             let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };

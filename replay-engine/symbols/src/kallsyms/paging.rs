@@ -24,10 +24,9 @@ pub(super) struct AddressSpace {
 impl PhysicalMemory<'_> {
     /// Returns the memory from `address` to the end of its region.
     pub(super) fn starting_at(&self, address: u64) -> Option<&[u8]> {
-        let rest = |(base, ram): &(u64, &[u8])| Some((address.checked_sub(*base)? as usize, ram.len()));
-        self.regions.iter().find_map(|region| {
-            let (offset, bytes) = rest(region)?;
-            (offset < bytes).then(|| &region.1[offset..])
+        self.regions.iter().find_map(|(base, ram)| {
+            let offset = address.checked_sub(*base)? as usize;
+            (offset < ram.len()).then(|| &ram[offset..])
         })
     }
 
