@@ -12,6 +12,7 @@ pub mod compress;
 pub mod event;
 pub mod finding;
 pub mod id;
+mod image;
 pub mod manifest;
 pub mod pack;
 pub mod policy;

@@ -1,7 +1,9 @@
 //! The manifest of a recording, which holds everything that a replay needs besides the log.
 
+pub use crate::image::Image;
+
 use crate::v1::SnapshotRow;
-use crate::{Hash, QemuSpec, RecordingId};
+use crate::{QemuSpec, RecordingId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -128,19 +130,6 @@ pub enum Sleep {
     On,
     /// The virtual clock jumps to the next timer deadline, but never past a pending I/O completion.
     Off,
-}
-
-/// A reference to a file in the content-addressed block store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Image {
-    /// The BLAKE3 hash of the whole file.
-    pub hash: Hash,
-    /// The file's length in bytes.
-    pub bytes: u64,
-    /// The hash of the index block, which lists the file's blocks.
-    pub index: Hash,
-    /// The file name that the user gave. It is used only for display.
-    pub name: String,
 }
 
 /// The instruction counts at which state checksums (checks), state digests and snapshots are taken. Any two
@@ -311,6 +300,7 @@ fn bound(ok: bool, what: &'static str, value: u64, rule: &'static str) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Hash;
 
     /// A manifest in format version 2.
     const VERSION_2: &str = r#"{"version":2,"id":"07070707070707070707070707070707","name":"older","labels":{},

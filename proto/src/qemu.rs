@@ -1,6 +1,6 @@
 //! The events of QEMU's replay log, and the configuration that a QEMU recording stores.
 
-use crate::manifest::Image;
+use crate::image::Image;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
