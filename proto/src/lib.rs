@@ -20,6 +20,7 @@ pub mod qemu;
 pub mod query;
 pub mod report;
 pub mod run;
+mod selectable;
 pub mod selector;
 pub mod slabs;
 mod snapshot;

@@ -1,10 +1,10 @@
 //! The views of a recording, and the keys that a selector can test on a recording.
 
-use super::{View, age_seconds};
 use crate::event::KIND_NAMES;
 use crate::query::SymbolFile;
 use crate::report::LastReplay;
 use crate::run::{RunFailure, RunOptions, RunOutcome};
+use crate::selectable::{View, age_seconds};
 use crate::selector::Selector;
 use crate::trash::TrashMark;
 use crate::verification::{VerificationNote, VerificationState};
