@@ -18,6 +18,7 @@ pub mod pack;
 pub mod policy;
 pub mod qemu;
 pub mod query;
+mod recording_view;
 pub mod report;
 pub mod run;
 mod selectable;

@@ -8,10 +8,10 @@ mod batch;
 mod job;
 mod node;
 mod policy;
-mod recording;
 mod replica;
 mod trash;
 
+pub use crate::recording_view::{ArchivedView, RecordingDetails, RecordingView, SnapshotView, Snapshots};
 pub use crate::selectable::View;
 pub use archive::{
     ArchiveView, BackupView, CompactionView, KeptView, RestoreView, RetentionPlanView, SweepView,
@@ -21,6 +21,5 @@ pub use batch::BatchView;
 pub use job::{JobDetails, JobView};
 pub use node::NodeView;
 pub use policy::{PolicyDetails, PolicyOverlapView, PolicyPlanView, PolicyView};
-pub use recording::{ArchivedView, RecordingDetails, RecordingView, SnapshotView, Snapshots};
 pub use replica::{ReplicaView, ScrubView, ShardView};
 pub use trash::TrashedView;

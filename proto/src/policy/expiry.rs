@@ -10,11 +10,11 @@
 use super::{DELETIONS_ALWAYS_ALLOWED, Policy, PolicySpec};
 use crate::RecordingId;
 use crate::manifest::{EMULATOR, HOLD};
+use crate::recording_view::RecordingView;
 use crate::run::RunOutcome;
 use crate::selectable::View;
 use crate::selector::Selector;
 use crate::trash::GRACE_SECONDS;
-use crate::view::RecordingView;
 use crate::wire::RecordingState;
 use std::collections::BTreeMap;
 

@@ -34,7 +34,7 @@ const TABLES: [Table; 12] = [
         introduction: "`heddle get recordings` prints a list of these. `outcome` is `passed` or `failed`, if it is known. \
                        With `--deleted`, each also has `deleted_by`, `deleted_unix_ms`, `grace_seconds` and \
                        `grace_left_seconds`.",
-        structs: &["proto/src/view/recording.rs RecordingView"],
+        structs: &["proto/src/recording_view.rs RecordingView"],
         released: Some(("json.txt", "get-recordings[]")),
     },
     Table {

@@ -175,7 +175,7 @@ impl RecordingView {
     }
 
     /// Like [`View::matches`], but takes the values of the selector's keys from `value`.
-    pub(super) fn matches_values(&self, selector: &Selector, value: impl Fn(&str) -> Option<String>) -> bool {
+    pub(crate) fn matches_values(&self, selector: &Selector, value: impl Fn(&str) -> Option<String>) -> bool {
         if selector.is_about(Self::VERIFIED) && !self.labels.contains_key(Self::VERIFIED) {
             return selector.with_flag(Self::VERIFIED).selects(value);
         }
