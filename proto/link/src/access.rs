@@ -1,8 +1,7 @@
 //! Role-based access control. Each request is checked against the roles that its method requires, before any
 //! handler runs.
 
-use crate::caller::{LabelScope, format_scope};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
@@ -73,6 +72,16 @@ impl FromStr for Role {
     }
 }
 
+/// A label scope: the labels that a recording must have for a caller to access it. An empty scope allows all
+/// recordings.
+pub type LabelScope = BTreeMap<String, String>;
+
+/// Formats a label scope as `KEY=VALUE,...` for messages.
+pub(crate) fn format_scope(only: &LabelScope) -> String {
+    let labels: Vec<String> = only.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    labels.join(",")
+}
+
 /// The identity of the client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peer {
@@ -137,6 +146,9 @@ impl Rules {
     }
 }
 
+/// The prefix of the paths of the web UI's data. Its other paths serve only public files.
+pub const API: &str = "/api/";
+
 /// Returns the roles that may call `path`; any one of them is enough. An empty list means that the path is
 /// public.
 pub fn needed(path: &str) -> &'static [Role] {
@@ -147,7 +159,7 @@ pub fn needed(path: &str) -> &'static [Role] {
         // The files of the web UI contain no data, and include the form for signing in.
         _ if path == "/" || path.starts_with("/ui/") => &[],
         // A handler that does more than read also checks the role of the corresponding gRPC method.
-        _ if path.starts_with(crate::web::API) => &[Role::Reader],
+        _ if path.starts_with(API) => &[Role::Reader],
         _ if path == "/metrics" || path.starts_with("/grpc.reflection.") => &[Role::Reader],
         ("LogStore", "Get" | "List" | "Read" | "GetBlocks" | "Replicas" | "ProbeArchive") => &[Role::Reader],
         ("Coordinator", "Jobs" | "Watch" | "Nodes" | "Info" | "Batches" | "Results" | "Notes") => {
@@ -206,7 +218,7 @@ const CLUSTER_WIDE_METHODS: [&str; 13] = [
 /// Returns whether a label-scoped caller may call `path`. This is true for the methods whose handlers enforce
 /// the scope, and for those that reveal no recordings.
 fn allows_label_scope(path: &str) -> bool {
-    path.starts_with(crate::web::API)
+    path.starts_with(API)
         || (needed(path) != [Role::Part] && !CLUSTER_WIDE_METHODS.iter().any(|method| path.ends_with(method)))
 }
 

@@ -1,16 +1,14 @@
 //! The identity and label scope of a caller, as a request handler sees them.
 
-use crate::access::{Peer, Role, covers};
+pub use crate::access::LabelScope;
+
+use crate::access::{Peer, Role, covers, format_scope};
 use heddle_proto::v1;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 use tonic::{Request, Status};
-
-/// A label scope: the labels that a recording must have for a caller to access it. An empty scope allows all
-/// recordings.
-pub type LabelScope = BTreeMap<String, String>;
 
 /// The caller of one request. Clones share the details that are collected for the audit log.
 #[derive(Clone, Debug, Default)]
@@ -82,12 +80,6 @@ impl Caller {
     pub(crate) fn touched(&self) -> Option<&str> {
         self.touched.get().map(String::as_str)
     }
-}
-
-/// Formats a label scope as `KEY=VALUE,...` for messages.
-pub(crate) fn format_scope(only: &LabelScope) -> String {
-    let labels: Vec<String> = only.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    labels.join(",")
 }
 
 /// The former name of [`LabelScope`].

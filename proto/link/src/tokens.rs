@@ -5,8 +5,7 @@ mod keys;
 mod remote;
 
 use crate::LinkError;
-use crate::access::{Peer, Role};
-use crate::caller::LabelScope;
+use crate::access::{LabelScope, Peer, Role};
 use heddle_proto::Hash;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};

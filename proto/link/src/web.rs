@@ -1,7 +1,8 @@
 //! The rules for requests from browsers, and for the proxies that pass them on to the leading coordinator.
 
-use crate::access::{Peer, check};
-use crate::caller::LabelScope;
+pub use crate::access::API;
+
+use crate::access::{LabelScope, Peer, check};
 use crate::io::Io;
 use crate::{boxed, loopback};
 use axum::http::header::{CONTENT_TYPE, ORIGIN};
@@ -14,8 +15,6 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic::service::Routes;
 
-/// The prefix of the paths of the web UI's data. Its other paths serve only public files.
-pub const API: &str = "/api/";
 /// The header of the coordinator's `Info` response that has the URL at which users open the web UI, if one is set.
 pub const PUBLIC_URL_KEY: &str = "heddle-public-url";
 /// The header in which a standby coordinator names the user whose request it passes on.
