@@ -1,5 +1,7 @@
 //! Client connections to any component, over TCP or a Unix socket.
 
+pub use crate::error::chain;
+
 use crate::io::Io;
 use crate::tls::{CertificateRejected, Credentials};
 use crate::{LinkError, telemetry};
@@ -268,21 +270,6 @@ pub async fn answers(channel: Channel, within: Duration) -> bool {
     tokio::time::timeout(within, check)
         .await
         .is_ok_and(|done| done.map_or_else(|e| !is_transient(&e), |_| true))
-}
-
-/// Formats an error and all its causes on one line. A tonic error by itself reports only that the transport
-/// failed.
-pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.ends_with(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        source = cause.source();
-    }
-    text
 }
 
 /// Returns whether a failed call may be retried, because the connection broke or the server became

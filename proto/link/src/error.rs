@@ -1,4 +1,4 @@
-//! Errors in setting up connections and credentials.
+//! Errors in setting up connections and credentials, and the formatting of their causes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,4 +39,19 @@ impl LinkError {
     pub(crate) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LinkError {
         move |source| LinkError::File { what, path: path.to_path_buf(), source }
     }
+}
+
+/// Formats an error and all its causes on one line. A tonic error by itself reports only that the transport
+/// failed.
+pub fn chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.ends_with(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        source = cause.source();
+    }
+    text
 }

@@ -15,6 +15,7 @@ pub mod clock;
 mod error;
 mod io;
 mod loopback;
+mod metrics;
 pub mod private;
 pub mod serve;
 pub mod socket_path;

@@ -19,7 +19,7 @@ pub(crate) use upkeep::start_upkeep;
 
 use crate::access::Peer;
 use crate::tokens::Tokens;
-use crate::{LinkError, telemetry};
+use crate::{LinkError, metrics};
 use files::{Configs, Files};
 use opentelemetry::KeyValue;
 use parking_lot::{Mutex, MutexGuard};
@@ -211,7 +211,7 @@ impl Loaded {
         for error in errors {
             if let LinkError::File { path, .. } | LinkError::Credentials { path, .. } = error {
                 let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                telemetry::meter()
+                metrics::meter()
                     .u64_counter("heddle.credentials.reload.failures")
                     .with_description("Errors while reading a file of the --tls directory")
                     .build()

@@ -3,7 +3,7 @@
 
 use super::monitor::{Monitor, Monitored};
 use super::settings::{Endpoint, Protocol, Settings};
-use crate::channel::chain;
+use crate::error::chain;
 use crate::io::Io;
 use crate::tls::external::{self, ConfigError};
 use hyper_util::rt::TokioIo;

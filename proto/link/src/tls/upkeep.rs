@@ -3,7 +3,7 @@
 
 use super::Credentials;
 use super::files::Period;
-use crate::telemetry;
+use crate::metrics;
 use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use std::sync::{Arc, Once};
@@ -21,7 +21,7 @@ pub(crate) fn start_upkeep() {
         let periods = Arc::new(Mutex::new(credentials.now().files.periods()));
         let export = |name: &'static str, description: &'static str, time: fn(&Period) -> i64| {
             let observed = periods.clone();
-            telemetry::meter()
+            metrics::meter()
                 .i64_observable_gauge(name)
                 .with_unit("s")
                 .with_description(description)

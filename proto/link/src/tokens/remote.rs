@@ -1,8 +1,8 @@
 //! Fetches an issuer's public keys over HTTPS, either from a configured URL or through OpenID Connect
 //! discovery. Every URL comes from the configuration or from the issuer, and never from a token.
 
-use crate::channel::chain;
-use crate::telemetry;
+use crate::error::chain;
+use crate::metrics;
 use crate::tls::external::{self, ConfigError};
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use opentelemetry::KeyValue;
@@ -157,7 +157,7 @@ impl RemoteKeys {
     fn store(&self, fetched: Result<Vec<Jwk>, FetchError>) {
         let issuer = &self.source.issuer;
         // A success adds 0, so that the series exists before the first failure.
-        telemetry::meter()
+        metrics::meter()
             .u64_counter("heddle.issuer.key.fetch.failures")
             .with_description("Failed attempts to fetch the public keys of a token issuer")
             .build()
