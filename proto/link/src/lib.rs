@@ -16,6 +16,7 @@ mod error;
 mod io;
 mod loopback;
 mod metrics;
+mod pem;
 pub mod private;
 pub mod serve;
 pub mod socket_path;

@@ -1,8 +1,8 @@
 //! TLS for connections to servers outside the cluster, such as a telemetry collector or a token issuer. These
 //! connections never use the cluster's own credentials.
 
-use super::files::{read_certificates, read_key};
 use crate::LinkError;
+use crate::pem::{read_authorities, read_certificates, read_key};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::WantsClientCert;
@@ -39,7 +39,7 @@ pub(crate) fn unused_config() -> ClientConfig {
 
 /// Reads a PEM file of CA certificates.
 pub(crate) fn read_roots(path: &Path) -> Result<RootCertStore, LinkError> {
-    super::files::read_authorities(path).map(|authorities| Arc::unwrap_or_clone(authorities.roots))
+    read_authorities(path).map(|authorities| Arc::unwrap_or_clone(authorities.roots))
 }
 
 fn with_roots(ca: Option<&Path>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ConfigError> {

@@ -3,6 +3,9 @@
 
 use super::{AUTHORITY, CERTIFICATE, KEY, REVOKED, TOKEN};
 use crate::LinkError;
+use crate::pem::{
+    Authorities, Period, first_to_expire, invalid_file, read, read_authorities, read_certificates, read_key,
+};
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -11,9 +14,7 @@ use std::sync::Arc;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime,
-};
+use tokio_rustls::rustls::pki_types::{CertificateRevocationListDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
@@ -27,27 +28,12 @@ const TOKEN_VARIABLE: &str = "HEDDLE_TOKEN";
 
 type Crl = CertificateRevocationListDer<'static>;
 
-/// The validity period of a certificate or CRL. Periods are ordered by their end.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Period {
-    pub end_unix_secs: i64,
-    pub start_unix_secs: i64,
-}
-
 /// The last valid contents of each file.
 #[derive(Clone)]
 pub(super) struct Files {
     authorities: Authorities,
     revocations: Revocations,
     identity: Identity,
-}
-
-/// The contents of a CA file.
-#[derive(Clone)]
-pub(super) struct Authorities {
-    pub roots: Arc<RootCertStore>,
-    /// The period of the certificate that expires first.
-    period: Option<Period>,
 }
 
 /// The contents of the [`REVOKED`] file.
@@ -197,56 +183,6 @@ impl Files {
 
 fn invalid(dir: &Path, name: &str, what: impl ToString) -> LinkError {
     invalid_file(&dir.join(name), what)
-}
-
-fn invalid_file(path: &Path, what: impl ToString) -> LinkError {
-    LinkError::Credentials { path: path.to_path_buf(), what: what.to_string() }
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, LinkError> {
-    std::fs::read(path).map_err(LinkError::file("read", path))
-}
-
-/// Returns the certificates of a PEM file. There is at least one.
-pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, LinkError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    let found = found.map_err(|error| invalid_file(path, error))?;
-    if found.is_empty() {
-        return Err(invalid_file(path, "not a PEM certificate: \"BEGIN CERTIFICATE\" is missing"));
-    }
-    Ok(found)
-}
-
-/// Reads the private key of `chain`, which was read from the file `certificate`.
-pub(super) fn read_key(
-    path: &Path,
-    chain: Vec<CertificateDer<'static>>,
-    certificate: &Path,
-) -> Result<CertifiedKey, LinkError> {
-    let key = PrivateKeyDer::from_pem_slice(&read(path)?)
-        .map_err(|error| invalid_file(path, format!("not a valid PEM private key: {error}")))?;
-    let name = certificate.file_name().unwrap_or_default().display();
-    CertifiedKey::from_der(chain, key, &ring::default_provider())
-        .map_err(|error| invalid_file(path, format!("the key does not match {name}: {error}")))
-}
-
-pub(super) fn read_authorities(path: &Path) -> Result<Authorities, LinkError> {
-    let certificates = read_certificates(path)?;
-    let period = first_to_expire(&certificates);
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates {
-        roots.add(certificate).map_err(|error| invalid_file(path, error))?;
-    }
-    Ok(Authorities { roots: Arc::new(roots), period })
-}
-
-fn first_to_expire(certificates: &[CertificateDer<'_>]) -> Option<Period> {
-    let parsed = certificates.iter().filter_map(|der| X509Certificate::from_der(der).ok());
-    let periods = parsed.map(|(_, certificate)| Period {
-        end_unix_secs: certificate.validity().not_after.timestamp(),
-        start_unix_secs: certificate.validity().not_before.timestamp(),
-    });
-    periods.min()
 }
 
 fn read_identity(dir: &Path) -> Result<Identity, LinkError> {

@@ -2,8 +2,8 @@
 //! the files, fetches the keys of token issuers, and reports when the certificates expire.
 
 use super::Credentials;
-use super::files::Period;
 use crate::metrics;
+use crate::pem::Period;
 use opentelemetry::KeyValue;
 use parking_lot::Mutex;
 use std::sync::{Arc, Once};
