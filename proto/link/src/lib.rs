@@ -13,6 +13,7 @@ pub mod caller;
 pub mod channel;
 pub mod clock;
 mod error;
+mod external_tls;
 mod io;
 mod loopback;
 mod metrics;

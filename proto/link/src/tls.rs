@@ -5,7 +5,6 @@
 //! in HTTPS. The files are reloaded periodically, and changes also apply to open connections. A process that
 //! is only a client may present a token instead of a certificate.
 
-pub(crate) mod external;
 mod files;
 mod handshake;
 mod peer;

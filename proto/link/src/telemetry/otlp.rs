@@ -4,8 +4,8 @@
 use super::monitor::{Monitor, Monitored};
 use super::settings::{Endpoint, Protocol, Settings};
 use crate::error::chain;
+use crate::external_tls::{self, ConfigError};
 use crate::io::Io;
-use crate::tls::external::{self, ConfigError};
 use hyper_util::rt::TokioIo;
 use opentelemetry_otlp::{
     Compression, ExporterBuildError, MetricExporter, OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, SpanExporter,
@@ -75,7 +75,7 @@ fn http<B: WithExportConfig + WithHttpConfig>(
 ) -> Result<B, BuildError> {
     let monitor = monitor.clone();
     let client = reqwest::blocking::Client::builder()
-        .tls_backend_preconfigured(tls(settings, b"http/1.1")?.unwrap_or_else(external::unused_config))
+        .tls_backend_preconfigured(tls(settings, b"http/1.1")?.unwrap_or_else(external_tls::unused_config))
         .default_headers(settings.headers.clone())
         // A redirect would send the headers, which often hold an API key, to another server.
         .redirect(reqwest::redirect::Policy::none())
@@ -110,7 +110,7 @@ fn tls(settings: &Settings, alpn: &[u8]) -> Result<Option<ClientConfig>, ConfigE
     }
     let identity =
         settings.identity.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-    let mut config = external::client_config(settings.ca_file.as_deref(), identity)?;
+    let mut config = external_tls::client_config(settings.ca_file.as_deref(), identity)?;
     config.alpn_protocols = vec![alpn.to_vec()];
     Ok(Some(config))
 }

@@ -3,7 +3,7 @@
 use super::remote::{KeySet, Location, RemoteKeys, Source, https_url};
 use super::{ISSUERS, Issuer, IssuerEntry, Problems, invalid, read_optional};
 use crate::LinkError;
-use crate::tls::external;
+use crate::external_tls;
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::Jwk;
 use std::path::Path;
@@ -45,7 +45,7 @@ impl Keys {
             _ => return Err(bad(r#"set exactly one of "keys", "jwks_uri" and "discovery": true"#)),
         };
         let ca_file = entry.ca_file.as_ref().map(|name| dir.join(name));
-        problems.files.extend(ca_file.as_deref().and_then(|path| external::read_roots(path).err()));
+        problems.files.extend(ca_file.as_deref().and_then(|path| external_tls::read_roots(path).err()));
         let refresh = entry.refresh_seconds.map_or(REFRESH, |secs| Duration::from_secs(secs.get().into()));
         let source = Source { issuer: issuer.clone(), location, ca_file, refresh };
         let same = known.find_map(|other| other.keys.remote().filter(|remote| remote.source == source));

@@ -2,8 +2,8 @@
 //! discovery. Every URL comes from the configuration or from the issuer, and never from a token.
 
 use crate::error::chain;
+use crate::external_tls::{self, ConfigError};
 use crate::metrics;
-use crate::tls::external::{self, ConfigError};
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use opentelemetry::KeyValue;
 use parking_lot::Mutex;
@@ -201,7 +201,7 @@ impl Source {
     async fn fetch(&self) -> Result<Vec<Jwk>, FetchError> {
         // Each fetch builds its own client, so that a changed CA file takes effect.
         let client = Client::builder()
-            .tls_backend_preconfigured(external::client_config(self.ca_file.as_deref(), None)?)
+            .tls_backend_preconfigured(external_tls::client_config(self.ca_file.as_deref(), None)?)
             // This also applies to redirects.
             .https_only(true)
             .redirect(Policy::limited(REDIRECTS_MAX))
