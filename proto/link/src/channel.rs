@@ -3,7 +3,7 @@
 pub use crate::error::chain;
 
 use crate::io::Io;
-use crate::tls::{CertificateRejected, Credentials};
+use crate::tls::{CertificateRejected, Credentials, handshake};
 use crate::{LinkError, telemetry};
 use heddle_proto::v1::coordinator_server;
 use hyper_util::rt::TokioIo;
@@ -214,7 +214,9 @@ pub(crate) async fn open_stream(target: &Target) -> io::Result<Io> {
 /// Performs the TLS handshake on a new connection, if the target requires one.
 pub(crate) async fn secure(io: Io, target: &Target) -> io::Result<Io> {
     match (target, Credentials::ours()) {
-        (Target::Tcp { host, port, is_secure: true }, Some(ours)) => ours.connect(io, host, *port).await,
+        (Target::Tcp { host, port, is_secure: true }, Some(ours)) => {
+            handshake::connect(ours, io, host, *port).await
+        }
         _ => Ok(io),
     }
 }

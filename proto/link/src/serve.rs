@@ -9,7 +9,7 @@ pub use forward::{ForwardTarget, instance_id};
 use crate::access::{Peer, check};
 use crate::caller::Caller;
 use crate::io::{Connection, Io};
-use crate::tls::Credentials;
+use crate::tls::{Credentials, handshake};
 use crate::{audit, boxed, loopback, telemetry, web};
 use axum::extract::Request;
 use axum::http::header::AUTHORIZATION;
@@ -366,7 +366,7 @@ async fn establish(stream: TcpStream, forwarder: Option<Forwarder>, accepted: mp
     let Some(credentials) = Credentials::ours() else {
         return drop(accepted.send(Ok(Io::Tcp(stream))).await);
     };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, credentials.accept(stream)).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake::accept(credentials, stream)).await {
         Ok(Ok(io)) => drop(accepted.send(Ok(io)).await),
         Ok(Err(error)) => tracing::debug!(%error, "the TLS handshake with a client failed"),
         Err(_) => tracing::debug!("the TLS handshake with a client timed out"),

@@ -6,14 +6,15 @@
 //! is only a client may present a token instead of a certificate.
 
 mod files;
-mod handshake;
+pub(crate) mod handshake;
 mod peer;
+mod rejection;
 #[cfg(test)]
 mod tests;
 mod upkeep;
 
-pub(crate) use handshake::CertificateRejected;
 pub(crate) use peer::{PeerCertificate, PeerMonitor};
+pub(crate) use rejection::CertificateRejected;
 pub(crate) use upkeep::start_upkeep;
 
 use crate::access::Peer;

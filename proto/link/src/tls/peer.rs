@@ -6,7 +6,7 @@
 
 use super::Credentials;
 use super::files::Verifiers;
-use super::handshake::{CertificateRejected, describe};
+use super::rejection::{CertificateRejected, describe};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;

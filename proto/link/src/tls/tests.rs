@@ -75,13 +75,13 @@ async fn handshake(client: &Credentials, server: &Credentials) -> [String; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let connecting = async {
-        let mut io = client.connect(TcpStream::connect(address).await?, "localhost", 1).await?;
+        let mut io = handshake::connect(client, TcpStream::connect(address).await?, "localhost", 1).await?;
         io.write_all(&[HTTP2_PREFACE, b"request"].concat()).await?;
         assert_eq!(io.read_u8().await?, 7);
         io.shutdown().await
     };
     let accepting = async {
-        let mut io = server.accept(listener.accept().await?.0).await?;
+        let mut io = handshake::accept(server, listener.accept().await?.0).await?;
         io.write_u8(7).await?;
         let mut received = vec![];
         io.read_to_end(&mut received).await?;
@@ -126,12 +126,12 @@ async fn open(client: &Credentials, server: &Credentials) -> [Io; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let accepting = async {
-        let mut io = server.accept(listener.accept().await.unwrap().0).await.unwrap();
+        let mut io = handshake::accept(server, listener.accept().await.unwrap().0).await.unwrap();
         io.read_exact(&mut [0; HTTP2_PREFACE.len()]).await.unwrap();
         io.write_u8(7).await.unwrap();
         io
     };
-    let (connected, accepted) = tokio::join!(client.connect(stream, "localhost", 1), accepting);
+    let (connected, accepted) = tokio::join!(handshake::connect(client, stream, "localhost", 1), accepting);
     let mut connected = connected.unwrap();
     connected.read_u8().await.unwrap();
     [connected, accepted]
