@@ -3,8 +3,8 @@
 pub use crate::error::chain;
 
 use crate::io::Io;
-use crate::tls::{CertificateRejected, Credentials, handshake};
-use crate::{LinkError, telemetry};
+use crate::tls::{CertificateRejected, Credentials};
+use crate::{LinkError, handshake, telemetry};
 use heddle_proto::v1::coordinator_server;
 use hyper_util::rt::TokioIo;
 use std::io;

@@ -14,6 +14,7 @@ pub mod channel;
 pub mod clock;
 mod error;
 mod external_tls;
+mod handshake;
 mod io;
 mod loopback;
 mod metrics;

@@ -6,7 +6,6 @@
 //! is only a client may present a token instead of a certificate.
 
 mod files;
-pub(crate) mod handshake;
 mod peer;
 mod rejection;
 #[cfg(test)]
@@ -119,11 +118,11 @@ impl Credentials {
         loaded
     }
 
-    fn client(&self) -> Arc<ClientConfig> {
+    pub(crate) fn client(&self) -> Arc<ClientConfig> {
         self.now().configs.client.clone()
     }
 
-    fn server(&self) -> Option<Arc<ServerConfig>> {
+    pub(crate) fn server(&self) -> Option<Arc<ServerConfig>> {
         self.now().configs.server.clone()
     }
 

@@ -88,7 +88,7 @@ impl PeerCertificate {
 
 impl PeerMonitor {
     /// Returns `None` if the peer presented no certificate.
-    pub(super) fn new(
+    pub(crate) fn new(
         credentials: &Credentials,
         chain: Option<&[CertificateDer<'static>]>,
         server_name: Option<ServerName<'static>>,

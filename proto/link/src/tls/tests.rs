@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::access::Role;
+use crate::handshake;
 use crate::io::{HTTP2_PREFACE, Io};
 use crate::tokens::{self, ISSUERS, TOKENS};
 use rcgen::{

@@ -1,7 +1,7 @@
 //! The TLS handshake of a client and of a server, with errors that name the certificate and what is wrong with it.
 
-use super::{Credentials, PeerMonitor};
 use crate::io::{HTTP2_PREFACE, Io};
+use crate::tls::{Credentials, PeerMonitor};
 use std::io;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
