@@ -15,6 +15,7 @@ pub mod clock;
 mod error;
 mod external_tls;
 mod handshake;
+mod instance;
 mod io;
 mod loopback;
 mod metrics;

@@ -3,11 +3,13 @@
 mod address;
 mod forward;
 
+pub use crate::instance::instance_id;
 pub use address::{host_and_port, reachable_url};
-pub use forward::{ForwardTarget, instance_id};
+pub use forward::ForwardTarget;
 
 use crate::access::{Peer, check};
 use crate::caller::Caller;
+use crate::instance::with_instance_id;
 use crate::io::{Connection, Io};
 use crate::tls::Credentials;
 use crate::{audit, boxed, handshake, loopback, telemetry, web};
@@ -276,7 +278,7 @@ async fn admit(mut request: Request, next: Next) -> Response {
     if is_logged && !is_refresh() {
         audit::log_call(&peer, sender.as_ref(), &caller, path, &answer);
     }
-    crate::tunnel::with_instance_id(answer)
+    with_instance_id(answer)
 }
 
 /// Refuses a call if the client's certificate is no longer valid. The status lets the client retry, because

@@ -12,6 +12,7 @@ mod stream;
 
 use crate::LinkError;
 use crate::channel::{self, CONNECT_TIMEOUT, Channel, Target};
+use crate::instance::INSTANCE_KEY;
 use crate::io::Io;
 use crate::tls::CertificateRejected;
 use heddle_proto::v1;
@@ -21,17 +22,14 @@ use std::collections::HashMap;
 use std::io;
 use std::pin::pin;
 use std::str::FromStr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
-use tonic::codegen::http::{HeaderValue, Response};
 use tonic::metadata::MetadataMap;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-/// The response header with the server's instance id.
-const INSTANCE_KEY: &str = "heddle-instance";
 /// The instance id that stands for any server of a release before 0.6.0.
 const NO_INSTANCE: &str = "none";
 /// The header of the coordinator's `Info` response that lists the instance ids of the replicas, separated by
@@ -293,13 +291,6 @@ impl Tunnel {
 /// Returns the instance id of the server that sent a response.
 pub fn instance_id(response: &MetadataMap) -> &str {
     response.get(INSTANCE_KEY).and_then(|id| id.to_str().ok()).unwrap_or(NO_INSTANCE)
-}
-
-/// Adds this process's instance id to a response.
-pub(crate) fn with_instance_id<B>(mut response: Response<B>) -> Response<B> {
-    static ID: LazyLock<HeaderValue> = LazyLock::new(|| crate::serve::instance_id().into());
-    response.headers_mut().insert(INSTANCE_KEY, ID.clone());
-    response
 }
 
 async fn within(limit: Duration, opening: impl Future<Output = io::Result<Io>>) -> io::Result<Io> {

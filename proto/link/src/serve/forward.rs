@@ -13,11 +13,12 @@
 //! connection from reaching another process that has taken over the leader's address.
 
 use super::{HANDSHAKE_TIMEOUT, Ready, host_and_port};
+use crate::instance::instance_id;
 use crate::io::HTTP2_PREFACE;
 use crate::tls::Credentials;
 use parking_lot::Mutex;
 use std::io;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, copy_buf};
 use tokio::net::TcpStream;
@@ -58,12 +59,6 @@ pub enum ForwardTarget {
         /// The leader's [`instance_id`].
         instance: u64,
     },
-}
-
-/// Returns a random number that identifies this process until it exits or restarts.
-pub fn instance_id() -> u64 {
-    static ID: LazyLock<u64> = LazyLock::new(rand::random);
-    *ID
 }
 
 /// Forwards connections while this process is a standby, and accepts forwarded ones while it is the leader.
