@@ -1,9 +1,8 @@
 //! A complete, incremental copy of a store in a location of its own, in the archive's format.
 
 pub mod destination;
-pub(crate) mod runs;
 
-use self::runs::{Runs, label_difference, lost_labels};
+use crate::backup_runs::{Runs, label_difference, lost_labels};
 use crate::catalog::Catalog;
 use crate::deletion_log::DeletionLog;
 use crate::fence::Lock;

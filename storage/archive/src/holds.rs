@@ -4,7 +4,7 @@
 //! still have them. A hold in an archive entry therefore stays in force, unless the cluster has a record that
 //! a user removed the hold after the entry was written.
 
-use crate::backup::runs::{Runs, label_difference, lost_labels};
+use crate::backup_runs::{Runs, label_difference, lost_labels};
 use crate::catalog::Catalog;
 use crate::format::{Entry, labels_of};
 use crate::history::History;

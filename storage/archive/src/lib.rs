@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+mod backup_runs;
 mod bases;
 pub mod bucket;
 mod cache;
