@@ -1,5 +1,5 @@
 //! Measures the CPU time and wall-clock time of this process, of its children and of the cluster's
-//! components.
+//! components, and their memory.
 
 use anyhow::{Context, Result, ensure};
 use rustix::time::{ClockId, clock_gettime};
@@ -129,6 +129,13 @@ impl Meter {
     pub fn cost(&self) -> Cost {
         Cost { cpu: own_cpu() - self.cpu, wall: self.started_at.elapsed().as_secs_f64() }
     }
+}
+
+/// Returns the resident memory of a process in bytes.
+pub fn resident(pid: Option<u32>) -> f64 {
+    let text = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/statm")).ok());
+    let pages = text.and_then(|text| text.split_whitespace().nth(1)?.parse::<f64>().ok());
+    pages.unwrap_or(0.0) * 4096.0
 }
 
 /// Returns the CPU seconds of this process, at a finer resolution than `/proc` offers.

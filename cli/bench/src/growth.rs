@@ -1,9 +1,9 @@
 //! Compares a store that holds many recordings or many bytes with a nearly empty one.
 
 use super::Rows;
-use super::cost::{cluster_cpu_seconds, wait_until_cluster_idle};
+use super::cost::{cluster_cpu_seconds, resident, wait_until_cluster_idle};
 use super::peers::Load;
-use super::store::{append, resident, start};
+use super::store_load::{append, start};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::BenchStore;
 use heddle_cli::cluster::Cluster;

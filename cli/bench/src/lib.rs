@@ -18,6 +18,7 @@ pub mod qemu;
 mod query;
 pub mod soak;
 pub mod store;
+mod store_load;
 pub mod verify;
 mod web;
 

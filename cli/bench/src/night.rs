@@ -7,7 +7,7 @@
 use super::Rows;
 use super::cost::{cluster_cpu_seconds, wait_until_cluster_idle};
 use super::growth::reopen;
-use super::store::start;
+use super::store_load::start;
 use anyhow::{Context, Result, ensure};
 use heddle_cli::local::DEFAULT_SHARDS;
 use heddle_proto::slabs::Slabs;

@@ -3,7 +3,6 @@
 
 use super::engine::{Guest, Milestone, Recorder, bare};
 use super::guests::Guests;
-use super::recording::SNAPSHOT_EVERY;
 use super::together::{ChildMessage, Outcome};
 use crate::cost::{Cost, Meter};
 use anyhow::{Context, Result, bail};
@@ -17,6 +16,9 @@ use parking_lot::Mutex;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
+
+/// The number of instructions between snapshots, in the runs that take snapshots.
+pub(super) const SNAPSHOT_EVERY: u64 = 100_000_000;
 
 /// The way in which a child process runs its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Measures the cost of recording, snapshots, replay and seeking, for the CPU-bound guest and for Linux.
 
 use super::engine::Guest;
-use super::one::Mode;
+use super::one::{Mode, SNAPSHOT_EVERY};
 use super::together::{Outcome, together};
 use super::{Bench, NO_LINUX, NO_QEMU, peer};
 use crate::cost::{median, timed};
@@ -13,8 +13,6 @@ use rand::{Rng, SeedableRng};
 use std::path::Path;
 use std::process::Command;
 
-/// The number of instructions between snapshots, in the runs that take snapshots.
-pub(super) const SNAPSHOT_EVERY: u64 = 100_000_000;
 /// The number of seeks to random positions.
 const SEEKS: usize = 5;
 /// The baseline for recording a Linux boot.
