@@ -7,7 +7,7 @@ use super::backup::{BackupReport, BackupRun};
 use crate::backend::TaskContext;
 use crate::metrics::METRICS;
 use anyhow::{Context, Result, bail};
-use heddle_archive::backup::destination::{self, Mode};
+use heddle_archive::backup::destination::{self, BackupMode};
 use heddle_archive::compact::{self, DEFAULT_LEVEL};
 use heddle_archive::holds::{self, LabelCheck};
 use heddle_archive::location::Location;
@@ -154,7 +154,7 @@ async fn back_up(context: &TaskContext, url: &str, verifies: bool) -> Result<Arc
     let catalog = &Catalog { is_for_policy: true, ..context.catalog() };
     let backing_up = async {
         let destination =
-            &destination::open(catalog, Bucket::open(url)?, url, Mode::Unattended, log_warning).await?;
+            &destination::open(catalog, Bucket::open(url)?, url, BackupMode::Unattended, log_warning).await?;
         let backup =
             BackupRun { catalog, destination, verifies, removes_unreferenced: false, warn: log_warning };
         backup.run(async |name: &str| context.installed_qemu(name).await, |_| {}).await

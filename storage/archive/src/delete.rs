@@ -23,6 +23,9 @@ const OBJECTS_PER_LEASE: usize = 100;
 const TOO_SLOW: &str = "the object store responds too slowly to delete safely; try again";
 
 /// The argument that [`Bucket::delete`] requires. Its private field keeps other modules from calling that function.
+///
+/// It must be defined here, although `bucket` then imports this module. A lower module would have to expose a
+/// constructor to the whole crate. For the same reason, this module has no submodules.
 pub(crate) struct Permit(());
 
 /// The reason why an object is no longer needed.
@@ -38,7 +41,7 @@ pub(crate) enum Evidence {
 
 /// The result of [`data`].
 #[derive(Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct DeletionResult {
     pub deleted: HashSet<Name>,
     /// The first error, if the bucket refused a deletion.
     pub refusal: Option<String>,
@@ -52,9 +55,9 @@ pub(crate) async fn data(
     lock: &Lock<'_>,
     store: Option<&StoreClient>,
     unneeded: &[(Name, Evidence)],
-) -> Result<Outcome> {
+) -> Result<DeletionResult> {
     let bucket = lock.archive.bucket.clone().with_rate_limit(None);
-    let mut outcome = Outcome::default();
+    let mut outcome = DeletionResult::default();
     let mut rest = unneeded;
     while !rest.is_empty() {
         let batch = &rest[..rest.len().min(OBJECTS_PER_LEASE)];

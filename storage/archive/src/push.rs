@@ -32,6 +32,7 @@ const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 16).expect("the capacity i
 const SEEN_VALID_FOR: Duration = Duration::from_secs(3600);
 
 /// Archives a recording that has ended, unless the archive's copy is current. All its blocks must be in packs.
+/// Then evicts it from the replicas, unless `keep_local` is set.
 ///
 /// Fails with [`quota::QuotaExceeded`] if new data does not fit. Repairs and changes of labels ignore the quota.
 #[boxed]
@@ -39,7 +40,7 @@ pub async fn push(
     catalog: &Catalog,
     archive: &Archive,
     id: RecordingId,
-    keeps_here: bool,
+    keep_local: bool,
 ) -> Result<Archived> {
     let store = &catalog.store;
     archive.ensure_ours().await?;
@@ -63,7 +64,7 @@ pub async fn push(
         .is_some_and(|(_, entry)| own_labels(entry.manifest.as_bytes()) != own_labels(&row.manifest));
     // Verify a previously archived copy before evicting the local data, because it may have been damaged
     // since and is about to become the only copy.
-    let mut needs_check = !keeps_here && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
+    let mut needs_check = !keep_local && row.archived.as_ref().is_some_and(|archived| !archived.shelved);
     let mut moved_bytes = 0;
     let mut mended = 0;
     if row.archived.is_some() && !history.intact().any(|(_, entry)| entry.is_known_to(&row)) {
@@ -103,7 +104,7 @@ pub async fn push(
         done = Archived { moved_bytes, ..verify(catalog, archive, &[], id).await? };
         names = existing_objects(archive, id, done.generation).await?;
     }
-    if !keeps_here {
+    if !keep_local {
         let mut names = names
             .context("the recording's objects disappeared from the archive while it was being archived")?;
         // Test the replicas' access with only two objects. Reading the newly written entry proves that a

@@ -9,7 +9,7 @@ use crate::exit::{OK, UNEXPECTED, USAGE, coded};
 use crate::output::progress::Progress;
 use crate::output::{self, counted, grouped};
 use anyhow::Result;
-use heddle_archive::backup::destination::{self, Mode, Refusal};
+use heddle_archive::backup::destination::{self, BackupMode, Refusal};
 use heddle_node::archive::backup::{BackupProgress, BackupReport, BackupRun};
 use heddle_node::qemu::install::discovery;
 use heddle_proto::view::BackupView;
@@ -19,7 +19,7 @@ use std::time::Instant;
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
     let catalog = &cluster.catalog();
     let url = &to_url(&command.to)?;
-    let mode = if command.take_over { Mode::TakeOver } else { Mode::Attended };
+    let mode = if command.take_over { BackupMode::TakeOver } else { BackupMode::Attended };
     let opened = destination::open(catalog, open(url)?, url, mode, warn).await;
     let destination = &opened.map_err(|error| match error.downcast_ref::<Refusal>() {
         Some(refusal) if !refusal.was_ours => coded(USAGE, refusal.to_string()),

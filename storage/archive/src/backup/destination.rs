@@ -14,7 +14,7 @@ const STARTING_NOTES: &str = "archive/starting-backup/";
 
 /// What a backup may do at a location that does not hold this cluster's backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum BackupMode {
     /// A user runs the backup and sees its warnings. An empty location is always accepted.
     Attended,
     /// Like `Attended`, but another cluster's backup is taken over.
@@ -44,7 +44,13 @@ impl std::error::Error for Refusal {}
 ///
 /// A backup is recognised by the owner name that is stored in it. The URL is not enough, because a user may
 /// mount several backup disks at the same path in turn.
-pub async fn open(catalog: &Catalog, bucket: Bucket, url: &str, mode: Mode, warn: Warn) -> Result<Archive> {
+pub async fn open(
+    catalog: &Catalog,
+    bucket: Bucket,
+    url: &str,
+    mode: BackupMode,
+    warn: Warn,
+) -> Result<Archive> {
     if let Some(archive) = catalog.settings().await?
         && (location::is_same(&archive.url, url)
             || owner::newest(&bucket).await?.is_some_and(|newest| newest.owner == archive.owner))
@@ -95,11 +101,14 @@ pub async fn open(catalog: &Catalog, bucket: Bucket, url: &str, mode: Mode, warn
 
 /// Checks that this cluster may start a backup at a location, and warns if the location is unexpectedly empty
 /// or is being taken over. `was_ours` is true if the cluster has made a backup at this URL before.
-async fn check_new_location(archive: &Archive, was_ours: bool, mode: Mode, warn: Warn) -> Result<()> {
+async fn check_new_location(archive: &Archive, was_ours: bool, mode: BackupMode, warn: Warn) -> Result<()> {
     let url = &archive.settings.url;
     let refuse = |message| Err(anyhow::Error::new(Refusal { message, was_ours }));
     if archive.ownership().await? == Ownership::Empty {
-        if was_ours && mode == Mode::Unattended && matches!(Location::parse(url)?, Location::Directory(_)) {
+        if was_ours
+            && mode == BackupMode::Unattended
+            && matches!(Location::parse(url)?, Location::Directory(_))
+        {
             return refuse(format!(
                 "the previous backup is not at {url} on this node, and nothing was written there. Mount the backup's \
                  disk on every node. If the backup is lost or the disk is new, run `heddle backup {url}` once"
@@ -120,9 +129,9 @@ async fn check_new_location(archive: &Archive, was_ours: bool, mode: Mode, warn:
         None => "the backup or the archive",
     };
     let advice = match mode {
-        Mode::Attended => "pass --take-over".to_string(),
-        Mode::Unattended => format!("run `heddle backup {url} --take-over` once"),
-        Mode::TakeOver => {
+        BackupMode::Attended => "pass --take-over".to_string(),
+        BackupMode::Unattended => format!("run `heddle backup {url} --take-over` once"),
+        BackupMode::TakeOver => {
             warn(&format!("taking over {kind} at {url}; its previous owner can no longer write there"));
             return Ok(());
         }
