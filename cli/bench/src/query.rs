@@ -44,7 +44,7 @@ struct Hit {
 
 /// The costs of the commands in one run.
 #[derive(Default)]
-struct Run {
+struct CommandCosts {
     replay: Cost,
     query: Cost,
     query_on_one_slot: Cost,
@@ -100,10 +100,11 @@ impl Bench<'_> {
         for number in 0..count {
             runs.push(self.run(number % 2 == 1, &hits).await?);
         }
-        let mut row = |figure: &str, peer: &str, unit: &str, target: &str, select: fn(&Run) -> (f64, f64)| {
-            let pairs: Vec<(f64, f64)> = runs.iter().map(select).collect();
-            rows.pairs(&format!("{}, {figure}", self.emulator), &pairs, peer, unit, target);
-        };
+        let mut row =
+            |figure: &str, peer: &str, unit: &str, target: &str, select: fn(&CommandCosts) -> (f64, f64)| {
+                let pairs: Vec<(f64, f64)> = runs.iter().map(select).collect();
+                rows.pairs(&format!("{}, {figure}", self.emulator), &pairs, peer, unit, target);
+            };
         let peer = "a plain replay";
         row("write query, all CPU", peer, "CPU s", "<= 1.5", |run| (run.query.cpu, run.replay.cpu));
         row("profile, all CPU", peer, "CPU s", "<= 2", |run| (run.profile.cpu, run.replay.cpu));
@@ -115,8 +116,8 @@ impl Bench<'_> {
 
     /// Runs each command once, next to its baseline. Successive runs reverse the order, so that a drift in the
     /// host's speed favors no command.
-    async fn run(&self, is_reversed: bool, hits: &[Hit]) -> Result<Run> {
-        let mut run = Run::default();
+    async fn run(&self, is_reversed: bool, hits: &[Hit]) -> Result<CommandCosts> {
+        let mut run = CommandCosts::default();
         if is_reversed {
             run.query_on_one_slot = self.repeat_writes(self.one_slot, hits).await?;
             run.query = self.repeat_writes(self.two_slots, hits).await?;

@@ -99,13 +99,13 @@ fn load_name(load: &Load) -> String {
 }
 
 /// One run of a workload on a new cluster.
-struct Run {
+struct LoadResult {
     measured: Measured,
     /// The most megabytes that one replica wrote to storage, and the megabytes of payload in the same period.
     written: (f64, f64),
 }
 
-async fn measure_ours(dir: &Path, load: &Load, tls: Option<&Path>) -> Result<Run> {
+async fn measure_ours(dir: &Path, load: &Load, tls: Option<&Path>) -> Result<LoadResult> {
     let (cluster, store) = start(dir, 1, tls).await?;
     let (before, _) = most_written(&cluster, &[0.0; 3]);
     let (latencies, id, ..) = append(&store, load, load.start()?, u64::MAX).await?;
@@ -113,17 +113,17 @@ async fn measure_ours(dir: &Path, load: &Load, tls: Option<&Path>) -> Result<Run
     let (_, written) = most_written(&cluster, &before);
     cluster.stop().await;
     discard(dir);
-    Ok(Run { measured: Measured::new(load, latencies)?, written: (written / 1e6, payload / 1e6) })
+    Ok(LoadResult { measured: Measured::new(load, latencies)?, written: (written / 1e6, payload / 1e6) })
 }
 
-async fn measure_etcd(dir: &Path, load: &Load) -> Result<Run> {
+async fn measure_etcd(dir: &Path, load: &Load) -> Result<LoadResult> {
     let etcd = Etcd::start(dir).await?;
     let result = etcd.run(load).await;
     let written = etcd.pids().into_iter().map(|pid| write_bytes(Some(pid))).fold(0.0, f64::max);
     etcd.stop().await;
     discard(dir);
     let (measured, puts) = result?;
-    Ok(Run { measured, written: (written / 1e6, (puts * load.payload_bytes) as f64 / 1e6) })
+    Ok(LoadResult { measured, written: (written / 1e6, (puts * load.payload_bytes) as f64 / 1e6) })
 }
 
 /// Removes a cluster's directory and waits for the disk, so that the next run does not pay for this one.
@@ -160,8 +160,8 @@ async fn against_peers(
             nats.push(measured?);
         }
     }
-    let written = |runs: &[Run]| Vec::from_iter(runs.iter().map(|run| run.written));
-    let measured = |runs: Vec<Run>| Vec::from_iter(runs.into_iter().map(|run| run.measured));
+    let written = |runs: &[LoadResult]| Vec::from_iter(runs.iter().map(|run| run.written));
+    let measured = |runs: Vec<LoadResult>| Vec::from_iter(runs.into_iter().map(|run| run.measured));
     let is_pipelined = load.window > 1;
     let written_target = if is_pipelined { "<= 1.15" } else { NO_TARGET };
     rows.pairs(&format!("{name}, bytes written"), &written(&ours), "payload", "MB", written_target);

@@ -1,7 +1,7 @@
 //! Measures how much observers slow down a program that runs with the JIT.
 
 use super::NO_TARGET;
-use super::program::{Program, Run};
+use super::program::{FinishedProgram, Program};
 use crate::Rows;
 use anyhow::{Context, Result};
 use heddle_replay_engine::machine::observe::{
@@ -34,7 +34,7 @@ pub fn observers(rows: &mut Rows, program: &Program, runs: u32) -> Result<()> {
     let mut writes = ranges.map(|_| 0);
     let mut instructions = 0;
     for _ in 0..runs {
-        let Run { cpu: plain, guest } = program.run(|_| {})?;
+        let FinishedProgram { cpu: plain, guest } = program.run(|_| {})?;
         instructions = guest.machine().icount();
         counted.push((program.run(|machine| machine.attach(BlockCounter::default()))?.cpu, plain));
         for (number, (_, address, bytes)) in ranges.into_iter().enumerate() {

@@ -3,7 +3,7 @@
 
 use super::engine::{Guest, Milestone, Recorder, bare};
 use super::guests::Guests;
-use super::together::{ChildMessage, Outcome};
+use super::together::{ChildMessage, ChildReport};
 use crate::cost::{Cost, Meter};
 use anyhow::{Context, Result, bail};
 use heddle_cli::args::BenchMachine;
@@ -22,7 +22,7 @@ pub(super) const SNAPSHOT_EVERY: u64 = 100_000_000;
 
 /// The way in which a child process runs its guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum ChildMode {
     /// Run the guest without recording it.
     Bare,
     /// Record the guest without snapshots.
@@ -33,26 +33,26 @@ pub enum Mode {
     Replayed(RecordingId),
 }
 
-impl fmt::Display for Mode {
+impl fmt::Display for ChildMode {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match self {
-            Mode::Bare => f.write_str("bare"),
-            Mode::Recorded => f.write_str("recorded"),
-            Mode::WithSnapshots => f.write_str("with-snapshots"),
-            Mode::Replayed(id) => write!(f, "{id}"),
+            ChildMode::Bare => f.write_str("bare"),
+            ChildMode::Recorded => f.write_str("recorded"),
+            ChildMode::WithSnapshots => f.write_str("with-snapshots"),
+            ChildMode::Replayed(id) => write!(f, "{id}"),
         }
     }
 }
 
-impl FromStr for Mode {
+impl FromStr for ChildMode {
     type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Mode> {
+    fn from_str(text: &str) -> Result<ChildMode> {
         Ok(match text {
-            "bare" => Mode::Bare,
-            "recorded" => Mode::Recorded,
-            "with-snapshots" => Mode::WithSnapshots,
-            id => Mode::Replayed(id.parse().context("expected a mode or a recording id")?),
+            "bare" => ChildMode::Bare,
+            "recorded" => ChildMode::Recorded,
+            "with-snapshots" => ChildMode::WithSnapshots,
+            id => ChildMode::Replayed(id.parse().context("expected a mode or a recording id")?),
         })
     }
 }
@@ -141,10 +141,10 @@ pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Re
         anyhow::Ok((made.icount, Some(made.id.to_string())))
     };
     let (icount, recording) = match mode.parse()? {
-        Mode::Bare => (bare(&guest, reach)?.instructions, None),
-        Mode::Recorded => record(0).await?,
-        Mode::WithSnapshots => record(SNAPSHOT_EVERY).await?,
-        Mode::Replayed(id) => {
+        ChildMode::Bare => (bare(&guest, reach)?.instructions, None),
+        ChildMode::Recorded => record(0).await?,
+        ChildMode::WithSnapshots => record(SNAPSHOT_EVERY).await?,
+        ChildMode::Replayed(id) => {
             recorder.replay(id, reach).await?;
             (0, None)
         }
@@ -152,6 +152,6 @@ pub async fn one(command: &BenchMachine, cluster: Option<&str>, one: &str) -> Re
     let mut stages = STAGES.lock();
     stages.end();
     let Stages { guest, whole, .. } = *stages;
-    report(&ChildMessage::Done(Outcome { guest, whole, icount, recording }));
+    report(&ChildMessage::Done(ChildReport { guest, whole, icount, recording }));
     Ok(())
 }

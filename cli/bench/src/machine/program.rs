@@ -30,7 +30,7 @@ pub struct Program {
 }
 
 /// A run that ended with exit code 0.
-pub struct Run {
+pub struct FinishedProgram {
     /// The CPU seconds from power-on to power-off, including the JIT's compilations.
     pub cpu: f64,
     /// The guest in its final state.
@@ -72,19 +72,19 @@ impl Program {
     }
 
     /// Runs the program for the first time, and fails unless it exits with 0 within `timeout`.
-    pub fn check(&self, timeout: Duration) -> Result<Run> {
+    pub fn check(&self, timeout: Duration) -> Result<FinishedProgram> {
         self.finish(self.start()?, timeout)
     }
 
     /// Runs the program on a machine that `prepare` has configured. No timeout is needed, because every run
     /// executes the same instructions as the one in [`Program::check`].
-    pub fn run(&self, prepare: impl FnOnce(&mut Machine)) -> Result<Run> {
+    pub fn run(&self, prepare: impl FnOnce(&mut Machine)) -> Result<FinishedProgram> {
         let mut guest = self.start()?;
         prepare(guest.machine_mut());
         self.finish(guest, Duration::MAX)
     }
 
-    fn finish(&self, mut guest: Standalone, timeout: Duration) -> Result<Run> {
+    fn finish(&self, mut guest: Standalone, timeout: Duration) -> Result<FinishedProgram> {
         let mut output = vec![];
         let meter = Meter::start();
         let result = run_to_end(&mut guest, timeout, &mut output);
@@ -93,7 +93,7 @@ impl Program {
             eprintln!("  the last output of {}:\n{}", self.name, printable(&output));
         }
         result.with_context(|| format!("{} failed on the built-in machine", self.name))?;
-        Ok(Run { cpu, guest })
+        Ok(FinishedProgram { cpu, guest })
     }
 }
 

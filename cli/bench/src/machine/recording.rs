@@ -1,8 +1,8 @@
 //! Measures the cost of recording, snapshots, replay and seeking, for the CPU-bound guest and for Linux.
 
 use super::engine::Guest;
-use super::one::{Mode, SNAPSHOT_EVERY};
-use super::together::{Outcome, together};
+use super::one::{ChildMode, SNAPSHOT_EVERY};
+use super::together::{ChildReport, together};
 use super::{Bench, NO_LINUX, NO_QEMU, peer};
 use crate::cost::{median, timed};
 use crate::peers::installed;
@@ -81,19 +81,21 @@ struct Repetition {
 }
 
 struct Pair {
-    peer: Outcome,
-    ours: Outcome,
+    peer: ChildReport,
+    ours: ChildReport,
 }
 
 async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> Result<()> {
     let mut repetitions = vec![];
     for _ in 0..bench.command.runs {
         let alone = bench.recorder.record(guest, guest.name, Sleep::Off, 0).await?;
-        let recorded = pair(bench, cluster, guest, [Mode::Bare, Mode::Recorded]).await?;
-        let with_snapshots = pair(bench, cluster, guest, [Mode::Recorded, Mode::WithSnapshots]).await?;
-        let replayed = pair(bench, cluster, guest, [Mode::Recorded, Mode::Replayed(alone.id)]).await?;
+        let recorded = pair(bench, cluster, guest, [ChildMode::Bare, ChildMode::Recorded]).await?;
+        let with_snapshots =
+            pair(bench, cluster, guest, [ChildMode::Recorded, ChildMode::WithSnapshots]).await?;
+        let replayed =
+            pair(bench, cluster, guest, [ChildMode::Recorded, ChildMode::Replayed(alone.id)]).await?;
         let replayed_against_bare =
-            pair(bench, cluster, guest, [Mode::Bare, Mode::Replayed(alone.id)]).await?;
+            pair(bench, cluster, guest, [ChildMode::Bare, ChildMode::Replayed(alone.id)]).await?;
         bench.recorder.delete(alone.id).await?;
         repetitions.push(Repetition {
             recorded,
@@ -111,14 +113,14 @@ async fn measure_guest(bench: &mut Bench<'_>, cluster: &Path, guest: &Guest) -> 
 ///
 /// The processes share one CPU, so with more than two of them each run would last longer. The recorder would
 /// then do its periodic work more often per run, which would inflate its measured cost.
-async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, modes: [Mode; 2]) -> Result<Pair> {
+async fn pair(bench: &Bench<'_>, cluster: &Path, guest: &Guest, modes: [ChildMode; 2]) -> Result<Pair> {
     let workloads = modes.map(|mode| format!("{}:{mode}", guest.name));
     let outcomes = together(bench.command, cluster, &workloads)?;
     let recordings = outcomes.iter().filter_map(|outcome| outcome.recording.as_deref());
     for id in recordings.map(str::parse) {
         bench.recorder.delete(id.context("a child process reported an invalid recording id")?).await?;
     }
-    let Ok([peer, ours]) = <[Outcome; 2]>::try_from(outcomes) else {
+    let Ok([peer, ours]) = <[ChildReport; 2]>::try_from(outcomes) else {
         bail!("expected results from two child processes");
     };
     Ok(Pair { peer, ours })

@@ -25,12 +25,12 @@ pub enum ChildMessage {
     /// The child has reached a milestone and waits for permission to continue.
     Milestone(Milestone),
     /// The child has finished.
-    Done(Outcome),
+    Done(ChildReport),
 }
 
 /// The cost and the result of a child process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct ChildReport {
     /// The time that the process used from the guest's power-on to the end of the run.
     pub guest: Cost,
     /// Like `guest`, plus the time to load the guest and to store or fetch its files.
@@ -47,7 +47,7 @@ struct Runner {
     stdout: BufReader<ChildStdout>,
     stdin: ChildStdin,
     /// The child's result, or `None` until it has finished.
-    outcome: Option<Outcome>,
+    outcome: Option<ChildReport>,
 }
 
 impl Runner {
@@ -142,7 +142,7 @@ impl Drop for Pinned {
 /// printed their final message, the processes finish one at a time, in reverse order. A recorder waits for
 /// the store as it finishes, and that wait could not be measured if it overlapped with the work of another
 /// process.
-pub fn together(command: &BenchMachine, cluster: &Path, workloads: &[String]) -> Result<Vec<Outcome>> {
+pub fn together(command: &BenchMachine, cluster: &Path, workloads: &[String]) -> Result<Vec<ChildReport>> {
     let _pinned = Pinned::to_one()?;
     let mut runners = vec![];
     for one in workloads {
