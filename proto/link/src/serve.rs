@@ -46,7 +46,7 @@ pub type Ready = Result<(), String>;
 
 /// What a server does besides reporting its readiness.
 #[derive(Clone)]
-enum Mode {
+enum ServerKind {
     /// The server is available while this channel has no error.
     Single(watch::Receiver<Ready>),
     /// The server is one of several, of which only the leader serves requests.
@@ -96,7 +96,7 @@ pub async fn serve_when_available(
     ready: watch::Receiver<Ready>,
     available: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    serve_as(listener, routes, service, ready, Mode::Single(available)).await
+    serve_as(listener, routes, service, ready, ServerKind::Single(available)).await
 }
 
 /// Like [`serve_when_ready`], for a standby that gets its routes when it becomes ready. Until then, calls
@@ -126,8 +126,8 @@ pub async fn serve_forwarding(
     target: watch::Receiver<ForwardTarget>,
     can_lead: watch::Receiver<Ready>,
 ) -> Result<(), tonic::transport::Error> {
-    let mode = Mode::Standby(Forwarder::new(ready.clone(), target, can_lead));
-    serve_as(listener, deferred_routes(routes, ready.clone()), service, ready, mode).await
+    let kind = ServerKind::Standby(Forwarder::new(ready.clone(), target, can_lead));
+    serve_as(listener, deferred_routes(routes, ready.clone()), service, ready, kind).await
 }
 
 async fn serve_as(
@@ -135,7 +135,7 @@ async fn serve_as(
     routes: Routes,
     service: &'static str,
     mut ready: watch::Receiver<Ready>,
-    mode: Mode,
+    kind: ServerKind,
 ) -> Result<(), tonic::transport::Error> {
     crate::tls::start_upkeep();
     let (health, health_service) = tonic_health::server::health_reporter();
@@ -147,14 +147,14 @@ async fn serve_as(
         .expect("the built-in descriptors are valid");
     let is_ready = ready.clone();
     let readiness = move || async move { probe_response(is_ready.borrow().clone(), "ready") };
-    let forwarder = match &mode {
-        Mode::Single(_) => None,
-        Mode::Standby(forwarder) => Some(forwarder.clone()),
+    let forwarder = match &kind {
+        ServerKind::Single(_) => None,
+        ServerKind::Standby(forwarder) => Some(forwarder.clone()),
     };
     let availability = move || async move {
-        let available = match mode {
-            Mode::Single(available) => available.borrow().clone(),
-            Mode::Standby(forwarder) => forwarder.availability().await,
+        let available = match kind {
+            ServerKind::Single(available) => available.borrow().clone(),
+            ServerKind::Standby(forwarder) => forwarder.availability().await,
         };
         probe_response(available, "available")
     };
