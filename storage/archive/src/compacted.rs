@@ -56,14 +56,36 @@ pub struct PackInfo {
     pub from: u32,
     /// The pack's length in the plain object.
     pub bytes: u32,
-    /// The offset and length of the pack's directory. The offset counts from the end of the head.
-    pub directory: (u32, u32),
-    /// The offset and length of the pack's body. The offset counts from the end of the head.
-    pub body: (u32, u32),
+    /// The place of the pack's directory.
+    pub directory: Extent,
+    /// The place of the pack's body.
+    pub body: Extent,
     /// The length of the pack's longest chain of bases, or zero if it has no bases.
     pub depth: u8,
     /// The object name and plain offset (`from`) of each base.
     pub bases: Vec<(String, u32)>,
+}
+
+/// A range of a compacted object's bytes. The head stores it as the array `[from, bytes]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u32, u32)", into = "(u32, u32)")]
+pub struct Extent {
+    /// The offset from the end of the head.
+    pub from: u32,
+    /// The length.
+    pub bytes: u32,
+}
+
+impl From<(u32, u32)> for Extent {
+    fn from((from, bytes): (u32, u32)) -> Extent {
+        Extent { from, bytes }
+    }
+}
+
+impl From<Extent> for (u32, u32) {
+    fn from(extent: Extent) -> (u32, u32) {
+        (extent.from, extent.bytes)
+    }
 }
 
 impl Head {
@@ -93,7 +115,11 @@ impl Head {
 
     /// Returns the length of the directories and bodies that follow the head.
     pub(crate) fn data_bytes(&self) -> u64 {
-        self.packs.iter().map(|piece| u64::from(piece.body.0) + u64::from(piece.body.1)).max().unwrap_or(0)
+        self.packs
+            .iter()
+            .map(|piece| u64::from(piece.body.from) + u64::from(piece.body.bytes))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the pack that contains this offset of the plain object.
@@ -124,7 +150,7 @@ impl Writer {
     pub(crate) fn add(&mut self, pack: &SplitPack, body: &[u8], depth: u8, bases: Vec<(String, u32)>) {
         let append = |all: &mut Vec<u8>, bytes: &[u8]| {
             all.extend_from_slice(bytes);
-            ((all.len() - bytes.len()) as u32, bytes.len() as u32)
+            Extent { from: (all.len() - bytes.len()) as u32, bytes: bytes.len() as u32 }
         };
         let directory = append(&mut self.directories, &pack.directory);
         let body = append(&mut self.bodies, body);
@@ -134,7 +160,7 @@ impl Writer {
     }
 
     pub(crate) fn finish(mut self) -> Bytes {
-        self.head.packs.iter_mut().for_each(|piece| piece.body.0 += self.directories.len() as u32);
+        self.head.packs.iter_mut().for_each(|piece| piece.body.from += self.directories.len() as u32);
         let head = seal(&serde_json::to_vec(&self.head).expect("a head has string keys only"));
         let front = [MAGIC, VERSION.to_le_bytes(), (head.len() as u32).to_le_bytes()];
         [front.as_flattened(), &head, &self.directories, &self.bodies].concat().into()

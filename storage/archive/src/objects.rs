@@ -8,7 +8,7 @@
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
-use crate::compacted::{Contents, FRONT, Head, PackInfo, SplitPack};
+use crate::compacted::{Contents, Extent, FRONT, Head, PackInfo, SplitPack};
 use crate::format::{Entry, LogPart, PackPart, object_number};
 use crate::names::Name;
 use crate::request::{Failure, failure_of};
@@ -136,7 +136,7 @@ impl Objects {
         ensure!(end <= u64::from(piece.bytes), "byte {end} is past the end of pack {}", piece.pack.short());
         // If only the pack's directory is requested, do not rebuild the whole pack. Finding one block reads
         // the directories of all of a recording's packs.
-        let whole = match end <= u64::from(piece.directory.1) {
+        let whole = match end <= u64::from(piece.directory.bytes) {
             true => self.read_after_head(&opened, object, piece.directory).await?,
             false => {
                 self.packs.get((object, piece.from.into()), self.rebuild_pack(&opened, object, piece)).await?
@@ -291,7 +291,7 @@ impl Objects {
         &self,
         opened: &LoadedHead,
         object: u64,
-        (from, bytes): (u32, u32),
+        Extent { from, bytes }: Extent,
     ) -> Result<Bytes> {
         self.stored(Form::Compacted, object, opened.end + u64::from(from), bytes.into()).await
     }
