@@ -16,6 +16,13 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::Instrument;
 
+/// The amount of data that an upload has sent.
+#[derive(Default)]
+pub(super) struct Sent {
+    pub blocks: u64,
+    pub bytes: u64,
+}
+
 impl StoreClient {
     /// Uploads the blocks that the store lacks, and records that `owner` refers to all of them. Returns the
     /// number of blocks and compressed bytes that were sent.
@@ -26,11 +33,12 @@ impl StoreClient {
     ) -> Result<(u64, u64), StoreError> {
         let blocks: Arc<[(Hash, Block)]> =
             blocks.into_iter().map(|(hash, block)| (hash, block.into())).collect();
-        match self.put_packed(owner, &blocks).await? {
-            Some(sent) => Ok(sent),
+        let sent = match self.put_packed(owner, &blocks).await? {
+            Some(sent) => sent,
             // A replica runs a release that cannot read packs, so store the blocks individually.
-            None => self.put_all(owner, blocks).await,
-        }
+            None => self.put_all(owner, blocks).await?,
+        };
+        Ok((sent.blocks, sent.bytes))
     }
 
     #[boxed]
@@ -38,7 +46,7 @@ impl StoreClient {
         &self,
         owner: RecordingId,
         blocks: Arc<[(Hash, Block)]>,
-    ) -> Result<(u64, u64), StoreError> {
+    ) -> Result<Sent, StoreError> {
         let shards = self.shards().await?;
         let mut by_shard: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
         let mut known = HashSet::with_capacity(blocks.len());
@@ -60,9 +68,9 @@ impl StoreClient {
     /// Runs the uploads with limited concurrency, and returns the total number of blocks and bytes sent.
     pub(super) async fn upload(
         &self,
-        mut uploads: impl Iterator<Item = impl Future<Output = Result<(u64, u64), StoreError>> + Send + 'static>,
-    ) -> Result<(u64, u64), StoreError> {
-        let mut sent = (0, 0);
+        mut uploads: impl Iterator<Item = impl Future<Output = Result<Sent, StoreError>> + Send + 'static>,
+    ) -> Result<Sent, StoreError> {
+        let mut sent = Sent::default();
         let mut running = JoinSet::new();
         loop {
             while running.len() < self.uploads
@@ -72,7 +80,8 @@ impl StoreClient {
             }
             let Some(done) = running.join_next().await else { return Ok(sent) };
             let done = done.map_err(|error| StoreError::Unavailable(error.to_string()))??;
-            sent = (sent.0 + done.0, sent.1 + done.1);
+            sent.blocks += done.blocks;
+            sent.bytes += done.bytes;
         }
     }
 
@@ -83,7 +92,7 @@ impl StoreClient {
         shard: u32,
         blocks: &[(Hash, Block)],
         group: Vec<usize>,
-    ) -> Result<(u64, u64), StoreError> {
+    ) -> Result<Sent, StoreError> {
         let hashes: Vec<u8> = group.iter().flat_map(|at| blocks[*at].0.0).collect();
         let owner: Bytes = owner.to_vec().into();
         let request =
@@ -92,9 +101,9 @@ impl StoreClient {
         let missing = group.iter().zip(is_missing).filter(|(_, is_missing)| *is_missing);
         let (hashes, lengths, data) = pack(missing.map(|(at, _)| &blocks[*at]));
         if lengths.is_empty() {
-            return Ok((0, 0));
+            return Ok(Sent::default());
         }
-        let sent = (lengths.len() as u64, data.len() as u64);
+        let sent = Sent { blocks: lengths.len() as u64, bytes: data.len() as u64 };
         let request = v1::PutBlocksRequest { owner, shard, hashes, lengths, data };
         let put = |mut client: Client| {
             let request = request.clone();
@@ -187,7 +196,8 @@ pub(super) fn batches(blocks: &[(Hash, Block)], indices: Vec<usize>) -> Vec<Vec<
         let is_full = held >= BLOCKS_BYTES || plain >= BULK_BYTES_MAX - BLOCK_BYTES_MAX;
         if is_full || groups.last().is_some_and(|group| group.len() >= PIN_MAX) {
             groups.push(vec![]);
-            (held, plain) = (0, 0);
+            held = 0;
+            plain = 0;
         }
         held += blocks[at].1.held_bytes();
         plain += blocks[at].1.plain_bytes();

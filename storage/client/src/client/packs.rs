@@ -1,7 +1,7 @@
 //! Uploads blocks in packs. If an existing pack already has a block, the recording refers to that pack
 //! instead.
 
-use super::blocks::batches;
+use super::blocks::{Sent, batches};
 use super::{Client, RETRY_DELAY, Route, StoreClient, StoreError};
 use crate::placement::block_shard;
 use crate::wire::{FIND_MAX, PIN_MAX, hint_every};
@@ -58,7 +58,7 @@ impl StoreClient {
         &self,
         owner: RecordingId,
         blocks: &Arc<[(Hash, Block)]>,
-    ) -> Result<Option<(u64, u64)>, StoreError> {
+    ) -> Result<Option<Sent>, StoreError> {
         let shards = self.shards().await?;
         let mut known = HashSet::with_capacity(blocks.len());
         let unique: Vec<usize> = (0..blocks.len()).filter(|at| known.insert(blocks[*at].0)).collect();
@@ -100,7 +100,7 @@ impl StoreClient {
         shards: u32,
         blocks: &Arc<[(Hash, Block)]>,
         indices: Vec<usize>,
-    ) -> Result<(u64, u64), StoreError> {
+    ) -> Result<Sent, StoreError> {
         let uploads = batches(blocks, indices).into_iter().map(|indices| {
             let client = self.clone();
             let blocks = blocks.clone();
@@ -171,14 +171,14 @@ impl StoreClient {
         shards: u32,
         blocks: &[(Hash, Block)],
         indices: Vec<usize>,
-    ) -> Result<(u64, u64), StoreError> {
+    ) -> Result<Sent, StoreError> {
         thread_local! {
             static MEMORY: RefCell<Slabs> = RefCell::default();
         }
         let pack = MEMORY.with_borrow_mut(|memory| Pack::of(indices.iter().map(|at| &blocks[*at]), memory));
         let bytes = pack.len() as u64;
         self.send_pack(owner, shards, pack).await?;
-        Ok((indices.len() as u64, bytes))
+        Ok(Sent { blocks: indices.len() as u64, bytes })
     }
 
     /// Adds references from a recording to each of these packs that the store has. Returns, for each pack,
