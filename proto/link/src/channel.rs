@@ -67,6 +67,12 @@ pub(crate) enum Target {
     Unix(String),
 }
 
+/// An address as the user gave it, with its parsed form.
+struct Server {
+    address: String,
+    target: Target,
+}
+
 /// Returns a lazily connected channel to `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. Given a
 /// comma-separated list of coordinators, the channel connects to the leader.
 ///
@@ -75,21 +81,21 @@ pub(crate) enum Target {
 /// The channel sends keep-alive pings, because a request deadline alone does not detect a peer that vanished
 /// without closing the connection.
 pub fn connect(address: &str) -> Result<Channel, LinkError> {
-    let mut targets = vec![];
+    let mut servers = vec![];
     let mut first = None;
     for one in each(address) {
         let (endpoint, target) = parse(one)?;
         first.get_or_insert(endpoint);
-        targets.push((one.to_string(), target));
+        servers.push(Server { address: one.to_string(), target });
     }
-    let is_secure = targets.iter().all(|(_, target)| matches!(target, Target::Tcp { is_secure: true, .. }));
+    let is_secure = servers.iter().all(|server| matches!(server.target, Target::Tcp { is_secure: true, .. }));
     let endpoint = first.unwrap_or_else(|| Endpoint::from_static("http://unix.socket"));
-    let targets = Arc::new(targets);
+    let servers = Arc::new(servers);
     Ok(lazy_channel(endpoint, is_secure, CONNECT_TIMEOUT, move || {
-        let targets = targets.clone();
+        let servers = servers.clone();
         Box::pin(async move {
-            match &targets[..] {
-                [(_, target)] => open_stream(target).await,
+            match &servers[..] {
+                [only] => open_stream(&only.target).await,
                 several => open_stream(find_leader(several).await?).await,
             }
         })
@@ -124,10 +130,11 @@ pub fn connect_as(address: &str, tls_name: Option<&str>) -> Result<Channel, Link
     let (endpoint, Target::Tcp { port, is_secure: true, .. }) = parse(address)? else {
         return connect(address);
     };
-    let targets = Arc::new((address.to_string(), Target::Tcp { host: name.into(), port, is_secure: true }));
+    let target = Target::Tcp { host: name.into(), port, is_secure: true };
+    let server = Arc::new(Server { address: address.to_string(), target });
     Ok(lazy_channel(endpoint, true, CONNECT_TIMEOUT, move || {
-        let targets = targets.clone();
-        Box::pin(async move { secure(Io::tcp(dial_url(&targets.0).await?), &targets.1).await })
+        let server = server.clone();
+        Box::pin(async move { secure(Io::tcp(dial_url(&server.address).await?), &server.target).await })
     }))
 }
 
@@ -155,18 +162,18 @@ pub(crate) fn parse(address: &str) -> Result<(Endpoint, Target), LinkError> {
 }
 
 /// Returns the address of the coordinator that is the leader.
-async fn find_leader(targets: &[(String, Target)]) -> io::Result<&Target> {
+async fn find_leader(servers: &[Server]) -> io::Result<&Target> {
     let mut checks = JoinSet::new();
-    for (index, (address, _)) in targets.iter().enumerate() {
-        let check = check_leadership(address.clone());
+    for (index, server) in servers.iter().enumerate() {
+        let check = check_leadership(server.address.clone());
         checks.spawn(async move { (index, check.await) });
     }
     let mut refusal = None;
     // Take the answers as they arrive, so that a lost coordinator does not delay every new connection.
     while let Some(answer) = checks.join_next().await {
         match answer {
-            Ok((index, Leadership::Yes)) => return Ok(&targets[index].1),
-            Ok((index, Leadership::Refused)) => refusal = refusal.or(Some(&targets[index].1)),
+            Ok((index, Leadership::Yes)) => return Ok(&servers[index].target),
+            Ok((index, Leadership::Refused)) => refusal = refusal.or(Some(&servers[index].target)),
             _ => {}
         }
     }
@@ -175,7 +182,7 @@ async fn find_leader(targets: &[(String, Target)]) -> io::Result<&Target> {
     if let Some(target) = refusal {
         return Ok(target);
     }
-    let all: Vec<&str> = targets.iter().map(|(address, _)| address.as_str()).collect();
+    let all: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
     Err(io::Error::other(format!("none of the coordinators {} is the leader", all.join(", "))))
 }
 

@@ -61,8 +61,15 @@ struct Loaded {
     last_checked: Instant,
 }
 
-/// A file's name, inode, size and change time.
-type FileVersion = (OsString, u64, u64, (i64, i64));
+/// The metadata that shows whether a file has changed.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FileVersion {
+    name: OsString,
+    inode: u64,
+    bytes: u64,
+    ctime_secs: i64,
+    ctime_nanos: i64,
+}
 
 static INSTALLED: OnceLock<Credentials> = OnceLock::new();
 
@@ -228,7 +235,13 @@ impl Loaded {
 fn versions(dir: &Path) -> Vec<FileVersion> {
     let version = |entry: std::fs::DirEntry| {
         let file = std::fs::metadata(entry.path()).ok()?;
-        Some((entry.file_name(), file.ino(), file.len(), (file.ctime(), file.ctime_nsec())))
+        Some(FileVersion {
+            name: entry.file_name(),
+            inode: file.ino(),
+            bytes: file.len(),
+            ctime_secs: file.ctime(),
+            ctime_nanos: file.ctime_nsec(),
+        })
     };
     let mut files: Vec<_> =
         std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(version).collect();
