@@ -157,19 +157,25 @@ impl Profile {
 
     /// Returns the functions whose instructions or calls differ from those in `baseline`, the largest change first.
     pub fn changes(&self, baseline: &Profile) -> Vec<CostChange> {
-        let mut pairs: BTreeMap<String, [(u64, u64); 2]> = BTreeMap::new();
+        #[derive(Default, PartialEq)]
+        struct Counts {
+            instructions: u64,
+            calls: u64,
+        }
+        let mut pairs: BTreeMap<String, [Counts; 2]> = BTreeMap::new();
         for (side, profile) in [baseline, self].into_iter().enumerate() {
             for cost in profile.costs() {
-                pairs.entry(cost.function).or_default()[side] = (cost.instructions, cost.calls);
+                pairs.entry(cost.function).or_default()[side] =
+                    Counts { instructions: cost.instructions, calls: cost.calls };
             }
         }
-        let change = |(function, [old, new]): (String, [(u64, u64); 2])| CostChange {
+        let change = |(function, [old, new]): (String, [Counts; 2])| CostChange {
             function,
-            baseline_instructions: old.0,
-            instructions: new.0,
-            change: new.0.wrapping_sub(old.0) as i64,
-            baseline_calls: old.1,
-            calls: new.1,
+            baseline_instructions: old.instructions,
+            instructions: new.instructions,
+            change: new.instructions.wrapping_sub(old.instructions) as i64,
+            baseline_calls: old.calls,
+            calls: new.calls,
         };
         let mut changes: Vec<_> =
             pairs.into_iter().filter(|(_, [old, new])| old != new).map(change).collect();
