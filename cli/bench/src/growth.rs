@@ -118,21 +118,22 @@ impl Costs {
 async fn bytes(rows: &mut Rows, dir: &Path, gib: u64) -> Result<()> {
     let (mut cluster, store) = start(dir, 1, None).await?;
     let single = Load { payload_bytes: 4 << 10, window: 1, seconds: 3.0 };
-    let latency =
-        async || anyhow::Ok(super::median(append(&store, &single, single.start()?, u64::MAX).await?.0));
-    let empty = (latency().await?, reopen(&mut cluster, &store).await?);
+    let latency = async || {
+        anyhow::Ok(super::median(append(&store, &single, single.start()?, u64::MAX).await?.latencies))
+    };
+    let empty_latency = latency().await?;
+    let empty = reopen(&mut cluster, &store).await?;
     let bulk = Load { payload_bytes: 64 << 10, window: 64, seconds: 600.0 };
-    let (_, id, ..) = append(&store, &bulk, bulk.start()?, gib << 30).await?;
+    let id = append(&store, &bulk, bulk.start()?, gib << 30).await?.id;
     // Let the store finish its background work, and flush it to disk, before measuring again.
     wait_until_cluster_idle().await;
     rustix::fs::sync();
-    let full = (latency().await?, reopen(&mut cluster, &store).await?);
+    let full_latency = latency().await?;
+    let full = reopen(&mut cluster, &store).await?;
     let name = |metric: &str| format!("{metric}, {gib} GiB stored");
-    rows.row(&name("append of 4 KiB, p50"), full.0, "empty", empty.0, "ms", "<= 1.3");
-    let (took, memory) = full.1;
-    let (took_empty, memory_empty) = empty.1;
-    rows.row(&name("start after kill -9"), took, "empty", took_empty, "s", "for information");
-    rows.row(&name("memory after it"), memory / 1e6, "empty", memory_empty / 1e6, "MB", "for information");
+    rows.row(&name("append of 4 KiB, p50"), full_latency, "empty", empty_latency, "ms", "<= 1.3");
+    rows.row(&name("start after kill -9"), full.seconds, "empty", empty.seconds, "s", "for information");
+    rows.row(&name("memory after it"), full.memory_mb, "empty", empty.memory_mb, "MB", "for information");
     let events = store.get(id).await?.committed_events;
     let started_at = Instant::now();
     ensure!(
@@ -140,15 +141,22 @@ async fn bytes(rows: &mut Rows, dir: &Path, gib: u64) -> Result<()> {
         "a seek did not return exactly one chunk"
     );
     let seek = started_at.elapsed().as_secs_f64() * 1e3;
-    rows.row(&name("seek"), seek, "an append to the empty store", empty.0, "ms", "for information");
+    rows.row(&name("seek"), seek, "an append to the empty store", empty_latency, "ms", "for information");
     cluster.stop().await;
     let _ = std::fs::remove_dir_all(dir);
     Ok(())
 }
 
-/// Kills and restarts a replica. Returns the seconds until it responds, and its resident memory in bytes at
-/// that point.
-pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> Result<(f64, f64)> {
+/// The cost of restarting a replica.
+pub(crate) struct Restart {
+    /// The time until the replica responds.
+    pub seconds: f64,
+    /// The replica's resident memory at that point.
+    pub memory_mb: f64,
+}
+
+/// Kills and restarts a replica.
+pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> Result<Restart> {
     cluster.kill("replica-2").await?;
     let started_at = Instant::now();
     cluster.start_component("replica-2")?;
@@ -156,5 +164,8 @@ pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> R
     while let Err(error) = alone.list().await {
         ensure!(matches!(error, StoreError::Unavailable(_)), error);
     }
-    Ok((started_at.elapsed().as_secs_f64(), resident(cluster.pid("replica-2"))))
+    Ok(Restart {
+        seconds: started_at.elapsed().as_secs_f64(),
+        memory_mb: resident(cluster.pid("replica-2")) / 1e6,
+    })
 }

@@ -14,7 +14,7 @@ use super::cost::resident;
 use super::growth;
 use super::night;
 use super::peers::{ETCD_SETTINGS, Etcd, Load, Measured, NATS_SETTINGS, Nats, Timing, installed};
-use super::store_load::{append, start};
+use super::store_load::{Appended, append, start};
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchStore, Format};
 use heddle_cli::exit::OK;
@@ -101,19 +101,25 @@ fn load_name(load: &Load) -> String {
 /// One run of a workload on a new cluster.
 struct LoadResult {
     measured: Measured,
-    /// The most megabytes that one replica wrote to storage, and the megabytes of payload in the same period.
-    written: (f64, f64),
+    /// The most megabytes that one replica wrote to storage.
+    written_mb: f64,
+    /// The megabytes of payload in the same period.
+    payload_mb: f64,
 }
 
 async fn measure_ours(dir: &Path, load: &Load, tls: Option<&Path>) -> Result<LoadResult> {
     let (cluster, store) = start(dir, 1, tls).await?;
     let (before, _) = most_written(&cluster, &[0.0; 3]);
-    let (latencies, id, ..) = append(&store, load, load.start()?, u64::MAX).await?;
+    let Appended { latencies, id, .. } = append(&store, load, load.start()?, u64::MAX).await?;
     let payload = store.get(id).await?.committed_events as f64 * load.payload_bytes as f64;
     let (_, written) = most_written(&cluster, &before);
     cluster.stop().await;
     discard(dir);
-    Ok(LoadResult { measured: Measured::new(load, latencies)?, written: (written / 1e6, payload / 1e6) })
+    Ok(LoadResult {
+        measured: Measured::new(load, latencies)?,
+        written_mb: written / 1e6,
+        payload_mb: payload / 1e6,
+    })
 }
 
 async fn measure_etcd(dir: &Path, load: &Load) -> Result<LoadResult> {
@@ -123,7 +129,11 @@ async fn measure_etcd(dir: &Path, load: &Load) -> Result<LoadResult> {
     etcd.stop().await;
     discard(dir);
     let (measured, puts) = result?;
-    Ok(LoadResult { measured, written: (written / 1e6, (puts * load.payload_bytes) as f64 / 1e6) })
+    Ok(LoadResult {
+        measured,
+        written_mb: written / 1e6,
+        payload_mb: (puts * load.payload_bytes) as f64 / 1e6,
+    })
 }
 
 /// Removes a cluster's directory and waits for the disk, so that the next run does not pay for this one.
@@ -160,7 +170,8 @@ async fn against_peers(
             nats.push(measured?);
         }
     }
-    let written = |runs: &[LoadResult]| Vec::from_iter(runs.iter().map(|run| run.written));
+    let written =
+        |runs: &[LoadResult]| Vec::from_iter(runs.iter().map(|run| (run.written_mb, run.payload_mb)));
     let measured = |runs: Vec<LoadResult>| Vec::from_iter(runs.into_iter().map(|run| run.measured));
     let is_pipelined = load.window > 1;
     let written_target = if is_pipelined { "<= 1.15" } else { NO_TARGET };
@@ -217,9 +228,9 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
     let mut recycled_from = None;
     while !timing.is_over(Instant::now()) {
         let whole = Timing::clone(&timing);
-        let (_, id, last, epoch) = append(&store, &load, whole, STEADY_BYTES).await?;
+        let Appended { id, last_chunk, epoch, .. } = append(&store, &load, whole, STEADY_BYTES).await?;
         let row = store.get(id).await?;
-        store.seal(id, epoch, row.committed_events, last, false).await?;
+        store.seal(id, epoch, row.committed_events, last_chunk, false).await?;
         kept.push_back(id);
         // Start counting written bytes at the first deletion, because the number of segment files in the
         // store stops growing then.
@@ -251,7 +262,7 @@ async fn steady(rows: &mut Rows, dir: &Path, seconds: f64) -> Result<()> {
 async fn many(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()> {
     let (cluster, store) = start(dir, 64, None).await?;
     let one = Load { payload_bytes: 64 << 10, window: 64, seconds: command.seconds };
-    let (latencies, ..) = append(&store, &one, one.start()?, u64::MAX).await?;
+    let Appended { latencies, .. } = append(&store, &one, one.start()?, u64::MAX).await?;
     let alone = Measured::new(&one, latencies)?;
     let memory = |cluster: &LocalCluster| {
         (1..=3).map(|id| resident(cluster.pid(&format!("replica-{id}")))).fold(0.0, f64::max)
@@ -269,7 +280,7 @@ async fn many(rows: &mut Rows, dir: &Path, command: &BenchStore) -> Result<()> {
     let during = memory(&cluster);
     let mut latencies = vec![];
     while let Some(done) = running.join_next().await {
-        latencies.extend(done??.0);
+        latencies.extend(done??.latencies);
     }
     let together = Measured::new(&each, latencies)?;
     let name = format!("{} recordings on 64 shards", command.recordings);
@@ -286,7 +297,7 @@ async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
     let (mut cluster, store) = start(dir, 1, None).await?;
     let load = Load { payload_bytes: 512, window: 4096, seconds: 600.0 };
     let timing = load.start()?;
-    let (_, id, ..) = append(&store, &load, timing, chunks * 512).await?;
+    let Appended { id, .. } = append(&store, &load, timing, chunks * 512).await?;
     let seek = async |event: u64| {
         let mut times = vec![];
         for step in 0..200u64 {

@@ -94,14 +94,21 @@ impl Chain {
     }
 }
 
-/// Appends to a new recording until the measured interval ends or `bytes_max` bytes are sent. Returns the
-/// recorded latencies, the recording's id, the hash of the last chunk and the writer's epoch.
+/// The recording that [`append`] wrote, and the latencies that it measured.
+pub(crate) struct Appended {
+    pub latencies: Vec<f64>,
+    pub id: RecordingId,
+    pub last_chunk: Hash,
+    pub epoch: u64,
+}
+
+/// Appends to a new recording until the measured interval ends or `bytes_max` bytes are sent.
 pub(crate) async fn append(
     store: &StoreClient,
     load: &Load,
     timing: Timing,
     bytes_max: u64,
-) -> Result<(Vec<f64>, RecordingId, Hash, u64)> {
+) -> Result<Appended> {
     let id = RecordingId(rand::random());
     let epoch = store.open(id, b"bench", b"{}", false).await?.epoch;
     // Sending the first chunk shows whether the stream has reached the leader. If it has not, or if the
@@ -173,5 +180,5 @@ pub(crate) async fn append(
         store.redirect(id, tried, &status);
     }
     ensure!(pending.is_empty(), "the stream ended with chunks in flight");
-    Ok((latencies, id, chain.header.previous, epoch))
+    Ok(Appended { latencies, id, last_chunk: chain.header.previous, epoch })
 }

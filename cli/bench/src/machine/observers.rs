@@ -71,14 +71,20 @@ fn stack_pointer(program: &Program) -> Result<u64> {
 /// Counts the executed instructions by the address of their block, as a profiler does.
 struct BlockCounter {
     /// A direct-mapped cache of counters. A lookup in a hash map would take longer than most blocks do.
-    recent: Vec<(u64, u64)>,
+    recent: Vec<BlockCount>,
     /// The counts that have been evicted from the cache.
     others: HashMap<u64, u64>,
 }
 
+#[derive(Clone, Default)]
+struct BlockCount {
+    pc: u64,
+    instructions: u64,
+}
+
 impl Default for BlockCounter {
     fn default() -> BlockCounter {
-        BlockCounter { recent: vec![(0, 0); RECENT_BLOCKS], others: HashMap::new() }
+        BlockCounter { recent: vec![BlockCount::default(); RECENT_BLOCKS], others: HashMap::new() }
     }
 }
 
@@ -90,11 +96,12 @@ impl Observer for BlockCounter {
     fn blocks(&mut self, _: &Machine, _: u64, blocks: &[ExecutedBlock]) {
         for block in blocks {
             let counter = &mut self.recent[block.pc as usize / 2 % RECENT_BLOCKS];
-            if counter.0 == block.pc {
-                counter.1 += u64::from(block.instructions);
+            if counter.pc == block.pc {
+                counter.instructions += u64::from(block.instructions);
             } else {
-                let (pc, instructions) = std::mem::replace(counter, (block.pc, block.instructions.into()));
-                *self.others.entry(pc).or_default() += instructions;
+                let new = BlockCount { pc: block.pc, instructions: block.instructions.into() };
+                let evicted = std::mem::replace(counter, new);
+                *self.others.entry(evicted.pc).or_default() += evicted.instructions;
             }
         }
     }
@@ -129,7 +136,7 @@ mod tests {
         let machine = run.guest.machine();
         let BlockCounter { recent, others } = machine.observer().unwrap();
         assert_eq!(
-            recent.iter().map(|(_, instructions)| instructions).chain(others.values()).sum::<u64>(),
+            recent.iter().map(|count| &count.instructions).chain(others.values()).sum::<u64>(),
             machine.icount()
         );
     }
