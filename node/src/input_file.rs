@@ -1,7 +1,6 @@
 //! Validates the files that users supply for a guest before loading them into memory.
 
 pub mod kernel;
-pub mod replacement;
 
 use crate::blocks::IMAGE_BYTES_MAX;
 use std::fs::{File, Metadata};

@@ -39,6 +39,7 @@ pub mod qemu;
 pub mod query;
 pub mod recovery;
 mod replaced_file;
+pub mod replacement;
 pub mod slots;
 pub mod symbol_files;
 pub mod transfer;

@@ -1,8 +1,8 @@
 //! A file that the user supplies in place of a recorded one.
 
-use super::{kernel, read};
 use crate::blocks::put_image;
 use crate::disk_image::DiskImage;
+use crate::input_file::{kernel, read};
 use anyhow::Result;
 use bytes::Bytes;
 use heddle_proto::manifest::Image;
