@@ -3,7 +3,6 @@
 //! An image is a tree of three levels: a top index lists the hashes of index blocks, which list the hashes of
 //! the data blocks. The functions here hold a whole file in memory; [`crate::disk_image`] streams disks.
 
-use crate::disk_image::DISK_BYTES_MAX;
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -23,6 +22,8 @@ pub(crate) const IMAGE_BLOCK_BYTES: usize = 64 << 10;
 pub(crate) const INDEX_HASHES: usize = 8192;
 /// The maximum size of a guest file other than a disk. Releases up to 0.5.0 refuse any larger image.
 pub const IMAGE_BYTES_MAX: u64 = 4 << 30;
+/// The maximum size of a disk image.
+pub const DISK_BYTES_MAX: u64 = 4 << 40;
 /// The number of blocks that [`put_missing`] looks up at a time.
 const CLAIM_BLOCKS: usize = 8192;
 /// The size limit of the block cache and, separately, of the image cache. A cache that exceeds the limit is

@@ -10,6 +10,7 @@ mod description;
 mod description_cache;
 mod recorded;
 
+pub use crate::blocks::DISK_BYTES_MAX;
 pub use copies::remove_copies;
 
 use crate::blocks::{IMAGE_BLOCK_BYTES, put_missing};
@@ -33,8 +34,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::task::spawn_blocking;
 
-/// The maximum size of a disk image.
-pub const DISK_BYTES_MAX: u64 = 4 << 40;
 const BLOCK: u64 = IMAGE_BLOCK_BYTES as u64;
 /// The number of blocks that are read or fetched at a time.
 const BATCH_BLOCKS: usize = 64;
