@@ -2,11 +2,10 @@
 //! rejects writes.
 //!
 //! [`serve`] accepts connections, and the `gdbstub` crate implements the protocol. [`target`] answers gdb's
-//! requests from the debugger session, and [`threads`] presents multiple harts as threads.
+//! requests from the debugger session, and [`target::threads`] presents multiple harts as threads.
 
 mod riscv;
 mod target;
-mod threads;
 
 use anyhow::{Context, Result, bail};
 use gdbstub::conn::{Connection, ConnectionExt};

@@ -1,8 +1,9 @@
 //! Implements gdb's target operations on a debugger session: registers, memory, breakpoints and execution
 //! control.
 
+pub(super) mod threads;
+
 use super::riscv::{HartRegisters, Riscv64};
-use super::threads::thread;
 use gdbstub::common::{Signal, Tid};
 use gdbstub::outputln;
 use gdbstub::stub::MultiThreadStopReason;
@@ -24,9 +25,10 @@ use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::debugger::SessionError;
 use heddle_replay_engine::debugger::{AccessKind, Hit, Session, Stop, StopPoints, Watchpoint};
 use std::collections::BTreeSet;
+use threads::thread;
 
 /// The Linux error number for a thread that does not exist. gdb uses Linux's error numbers.
-pub(super) const ESRCH: u8 = 3;
+const ESRCH: u8 = 3;
 const EFAULT: u8 = 14;
 const EROFS: u8 = 30;
 /// The maximum number of watchpoints. It is limited because every instruction is checked against each

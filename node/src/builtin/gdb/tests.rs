@@ -1,7 +1,7 @@
 //! Tests which stops are reported to gdb on a machine with several harts, with and without scheduler locking.
 
+use super::target::threads::thread;
 use super::target::{Debuggee, ResumeAction};
-use super::threads::thread;
 use gdbstub::common::Signal;
 use gdbstub::stub::MultiThreadStopReason as Reason;
 use gdbstub::target::ext::base::multithread::{

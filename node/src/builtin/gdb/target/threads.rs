@@ -13,8 +13,8 @@
 //! In this example, the server reports a stop as soon as hart 0 has executed its one instruction. It reports
 //! hart 1's breakpoint when gdb next resumes, so no breakpoint is missed.
 
-use super::riscv::HartRegisters;
-use super::target::{Debuggee, ESRCH, ResumeAction};
+use super::{Debuggee, ESRCH, ResumeAction};
+use crate::builtin::gdb::riscv::HartRegisters;
 use gdbstub::common::{Signal, Tid};
 use gdbstub::target::ext::base::multithread::{
     MultiThreadBase, MultiThreadResume, MultiThreadResumeOps, MultiThreadSchedulerLocking,
@@ -27,7 +27,7 @@ use heddle_replay_engine::debugger::SessionError;
 use heddle_replay_engine::debugger::{Hit, Stop};
 
 /// Returns the thread id of a hart.
-pub(super) fn thread(hart: usize) -> Tid {
+pub(crate) fn thread(hart: usize) -> Tid {
     Tid::MIN.saturating_add(hart)
 }
 
