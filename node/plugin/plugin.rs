@@ -33,6 +33,7 @@ mod observe {
     pub mod job;
     pub mod shadow;
     pub mod trap_log;
+    pub mod words;
 }
 
 use accesses::Accesses;
@@ -43,7 +44,8 @@ use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
 use observe::call_tree::SpanCounts;
 use observe::hits::HitLog;
-use observe::job::{Goal, Job, to_words};
+use observe::job::{Goal, Job};
+use observe::words::to_words;
 use qemu::{Info, Qemu};
 
 type Hits = HitLog<fn(&[u8])>;

@@ -10,6 +10,7 @@ pub mod instructions;
 pub mod job;
 pub mod shadow;
 pub mod trap_log;
+mod words;
 
 use call_tree::SpanCounts;
 use heddle_proto::Verdict;

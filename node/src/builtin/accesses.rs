@@ -1,6 +1,6 @@
 //! Finds the accesses of the built-in machine to a range of memory.
 
-use super::observe::{Hits, hit_at};
+use super::hits::{Hits, hit_at};
 use crate::observe::Job;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, number};
 use crate::observe::shadow::{Comparison, Ram, SHADOW_BYTES_MAX, Shadow};

@@ -5,6 +5,7 @@ pub mod compare;
 pub mod debug;
 pub mod execution;
 pub mod gdb;
+mod hits;
 pub mod index;
 pub mod network;
 pub(crate) mod observe;

@@ -2,6 +2,7 @@
 
 use super::accesses::AccessFinder;
 use super::execution::{Attempt, replay_confirmed};
+use super::hits::{Hits, hit_at};
 use super::profiler::Profiler;
 use super::range::run_to;
 use super::replay::{INCONSISTENT, Span};
@@ -18,8 +19,6 @@ use heddle_replay_engine::{Build, Emulator};
 use parking_lot::Mutex;
 use std::io::Write;
 use std::sync::Arc;
-
-pub(super) type Hits = HitLog<Box<dyn FnMut(&[u8]) + Send>>;
 
 /// Replays `span` and collects what `job` describes. The interpreter confirms a divergence.
 pub(crate) async fn observe(span: Span, build: Build, job: Arc<Job>, control: Control) -> Result<Observed> {
@@ -114,11 +113,6 @@ fn run(
 /// Returns the guest's clock, and the number of instructions that have advanced it.
 fn clocks(machine: &Machine) -> (i64, u64) {
     (machine.virtual_now(), machine.icount() - machine.faults())
-}
-
-/// Returns a hit at the machine's next instruction.
-pub(super) fn hit_at(machine: &Machine, kind: Kind) -> RawHit {
-    RawHit::new(kind, machine.icount(), machine.current_hart() as u8, machine.hart().pc)
 }
 
 /// An observer that lists traps and, if the job asks for them, the events in their handlers.

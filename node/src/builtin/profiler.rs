@@ -1,6 +1,6 @@
 //! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
 
-use super::observe::Hits;
+use super::hits::Hits;
 use crate::observe::Job;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};

@@ -6,7 +6,8 @@
 
 use super::hits::Window;
 use super::instructions::Exit;
-use super::job::{NO_FUNCTION, split_list, to_bytes, to_words};
+use super::job::NO_FUNCTION;
+use super::words::{split_list, to_bytes, to_words};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 

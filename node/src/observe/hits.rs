@@ -1,6 +1,6 @@
 //! Selects and stores the hits of a search while the emulator runs.
 
-use super::job::to_bytes;
+use super::words::to_bytes;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 

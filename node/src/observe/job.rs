@@ -1,6 +1,7 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
 use super::hits::{AccessFilter, Window};
+use super::words::{split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
 /// The value that stands for the function of code that has no symbol.
@@ -140,20 +141,4 @@ impl Job {
         };
         Some((Job { goal, window, functions, doubts }, span))
     }
-}
-
-/// Splits a count, and that many items of `N` words, off the start of `words`.
-pub fn split_list<'a, const N: usize>(words: &mut &'a [u64]) -> Option<&'a [[u64; N]]> {
-    let count = usize::try_from(*words.split_off_first()?).ok()?;
-    Some(words.split_off(..count.checked_mul(N)?)?.as_chunks().0)
-}
-
-/// Converts words to little-endian bytes.
-pub fn to_bytes(words: &[u64]) -> Vec<u8> {
-    words.iter().flat_map(|word| word.to_le_bytes()).collect()
-}
-
-/// Converts little-endian bytes to words.
-pub fn to_words(bytes: &[u8]) -> Vec<u64> {
-    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
 }
