@@ -4,7 +4,7 @@ use crate::builtin::execution::{Attempt, replay_confirmed};
 use crate::builtin::replay::Span;
 use crate::console::AbortOnDrop;
 use crate::control::Control;
-use crate::delivery::live::{SnapshotQueue, WaitingSnapshots};
+use crate::delivery::snapshots::{SnapshotQueue, WaitingSnapshots};
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
 use heddle_proto::{Divergence, RecordingId, v1};

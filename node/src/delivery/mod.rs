@@ -1,4 +1,5 @@
-//! Delivers a recording to the store: [`writer`] > [`chunker`] > [`outbox`] > [`upload`].
+//! Delivers a recording to the store: [`writer`] > [`chunker`] > [`outbox`] > [`upload`]. Snapshots go from
+//! the writer to [`snapshots`].
 //!
 //! [`live`] sets up this pipeline for either emulator. [`series`] rotates recordings for `--keep-last`.
 //! [`import`] stores an existing recording, and [`rewrite`] compacts the chunks of a sealed recording.
@@ -10,6 +11,7 @@ pub mod live;
 pub mod outbox;
 pub mod rewrite;
 pub mod series;
+pub mod snapshots;
 pub mod upload;
 pub mod writer;
 

@@ -13,7 +13,7 @@
 //! [`crate::delivery::series`] opens and deletes the recordings.
 
 use crate::delivery::chunker::Chunker;
-use crate::delivery::live::{NewSnapshot, SnapshotQueue, TailOrigin};
+use crate::delivery::snapshots::{NewSnapshot, SnapshotQueue, TailOrigin};
 use heddle_proto::manifest::Manifest;
 use heddle_proto::{Event, Position, RecordingId};
 use parking_lot::{Mutex, MutexGuard};

@@ -9,7 +9,7 @@
 pub mod difference;
 pub mod qcow2;
 
-use crate::delivery::live;
+use crate::delivery::snapshots;
 use crate::qemu::snapshot::qcow2::{CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -89,7 +89,7 @@ impl Captured {
     }
 
     /// Sets the event index and returns the snapshot in the form in which it is stored.
-    pub fn finish(mut self, event: u64) -> live::NewSnapshot {
+    pub fn finish(mut self, event: u64) -> snapshots::NewSnapshot {
         self.root.position.event = event;
         let root = Bytes::from(serde_json::to_vec(&self.root).expect("a root has string keys only"));
         let hash = Hash::of(&root);
@@ -97,7 +97,7 @@ impl Captured {
         let icount = self.root.position.icount;
         let place = SnapshotPlace { icount, event, root: hash, digest: self.root.digest };
         let blocks = self.blocks.into_iter().map(|(hash, bytes)| (hash, bytes.into()));
-        live::NewSnapshot { blocks: blocks.collect(), row: (&place).into(), origin: None, list_blocks }
+        snapshots::NewSnapshot { blocks: blocks.collect(), row: (&place).into(), origin: None, list_blocks }
     }
 }
 
