@@ -16,8 +16,10 @@ use crate::qemu::compare::{self, Side};
 use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
 use crate::qemu::install::firmware::MachineError;
 use crate::qemu::paused::{self, Paused};
+use crate::qemu::plugin::Plugin;
 use crate::qemu::snapshot::read_root;
 use crate::qemu::span::{BrokenSnapshot, Overlay, QemuSpan, or_from_power_on};
+use crate::qemu::target::target;
 use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::telemetry::part_of_trace;
@@ -214,7 +216,7 @@ impl Backend for QemuBackend {
         control: Control,
     ) -> Result<Option<Kallsyms>> {
         let spec = spec(recording)?.clone();
-        let Some(layout) = paused::linux_layout(observe::target(&recording.manifest)) else {
+        let Some(layout) = paused::linux_layout(target(&recording.manifest)) else {
             return Ok(None);
         };
         let mut blocks = recording.context.blocks.reading(recording.manifest.id);
@@ -279,7 +281,10 @@ pub(crate) async fn run_user_plugin(
         let build = recording.faithful_qemu(&control).await?;
         let span = fetch(recording, &build, bounds).await?;
         let build = uploaded.isolated(build).await?;
-        spawn_blocking(move || observe::run_user_plugin(span, &build, (library, arguments), &control)).await?
+        spawn_blocking(move || {
+            observe::run_user_plugin(span, &build, Plugin::from_user(library, arguments), &control)
+        })
+        .await?
     })
     .await
 }

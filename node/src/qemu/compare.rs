@@ -7,10 +7,11 @@
 //! RAM, the report lists them as differences in the inputs, not as differences in the guest's behaviour.
 
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::registers::{diff_registers, parse_pc};
 use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
 use crate::qemu::span::{Overlay, QemuSpan};
-use crate::qemu::stepper::{Reached, Stepper, diff_registers, parse_pc};
+use crate::qemu::stepper::{Reached, Stepper};
 use crate::replaced_file;
 use anyhow::{Context, Result, anyhow, bail};
 use heddle_proto::run::slots;

@@ -7,9 +7,11 @@ use crate::bounds::{bounds_before, bounds_from};
 use crate::gdb_server::{DebugOptions, GdbServer, GdbSocket, GdbTarget};
 use crate::qemu::gdb_link::GdbLink;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::registers::parse_pc;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepper::{Reached, Stalled, Stepper, parse_pc};
+use crate::qemu::stepper::{Reached, Stalled, Stepper};
 use crate::qemu::stop;
+use crate::qemu::target::BIG_ENDIAN;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::{Manifest, v1};
 use session::{Farewell, Session};
@@ -24,9 +26,6 @@ use tokio::runtime::Handle;
 
 /// The interval at which an idle session checks whether QEMU has exited or the user has ended the session.
 const POLL: Duration = Duration::from_millis(50);
-/// The targets that are big-endian by default.
-pub(super) const BIG_ENDIAN: [&str; 11] =
-    ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
 /// The bit of a PowerPC's MSR that makes it little-endian.
 const LITTLE_ENDIAN: u64 = 1;
 /// The bits of QEMU's MIPS `hflags` that indicate a pending branch.

@@ -13,14 +13,17 @@ pub mod install;
 pub mod log_file;
 pub(crate) mod observe;
 pub(crate) mod paused;
+pub(crate) mod plugin;
 pub mod process;
 pub mod record;
+pub(crate) mod registers;
 pub mod replay;
 pub mod self_test;
 pub mod snapshot;
 pub mod span;
 pub mod stepper;
 pub(crate) mod stop;
+pub(crate) mod target;
 pub(crate) mod timeline;
 
-pub use observe::OBSERVER;
+pub use plugin::OBSERVER;

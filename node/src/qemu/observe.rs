@@ -6,55 +6,20 @@ use crate::observe::call_tree::SpanCounts;
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::{Goal, SpanFacts};
 use crate::observe::{Job, Observed};
-use crate::qemu::debug::BIG_ENDIAN;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::plugin::Plugin;
+use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
-use crate::qemu::stepper::parse_pc;
+use crate::qemu::target::{BIG_ENDIAN, can_translate, instruction_set, is_cortex_m};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytes::Bytes;
-use heddle_proto::qemu::QemuSpec;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::{Body, Event, Manifest, QemuEvent, Verdict};
+use heddle_proto::{Body, Event, QemuEvent, Verdict};
 use std::fs::File;
-use std::path::Path;
 use std::time::Duration;
 
-/// The shared library of Heddle's own plugin.
-pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_plugin.so"));
 /// The time that QEMU may take to exit, during which a plugin writes its results.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A plugin, and the input that it gets.
-#[derive(Clone)]
-pub(crate) struct Plugin {
-    library: Bytes,
-    /// The options for the plugin, separated by commas.
-    arguments: String,
-    /// The job of Heddle's own plugin.
-    job: Option<Bytes>,
-    /// Whether QEMU logs the cause of each trap for Heddle's own plugin.
-    logs_traps: bool,
-}
-
-impl Plugin {
-    /// Writes the plugin's files into QEMU's working directory, and returns QEMU's arguments.
-    pub(crate) fn install(&self, dir: &Path) -> Result<Vec<String>> {
-        for (name, bytes) in [("plugin.so", Some(&self.library)), ("observer-job", self.job.as_ref())] {
-            bytes
-                .map(|bytes| std::fs::write(dir.join(name), bytes))
-                .transpose()
-                .context("cannot write the plugin")?;
-        }
-        let plugin = format!("./plugin.so,{}", self.arguments);
-        let log: &[&str] = if self.logs_traps { &["int", "-D", "observer-traps"] } else { &["plugin"] };
-        Ok(["-plugin", plugin.trim_end_matches(','), "-d"]
-            .iter()
-            .chain(log)
-            .map(|word| word.to_string())
-            .collect())
-    }
-}
 
 /// Replays `span` and collects what `job` describes. This call blocks until the replay ends.
 pub(crate) fn observe(
@@ -92,12 +57,7 @@ pub(crate) fn observe(
         traps: traps.collect(),
         inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
     });
-    span.plugin = Some(Plugin {
-        library: Bytes::from_static(OBSERVER),
-        arguments: String::new(),
-        job: Some(job.into()),
-        logs_traps,
-    });
+    span.plugin = Some(Plugin::observer(job.into(), logs_traps));
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => anyhow!(Unsupported(format!(
             "{} cannot run queries, which need a QEMU that is built with plugins and modules, as those of Linux \
@@ -123,11 +83,11 @@ pub(crate) fn observe(
 pub(crate) fn run_user_plugin(
     mut span: QemuSpan,
     build: &QemuBuild,
-    (library, arguments): (Bytes, String),
+    plugin: Plugin,
     control: &Control,
 ) -> Result<(Verdict, File)> {
     ensure!(build.is_uploaded, "a user's plugin must run in the namespaces of an uploaded emulator");
-    span.plugin = Some(Plugin { library, arguments, job: None, logs_traps: false });
+    span.plugin = Some(plugin);
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => {
             anyhow!(QueryError::Invalid(format!("{} cannot load the plugin: {reason}", build.name)))
@@ -172,49 +132,6 @@ fn quit(replay: &mut RunningReplay, is_at_end: bool) -> Result<()> {
         replay.process.read_stderr()
     );
     Ok(())
-}
-
-/// Returns the architecture of a recording's guest, as QEMU names it.
-pub(crate) fn target(manifest: &Manifest) -> &str {
-    manifest.qemu().map_or("riscv64", |_| manifest.build.split('-').nth(1).unwrap_or_default())
-}
-
-/// Returns the instruction set of a recording's guest.
-pub(crate) fn instruction_set(manifest: &Manifest) -> InstructionSet {
-    InstructionSet::of_target(target(manifest).as_bytes())
-}
-
-/// Returns whether the plugin may have QEMU translate any virtual address. On other targets, and on RISC-V before QEMU
-/// 8.1, a translation can set bits in the guest's page tables. A Cortex-M has no virtual addresses.
-pub(crate) fn can_translate(manifest: &Manifest) -> bool {
-    let Some(spec) = manifest.qemu() else { return false };
-    match instruction_set(manifest) {
-        InstructionSet::X86 | InstructionSet::Arm => !is_cortex_m(spec),
-        InstructionSet::Riscv32 | InstructionSet::Riscv64 => {
-            !["7.", "8.0"].iter().any(|old| spec.version.starts_with(old))
-        }
-        InstructionSet::Other => false,
-    }
-}
-
-/// Returns whether the guest runs on one of QEMU's Cortex-M boards.
-pub(crate) fn is_cortex_m(spec: &QemuSpec) -> bool {
-    const BOARDS: [&str; 12] = [
-        "ast1030",
-        "b-l475e",
-        "emcraft",
-        "lm3s",
-        "max78000",
-        "microbit",
-        "mps2",
-        "mps3-an5",
-        "musca",
-        "netduino",
-        "olimex-stm32",
-        "stm32",
-    ];
-    // This one board of its family has a Cortex-R.
-    spec.machine_type != "mps3-an536" && BOARDS.iter().any(|board| spec.machine_type.starts_with(board))
 }
 
 /// Returns a version of the plugin API that this version of QEMU accepts.

@@ -3,7 +3,7 @@
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
-use crate::qemu::observe::{Plugin, is_cortex_m};
+use crate::qemu::plugin::Plugin;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::process::ring::Mode;
@@ -12,6 +12,7 @@ use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::snapshot::difference::{Difference, difference};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
+use crate::qemu::target::is_cortex_m;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;

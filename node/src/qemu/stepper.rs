@@ -5,6 +5,7 @@ use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::scratch::socket_value;
+use crate::qemu::registers::find_pc;
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
@@ -278,65 +279,6 @@ impl Stepper {
     }
 }
 
-/// Extracts the program counter from a register dump. Returns 0 if none is found.
-pub fn parse_pc(registers: &str) -> u64 {
-    find_pc(registers).unwrap_or(0)
-}
-
-fn find_pc(registers: &str) -> Option<u64> {
-    ["RIP=", "EIP=", "PC=", "pc ", " addr ", "R15=", "NIP ", "pc=", "pc:", "PC =", "PC:", "PC ", "IA_F "]
-        .iter()
-        .find_map(|prefix| {
-            let rest = registers.split(prefix).nth(1)?.trim_start().trim_start_matches("0x");
-            let digits: String = rest.chars().take_while(char::is_ascii_hexdigit).collect();
-            u64::from_str_radix(&digits, 16).ok()
-        })
-}
-
-/// Parses a register dump into names and values. Accepts `NAME=VALUE`, `NAME VALUE` and `NAME =VALUES`.
-pub fn parse_registers(registers: &str) -> Vec<(String, String)> {
-    let mut found: Vec<(String, String)> = vec![];
-    for line in registers.lines() {
-        let line = line.replace(" =", "=");
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let mut at = 0;
-        while at < words.len() {
-            match words[at].split_once('=') {
-                Some((name, value)) => {
-                    let name = if name.is_empty() { "" } else { name };
-                    found.push((name.to_string(), value.to_string()));
-                }
-                None if at + 1 < words.len() && !words[at + 1].contains('=') && line.starts_with(' ') => {
-                    found.push((words[at].to_string(), words[at + 1].to_string()));
-                    at += 1;
-                }
-                None => {
-                    if let Some((_, value)) = found.last_mut() {
-                        value.push(' ');
-                        value.push_str(words[at]);
-                    } else {
-                        found.push((words[at].to_string(), String::new()));
-                    }
-                }
-            }
-            at += 1;
-        }
-    }
-    found
-}
-
-/// Returns one line for each register that differs between two dumps.
-pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
-    if a == b {
-        return vec![];
-    }
-    let a = parse_registers(a);
-    let b = parse_registers(b);
-    let differing = a.iter().zip(&b).filter(|(x, y)| x != y);
-    let lines: Vec<String> = differing.map(|((name, x), (_, y))| format!("{name} {x} / {y}")).collect();
-    if lines.is_empty() { vec!["registers, in their number".into()] } else { lines }
-}
-
 /// Replays `span`, and passes one snapshot to `take` for each entry of `wanted`.
 ///
 /// Each entry lists candidate icounts, which must be in ascending order and lie between two events. If QEMU
@@ -380,29 +322,4 @@ pub fn index(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn registers_are_compared_by_name() {
-        let a = "CPU#0\nRAX=0000000000000001 RBX=0000000000000002\nES =0010 00000000 ffffffff 00cf9300\nRIP=0000000000100020 RFL=2";
-        let b = a.replace("RBX=0000000000000002", "RBX=0000000000000003").replace("ffffffff", "fffffffe");
-        let found = diff_registers(a, &b);
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found[0].contains("RBX 0000000000000002 / 0000000000000003"), "{found:?}");
-        assert_eq!(parse_pc(a), 0x100020);
-        for other in [
-            "R14=00000000 R15=000010a0",
-            "NIP 000010a0   LR 0",
-            "PSW=mask 0705 addr 10a0 cc 00 R15=7",
-            "pc=0x10a0 HI=0x0",
-            "IA_F 00000000000010a0 IA_B 00000000000010a4",
-        ] {
-            assert_eq!(parse_pc(other), 0x10a0, "{other}");
-        }
-        assert!(diff_registers(a, a).is_empty());
-    }
 }

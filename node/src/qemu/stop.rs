@@ -5,8 +5,9 @@
 //! in ever smaller steps.
 
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::registers::parse_pc;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stepper::{Reached, Stepper, parse_pc};
+use crate::qemu::stepper::{Reached, Stepper};
 use anyhow::{Result, ensure};
 use heddle_proto::verdict::Finding;
 

@@ -9,7 +9,7 @@ use crate::builtin::paused;
 use crate::control::Control;
 use crate::qemu::disassembly;
 use crate::qemu::paused::Paused;
-use crate::qemu::stepper::parse_pc;
+use crate::qemu::registers::parse_pc;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::query::Hex;

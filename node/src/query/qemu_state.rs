@@ -6,7 +6,7 @@ use super::{backtrace, symbols};
 use crate::backend::{Recording, with_paused_qemu};
 use crate::control::Control;
 use crate::qemu::paused::Paused;
-use crate::qemu::stepper::parse_pc;
+use crate::qemu::registers::parse_pc;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::{Frame, Hex};

@@ -11,7 +11,7 @@ use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Goal;
 use crate::observe::shadow::SHADOW_BYTES_MAX;
-use crate::qemu::observe::{can_translate, instruction_set, is_cortex_m};
+use crate::qemu::target::{can_translate, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
 use heddle_proto::query::{
     Answer, Frame, HITS_PER_ANSWER, Hex, Hit, HitKind, MemoryBase, QueryOptions, Search, Subject,

@@ -3,7 +3,7 @@
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::InstructionSet;
 use crate::observe::trap_log::X86_SOFTWARE;
-use crate::qemu::observe::{instruction_set, is_cortex_m};
+use crate::qemu::target::{instruction_set, is_cortex_m};
 use heddle_proto::Manifest;
 use heddle_replay_engine::machine::hart::Trap;
 

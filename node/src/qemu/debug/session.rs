@@ -14,7 +14,8 @@
 
 use super::{POLL, Replay, Replays};
 use crate::qemu::gdb_link::{GdbLink, Message};
-use crate::qemu::stepper::{Reached, Stalled, parse_pc};
+use crate::qemu::registers::parse_pc;
+use crate::qemu::stepper::{Reached, Stalled};
 use anyhow::{Result, bail};
 use heddle_proto::{Body, QemuEvent};
 use std::time::Duration;
