@@ -14,7 +14,8 @@ use heddle_link::access::Rules;
 use heddle_link::channel::each;
 use heddle_link::serve::{Listener, host_and_port, reachable_url};
 use heddle_link::{audit, tls};
-use heddle_node::qemu::install::builds::{self, QemuBuild};
+use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_node::qemu::install::discovery;
 use heddle_proto::selector::Selector;
 use heddle_proto::view::RecordingView;
 use std::net::{IpAddr, SocketAddr};
@@ -227,7 +228,7 @@ pub fn exit_with_parent(with_parent: bool) -> Result<()> {
 pub async fn find_qemu_builds(named: &[std::path::PathBuf]) -> Vec<QemuBuild> {
     let named = named.to_vec();
     let (found, warnings) =
-        tokio::task::spawn_blocking(move || builds::offered(&named)).await.unwrap_or_default();
+        tokio::task::spawn_blocking(move || discovery::offered(&named)).await.unwrap_or_default();
     for warning in warnings {
         tracing::warn!("{warning}");
     }

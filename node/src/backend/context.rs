@@ -5,7 +5,8 @@ use crate::blocks::BlockCache;
 use crate::error::Unsupported;
 use crate::guest_symbols::SymbolCache;
 use crate::qemu::doctor::ensure_supported;
-use crate::qemu::install::builds::{self, QemuBuild};
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
 use crate::symbol_files::LocalSymbolFile;
@@ -72,7 +73,7 @@ impl Emulators {
             Emulators::Local { qemu_programs } if qemu_programs.is_empty() => return QemuOffer::on_demand(),
             Emulators::Local { qemu_programs } => qemu_programs.clone(),
         };
-        let probed = tokio::task::spawn_blocking(move || builds::offered(&programs)).await;
+        let probed = tokio::task::spawn_blocking(move || discovery::offered(&programs)).await;
         let (builds, warnings) = probed.unwrap_or_default();
         for warning in warnings {
             tracing::warn!("{warning}");

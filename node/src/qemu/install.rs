@@ -4,6 +4,7 @@ pub mod builds;
 mod cache;
 pub mod discovery;
 pub mod firmware;
+mod former_names;
 mod modules;
 pub mod offer;
 mod probe;

@@ -1,6 +1,6 @@
 //! Tests how Heddle finds QEMU and its firmware, and that a command runs only the QEMU that it needs.
 
-use heddle_node::qemu::install::builds::find;
+use heddle_node::qemu::install::discovery::find;
 use heddle_node::qemu::record::{MissingFile, plan};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run};

@@ -7,7 +7,7 @@ use crate::exit::{INCOMPATIBLE, UNEXPECTED, USAGE, coded, qemu_plan_error};
 use crate::{output, stand_in};
 use anyhow::Result;
 use heddle_node::delivery::DiskWrites;
-use heddle_node::qemu::install::builds;
+use heddle_node::qemu::install::discovery;
 use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
 use heddle_node::user_settings;
 use heddle_proto::RecordingId;
@@ -114,7 +114,7 @@ pub fn answer_query(command: &RecordQemu) -> Result<Option<u8>> {
     let Some((program, arguments)) = command.command.split_first().filter(|(_, rest)| is_query(rest)) else {
         return Ok(None);
     };
-    let program = builds::find(program.as_ref()).map_err(|error| qemu_plan_error(&error))?;
+    let program = discovery::find(program.as_ref()).map_err(|error| qemu_plan_error(&error))?;
     let error = user_settings::exec(Command::new(&program).args(arguments));
     Err(coded(INCOMPATIBLE, format!("cannot start {}: {error}", program.display())))
 }

@@ -5,14 +5,14 @@ use crate::exit::{INCOMPATIBLE, OK, USAGE, coded};
 use crate::output::counted;
 use crate::stand_in::script::{Script, Settings};
 use anyhow::{Context, Result};
-use heddle_node::qemu::install::builds::{self, QemuBuild};
-use heddle_node::qemu::install::discovery::installed_qemus;
+use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_node::qemu::install::discovery::{self, installed_qemus};
 use heddle_node::user_settings::with_user_umask;
 
 /// Writes stand-ins that record with these settings.
 pub fn run(command: &Shim, settings: &Settings) -> Result<u8> {
     let find = |program: &std::path::PathBuf| {
-        let found = builds::find(program).and_then(|path| QemuBuild::probe(&path).map(|_| path));
+        let found = discovery::find(program).and_then(|path| QemuBuild::probe(&path).map(|_| path));
         found.map_err(|error| coded(USAGE, format!("--qemu: {error:#}")))
     };
     let qemus = if command.qemu.is_empty() {

@@ -1,7 +1,6 @@
 //! Identifies QEMU builds. Each build is named after its architecture, its version and the hash of its
 //! executable.
 
-use crate::qemu::install::{cache, discovery, firmware, probe, search};
 use crate::qemu::process::Launch;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::Mode;
@@ -11,18 +10,12 @@ use heddle_proto::Hash;
 use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Stdio;
 
-/// The file extensions that release 0.4.0 treated as firmware.
-const FIRMWARE: [&str; 4] = ["bin", "rom", "elf", "img"];
-/// The size of the largest file that release 0.4.0 treated as firmware.
-const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
+pub use super::search::{PROBE_VARIABLE, STAND_IN_ANSWER};
 pub use heddle_proto::qemu::BUILD_PREFIX as PREFIX;
-pub use search::{PROBE_VARIABLE, STAND_IN_ANSWER, find};
 
 /// A QEMU build that can run on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,13 +105,6 @@ impl QemuBuild {
         })
     }
 
-    /// Identifies the QEMU that `program` refers to; see [`find`]. The result is cached until the QEMU or its
-    /// firmware changes.
-    pub fn probe(program: &Path) -> Result<QemuBuild> {
-        probe::first_real(search::candidates(program)?, probe::verified)
-            .unwrap_or_else(|| Err(search::not_found(program)))
-    }
-
     /// Returns whether `program` is a wrapper that starts another executable.
     pub(super) fn is_wrapped(&self) -> bool {
         self.program != self.binary
@@ -126,18 +112,6 @@ impl QemuBuild {
 
     pub(super) fn name_with_hash(&self, hash: Hash) -> String {
         format!("{PREFIX}{}-{}-{}", self.arch, self.version, &hash.to_string()[..12])
-    }
-
-    /// Fills in the names that release 0.4.0 may have used for this build.
-    pub(crate) fn with_former_names(mut self) -> Result<QemuBuild> {
-        if self.former_names.is_empty() {
-            let stamps = cache::stamps(&self);
-            self.former_names = former_names(&self)?;
-            if cache::get(&self.program).is_some_and(|cached| cached.name == self.name) {
-                cache::put(&self, stamps);
-            }
-        }
-        Ok(self)
     }
 
     /// Returns whether `name` is the current name or a former name of this build.
@@ -198,55 +172,4 @@ pub(crate) fn dialect_for_version(version: &str) -> Result<Dialect> {
              10.0 are tested)"
         )
     })
-}
-
-/// Returns all names that release 0.4.0 may have given this build.
-///
-/// That release included every installed firmware file in the hash, so the name changed whenever a file was
-/// added. This function reconstructs each past set of files from their change times, and returns one name for
-/// each set.
-fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
-    let mut files = vec![];
-    for path in firmware::files_in(&build.firmware) {
-        let kind = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
-        let metadata =
-            std::fs::metadata(&path).with_context(|| format!("cannot inspect {}", path.display()))?;
-        if FIRMWARE.contains(&kind) && metadata.len() <= FIRMWARE_BYTES_MAX {
-            let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-            let link = std::fs::symlink_metadata(&path)
-                .with_context(|| format!("cannot inspect {}", path.display()))?;
-            let changed_at = |metadata: &Metadata| (metadata.ctime(), metadata.ctime_nsec());
-            let name = path.file_name().unwrap_or_default().as_encoded_bytes().to_vec();
-            files.push((
-                changed_at(&metadata).max(changed_at(&link)),
-                [name, Hash::of(&content).0.to_vec()].concat(),
-            ));
-        }
-    }
-    // `i64::MIN` represents the time before any firmware was installed.
-    let times: BTreeSet<(i64, i64)> =
-        files.iter().map(|(changed_at, _)| *changed_at).chain([(i64::MIN, 0)]).collect();
-    let name = |time: &(i64, i64)| {
-        let present = files.iter().filter(|(changed_at, _)| changed_at <= time);
-        let hashes: Vec<u8> = present.flat_map(|(_, hash)| hash.iter().copied()).collect();
-        build.name_with_hash(Hash::of(&[build.hash.0, Hash::of(&hashes).0].concat()))
-    };
-    Ok(times.iter().map(name).collect())
-}
-
-/// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
-/// is empty, offers all builds on the `PATH`.
-pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
-    let mut builds = vec![];
-    let mut warnings = vec![];
-    for program in named {
-        match QemuBuild::probe(program).and_then(QemuBuild::with_former_names) {
-            Ok(build) => builds.push(build),
-            Err(error) => warnings.push(format!("cannot use QEMU {}: {error:#}", program.display())),
-        }
-    }
-    if named.is_empty() {
-        builds = discovery::on_path(QemuBuild::with_former_names);
-    }
-    (builds, warnings)
 }

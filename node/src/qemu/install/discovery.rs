@@ -2,7 +2,8 @@
 //! path.
 
 use crate::qemu::install::builds::{self, PREFIX, QemuBuild};
-use crate::qemu::install::search::{self, file_name, is_elf};
+use crate::qemu::install::former_names::with_former_names;
+use crate::qemu::install::search::{self, file_name, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, probe};
 use anyhow::Result;
 use std::collections::BTreeSet;
@@ -12,6 +13,37 @@ use std::path::{Path, PathBuf};
 const PROGRAM: &str = "qemu-system-";
 /// The number of programs that are probed in parallel.
 const PARALLEL_PROBES: usize = 4;
+
+/// Returns the absolute path of the real QEMU that `program` refers to. A stand-in refers to the first other
+/// program of the same name on the `PATH`.
+///
+/// This function runs no ELF program. It runs a script only if the script has not been probed yet, to find
+/// out whether it calls `heddle record qemu`.
+pub fn find(program: &Path) -> Result<PathBuf> {
+    let answers_as_stand_in = |script: &Path| {
+        probe_command(script).arg("--version").output().is_ok_and(|output| is_stand_in_answer(&output.stdout))
+    };
+    search::candidates(program)?
+        .find(|path| is_elf(path) || cache::get(path).is_some() || !answers_as_stand_in(path))
+        .ok_or_else(|| search::not_found(program))
+}
+
+/// Returns the builds that a node offers, and a warning for each named program that is unusable. If `named`
+/// is empty, offers all builds on the `PATH`.
+pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
+    let mut builds = vec![];
+    let mut warnings = vec![];
+    for program in named {
+        match QemuBuild::probe(program).and_then(with_former_names) {
+            Ok(build) => builds.push(build),
+            Err(error) => warnings.push(format!("cannot use QEMU {}: {error:#}", program.display())),
+        }
+    }
+    if named.is_empty() {
+        builds = on_path(with_former_names);
+    }
+    (builds, warnings)
+}
 
 /// Returns the build that has `name` as its current or former name. Probes only programs that could be this
 /// build, and stops at the first that is.
@@ -58,7 +90,7 @@ fn with_name(build: QemuBuild, name: &str) -> Option<QemuBuild> {
     if build.name.rsplit_once('-')?.0 != name.rsplit_once('-')?.0 {
         return None;
     }
-    build.with_former_names().ok().filter(|build| build.has_name(name))
+    with_former_names(build).ok().filter(|build| build.has_name(name))
 }
 
 /// Returns the builds on the `PATH`, followed by the other builds that earlier commands have used.
@@ -74,7 +106,7 @@ pub(super) fn all() -> Vec<QemuBuild> {
 
 /// Probes the first real QEMU of each name on the `PATH`, and applies `complete` to its build. Returns the
 /// working builds, sorted by file name.
-pub(super) fn on_path(complete: fn(QemuBuild) -> Result<QemuBuild>) -> Vec<QemuBuild> {
+fn on_path(complete: fn(QemuBuild) -> Result<QemuBuild>) -> Vec<QemuBuild> {
     let probe_first = |name: &String| {
         probe::first_real(search::on_path(name.into()), probe::cached)?.and_then(complete).ok()
     };

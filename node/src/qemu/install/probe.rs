@@ -1,7 +1,7 @@
 //! Runs a QEMU program to learn its version, its executable, its firmware directories and its machine types.
 
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::search::{is_elf, is_stand_in_answer, probe_command};
+use crate::qemu::install::search::{self, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, firmware};
 use crate::qemu::process::ring::{Mode, Ring, write_tap};
 use crate::xdg;
@@ -15,6 +15,14 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 #[error("the program is a stand-in for QEMU")]
 struct StandIn;
+
+impl QemuBuild {
+    /// Identifies the QEMU that `program` refers to; see [`super::discovery::find`]. The result is cached
+    /// until the QEMU or its firmware changes.
+    pub fn probe(program: &Path) -> Result<QemuBuild> {
+        first_real(search::candidates(program)?, verified).unwrap_or_else(|| Err(search::not_found(program)))
+    }
+}
 
 /// Applies `probe` to `programs` in order, and returns the result for the first that is not a stand-in.
 pub(super) fn first_real(
@@ -39,7 +47,7 @@ pub(super) fn cached(program: &Path) -> Result<QemuBuild> {
 
 /// Like [`cached`], but checks that a wrapper still starts the same QEMU with the same firmware directories.
 /// A wrapper can choose both from its environment, which the cache does not track.
-pub(super) fn verified(program: &Path) -> Result<QemuBuild> {
+fn verified(program: &Path) -> Result<QemuBuild> {
     let Some(build) = cache::get(program).filter(QemuBuild::is_wrapped) else { return cached(program) };
     let (listing, binary) = run_with_tap(program, &["-L", "help"])?;
     let is_same =

@@ -1,6 +1,5 @@
 //! Resolves the name or path of a QEMU program as a shell does, but skips stand-ins.
 
-use crate::qemu::install::cache;
 use crate::qemu::install::stand_in::is_stand_in;
 use anyhow::{Context, Result, anyhow};
 use rustix::fs::{Access, access};
@@ -17,20 +16,6 @@ pub const PROBE_VARIABLE: &str = "HEDDLE_PROBE";
 pub const STAND_IN_ANSWER: &str = "heddle stand-in";
 /// The directories that `execvp` searches if `PATH` is not set.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
-
-/// Returns the absolute path of the real QEMU that `program` refers to. A stand-in refers to the first other
-/// program of the same name on the `PATH`.
-///
-/// This function runs no ELF program. It runs a script only if the script has not been probed yet, to find
-/// out whether it calls `heddle record qemu`.
-pub fn find(program: &Path) -> Result<PathBuf> {
-    let answers_as_stand_in = |script: &Path| {
-        probe_command(script).arg("--version").output().is_ok_and(|output| is_stand_in_answer(&output.stdout))
-    };
-    candidates(program)?
-        .find(|path| is_elf(path) || cache::get(path).is_some() || !answers_as_stand_in(path))
-        .ok_or_else(|| not_found(program))
-}
 
 /// Returns the programs that `program` may refer to, in order of preference. Heddle's own stand-ins are left
 /// out, but a user's script that acts as one can be recognized only by running it.
