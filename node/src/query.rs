@@ -6,6 +6,7 @@ pub mod gdb_symbols;
 pub mod location;
 pub mod log_diff;
 mod moment;
+mod observation;
 pub mod profile;
 pub mod qemu_state;
 pub mod range;

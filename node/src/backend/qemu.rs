@@ -271,7 +271,8 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
 pub(crate) async fn run_user_plugin(
     recording: &Recording,
     bounds: SpanBounds,
-    (stored, arguments): (RecordingId, String),
+    stored: RecordingId,
+    arguments: String,
     control: Control,
 ) -> Result<(Verdict, File)> {
     let context = &recording.context;

@@ -6,8 +6,8 @@
 //! That trap is usually the last one that has not returned. But a handler may switch threads, so the choice is checked:
 //! one frame of the backtrace must have the stack pointer with which the handler made its first call.
 
+use super::observation::observe;
 use super::raw_hits::HitFile;
-use super::span::observe;
 use crate::backend::Recording;
 use crate::bounds::{bounds_before, ending_at, usable_snapshots};
 use crate::control::Control;
@@ -198,15 +198,23 @@ impl History<'_> {
             bounds = v1::SpanBounds { to_icount: icount, to_event, ..bounds };
         }
         let window = Window { from: 0, before: icount + 1, limit: EVENTS_MAX, keeps_last: true };
-        let job = || (Goal::Handlers, window, vec![]);
-        let mut observed =
-            observe(self.recording, bounds.clone(), job(), &self.symbols, self.control.clone()).await;
+        let replay = |bounds| {
+            observe(
+                self.recording,
+                bounds,
+                Goal::Handlers,
+                window,
+                vec![],
+                &self.symbols,
+                self.control.clone(),
+            )
+        };
+        let mut observed = replay(bounds.clone()).await;
         // QEMU does not restore the state of every device from a snapshot.
         if observed.is_err() && manifest.qemu().is_some() && bounds.from_icount > 0 {
             bounds =
                 v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds };
-            observed =
-                observe(self.recording, bounds.clone(), job(), &self.symbols, self.control.clone()).await;
+            observed = replay(bounds.clone()).await;
         }
         let file = HitFile::new(observed?.hits)?;
         let mut events = vec![];

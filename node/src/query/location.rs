@@ -1,13 +1,13 @@
 //! Resolves a location that a user gives, such as a guest time or console text, to an icount.
 
-use super::span;
+use super::search;
 use crate::backend::Recording;
 use crate::bounds::growing_spans;
 use crate::control::Control;
 use crate::error::QueryError;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, QueryOptions, Question, Search, Subject};
+use heddle_proto::query::{Answer, QueryOptions, Search, Subject};
 use heddle_proto::v1;
 use std::time::Duration;
 
@@ -80,10 +80,9 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
 /// Replays one span after another until the guest calls the function.
 async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
     let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
-    let question = Question::Search(search);
     let target = v1::QueryTarget::default();
     let options = QueryOptions::default();
-    let ask = |bounds| span::answer(recording, (&question, &options), &target, bounds, Control::default());
+    let ask = |bounds| search::search(recording, &search, &options, &target, bounds, Control::default());
     for bounds in growing_spans(&recording.row, recording.first_icount()) {
         let may_fall_back = recording.manifest.qemu().is_some() && !bounds.snapshot_root.is_empty();
         let answers = match ask(bounds.clone()).await {

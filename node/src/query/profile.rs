@@ -1,6 +1,6 @@
 //! Profiles a span, and adds names and source lines to its counts.
 
-use super::span::observe;
+use super::observation::observe;
 use super::symbols;
 use crate::backend::Recording;
 use crate::control::Control;
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 /// Profiles a whole recording in this process, as one span.
 pub async fn whole(recording: &Recording, coverage: Coverage, control: Control) -> Result<Profile> {
     let mut stitcher = Stitcher::default();
-    stitcher.add(span(recording, (v1::SpanBounds::default(), Window::ALL), coverage, control).await?.1)?;
+    stitcher.add(span(recording, v1::SpanBounds::default(), Window::ALL, coverage, control).await?.1)?;
     Ok(stitcher.finish())
 }
 
@@ -26,13 +26,14 @@ pub async fn whole(recording: &Recording, coverage: Coverage, control: Control) 
 #[boxed]
 pub(super) async fn span(
     recording: &Recording,
-    (bounds, window): (v1::SpanBounds, Window),
+    bounds: v1::SpanBounds,
+    window: Window,
     coverage: Coverage,
     control: Control,
 ) -> Result<(Verdict, SpanProfile)> {
     let symbols = symbols::load(recording, &control).await?;
     let lists_all = coverage == Coverage::All && bounds.snapshot_root.is_empty();
-    let observed = observe(recording, bounds, (Goal::Profile, window, vec![]), &symbols, control).await?;
+    let observed = observe(recording, bounds, Goal::Profile, window, vec![], &symbols, control).await?;
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);

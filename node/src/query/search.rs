@@ -1,8 +1,8 @@
 //! Searches one span for accesses, calls or traps, and adds symbols to the hits.
 
+use super::observation::observe;
 use super::raw_hits::HitFile;
-use super::span::{Answers, observe};
-use super::trap_cause;
+use super::{symbols, trap_cause};
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::QueryError;
@@ -13,6 +13,7 @@ use crate::observe::job::Goal;
 use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::qemu::target::{can_translate, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
+use heddle_link::boxed;
 use heddle_proto::query::{
     Answer, Frame, HITS_PER_ANSWER, Hex, Hit, HitKind, MemoryBase, QueryOptions, Search, Subject,
 };
@@ -33,17 +34,23 @@ const TRUSTZONE_BOARDS: [&str; 5] = ["mps2-an505", "mps2-an521", "mps3-an524", "
 /// The physical addresses at which RISC-V boards have their RAM.
 const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 
+/// The answers for one span. Reading them may block.
+pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
+
 /// Replays a span, and returns its verdict, notes and hits.
+#[boxed]
 pub(super) async fn search(
     recording: &Recording,
-    (search, options): (&Search, &QueryOptions),
-    (target, bounds): (&v1::QueryTarget, v1::SpanBounds),
-    symbols: Arc<GuestSymbols>,
+    search: &Search,
+    options: &QueryOptions,
+    target: &v1::QueryTarget,
+    bounds: v1::SpanBounds,
     control: Control,
 ) -> Result<Answers> {
+    let symbols = symbols::load(recording, &control).await?;
     let (goal, notes) = goal(recording, &search.subject, options, &symbols)?;
     if target.before_icount.is_some_and(|before| before <= target.from_icount) {
-        return Ok(Box::new(std::iter::empty()));
+        return Ok(Box::new(std::iter::empty()) as Answers);
     }
     let window = Window {
         from: target.from_icount,
@@ -54,8 +61,16 @@ pub(super) async fn search(
     let mut doubts = vec![];
     let mut narrowings = 0;
     let (verdict, file) = loop {
-        let job = (goal.clone(), window, doubts.clone());
-        let observed = observe(recording, bounds.clone(), job, &symbols, control.clone()).await?;
+        let observed = observe(
+            recording,
+            bounds.clone(),
+            goal.clone(),
+            window,
+            doubts.clone(),
+            &symbols,
+            control.clone(),
+        )
+        .await?;
         let file = HitFile::new(observed.hits)?;
         let wanted = match &goal {
             Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &file, filter, window)?,

@@ -5,32 +5,28 @@ use super::{backtrace, console, moment, profile, search, symbols};
 use crate::backend::{Recording, run_user_plugin};
 use crate::control::Control;
 use crate::error::QueryError;
-use crate::guest_symbols::GuestSymbols;
+use crate::observe::Moment;
 use crate::observe::hits::Window;
-use crate::observe::job::Goal;
-use crate::observe::{Job, Moment, Observed};
-use crate::qemu::span::BrokenSnapshot;
 use anyhow::{Result, bail};
 use heddle_link::boxed;
 use heddle_proto::query::{Answer, Located, QueryOptions, Question, Search, Subject};
 use heddle_proto::{Verdict, v1};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+
+pub use search::Answers;
 
 /// The maximum output of a user's plugin in one span. The replay fails if the plugin prints more.
 const OUTPUT_BYTES_MAX: u64 = 1 << 30;
 /// The size of the pieces in which a plugin's output is sent.
 const OUTPUT_PIECE_BYTES: usize = 64 << 10;
 
-/// The answers for one span. Reading them may block.
-pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
-
 /// Answers `question` for the span `bounds` of a recording.
 #[boxed]
 pub async fn answer(
     recording: &Recording,
-    (question, options): (&Question, &QueryOptions),
+    question: &Question,
+    options: &QueryOptions,
     target: &v1::QueryTarget,
     bounds: v1::SpanBounds,
     control: Control,
@@ -45,22 +41,21 @@ pub async fn answer(
             return Ok(Box::new(console.into_answers(text, search, target).map(Ok)) as Answers);
         }
         Question::Search(question) => {
-            let symbols = symbols::load(recording, &control).await?;
-            return search::search(recording, (question, options), (target, bounds), symbols, control).await;
+            return search::search(recording, question, options, target, bounds, control).await;
         }
         Question::Plugin { stored, arguments } => {
             if recording.manifest.qemu().is_none() {
                 bail!(QueryError::Invalid("a plugin needs a recording of QEMU".into()));
             }
             let (verdict, output) =
-                run_user_plugin(recording, bounds, (*stored, arguments.clone()), control).await?;
+                run_user_plugin(recording, bounds, *stored, arguments.clone(), control).await?;
             return plugin_answers(verdict, output);
         }
         Question::Profile(coverage) => {
             let notes = symbols::load(recording, &control).await?.notes.clone();
             let before = target.before_icount.unwrap_or(u64::MAX);
             let window = Window { from: target.from_icount, before, ..Window::ALL };
-            let (verdict, profile) = profile::span(recording, (bounds, window), *coverage, control).await?;
+            let (verdict, profile) = profile::span(recording, bounds, window, *coverage, control).await?;
             let results = [Answer::Replayed(verdict.into()), Answer::SpanProfile(profile.into())];
             results.into_iter().chain(notes.into_iter().map(Answer::Note)).collect()
         }
@@ -100,35 +95,6 @@ pub async fn locate(
     let backtrace =
         backtrace::complete(recording, (icount, cpu), unwound.swap_remove(0), symbols, control).await;
     Ok(Located { at, backtrace })
-}
-
-/// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.
-pub(super) async fn observe(
-    recording: &Recording,
-    bounds: v1::SpanBounds,
-    (goal, window, doubts): (Goal, Window, Vec<[u64; 2]>),
-    symbols: &GuestSymbols,
-    control: Control,
-) -> Result<Observed> {
-    let functions = match goal {
-        Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
-        Goal::Calls(_) | Goal::Profile => {
-            symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
-        }
-    };
-    let observed = recording
-        .backend()
-        .observe(recording, bounds, Arc::new(Job { goal, window, functions, doubts }), control)
-        .await;
-    let reason = match observed {
-        Err(error) if error.is::<BrokenSnapshot>() => format!("the replay from a snapshot failed: {error:#}"),
-        Ok(observed) => match observed.verdict.divergence() {
-            Some(divergence) => format!("the replay diverged: {divergence}"),
-            None => return Ok(observed),
-        },
-        Err(error) => return Err(error),
-    };
-    bail!(QueryError::Diverged(reason))
 }
 
 fn plugin_answers(verdict: Verdict, output: File) -> Result<Answers> {

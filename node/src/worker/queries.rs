@@ -78,7 +78,7 @@ impl Worker {
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
-        let answers = span::answer(&recording, (&query.question, &options), &target, bounds, control).await?;
+        let answers = span::answer(&recording, &query.question, &options, &target, bounds, control).await?;
         let note = recording.substitute_note().await.map(|note| Ok(Answer::Note(note)));
         Ok((id, Box::new(note.into_iter().chain(answers))))
     }
