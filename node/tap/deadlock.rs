@@ -10,8 +10,9 @@
 //! make the command's requests, and so numbers the guest's later requests differently.
 
 use super::exported::any_symbol;
+use super::libc::{close, open64};
 use super::runtime::{SetOnce, errno};
-use super::{IOTHREAD, Timespec, VCPU, close, field, is_recording, open64, syscall, thread};
+use super::{IOTHREAD, Timespec, VCPU, field, is_recording, syscall, thread};
 use core::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use core::ptr::{null, null_mut};
 use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};

@@ -4,7 +4,7 @@
 //! that arrive later, in monitor commands and semihosting requests, are the user's. The node names the directory in
 //! `HEDDLE_TAP_DIRECTORY`.
 
-use super::semihosting::open64;
+use super::libc::open64;
 use super::{IOTHREAD, getenv, thread, unsetenv};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;

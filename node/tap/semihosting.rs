@@ -11,7 +11,7 @@ mod stdin;
 
 use super::exported::symbol;
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
-use super::{_exit, File, Timespec, VCPU, budget, directory, field, is_recording, usleep};
+use super::{_exit, File, Timespec, VCPU, budget, directory, field, is_recording, libc, usleep};
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ops::Range;
 use core::ptr::null_mut;
@@ -199,9 +199,10 @@ pub fn clock_read(caller: usize, time: &mut Timespec) {
 /// Replaces `open64`. The function is variadic in C, but both supported hosts pass `mode` like a fixed argument.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: u32) -> c_int {
-    let open = || next!(c"open64", fn(*const c_char, c_int, u32) -> c_int, path, flags, mode);
+    // SAFETY: the caller passes a NUL-terminated path.
+    let open = || unsafe { libc::open64(path, flags, mode) };
     if !is_guest() || mode != GUEST_MODE {
-        // SAFETY: the caller passes a NUL-terminated path.
+        // SAFETY: as above.
         return unsafe { directory::reopen(path, flags) }.unwrap_or_else(open);
     }
     // The mark is added after a replay has read the result, so that a crafted log cannot name one of QEMU's descriptors.
@@ -240,12 +241,12 @@ pub unsafe extern "C" fn read(fd: c_int, to: *mut c_void, bytes: usize) -> isize
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(fd: c_int) -> c_int {
-    on_fd(Call::Close, fd, |fd| next!(c"close", fn(c_int) -> c_int, fd).into()) as c_int
+    on_fd(Call::Close, fd, |fd| libc::close(fd).into()) as c_int
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64 {
-    on_fd(Call::Seek, fd, |fd| next!(c"lseek64", fn(c_int, i64, c_int) -> i64, fd, offset, whence))
+    on_fd(Call::Seek, fd, |fd| libc::lseek64(fd, offset, whence))
 }
 
 #[unsafe(no_mangle)]

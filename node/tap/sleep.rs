@@ -9,10 +9,11 @@
 //! the recording did. It also makes the vCPU thread sleep briefly instead of spinning while the main loop has
 //! its turn.
 
+use super::libc::{self, close, lseek64, open64};
 use super::runtime::thread_state;
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, close, deadlock, field,
-    getenv, is_following, lseek64, mmap64, open64, prctl, syscall, thread, usleep,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, deadlock, field, getenv,
+    is_following, mmap64, prctl, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -225,7 +226,8 @@ pub unsafe extern "C" fn poll(fds: *mut c_void, count: core::ffi::c_ulong, time:
             unsafe { usleep(MONITOR_NAP_MICROSECONDS) };
         }
     }
-    next!(c"poll", fn(*mut c_void, core::ffi::c_ulong, c_int) -> c_int, fds, count, time)
+    // SAFETY: the caller passes `count` entries.
+    unsafe { libc::poll(fds, count, time) }
 }
 
 /// Replaces `write`, to drop redundant wake-ups.

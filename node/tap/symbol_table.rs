@@ -1,7 +1,8 @@
 //! Looks up symbols that QEMU does not export, in the symbol table of its executable. A QEMU that is built from
 //! source with the default options exports nothing, but is not stripped.
 
-use super::{AT_EXECFN, close, getauxval, lseek64, mmap64, open64};
+use super::libc::{close, lseek64, open64};
+use super::{AT_EXECFN, getauxval, mmap64};
 use core::ffi::{CStr, c_char, c_ulong};
 use core::ptr::null_mut;
 

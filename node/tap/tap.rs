@@ -52,7 +52,8 @@
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
-use semihosting::{close, getpid, lseek64, open64, records};
+use libc::{close, lseek64, open64};
+use semihosting::{getpid, records};
 
 type File = c_void;
 
@@ -232,6 +233,7 @@ mod directory;
 mod exported;
 mod heap;
 mod input;
+mod libc;
 mod monitor;
 mod overlays;
 mod paused;

@@ -6,7 +6,7 @@
 
 use super::STDIN;
 use crate::input::unread;
-use crate::sleep::poll;
+use crate::libc::poll;
 use crate::{field, usleep};
 use core::ffi::c_int;
 use core::sync::atomic::{AtomicU32, Ordering};
