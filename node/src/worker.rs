@@ -67,7 +67,7 @@ pub struct NodeConfig {
     /// The address at which other components reach this node.
     pub address: String,
     /// Whether the node offers builds with an injected fault. They are only for tests and demos.
-    pub offers_planted: bool,
+    pub offers_injected_faults: bool,
     /// The installed QEMU builds that the node offers.
     pub qemu: QemuOffer,
     /// Selects, by label, the uploaded emulators that the node runs. With `None`, it runs no uploaded emulator.
@@ -83,7 +83,7 @@ impl NodeConfig {
     fn builds(&self) -> Vec<String> {
         let machines = || MachineVersion::all().map(|machine| machine.build().to_string());
         let faulty =
-            machines().map(|machine| machine + INJECTED_FAULT_SUFFIX).filter(|_| self.offers_planted);
+            machines().map(|machine| machine + INJECTED_FAULT_SUFFIX).filter(|_| self.offers_injected_faults);
         let uploaded = self.emulators.as_ref().map(|_| BROUGHT.to_string());
         machines()
             .chain(faulty)
@@ -143,7 +143,7 @@ impl Worker {
             qemu: config.qemu.clone(),
             uploaded: UploadedEmulators::new(config.emulators.clone())
                 .with_all_plugins(config.allows_all_plugins),
-            allows_injected_faults: config.offers_planted,
+            allows_injected_faults: config.offers_injected_faults,
         };
         Ok(Worker {
             context: TaskContext::new(store, coordinator, config.coordinator.clone(), emulators),

@@ -122,7 +122,7 @@ impl Embedded {
             replicas: file.replicas.clone(),
             coordinator: address.clone(),
             address,
-            offers_planted: true,
+            offers_injected_faults: true,
             qemu: QemuOffer::on_demand(),
             emulators: None,
             allows_all_plugins: true,

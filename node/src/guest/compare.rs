@@ -7,7 +7,7 @@ use super::console_diff::Reference;
 use super::growth;
 use super::masks::Masks;
 use super::original::{Original, replay_console};
-use super::run::{Run, Runner};
+use super::run::{FinishedRun, Runner};
 use super::transcript::Transcript;
 use crate::backend::{JOB, Recording};
 use crate::input_script::COMPARED_BYTES_MAX;
@@ -24,7 +24,7 @@ pub async fn compare(
     runner: &Runner<'_>,
     original: &Original,
     masks: &Masks,
-    run: &Run,
+    run: &FinishedRun,
     details: &mut RunDetails,
 ) -> Result<()> {
     if let Some(reason) = &original.missing_console {
@@ -109,7 +109,7 @@ async fn control_transcript(runner: &Runner<'_>, original: &Original) -> Result<
     }
 }
 
-async fn read_transcript(runner: &Runner<'_>, original: &Original, run: &Run) -> Result<Transcript> {
+async fn read_transcript(runner: &Runner<'_>, original: &Original, run: &FinishedRun) -> Result<Transcript> {
     let context = &runner.source.context;
     let mut transcript = Transcript::read(&context.store, run.recorded.id).await?;
     let is_elsewhere = runner.source.manifest.qemu().is_some()

@@ -2,7 +2,7 @@
 
 use super::evidence::{Evidence, NO_HOST_ACCESS, RerunEnd};
 use super::original::Original;
-use super::run::{Run, Runner};
+use super::run::{FinishedRun, Runner};
 use super::transcript::Transcript;
 use super::{Failure, Masks, compare, fingerprint};
 use crate::backend::CHANGED_FROM;
@@ -16,7 +16,11 @@ const EXPECTED_LINE_BYTES_MAX: usize = 1024;
 
 /// Returns the reason why a run failed, if it did, and the details of its result. An error only leaves out details,
 /// because a failed run may be impossible to record again.
-pub async fn conclude(runner: &Runner<'_>, masks: &Masks, run: &mut Run) -> (Option<Failure>, RunDetails) {
+pub async fn conclude(
+    runner: &Runner<'_>,
+    masks: &Masks,
+    run: &mut FinishedRun,
+) -> (Option<Failure>, RunDetails) {
     let mut details = RunDetails { chaos_seed: runner.options.chaos_seed, ..RunDetails::default() };
     if let Some(original) = runner.original.filter(|_| !runner.is_cancelled()) {
         run.supervised.failure = weigh_evidence(runner, original, masks, run, &mut details.notes).await.err();
@@ -49,7 +53,7 @@ async fn weigh_evidence(
     runner: &Runner<'_>,
     original: &Original,
     masks: &Masks,
-    run: &Run,
+    run: &FinishedRun,
     notes: &mut Vec<String>,
 ) -> Result<(), Failure> {
     let options = &runner.options;

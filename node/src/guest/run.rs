@@ -42,7 +42,7 @@ pub struct Runner<'a> {
 }
 
 /// A finished run.
-pub struct Run {
+pub struct FinishedRun {
     /// The new recording.
     pub recorded: Recorded,
     /// The outcome and the console output.
@@ -51,18 +51,18 @@ pub struct Run {
 
 impl Runner<'_> {
     /// Runs the guest as the plan specifies.
-    pub async fn run(&self) -> Result<Run> {
+    pub async fn run(&self) -> Result<FinishedRun> {
         self.record(false).await
     }
 
     /// Runs the guest with its original files.
-    pub async fn control_run(&self) -> Result<Run> {
+    pub async fn control_run(&self) -> Result<FinishedRun> {
         ensure!(!self.is_cancelled(), "the task was cancelled");
         self.record(true).await
     }
 
     /// Deletes the recording of a run.
-    pub async fn delete(&self, run: &Run) -> Result<()> {
+    pub async fn delete(&self, run: &FinishedRun) -> Result<()> {
         let deleted = self.source.context.store.delete_as(run.recorded.id, &run.recorded.token).await;
         deleted.context("cannot delete the run's unneeded recording")
     }
@@ -72,7 +72,7 @@ impl Runner<'_> {
         self.control.cancel.load(Ordering::Relaxed)
     }
 
-    async fn record(&self, is_control: bool) -> Result<Run> {
+    async fn record(&self, is_control: bool) -> Result<FinishedRun> {
         let dir =
             Temporary::new("heddle-guest-").context("cannot create a temporary directory for the guest")?;
         let (typed, input) = mpsc::channel(16);
@@ -109,7 +109,7 @@ impl Runner<'_> {
         if self.plan.guest.is_watched {
             registration.linger();
         }
-        Ok(Run { supervised: supervisor.finish(&recorded), recorded })
+        Ok(FinishedRun { supervised: supervisor.finish(&recorded), recorded })
     }
 
     fn conditions(&self) -> Conditions {

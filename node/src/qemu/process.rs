@@ -14,7 +14,7 @@ pub mod stopwatch;
 
 use crate::error::Inconclusive;
 use crate::qemu::process::qmp::Qmp;
-use crate::qemu::process::ring::{Mode, Ring, Stage, write_tap};
+use crate::qemu::process::ring::{Ring, Stage, TapMode, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
 use crate::qemu::process::scratch::socket_value;
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
@@ -74,7 +74,7 @@ pub struct Launch<'a> {
     /// The options of `-icount`, except `rr`, `rrfile` and `rrsnapshot`.
     pub icount: &'a str,
     /// Whether QEMU records or replays.
-    pub mode: Mode,
+    pub mode: TapMode,
     /// The path of the log. When recording with the tap, no file is written at this path.
     pub log: PathBuf,
     /// The value of `rrsnapshot`: the snapshot that a replay loads, or that a recording saves at power-on.
@@ -169,7 +169,7 @@ impl Process {
             ring.zero_slack()?;
         }
         let qmp_path = launch.scratch.join("qmp");
-        let mode = if launch.mode == Mode::Record { "record" } else { "replay" };
+        let mode = if launch.mode == TapMode::Record { "record" } else { "replay" };
         let mut icount = format!("{},rr={mode},rrfile={}", launch.icount, option_value(&launch.log));
         if let Some(snapshot) = launch.snapshot {
             icount.push_str(&format!(",rrsnapshot={snapshot}"));
@@ -246,7 +246,7 @@ impl Process {
         if !launch.is_tapped {
             ring.set_inferred_roles()?;
         }
-        let is_tailed = !launch.is_tapped && launch.mode == Mode::Record;
+        let is_tailed = !launch.is_tapped && launch.mode == TapMode::Record;
         let tail = is_tailed.then(|| Tail { path: launch.log.clone(), file: None, at: HEADER_BYTES });
         let mut process = Process {
             child,
@@ -254,7 +254,7 @@ impl Process {
             tail,
             qmp_path,
             stderr,
-            is_replaying: launch.mode != Mode::Record,
+            is_replaying: launch.mode != TapMode::Record,
             cancel: Arc::default(),
             _core: None,
             _starter: starter,
@@ -263,7 +263,8 @@ impl Process {
         if launch.is_pinned {
             process._core = process.pin();
         }
-        let bypassed_log = (launch.is_tapped && launch.mode == Mode::Record).then_some(launch.log.as_path());
+        let bypassed_log =
+            (launch.is_tapped && launch.mode == TapMode::Record).then_some(launch.log.as_path());
         process.wait_for_startup(launch.program, launch.is_tapped, bypassed_log)?;
         ensure!(
             chardevs.is_empty() || process.ring.registers_chardevs()?,
@@ -311,10 +312,10 @@ impl Process {
         Pid::from_child(&self.child)
     }
 
-    fn limit(&self, memory_bytes: u64, mode: Mode) {
+    fn limit(&self, memory_bytes: u64, mode: TapMode) {
         let memory = memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
         // Only replays of finished logs have a CPU limit, because a user may record for any length of time.
-        let cpu = (mode == Mode::Replay).then_some(CPU_SECONDS_MAX);
+        let cpu = (mode == TapMode::Replay).then_some(CPU_SECONDS_MAX);
         for (resource, limit) in
             [(Resource::As, Some(memory)), (Resource::Cpu, cpu), (Resource::Core, Some(0))]
         {

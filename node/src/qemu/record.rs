@@ -35,7 +35,7 @@ use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
 use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::manifest::prepare_request;
-use crate::qemu::record::run::Run;
+use crate::qemu::record::run::PreparedRun;
 use crate::qemu::record::run_state::ExitRules;
 use crate::qemu::span::PROLOGUE_EVENTS;
 use crate::user_settings::with_user_umask;
@@ -132,7 +132,7 @@ pub async fn record(
         exit_rules: ExitRules::new(&request.planned.plan),
     };
     let ring = request.outbox_dir.join(format!("{id}.ring"));
-    let run = Run {
+    let run = PreparedRun {
         manifest,
         planned: request.planned,
         caller: request.caller,

@@ -6,7 +6,7 @@ use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
 use crate::qemu::plugin::Plugin;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
-use crate::qemu::process::ring::Mode;
+use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
@@ -380,7 +380,7 @@ impl QemuSpan {
     /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not
     /// run on an async thread.
     pub fn start(&self, build: &QemuBuild, run: RunOptions) -> Result<RunningReplay> {
-        self.launch(build, run, Mode::Replay, self.feed()?)
+        self.launch(build, run, TapMode::Replay, self.feed()?)
     }
 
     /// Like [`QemuSpan::start`], but QEMU waits for the caller to feed it the log, starting with the header.
@@ -390,10 +390,15 @@ impl QemuSpan {
             "{} does not load Heddle's tap library, so it cannot wait for its log",
             build.name
         );
-        self.launch(build, RunOptions { is_pinned: true, is_stopped: false }, Mode::Follow, Feed::default())
+        self.launch(
+            build,
+            RunOptions { is_pinned: true, is_stopped: false },
+            TapMode::Follow,
+            Feed::default(),
+        )
     }
 
-    fn launch(&self, build: &QemuBuild, run: RunOptions, mode: Mode, feed: Feed) -> Result<RunningReplay> {
+    fn launch(&self, build: &QemuBuild, run: RunOptions, mode: TapMode, feed: Feed) -> Result<RunningReplay> {
         let spec = self.spec()?;
         check_semihosting(&spec.arguments, &build.arch, build.is_tapped)?;
         let mut source = self.blocks.clone();
@@ -408,7 +413,7 @@ impl QemuSpan {
         let context = || format!("cannot write {}", holds_path.display());
         let holds = File::create(&holds_path).with_context(context)?;
         holds.write_all_at(&encode_holds(feed.vcpu_only(), !run.is_stopped), 0).with_context(context)?;
-        if mode == Mode::Follow {
+        if mode == TapMode::Follow {
             holds.set_len(HOLDS_MAX * HOLD_BYTES).with_context(context)?;
         }
         // The other ports of a multiplexed console open this file too.

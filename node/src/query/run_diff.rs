@@ -22,7 +22,7 @@ const LAST_LINES_MAX: usize = 20;
 const RANKED_MAX: usize = 100;
 
 /// The behaviour of one run, as observed in replays.
-pub struct Run {
+pub struct ObservedRun {
     lines: Vec<String>,
     /// The icount at which each console line starts, if that is known.
     line_icounts: Vec<u64>,
@@ -30,11 +30,11 @@ pub struct Run {
     instructions: u64,
 }
 
-impl Run {
+impl ObservedRun {
     /// Replays a whole recording and collects its console output. Fails if the replay diverges, because its output
     /// would then be incomplete or wrong. `profile` must list the executed lines, or be empty.
     #[boxed]
-    pub async fn observe(recording: &Recording, profile: Profile) -> Result<Run> {
+    pub async fn observe(recording: &Recording, profile: Profile) -> Result<ObservedRun> {
         let replayed =
             recording.replay(None, Control { collect_console_icounts: true, ..Control::default() }).await?;
         let Replayed { result, console, .. } = &replayed;
@@ -51,7 +51,7 @@ impl Run {
             .zip([&b'\n'].into_iter().chain(console))
             .filter(|(_, previous)| **previous == b'\n');
         let line_icounts = starts.map(|(icount, _)| *icount).collect();
-        Ok(Run { lines, line_icounts, profile, instructions: recording.row.committed_icount })
+        Ok(ObservedRun { lines, line_icounts, profile, instructions: recording.row.committed_icount })
     }
 
     /// Leaves the run's functions and source lines out of comparisons.
@@ -150,7 +150,7 @@ pub struct Instructions {
 }
 
 /// Compares a bad run with two good runs.
-pub fn diff([a, b]: [&Run; 2], bad: &Run, symbols: &Symbols) -> RunDiff {
+pub fn diff([a, b]: [&ObservedRun; 2], bad: &ObservedRun, symbols: &Symbols) -> RunDiff {
     let mut last_lines = unique_lines(&bad.lines, &[&a.lines, &b.lines]);
     let only_bad = last_lines.first().cloned();
     let failure_icount = last_block(&last_lines).and_then(|line| bad.line_icounts.get(line - 1).copied());

@@ -3,7 +3,7 @@
 
 use super::{Blocks, join, split};
 use bytes::Bytes;
-use heddle_node::qemu::process::ring::{Mode, Ring};
+use heddle_node::qemu::process::ring::{Ring, TapMode};
 use heddle_node::qemu::snapshot::qcow2::{self, CLUSTER, Cluster, Contents, NewSnapshot, Qcow2};
 use heddle_node::qemu::snapshot::{self, Tracker};
 use heddle_proto::{Event, Hash, Position, Role};
@@ -219,7 +219,7 @@ pub(super) fn check_ring(bytes: &[u8]) -> bool {
 }
 
 fn new_ring(dir: &Path) -> Ring {
-    Ring::create(&dir.join("ring"), Mode::Record, Dialect::Qemu10).unwrap()
+    Ring::create(&dir.join("ring"), TapMode::Record, Dialect::Qemu10).unwrap()
 }
 
 pub(super) fn ring_seeds() -> Vec<Vec<u8>> {

@@ -58,7 +58,7 @@ pub(super) async fn run(options: Options) -> Result<()> {
         replicas,
         coordinator,
         address,
-        offers_planted: offer_planted,
+        offers_injected_faults: offer_planted,
         qemu: QemuOffer::fixed(find_qemu_builds(&qemu).await),
         emulators,
         allows_all_plugins: false,

@@ -3,7 +3,7 @@
 
 use crate::qemu::process::Launch;
 use crate::qemu::process::device_log::logs_devices;
-use crate::qemu::process::ring::Mode;
+use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
 use heddle_proto::Hash;
@@ -84,7 +84,7 @@ impl QemuBuild {
             program: &self.program,
             arguments: scratch.arguments(spec)?,
             icount: &spec.icount,
-            mode: Mode::Record,
+            mode: TapMode::Record,
             log: scratch.path().join("log"),
             snapshot: None,
             loads_vm_state: spec.state.is_some(),

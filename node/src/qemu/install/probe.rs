@@ -3,7 +3,7 @@
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::search::{self, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, firmware};
-use crate::qemu::process::ring::{Mode, Ring, write_tap};
+use crate::qemu::process::ring::{Ring, TapMode, write_tap};
 use crate::xdg;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
@@ -120,7 +120,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
 fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<PathBuf>)> {
     let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
     let ring_path = dir.path().join("ring");
-    let ring = Ring::create(&ring_path, Mode::Replay, Dialect::Qemu7)?;
+    let ring = Ring::create(&ring_path, TapMode::Replay, Dialect::Qemu7)?;
     let mut command = probe_command(program);
     let tap = write_tap(dir.path())?;
     if tap.is_relative() {

@@ -4,13 +4,13 @@
 //! (`tap/directory.rs`), and serves semihosting requests for files and commands (`tap/semihosting.rs`).
 
 use crate::qemu::process::Launch;
-use crate::qemu::process::ring::{Mode, Ring, Semihosting};
+use crate::qemu::process::ring::{Ring, Semihosting, TapMode};
 use anyhow::{Result, ensure};
 use heddle_qemu::semihosting;
 use std::process::Command;
 
 fn is_own(launch: &Launch) -> bool {
-    launch.mode == Mode::Record && launch.sandbox.is_none()
+    launch.mode == TapMode::Record && launch.sandbox.is_none()
 }
 
 /// Returns whether QEMU must be able to start programs, because its guest may use `SYS_SYSTEM`.

@@ -74,7 +74,7 @@ const PROGRAM: u64 = 256;
 
 /// The tap's mode of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum TapMode {
     /// The tap copies the bytes that QEMU logs into the ring.
     Record = 1,
     /// The tap reports how far QEMU has read the log, and on which thread.
@@ -145,11 +145,11 @@ pub fn write_tap(dir: &Path) -> Result<PathBuf> {
 
 impl Ring {
     /// Creates a ring file at `path`, which must not exist.
-    pub fn create(path: &Path, mode: Mode, dialect: Dialect) -> Result<Ring> {
+    pub fn create(path: &Path, mode: TapMode, dialect: Dialect) -> Result<Ring> {
         let context = || format!("cannot create {}", path.display());
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).open(path).with_context(context)?;
-        let bytes = if mode == Mode::Replay { 0 } else { BYTES };
+        let bytes = if mode == TapMode::Replay { 0 } else { BYTES };
         file.set_len(PAGE + bytes + MARKS * 8).with_context(context)?;
         let mut head = [0; 48];
         head[..4].copy_from_slice(MAGIC);
@@ -268,7 +268,7 @@ impl Ring {
         Ok(bytes.len())
     }
 
-    /// Appends bytes to the log that QEMU reads in [`Mode::Follow`]. Returns the number of bytes that fit.
+    /// Appends bytes to the log that QEMU reads in [`TapMode::Follow`]. Returns the number of bytes that fit.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<usize> {
         // Half of the ring keeps bytes that QEMU has read, because it seeks backwards when it loads a state.
         let free = (BYTES / 2).saturating_sub(self.fed.saturating_sub(self.offset()?));
@@ -279,7 +279,7 @@ impl Ring {
         Ok(bytes.len())
     }
 
-    /// Tells the tap how many ranges the node has written to the file of holds in [`Mode::Follow`].
+    /// Tells the tap how many ranges the node has written to the file of holds in [`TapMode::Follow`].
     pub fn set_holds_listed(&self, count: u64) -> Result<()> {
         self.set(HOLDS_LISTED, count)
     }
@@ -469,7 +469,7 @@ mod tests {
     fn rejects_offsets_that_would_overflow() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("ring");
-        let mut ring = Ring::create(&path, Mode::Record, Dialect::Qemu7)?;
+        let mut ring = Ring::create(&path, TapMode::Record, Dialect::Qemu7)?;
         for (written, is_valid) in
             [(u64::MAX - BYTES, true), (u64::MAX - BYTES + 1, false), (u64::MAX, false)]
         {

@@ -32,7 +32,7 @@ const REBASE_NEW_IMAGES: &str =
 const NEW_IMAGES_UNUSABLE: &str = "if a command created an image with a backing file, do not use it, because your image may lack the guest's earlier writes";
 
 /// A guest whose files are stored and whose recording is open.
-pub(super) struct Run {
+pub(super) struct PreparedRun {
     pub(super) manifest: Manifest,
     pub(super) planned: Planned,
     pub(super) caller: Caller,
@@ -49,7 +49,7 @@ pub(super) struct Run {
     pub(super) sandbox_dir: Option<PathBuf>,
 }
 
-impl Run {
+impl PreparedRun {
     /// Records the guest. Also returns the end of QEMU's standard error, and the disk writes that are not in the images.
     pub(super) fn run(self) -> Result<(Finished, String, DiskWrites)> {
         let Planned { build, plan, mut locks, temp_dir: _temp_dir } = self.planned;

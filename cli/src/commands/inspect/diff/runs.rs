@@ -11,7 +11,7 @@ use crate::work::local_replay;
 use anyhow::{Context, Result};
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;
-use heddle_node::query::run_diff::{self, Line, Run, RunDiff, Suspect};
+use heddle_node::query::run_diff::{self, Line, ObservedRun, RunDiff, Suspect};
 use heddle_node::query::{profile, span, symbols};
 use heddle_proto::query::Coverage;
 use serde::Serialize;
@@ -73,7 +73,7 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, fo
 }
 
 /// Returns the behaviour of a run, and whether that includes its code.
-async fn observe(recording: &Recording, name: &str) -> Result<(Run, bool)> {
+async fn observe(recording: &Recording, name: &str) -> Result<(ObservedRun, bool)> {
     let run = async {
         let has_symbols = !symbols::load(recording, &Control::default()).await?.table.is_empty();
         let profile = match has_symbols {
@@ -91,7 +91,7 @@ async fn observe(recording: &Recording, name: &str) -> Result<(Run, bool)> {
             false => None,
         };
         let is_profiled = profile.is_some();
-        anyhow::Ok((Run::observe(recording, profile.unwrap_or_default()).await?, is_profiled))
+        anyhow::Ok((ObservedRun::observe(recording, profile.unwrap_or_default()).await?, is_profiled))
     };
     run.await.with_context(|| format!("cannot replay {}", plain(name)))
 }
