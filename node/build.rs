@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn main() {
-    for sources in ["tap", "plugin", "src/observe"] {
+    // Cargo watches a directory recursively, including files that are added later.
+    for sources in ["tap", "plugin", "src/observe", "src/qemu/process/ring"] {
         println!("cargo:rerun-if-changed={sources}");
     }
     let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));

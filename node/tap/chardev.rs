@@ -7,7 +7,7 @@
 
 use super::exported::{any_symbol, at_stop_and_start};
 use super::runtime::SetOnce;
-use super::{field, getenv};
+use super::{getenv, header};
 use core::ffi::{c_char, c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -34,7 +34,7 @@ pub fn register_at_start() -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     NEW.set(unsafe { any_symbol(c"qemu_chr_new")? })?;
     at_stop_and_start(changed)?;
-    field(80)?.store(1, Ordering::Release);
+    header()?.registers_chardevs.store(1, Ordering::Release);
     Some(())
 }
 

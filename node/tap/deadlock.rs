@@ -12,7 +12,7 @@
 use super::exported::any_symbol;
 use super::libc::{close, open64};
 use super::runtime::{SetOnce, errno};
-use super::{IOTHREAD, Timespec, VCPU, field, is_recording, syscall, thread};
+use super::{IOTHREAD, Timespec, VCPU, header, is_recording, syscall, thread};
 use core::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
 use core::ptr::{null, null_mut};
 use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
@@ -113,8 +113,8 @@ pub fn has_queued_events() -> bool {
 }
 
 extern "C" fn release(_: *mut c_void) {
-    if let (Some(qemu), Some(has_unlogged_events)) = (qemu(), field(240)) {
-        has_unlogged_events.store(1, Ordering::Release);
+    if let (Some(qemu), Some(header)) = (qemu(), header()) {
+        header.has_unlogged_events.store(1, Ordering::Release);
         (qemu.stop_queueing_events)();
     }
 }

@@ -7,7 +7,7 @@
 //! and `realloc` preserves this *slack*, so the tap zeroes it. The node turns that off for recordings that were
 //! made without it, because their state contains what the slack happened to hold. `calloc` zeroes the slack itself.
 
-use super::field;
+use super::header;
 use core::ffi::{c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, Ordering};
@@ -19,7 +19,7 @@ unsafe extern "C" {
 /// Zeroes the allocation `at` from offset `bytes` to its real end, if the node asks for that. Returns `at`, which
 /// must be null or an allocation.
 unsafe fn zero_slack(at: *mut c_void, bytes: usize) -> *mut c_void {
-    if !at.is_null() && field(208).is_some_and(|is_on| is_on.load(Ordering::Relaxed) != 0) {
+    if !at.is_null() && header().is_some_and(|header| header.zeroes_slack.load(Ordering::Relaxed) != 0) {
         // SAFETY: the caller may use all bytes that `malloc_usable_size` reports.
         unsafe { at.cast::<u8>().add(bytes).write_bytes(0, malloc_usable_size(at).saturating_sub(bytes)) };
     }

@@ -9,7 +9,7 @@
 //!
 //! Input arrives on standard input, and on the node's pipes, which are named `portN.in`.
 
-use super::{budget, chardev, deadlock, field, readlink, syscall};
+use super::{budget, chardev, deadlock, header, readlink, syscall};
 use core::ffi::{c_int, c_long, c_short};
 use core::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
@@ -78,7 +78,7 @@ pub fn polled(fds: &mut [PollFd]) {
 /// a semihosting guest has read standard input, because the node then sends that input all at once.
 fn must_wait_for_delivery(fd: c_int) -> bool {
     fd == STDIN
-        && field(232).is_some_and(|has_read| has_read.load(Ordering::Acquire) != 0)
+        && header().is_some_and(|header| header.has_read_stdin.load(Ordering::Acquire) != 0)
         && deadlock::has_queued_events()
 }
 

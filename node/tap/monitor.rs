@@ -2,11 +2,11 @@
 //!
 //! `quit` would end QEMU before the node has saved the final state, so a running guest's `quit` only asks the node to end
 //! the recording. The other commands change the guest without an event in the log, and are noted so that the node can
-//! warn about them. Bit N of the header's field at offset 88 is set once command N has been used. The node sets the
-//! field at offset 96 before it sends its own `quit`.
+//! warn about them. Bit N of the header's `monitor_commands` is set once command N has been used. The node sets
+//! `allows_quit` before it sends its own `quit`.
 
 use super::exported::any_symbol;
-use super::field;
+use super::header;
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering};
@@ -86,11 +86,11 @@ extern "C" fn handle<const COMMAND: usize, const MONITOR: usize>(
     b: *mut c_void,
     c: *mut c_void,
 ) {
-    let is_ending = field(96).is_none_or(|allows_quit| allows_quit.load(Ordering::Acquire) != 0);
+    let is_ending = header().is_none_or(|header| header.allows_quit.load(Ordering::Acquire) != 0);
     // After a pause that the user made, a replay may not reach the same state, so a final snapshot would do harm.
     let is_deferred = COMMAND == QUIT && !is_ending && is_guest_running();
-    if let Some(used) = field(88).filter(|_| COMMAND != QUIT || is_deferred) {
-        used.fetch_or(1 << COMMAND, Ordering::Release);
+    if let Some(header) = header().filter(|_| COMMAND != QUIT || is_deferred) {
+        header.monitor_commands.fetch_or(1 << COMMAND, Ordering::Release);
     }
     if !is_deferred {
         // SAFETY: `intercept` stored the handler before it installed this function.

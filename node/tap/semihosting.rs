@@ -10,8 +10,9 @@ pub mod records;
 mod stdin;
 
 use super::exported::symbol;
+use super::layout::Semihosting;
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
-use super::{_exit, File, Timespec, VCPU, budget, directory, field, is_recording, libc, usleep};
+use super::{_exit, File, Timespec, VCPU, budget, directory, header, is_recording, libc, usleep};
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ops::Range;
 use core::ptr::null_mut;
@@ -24,7 +25,7 @@ unsafe extern "C" {
 }
 
 /// The value of the header's semihosting field if the guest may use the host's files and commands.
-const HOST_ACCESS: u64 = 2;
+const HOST_ACCESS: u64 = Semihosting::WithHostAccess as u64;
 /// Marks the descriptor of a file that the guest has opened. In a replay, no real descriptor is behind the mark.
 const GUEST_FILE: c_int = 1 << 30;
 /// The mode that QEMU passes to `open` for a guest, even if the guest creates no file.
@@ -63,7 +64,7 @@ pub fn start() -> Option<()> {
 }
 
 fn access() -> u64 {
-    field(248).map_or(0, |access| access.load(Ordering::Relaxed))
+    header().map_or(0, |header| header.semihosting.load(Ordering::Relaxed))
 }
 
 fn is_enabled() -> bool {

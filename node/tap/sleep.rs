@@ -12,7 +12,7 @@
 use super::libc::{self, close, lseek64, open64};
 use super::runtime::thread_state;
 use super::{
-    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, deadlock, field, getenv,
+    AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, deadlock, getenv, header,
     is_following, mmap64, prctl, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
@@ -114,8 +114,9 @@ fn hold(is_strict: bool) {
         if at >= MAP_BYTES.load(Ordering::Relaxed) || at == TIMED_OUT_AT.load(Ordering::Relaxed) {
             return;
         }
-        let count =
-            field(224).filter(|_| is_following()).map_or(capacity, |count| count.load(Ordering::Acquire));
+        let count = header()
+            .filter(|_| is_following())
+            .map_or(capacity, |header| header.holds_listed.load(Ordering::Acquire));
         next = next.max(count.saturating_sub(capacity));
         // SAFETY: the index is below the number of mapped pairs.
         let range = |next: u64| unsafe {
@@ -146,8 +147,8 @@ fn hold(is_strict: bool) {
 
 /// Returns whether the node wants the main loop to run at the log offset that the tap last reported.
 fn is_woken_by_node() -> bool {
-    let (Some(offset), Some(wakes_at)) = (field(64), field(200)) else { return true };
-    wakes_at.load(Ordering::Relaxed) == offset.load(Ordering::Relaxed) + 1
+    let Some(header) = header() else { return true };
+    header.wakes_at.load(Ordering::Relaxed) == header.log_offset.load(Ordering::Relaxed) + 1
 }
 
 /// Returns the timeout for the main loop's next poll.

@@ -1,42 +1,7 @@
 //! The tap: a small library that is preloaded into QEMU. It replaces the C library's stream functions for one
 //! file, the record/replay log, so it sees every byte of the log and the thread that writes or reads it.
 //!
-//! The tap and the node communicate through a file that both map. The file has a one-page header, followed by
-//! two ring buffers:
-//!
-//! ```text
-//! offset  field                                                     written by
-//!      0  "HDLT"                                                    node
-//!      4  version                                                   node
-//!      8  mode (record, replay or follow)                           node
-//!     12  stage                                                     tap
-//!     16  QEMU's pid                                                tap
-//!     24  capacity of the byte ring                                 node
-//!     32  capacity of the mark ring                                 node
-//!     40  the node's pid                                            node
-//!     64  log offset that QEMU has written or read up to            tap
-//!     72  number of marks written                                   tap
-//!     80  non-zero if devices with `chardev=` are registered        tap
-//!     88  16 bytes about monitor commands (see `monitor.rs`)        both
-//!    128  log offset that the node has consumed up to               node
-//!    136  number of marks consumed                                  node
-//!    144  32 bytes that only the node uses, for crash recovery      node
-//!    176  non-zero to freeze the monotonic clock                    node
-//!    184  the time at which the clock is frozen, in nanoseconds     tap
-//!    192  non-zero if a paused guest's timers are suspended         tap
-//!    200  one more than a log offset at which the main loop runs    node
-//!    208  non-zero to zero the slack of heap allocations            node
-//!    216  log offset that the node has fed up to (follow)           node
-//!    224  number of holds that the node has listed (follow)         node
-//!    232  non-zero once the guest has read a port's standard input  tap
-//!    240  non-zero once QEMU no longer logs asynchronous events     tap
-//!    248  semihosting: 0 off, 1 on, 2 on with access to the host    node
-//!    256  path of the QEMU executable (1024 bytes)                  tap
-//!   4096  byte ring: the log, indexed by offset modulo the capacity (record and follow)
-//!         mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
-//! ```
-//!
-//! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread.
+//! The tap and the node communicate through the ring file, which has a header and two ring buffers (see [`layout`]).
 //!
 //! While recording, QEMU writes no log file. The bytes go into the byte ring, and QEMU blocks when the ring
 //! is full. During a replay, QEMU reads the log file unchanged, and the tap only reports the offset and the
@@ -52,6 +17,7 @@
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use layout::{Header, MAGIC, PAGE, PROGRAM_BYTES, Stage, TapMode, VERSION};
 use libc::{close, lseek64, open64};
 use semihosting::{getpid, records};
 
@@ -86,11 +52,9 @@ const PROT_READ: c_int = 1;
 const PROT_READ_WRITE: c_int = 3;
 const MAP_SHARED: c_int = 1;
 const EOF: c_int = -1;
-const VERSION: u32 = 1;
 /// The maximum length of the executable's path, without the terminating NUL.
-const PROGRAM_BYTES_MAX: usize = 1023;
+const PROGRAM_BYTES_MAX: usize = PROGRAM_BYTES - 1;
 const AT_EXECFN: core::ffi::c_ulong = 31;
-const PAGE: usize = 4096;
 
 #[repr(C)]
 pub struct Timespec {
@@ -104,17 +68,10 @@ const OTHER: u8 = 2;
 /// The QMP monitor's thread, which never accesses the log.
 const MONITOR: u8 = 3;
 const CLOCK_MONOTONIC: c_int = 1;
-const MODE_RECORD: u32 = 1;
-const MODE_FOLLOW: u32 = 3;
 /// How long a thread sleeps before it checks again whether the node has fed more of a growing log.
 const FEED_POLL_MICROSECONDS: u32 = 5000;
-/// QEMU has loaded the tap.
-const STAGE_LOADED: u32 = 1;
-/// QEMU has opened the log through the tap.
-const STAGE_OPEN: u32 = 2;
-/// QEMU has closed the log.
-const STAGE_CLOSED: u32 = 3;
 
+/// The mapped ring file, or null. It is at least one page long, and stays mapped until the process exits.
 static RING: AtomicPtr<u8> = AtomicPtr::new(null_mut());
 /// QEMU's `FILE` for the log. It is a real stream, so no other stream can have the same address.
 static LOG: AtomicPtr<File> = AtomicPtr::new(null_mut());
@@ -134,18 +91,10 @@ static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
 /// written.
 static MARKED_NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
 
-/// Returns the 64-bit field at this offset of the shared file, or `None` if the file is not mapped.
-fn field<'a>(at: usize) -> Option<&'a AtomicU64> {
-    let ring = RING.load(Ordering::Relaxed);
+/// Returns the header of the ring file, or `None` if the file is not mapped.
+fn header() -> Option<&'static Header> {
     // SAFETY: the file stays mapped until the process exits, and is at least one page long.
-    (!ring.is_null()).then(|| unsafe { &*ring.add(at).cast::<AtomicU64>() })
-}
-
-/// Like [`field`], for a 32-bit field.
-fn word<'a>(at: usize) -> Option<&'a AtomicU32> {
-    let ring = RING.load(Ordering::Relaxed);
-    // SAFETY: the file stays mapped until the process exits, and is at least one page long.
-    (!ring.is_null()).then(|| unsafe { &*ring.add(at).cast::<AtomicU32>() })
+    unsafe { RING.load(Ordering::Relaxed).cast::<Header>().as_ref() }
 }
 
 /// Identifies the calling thread. QEMU names its TCG thread because the node passes `-name debug-threads=on`.
@@ -184,22 +133,20 @@ fn mark(offset: u64, thread: u8) {
         return;
     }
     MARKED.store(thread, Ordering::Relaxed);
-    let (Some(bytes), Some(capacity), Some(written), Some(taken)) =
-        (field(24), field(32), field(72), field(136))
-    else {
+    let Some(Header { byte_capacity, mark_capacity, marks_written, marks_consumed, .. }) = header() else {
         return;
     };
-    let count = written.load(Ordering::Relaxed);
-    while count - taken.load(Ordering::Acquire) >= capacity.load(Ordering::Relaxed) {
+    let count = marks_written.load(Ordering::Relaxed);
+    while count - marks_consumed.load(Ordering::Acquire) >= mark_capacity.load(Ordering::Relaxed) {
         // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(200) };
     }
-    let slot = (count % capacity.load(Ordering::Relaxed)) as usize;
-    let at = PAGE + bytes.load(Ordering::Relaxed) as usize + slot * 8;
-    if let Some(mark) = field(at) {
-        mark.store(offset << 8 | thread, Ordering::Relaxed);
-    }
-    written.store(count + 1, Ordering::Release);
+    let slot = (count % mark_capacity.load(Ordering::Relaxed)) as usize;
+    let at = PAGE + byte_capacity.load(Ordering::Relaxed) as usize + slot * 8;
+    // SAFETY: the offset is aligned and inside the mark ring, which stays mapped until the process exits.
+    let mark = unsafe { &*RING.load(Ordering::Relaxed).add(at).cast::<AtomicU64>() };
+    mark.store(offset << 8 | thread, Ordering::Relaxed);
+    marks_written.store(count + 1, Ordering::Release);
 }
 
 /// Returns the address of the C library's function `name`, and caches it in `slot`.
@@ -233,6 +180,10 @@ mod directory;
 mod exported;
 mod heap;
 mod input;
+// Only the node uses some of the variants.
+#[allow(dead_code)]
+#[path = "../src/qemu/process/ring/layout.rs"]
+mod layout;
 mod libc;
 mod monitor;
 mod overlays;
@@ -260,11 +211,11 @@ fn is_log(file: *mut File) -> bool {
 }
 
 fn is_recording() -> bool {
-    word(8).is_some_and(|mode| mode.load(Ordering::Relaxed) == MODE_RECORD)
+    header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Record as u32)
 }
 
 fn is_following() -> bool {
-    word(8).is_some_and(|mode| mode.load(Ordering::Relaxed) == MODE_FOLLOW)
+    header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Follow as u32)
 }
 
 /// Maps the shared file when the library is loaded, and writes the path of the executable into it. If QEMU is
@@ -286,20 +237,19 @@ extern "C" fn load() {
         if bytes < PAGE as i64 || ring as isize == -1 {
             return;
         }
-        let ring = ring.cast::<u8>();
-        let is_ours = core::slice::from_raw_parts(ring, 4) == b"HDLT";
-        if !is_ours || (*ring.add(4).cast::<AtomicU32>()).load(Ordering::Relaxed) != VERSION {
+        let header = &*ring.cast::<Header>();
+        if header.magic != MAGIC || header.version.load(Ordering::Relaxed) != VERSION {
             return;
         }
-        RING.store(ring, Ordering::Release);
+        RING.store(ring.cast(), Ordering::Release);
         // Have the kernel kill QEMU when the node exits. If the node has already exited, that signal will
         // never come, so exit now.
         prctl(PR_SET_PDEATHSIG, SIGKILL);
-        let node = (*ring.add(40).cast::<AtomicU64>()).load(Ordering::Relaxed) as c_int;
+        let node = header.node_pid.load(Ordering::Relaxed) as c_int;
         if node > 1 && kill(node, 0) != 0 {
             _exit(1);
         }
-        let path = ring.add(256).cast::<c_char>();
+        let path = header.program.get().cast::<c_char>();
         let len = readlink(c"/proc/self/exe".as_ptr(), path, PROGRAM_BYTES_MAX);
         *path.add(len.max(0) as usize) = 0;
         // If QEMU was started through the dynamic loader, `/proc/self/exe` names the loader instead.
@@ -310,10 +260,8 @@ extern "C" fn load() {
                 strncpy(path, program, PROGRAM_BYTES_MAX);
             }
         }
-        if let (Some(pid), Some(stage)) = (field(16), word(12)) {
-            pid.store(getpid() as u64, Ordering::Relaxed);
-            stage.store(STAGE_LOADED, Ordering::Release);
-        }
+        header.qemu_pid.store(getpid() as u64, Ordering::Relaxed);
+        header.stage.store(Stage::Loaded as u32, Ordering::Release);
         ticks::freeze();
     }
 }
@@ -373,13 +321,13 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_i
 unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize) -> c_int {
     let status = ticks::clock(clock, time)
         .unwrap_or_else(|| next!(c"clock_gettime", fn(c_int, *mut Timespec) -> c_int, clock, time));
-    let is_frozen = field(176).is_some_and(|is_frozen| is_frozen.load(Ordering::Acquire) != 0);
-    if let Some(limit) = field(184).filter(|_| is_frozen && clock == CLOCK_MONOTONIC && status == 0) {
+    let is_frozen = header().is_some_and(|header| header.freezes_clock.load(Ordering::Acquire) != 0);
+    if let Some(header) = header().filter(|_| is_frozen && clock == CLOCK_MONOTONIC && status == 0) {
         // SAFETY: the C library has just written to `time`.
         let time = unsafe { &mut *time };
         let now = time.seconds as u64 * 1_000_000_000 + time.nanoseconds as u64;
         let own = now + FREEZE_DELAY_NANOSECONDS;
-        let first = limit.compare_exchange(0, own, Ordering::AcqRel, Ordering::Acquire);
+        let first = header.frozen_at.compare_exchange(0, own, Ordering::AcqRel, Ordering::Acquire);
         let at = now.min(first.map_or_else(|known| known, |_| own));
         *time =
             Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
@@ -411,8 +359,8 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     chardev::register_at_start();
     virtio_serial::finish_loading_at_resume();
     condition::preserve_across_snapshots();
-    if let Some(holds) = field(192).filter(|_| is_recording()) {
-        holds.store(paused::hold_timers().is_some().into(), Ordering::Release);
+    if let Some(header) = header().filter(|_| is_recording()) {
+        header.holds_timers.store(paused::hold_timers().is_some().into(), Ordering::Release);
     }
     if is_recording() {
         budget::watch_shift();
@@ -424,8 +372,8 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
         // SAFETY: `name` is NUL-terminated.
         unsafe { unsetenv(name.as_ptr()) };
     }
-    if let Some(stage) = word(12) {
-        stage.store(STAGE_OPEN, Ordering::Release);
+    if let Some(header) = header() {
+        header.stage.store(Stage::Open as u32, Ordering::Release);
     }
     stream
 }
@@ -439,7 +387,7 @@ fn write(byte: u8) {
 
 /// Writes one byte of the log at the current offset, on behalf of `thread`.
 fn append(byte: u8, thread: u8) {
-    let (Some(ring_bytes), Some(written), Some(taken)) = (field(24), field(64), field(128)) else { return };
+    let Some(header) = header() else { return };
     let at = AT.load(Ordering::Relaxed);
     AT.store(at + 1, Ordering::Relaxed);
     if at < END.load(Ordering::Relaxed) {
@@ -447,8 +395,8 @@ fn append(byte: u8, thread: u8) {
         // the log. Drop these bytes, because the node writes its own header.
         return;
     }
-    let capacity = ring_bytes.load(Ordering::Relaxed);
-    while at - taken.load(Ordering::Acquire) >= capacity {
+    let capacity = header.byte_capacity.load(Ordering::Relaxed);
+    while at - header.consumed.load(Ordering::Acquire) >= capacity {
         // The ring is full. Block the guest until the node catches up, because no byte may be lost.
         // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(200) };
@@ -457,19 +405,19 @@ fn append(byte: u8, thread: u8) {
     // SAFETY: the offset is inside the byte ring, which stays mapped until the process exits.
     unsafe { *RING.load(Ordering::Relaxed).add(PAGE + (at % capacity) as usize) = byte };
     END.store(at + 1, Ordering::Relaxed);
-    written.store(at + 1, Ordering::Release);
+    header.log_offset.store(at + 1, Ordering::Release);
     budget::log_written();
     semihosting::log_written(at);
 }
 
 /// Returns the index in [`MAP`] of log offset `at`. If the log is growing, waits until the node has fed that byte.
 fn wait_for_byte(at: u64) -> u64 {
-    let (true, Some(capacity), Some(fed)) = (is_following(), field(24), field(216)) else { return at };
-    while at >= fed.load(Ordering::Acquire) {
+    let Some(header) = header().filter(|_| is_following()) else { return at };
+    while at >= header.fed.load(Ordering::Acquire) {
         // SAFETY: `usleep` takes no pointers.
         unsafe { usleep(FEED_POLL_MICROSECONDS) };
     }
-    at % capacity.load(Ordering::Relaxed)
+    at % header.byte_capacity.load(Ordering::Relaxed)
 }
 
 /// Returns the log's byte at offset `at`, or `None` if the log ends before it.
@@ -488,8 +436,8 @@ fn read_byte() -> c_int {
     };
     mark(at, thread());
     AT.store(at + 1, Ordering::SeqCst);
-    if let Some(read) = field(64) {
-        read.store(at + 1, Ordering::Release);
+    if let Some(header) = header() {
+        header.log_offset.store(at + 1, Ordering::Release);
     }
     sleep::log_advanced(at + 1);
     c_int::from(byte)
@@ -573,9 +521,9 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     if is_recording() && END.load(Ordering::Relaxed) == 0 {
         // QEMU begins by seeking past the header, which it writes last.
         END.store(at, Ordering::Relaxed);
-        if let (Some(written), Some(taken)) = (field(64), field(128)) {
-            taken.store(at, Ordering::Relaxed);
-            written.store(at, Ordering::Release);
+        if let Some(header) = header() {
+            header.consumed.store(at, Ordering::Relaxed);
+            header.log_offset.store(at, Ordering::Release);
         }
     }
     0
@@ -611,8 +559,8 @@ pub unsafe extern "C" fn ferror(file: *mut File) -> c_int {
 pub unsafe extern "C" fn fclose(file: *mut File) -> c_int {
     if is_log(file) {
         LOG.store(null_mut(), Ordering::Release);
-        if let Some(stage) = word(12) {
-            stage.store(STAGE_CLOSED, Ordering::Release);
+        if let Some(header) = header() {
+            header.stage.store(Stage::Closed as u32, Ordering::Release);
         }
         if is_recording() && thread() == VCPU {
             overlays::flush();

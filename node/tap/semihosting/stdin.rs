@@ -7,7 +7,7 @@
 use super::STDIN;
 use crate::input::unread;
 use crate::libc::poll;
-use crate::{field, usleep};
+use crate::{header, usleep};
 use core::ffi::c_int;
 use core::sync::atomic::{AtomicU32, Ordering};
 
@@ -30,10 +30,10 @@ static WAITED: AtomicU32 = AtomicU32::new(0);
 pub fn wait() -> bool {
     // SAFETY: `F_GETFL` takes no argument.
     let is_shared = unsafe { fcntl(STDIN, F_GETFL) } & O_NONBLOCK != 0;
-    let Some(has_read) = field(232).filter(|_| is_shared) else { return false };
+    let Some(header) = header().filter(|_| is_shared) else { return false };
     // A single byte may be the one that the node had sent for the serial port, ahead of the rest.
     let mut single_byte_wait_ms =
-        if has_read.swap(1, Ordering::AcqRel) == 0 { SINGLE_BYTE_WAIT_MS } else { 0 };
+        if header.has_read_stdin.swap(1, Ordering::AcqRel) == 0 { SINGLE_BYTE_WAIT_MS } else { 0 };
     loop {
         let available = unread(STDIN);
         if available > 1 || (available == 1 && single_byte_wait_ms == 0) || has_ended() {

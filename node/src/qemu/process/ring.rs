@@ -1,95 +1,42 @@
-//! The node's side of the ring file through which the tap passes on QEMU's log. See `tap/tap.rs` for the
-//! layout.
+//! The node's side of the ring file through which the tap passes on QEMU's log. See `ring/layout.rs` for
+//! the file's layout.
 //!
 //! QEMU maps the file into memory, and the node accesses the same pages with ordinary reads and writes. The
 //! data therefore survives if QEMU is killed, and a restarted node can recover the events that it had not
 //! consumed.
+
+mod layout;
+
+pub use layout::{Semihosting, Stage, TapMode};
 
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Position;
 use heddle_proto::qemu::RoleSource;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_qemu::roles::Thread;
+use layout::{Header, MAGIC, PROGRAM_BYTES, VERSION};
 use std::fs::{File, OpenOptions};
+use std::mem::offset_of;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The tap's shared library, which is built with this crate and embedded in it.
 const TAP: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_tap.so"));
-const MAGIC: &[u8; 4] = b"HDLT";
-const VERSION: u32 = 1;
-const PAGE: u64 = 4096;
+const PAGE: u64 = layout::PAGE as u64;
 /// The capacity of the ring buffer for log bytes. It holds several seconds of log even at the highest logging
 /// rate, so that QEMU does not have to wait for the node to read it.
 const BYTES: u64 = 32 << 20;
 /// The capacity of the mark ring, in marks. A mark is 8 bytes that record which thread accesses the log from
 /// a given offset onwards.
 const MARKS: u64 = 1 << 20;
-// The byte offsets of the header's fields.
-const MODE: u64 = 8;
-const STAGE: u64 = 12;
-const QEMU_PID: u64 = 16;
-const BYTE_CAPACITY_FIELD: u64 = 24;
-const MARK_CAPACITY_FIELD: u64 = 32;
-const NODE_PID: u64 = 40;
-const WRITTEN: u64 = 64;
-const MARKS_WRITTEN: u64 = 72;
-const CONSUMED: u64 = 128;
-const MARKS_CONSUMED: u64 = 136;
-/// The offset of the header field that holds the icount and event index up to which the node has consumed the
-/// log.
-const POSITION: u64 = 144;
-const DIALECT: u64 = 160;
 /// The number that identifies each log format in the header, in the order of [`Dialect::ALL`].
 const DIALECTS: [u64; 4] = [7, 10, 110, 111];
-/// The offset of a header flag that is non-zero if QEMU runs without the tap, so that each event's thread
-/// must be inferred from the log.
-const INFERS_ROLES: u64 = 168;
-/// The header offset of a flag that asks the tap to freeze QEMU's monotonic clock.
-const FREEZES_CLOCK: u64 = 176;
-/// The header offset of the time at which the clock is frozen.
-const FROZEN_AT: u64 = 184;
-const HOLDS_TIMERS: u64 = 192;
-/// The header offset of the log offset, plus one, at which the tap must let QEMU's main loop run.
-const WAKES_AT: u64 = 200;
-/// The header offset of a flag that asks the tap to zero the slack of heap allocations.
-const ZEROES_SLACK: u64 = 208;
-/// The header offset of the log offset up to which the node has fed a growing log.
-const FED: u64 = 216;
-/// The header offset of the number of ranges that the node has listed for a growing log.
-const HOLDS_LISTED: u64 = 224;
-/// The header offset of a flag that is non-zero if the tap registers the devices with `chardev=`.
-const REGISTERS_CHARDEVS: u64 = 80;
-/// The header offset of the [`MonitorCommands`].
-const MONITOR_COMMANDS: u64 = 88;
-/// The header offset of a flag for [`Ring::allow_quit`].
-const ALLOWS_QUIT: u64 = 96;
-/// The header offset of a flag for [`Ring::watch_stdin_reads`].
-const HAS_READ_STDIN: u64 = 232;
-/// The header offset of a flag for [`Ring::has_unlogged_events`].
-const HAS_UNLOGGED_EVENTS: u64 = 240;
-/// The header offset of the [`Semihosting`] setting, which is 0 for a guest without semihosting.
-const SEMIHOSTING: u64 = 248;
-const PROGRAM: u64 = 256;
 
-/// The tap's mode of operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TapMode {
-    /// The tap copies the bytes that QEMU logs into the ring.
-    Record = 1,
-    /// The tap reports how far QEMU has read the log, and on which thread.
-    Replay = 2,
-    /// Like `Replay`, but QEMU reads a growing log from the ring, and blocks until the node feeds more.
-    Follow = 3,
-}
-
-/// How the tap treats semihosting requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Semihosting {
-    /// The guest cannot use the host's files and commands, and all its output goes to standard output.
-    Confined = 1,
-    /// Requests work as in plain QEMU.
-    WithHostAccess = 2,
+/// Returns the offset in the file of a field of the [`Header`].
+macro_rules! at {
+    ($field:ident) => {
+        offset_of!(Header, $field) as u64
+    };
 }
 
 /// The monitor commands that were used while recording. `tap/monitor.rs` assigns the bits.
@@ -108,19 +55,6 @@ impl MonitorCommands {
             ["system_reset", "system_powerdown", "nmi", "device_add", "device_del", "set_link", "loadvm"];
         (1..).zip(names).filter(move |(bit, _)| self.0 >> bit & 1 != 0).map(|(_, name)| name)
     }
-}
-
-/// The tap's progress through its life cycle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
-    /// The tap has not been loaded. A static or set-uid program never loads it.
-    NotLoaded = 0,
-    /// QEMU has loaded the tap.
-    Loaded = 1,
-    /// QEMU has opened the log.
-    Open = 2,
-    /// QEMU has closed the log, which means that it exited cleanly.
-    Closed = 3,
 }
 
 /// An open ring file.
@@ -151,16 +85,17 @@ impl Ring {
             OpenOptions::new().read(true).write(true).create_new(true).open(path).with_context(context)?;
         let bytes = if mode == TapMode::Replay { 0 } else { BYTES };
         file.set_len(PAGE + bytes + MARKS * 8).with_context(context)?;
-        let mut head = [0; 48];
-        head[..4].copy_from_slice(MAGIC);
-        head[4..8].copy_from_slice(&VERSION.to_ne_bytes());
-        head[MODE as usize..][..4].copy_from_slice(&(mode as u32).to_ne_bytes());
-        head[BYTE_CAPACITY_FIELD as usize..][..8].copy_from_slice(&bytes.to_ne_bytes());
-        head[MARK_CAPACITY_FIELD as usize..][..8].copy_from_slice(&MARKS.to_ne_bytes());
-        head[NODE_PID as usize..][..8].copy_from_slice(&u64::from(std::process::id()).to_ne_bytes());
+        let mut head = [0; offset_of!(Header, node_pid) + 8];
+        head[..4].copy_from_slice(&MAGIC);
+        head[offset_of!(Header, version)..][..4].copy_from_slice(&VERSION.to_ne_bytes());
+        head[offset_of!(Header, mode)..][..4].copy_from_slice(&(mode as u32).to_ne_bytes());
+        head[offset_of!(Header, byte_capacity)..][..8].copy_from_slice(&bytes.to_ne_bytes());
+        head[offset_of!(Header, mark_capacity)..][..8].copy_from_slice(&MARKS.to_ne_bytes());
+        head[offset_of!(Header, node_pid)..][..8]
+            .copy_from_slice(&u64::from(std::process::id()).to_ne_bytes());
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
-        file.write_all_at(&number.to_ne_bytes(), DIALECT).with_context(context)?;
+        file.write_all_at(&number.to_ne_bytes(), at!(dialect)).with_context(context)?;
         Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 })
     }
 
@@ -170,12 +105,13 @@ impl Ring {
         let file = OpenOptions::new().read(true).write(true).open(path).with_context(context)?;
         let mut head = [0; 8];
         file.read_exact_at(&mut head, 0).with_context(context)?;
-        let version = u32::from_ne_bytes(head[4..].try_into().expect("4 bytes"));
-        ensure!(&head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
+        let version = u32::from_ne_bytes(head[offset_of!(Header, version)..].try_into().expect("4 bytes"));
+        ensure!(head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
         let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 };
-        (ring.consumed, ring.marks_consumed) = (ring.read_u64(CONSUMED)?, ring.read_u64(MARKS_CONSUMED)?);
-        let bytes = ring.read_u64(BYTE_CAPACITY_FIELD)?;
-        let marks = ring.read_u64(MARK_CAPACITY_FIELD)?;
+        ring.consumed = ring.read_u64(at!(consumed))?;
+        ring.marks_consumed = ring.read_u64(at!(marks_consumed))?;
+        let bytes = ring.read_u64(at!(byte_capacity))?;
+        let marks = ring.read_u64(at!(mark_capacity))?;
         ensure!(bytes == BYTES && marks == MARKS, "{} has an unexpected ring capacity", path.display());
         Ok(ring)
     }
@@ -201,7 +137,9 @@ impl Ring {
     /// Returns the tap's current stage.
     pub fn stage(&self) -> Result<Stage> {
         let mut bytes = [0; 4];
-        self.file.read_exact_at(&mut bytes, STAGE).context("cannot read the ring buffer shared with QEMU")?;
+        self.file
+            .read_exact_at(&mut bytes, at!(stage))
+            .context("cannot read the ring buffer shared with QEMU")?;
         Ok(match u32::from_ne_bytes(bytes) {
             0 => Stage::NotLoaded,
             1 => Stage::Loaded,
@@ -213,9 +151,9 @@ impl Ring {
     /// Returns the path of the last executable that loaded the tap. This identifies the real QEMU behind a
     /// wrapper script.
     pub fn program(&self) -> Result<PathBuf> {
-        let mut bytes = [0; 1024];
+        let mut bytes = [0; PROGRAM_BYTES];
         self.file
-            .read_exact_at(&mut bytes, PROGRAM)
+            .read_exact_at(&mut bytes, at!(program))
             .context("cannot read the ring buffer shared with QEMU")?;
         let len = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
         Ok(PathBuf::from(String::from_utf8_lossy(&bytes[..len]).into_owned()))
@@ -223,7 +161,7 @@ impl Ring {
 
     /// Returns the log offset up to which QEMU has written (when recording) or read (when replaying).
     pub fn offset(&self) -> Result<u64> {
-        self.read_u64(WRITTEN)
+        self.read_u64(at!(log_offset))
     }
 
     /// Returns the log offset up to which the node has consumed the bytes.
@@ -236,7 +174,7 @@ impl Ring {
         if self.consumed == 0 {
             // The log's header is not in the ring, so the tap may have set the consumed offset to the end of
             // that header. Read the offset from the file.
-            self.consumed = self.read_u64(CONSUMED)?;
+            self.consumed = self.read_u64(at!(consumed))?;
         }
         let from = from.max(self.consumed);
         let end = self.offset()?;
@@ -264,7 +202,7 @@ impl Ring {
         let free = BYTES - used.with_context(|| format!("{} is damaged", self.path.display()))?;
         let bytes = &bytes[..bytes.len().min(free as usize)];
         self.write_bytes(written, bytes)?;
-        self.set(WRITTEN, written + bytes.len() as u64)?;
+        self.set(at!(log_offset), written + bytes.len() as u64)?;
         Ok(bytes.len())
     }
 
@@ -275,13 +213,13 @@ impl Ring {
         let bytes = &bytes[..bytes.len().min(free as usize)];
         self.write_bytes(self.fed, bytes)?;
         self.fed += bytes.len() as u64;
-        self.set(FED, self.fed)?;
+        self.set(at!(fed), self.fed)?;
         Ok(bytes.len())
     }
 
     /// Tells the tap how many ranges the node has written to the file of holds in [`TapMode::Follow`].
     pub fn set_holds_listed(&self, count: u64) -> Result<()> {
-        self.set(HOLDS_LISTED, count)
+        self.set(at!(holds_listed), count)
     }
 
     fn write_bytes(&self, offset: u64, bytes: &[u8]) -> Result<()> {
@@ -300,25 +238,25 @@ impl Ring {
     /// Freezes or unfreezes QEMU's monotonic clock.
     pub fn freeze_clock(&self, is_frozen: bool) -> Result<()> {
         if is_frozen {
-            self.set(FROZEN_AT, 0)?;
+            self.set(at!(frozen_at), 0)?;
         }
-        self.set(FREEZES_CLOCK, u64::from(is_frozen))
+        self.set(at!(freezes_clock), u64::from(is_frozen))
     }
 
     /// Returns the time at which the clock is frozen, in nanoseconds, or `None` if QEMU has not read the
     /// clock since the freeze.
     pub fn frozen_at(&self) -> Result<Option<u64>> {
-        Ok(Some(self.read_u64(FROZEN_AT)?).filter(|limit| *limit != 0))
+        Ok(Some(self.read_u64(at!(frozen_at))?).filter(|limit| *limit != 0))
     }
 
     /// Returns whether the tap library prevents timers from firing while the guest is paused.
     pub fn holds_timers(&self) -> Result<bool> {
-        Ok(self.read_u64(HOLDS_TIMERS)? != 0)
+        Ok(self.read_u64(at!(holds_timers))? != 0)
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.
     pub fn registers_chardevs(&self) -> Result<bool> {
-        Ok(self.read_u64(REGISTERS_CHARDEVS)? != 0)
+        Ok(self.read_u64(at!(registers_chardevs))? != 0)
     }
 
     /// Returns a function that reports whether the guest has used semihosting to read the standard input that it
@@ -328,43 +266,43 @@ impl Ring {
             self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
         Ok(Box::new(move || {
             let mut flag = [0; 8];
-            file.read_exact_at(&mut flag, HAS_READ_STDIN).is_ok() && flag != [0; 8]
+            file.read_exact_at(&mut flag, at!(has_read_stdin)).is_ok() && flag != [0; 8]
         }))
     }
 
     /// Returns whether QEMU has stopped logging disk requests and input, because a monitor command had deadlocked.
     pub(crate) fn has_unlogged_events(&self) -> Result<bool> {
-        Ok(self.read_u64(HAS_UNLOGGED_EVENTS)? != 0)
+        Ok(self.read_u64(at!(has_unlogged_events))? != 0)
     }
 
     /// Returns the monitor commands that the tap has intercepted.
     pub(crate) fn monitor_commands(&self) -> Result<MonitorCommands> {
-        self.read_u64(MONITOR_COMMANDS).map(MonitorCommands)
+        self.read_u64(at!(monitor_commands)).map(MonitorCommands)
     }
 
     /// Tells the tap to let the monitor command `quit` end QEMU from now on.
     pub(crate) fn allow_quit(&self) -> Result<()> {
-        self.set(ALLOWS_QUIT, 1)
+        self.set(at!(allows_quit), 1)
     }
 
     /// Tells the tap to let QEMU's main loop run for as long as the replay stays at log offset `offset`.
     pub fn wake_main_loop(&self, offset: u64) -> Result<()> {
-        self.set(WAKES_AT, offset.wrapping_add(1))
+        self.set(at!(wakes_at), offset.wrapping_add(1))
     }
 
     /// Tells the tap to zero the slack of QEMU's heap allocations.
     pub fn zero_slack(&self) -> Result<()> {
-        self.set(ZEROES_SLACK, 1)
+        self.set(at!(zeroes_slack), 1)
     }
 
     /// Returns the id of the last process that loaded the tap, or 0 if none has.
     pub fn qemu_pid(&self) -> Result<u64> {
-        self.read_u64(QEMU_PID)
+        self.read_u64(at!(qemu_pid))
     }
 
     /// Tells the tap to record or replay the guest's semihosting calls.
     pub fn enable_semihosting(&self, setting: Semihosting) -> Result<()> {
-        self.set(SEMIHOSTING, setting as u64)
+        self.set(at!(semihosting), setting as u64)
     }
 
     /// Clears the node's process id in the header. The tap uses that id to detect that the node has exited,
@@ -372,48 +310,52 @@ impl Ring {
     /// then kill QEMU when the node exits.
     pub fn clear_node_pid(&self) -> Result<()> {
         self.file
-            .write_all_at(&0u64.to_le_bytes(), NODE_PID)
+            .write_all_at(&0u64.to_le_bytes(), at!(node_pid))
             .context("cannot write the ring buffer shared with QEMU")
     }
 
     /// Notes in the header that QEMU runs without the tap library, so each event's thread must be inferred
     /// from the log.
     pub fn set_inferred_roles(&self) -> Result<()> {
-        self.set(INFERS_ROLES, 1)
+        self.set(at!(infers_roles), 1)
     }
 
     /// Returns whether the thread that handled each event is observed by the tap library or inferred from the
     /// log.
     pub fn roles(&self) -> Result<RoleSource> {
-        Ok(if self.read_u64(INFERS_ROLES)? == 0 { RoleSource::Tap } else { RoleSource::ByRule })
+        Ok(if self.read_u64(at!(infers_roles))? == 0 { RoleSource::Tap } else { RoleSource::ByRule })
     }
 
     /// Records that a QEMU without the tap has closed its log.
     pub fn close(&self) -> Result<()> {
         let stage = (Stage::Closed as u32).to_ne_bytes();
-        self.file.write_all_at(&stage, STAGE).context("cannot write the ring buffer shared with QEMU")
+        self.file.write_all_at(&stage, at!(stage)).context("cannot write the ring buffer shared with QEMU")
     }
 
     /// Frees the ring's space before log offset `offset`, whose bytes must already be stored elsewhere.
     /// `position` is the log position at that offset.
     pub fn release(&mut self, offset: u64, position: Position) -> Result<()> {
         self.consumed = offset;
-        // Use a single write, so that crash recovery sees either all of the new values or none.
+        // Use a single write, so that crash recovery sees either all of the new values or none. The four fields
+        // are adjacent in the header.
         let numbers = [offset, self.marks_consumed, position.icount, position.event];
         let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
         self.file
-            .write_all_at(&bytes, CONSUMED)
+            .write_all_at(&bytes, at!(consumed))
             .with_context(|| format!("cannot write {}", self.path.display()))
     }
 
     /// Returns the log position at the consumed offset.
     pub fn position(&self) -> Result<Position> {
-        Ok(Position { icount: self.read_u64(POSITION)?, event: self.read_u64(POSITION + 8)? })
+        Ok(Position {
+            icount: self.read_u64(at!(consumed_icount))?,
+            event: self.read_u64(at!(consumed_event))?,
+        })
     }
 
     /// Returns the log's format.
     pub fn dialect(&self) -> Result<Dialect> {
-        let number = self.read_u64(DIALECT)?;
+        let number = self.read_u64(at!(dialect))?;
         let at = DIALECTS.iter().position(|known| *known == number);
         // Ring files left by release 0.4.0 do not specify a log format, so default to the oldest format.
         Ok(Dialect::ALL[at.unwrap_or(0)])
@@ -424,22 +366,22 @@ impl Ring {
     pub fn take_marks(&mut self) -> Result<Vec<(u64, Thread)>> {
         let (marks, taken) = self.marks_since(self.marks_consumed)?;
         self.marks_consumed = taken;
-        self.set(MARKS_CONSUMED, taken)?;
+        self.set(at!(marks_consumed), taken)?;
         Ok(marks)
     }
 
     /// Returns all marks that are still in the ring. This includes consumed marks, which crash recovery may
     /// need again.
     pub fn all_marks(&self) -> Result<Vec<(u64, Thread)>> {
-        let written = self.read_u64(MARKS_WRITTEN)?;
+        let written = self.read_u64(at!(marks_written))?;
         Ok(self.marks_since(written.saturating_sub(MARKS))?.0)
     }
 
     fn marks_since(&self, from: u64) -> Result<(Vec<(u64, Thread)>, u64)> {
-        let written = self.read_u64(MARKS_WRITTEN)?;
+        let written = self.read_u64(at!(marks_written))?;
         ensure!(written.saturating_sub(from) <= MARKS, "{} is damaged", self.path.display());
         // Validate the capacity again, because QEMU maps the file and could have overwritten the value.
-        let bytes = self.read_u64(BYTE_CAPACITY_FIELD)?;
+        let bytes = self.read_u64(at!(byte_capacity))?;
         ensure!(bytes == 0 || bytes == BYTES, "{} has an unexpected ring capacity", self.path.display());
         let base = PAGE + bytes;
         let mut marks = Vec::with_capacity(written.saturating_sub(from) as usize);
@@ -473,7 +415,7 @@ mod tests {
         for (written, is_valid) in
             [(u64::MAX - BYTES, true), (u64::MAX - BYTES + 1, false), (u64::MAX, false)]
         {
-            ring.set(WRITTEN, written)?;
+            ring.set(at!(log_offset), written)?;
             ring.release(written, Position::default())?;
             let pushed = Ring::open(&path)?.push(b"warp").map_err(|error| error.to_string());
             let expected = if is_valid { Ok(4) } else { Err(format!("{} is damaged", path.display())) };
