@@ -38,12 +38,25 @@ struct Extent {
     end_event: u64,
 }
 
-/// The outbox of one recording.
+/// The outbox of one recording: a FIFO queue of the chunks that the store has not acknowledged.
+///
+/// Invariants:
+/// - Chunks keep their order: `pending` holds the older ones, and `waiting` the newer ones. The caller pushes them in
+///   the order of their events.
+/// - A chunk leaves the queue only through [`Outbox::acknowledge`]. A failed write leaves it in `waiting`, and the next
+///   attempt overwrites the torn frame.
+/// - `pending_bytes` is the total size of `pending`. It exceeds `bytes_max` only if a single chunk is pending.
+/// - `waiting` has no limit of its own. The caller pauses the guest while [`Outbox::is_full`] returns true.
+/// - Holes cover only acknowledged chunks, and never the header.
+/// - The file has its header and is locked from the moment it gets its name. An unlocked outbox is therefore abandoned.
+/// - The file is never synced. It survives a crash of the recorder, but may lose chunks if the host crashes.
 #[derive(Debug)]
 pub struct Outbox {
     path: PathBuf,
     file: File,
+    /// The offset at which the next frame is written.
     end: u64,
+    /// The offset up to which disk space has been freed.
     punched: u64,
     /// The unacknowledged chunks in the file, oldest first.
     pending: VecDeque<Extent>,
@@ -52,6 +65,7 @@ pub struct Outbox {
     bytes_max: u64,
     /// The chunks that are held in memory because the outbox or the disk is full.
     waiting: VecDeque<Chunk>,
+    /// Whether the outbox has been full, and has not drained to half its limit since.
     is_draining: bool,
 }
 

@@ -57,12 +57,28 @@ impl MonitorCommands {
     }
 }
 
-/// An open ring file.
+/// The node's handle on a ring file. It takes the log from a recording QEMU, observes a replaying QEMU, or feeds a
+/// growing log to one.
+///
+/// Invariants:
+/// - Log offsets and mark counts are absolute. They are reduced modulo a ring's capacity only to access it.
+/// - The tap publishes a byte's mark before the byte. Marks that are taken after [`Ring::read`] therefore cover
+///   all bytes that it returned.
+/// - While recording, the bytes from the consumed offset on are never overwritten: the tap blocks, and [`Ring::push`]
+///   accepts only what fits. The caller releases bytes only once their events are in the outbox, so a crash of the
+///   node loses none.
+/// - The consumed offset and its position change in one write, so crash recovery sees a matching pair.
+/// - The tap blocks instead of overwriting a mark that has not been taken, so the caller must keep taking marks, even
+///   if it does not need them.
+/// - [`Ring::feed`] stays at most half a ring ahead of QEMU's offset, so QEMU can seek backwards.
+/// - QEMU can write to the whole file, so a length that comes from the header is checked before it is allocated.
 #[derive(Debug)]
 pub struct Ring {
     file: File,
     path: PathBuf,
+    /// The log offset before which the bytes have been released.
     consumed: u64,
+    /// The number of marks that [`Ring::take_marks`] has returned.
     marks_consumed: u64,
     /// The log offset up to which [`Ring::feed`] has written.
     fed: u64,
