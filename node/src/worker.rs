@@ -6,6 +6,7 @@ mod heartbeat;
 mod lease;
 mod memory;
 mod queries;
+mod task_build;
 
 use crate::backend::{Emulators, TaskContext};
 use crate::control::Control;

@@ -1,15 +1,15 @@
 //! Executes one leased task.
 
 use super::memory::MemoryDemand;
+use super::task_build::TaskBuild;
 use super::{Worker, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
 use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
-use heddle_proto::archive::MAINTAINER;
 use heddle_proto::verdict::{Overrides, TaskResult};
-use heddle_proto::verification::{self, FOLLOWER};
+use heddle_proto::verification;
 use heddle_proto::wire::{RecordingState, TaskKind};
 use heddle_proto::{CheckpointKind, RecordingId, Verdict, v1};
 use heddle_replay_engine::Snapshot;
@@ -20,9 +20,9 @@ impl Worker {
     pub(super) async fn execute(&self, task: &v1::Task, control: Control) -> Result<TaskResult> {
         check_roles(&task.roles)?;
         let id = RecordingId::from_slice(&task.recording)?;
-        match task.kind.parse()? {
-            TaskKind::Replay if task.build == FOLLOWER => self.follow(id, control).await,
-            TaskKind::Replay => {
+        match (task.kind.parse()?, TaskBuild::of(task)) {
+            (TaskKind::Replay, TaskBuild::Follower) => self.follow(id, control).await,
+            (TaskKind::Replay, _) => {
                 let (recording, _memory) = self.admit(id).await?;
                 // A match on the committed part of the log would mark the whole recording as verified.
                 ensure!(recording.row.state != RecordingState::Recording, "the recording has not ended yet");
@@ -45,7 +45,7 @@ impl Worker {
                 }
                 Ok(replayed.result)
             }
-            TaskKind::Lockstep => {
+            (TaskKind::Lockstep, _) => {
                 let (recording, _memory) = self.admit(id).await?;
                 let Comparison { finding, replayed_instructions } = recording
                     .backend()
@@ -53,7 +53,7 @@ impl Worker {
                     .await?;
                 Ok(TaskResult::Lockstep { finding, replayed_instructions })
             }
-            TaskKind::Index => {
+            (TaskKind::Index, _) => {
                 let (recording, _memory) = self.admit(id).await?;
                 let snapshots = recording
                     .backend()
@@ -61,18 +61,18 @@ impl Worker {
                     .await?;
                 Ok(TaskResult::Index { snapshots })
             }
-            TaskKind::Record => {
+            (TaskKind::Record, _) => {
                 let (template, _memory) = self.admit(id).await?;
                 let _slot = control.acquire_slot().await;
                 Ok(TaskResult::Recorded(guest::run(&template, &self.screens, task, control).await?))
             }
-            TaskKind::Archive if task.build == MAINTAINER => {
+            (TaskKind::Archive, TaskBuild::Maintainer) => {
                 let maintenance = serde_json::from_slice(&task.guest)
                     .context("cannot parse the maintenance task; upgrade this node")?;
                 let running = archive::maintenance::run(&self.context, id, maintenance);
                 control.unless_cancelled(running).await.map(TaskResult::Archived)
             }
-            TaskKind::Archive => {
+            (TaskKind::Archive, _) => {
                 // An archive step mostly waits for the network. It therefore waits for a slot as other tasks
                 // do, but frees the slot at once so that another task can use it.
                 drop(control.acquire_slot().await);

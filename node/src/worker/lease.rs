@@ -3,6 +3,7 @@
 //! Tasks are leased in advance only while short tasks run. During a long task, they would wait although another node
 //! might be idle.
 
+use super::task_build::TaskBuild;
 use super::{RETRY_DELAY, Worker, lease_key, needs_another_build};
 use crate::control::Control;
 use crate::error::Inconclusive;
@@ -14,7 +15,6 @@ use heddle_proto::archive::MAINTAINER;
 use heddle_proto::report::{Conclusion, Judgement};
 use heddle_proto::v1;
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::verification::FOLLOWER;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,11 +31,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of long maintenance tasks that a cluster runs at once: one for the archive and one for backups. A node
 /// runs this many groups of maintenance tasks, plus one for each slot, so the long tasks never hold up the short ones.
 const LONG_MAINTENANCE_MAX: u32 = 2;
-
-/// Returns whether a task runs beside the node's slots, because it may take hours.
-fn takes_no_slot(task: &v1::Task) -> bool {
-    task.build == FOLLOWER || task.build == MAINTAINER
-}
 
 impl Worker {
     /// Leases and runs tasks until `is_replaced` returns true. The worker runs one such loop for each slot.
@@ -86,10 +81,11 @@ impl Worker {
         let reply = self.context.coordinator.clone().lease(request).await?.into_inner();
         let tasks: Vec<v1::Task> = reply.task.into_iter().chain(reply.more).collect();
         let Some(first) = tasks.first() else { return Ok(()) };
-        if takes_no_slot(first) {
+        let build = TaskBuild::of(first);
+        if build.takes_no_slot() {
             // These tasks run in the background, so this loop goes on leasing.
             let worker = self.clone();
-            let groups = u32::from(first.build == MAINTAINER);
+            let groups = u32::from(build == TaskBuild::Maintainer);
             self.maintenance_groups.fetch_add(groups, Ordering::Relaxed);
             tokio::spawn(async move {
                 let (reports, span) = worker.run_tasks(tasks).await;
@@ -167,7 +163,7 @@ impl Worker {
         let result = tokio::spawn(execution.instrument(span)).await;
         let result = result.unwrap_or_else(|error| Err(anyhow!("internal error on the node: {error}")));
         let started = ticket.started_at();
-        if !takes_no_slot(&task) {
+        if !TaskBuild::of(&task).takes_no_slot() {
             self.slots.record_duration(started.elapsed());
         }
         METRICS.record_task(started, &result);
