@@ -74,6 +74,14 @@ static NAP: AtomicI64 = AtomicI64::new(0);
 /// The log offset when the main loop last polled.
 static NAPPED_AT: AtomicU64 = AtomicU64::new(0);
 
+/// A range of the log that contains only vCPU events.
+struct HoldRange {
+    start: u64,
+    end: u64,
+    /// Whether the range leads up to a shutdown event (see [`STRICT`]).
+    is_strict: bool,
+}
+
 /// Wakes the main loop if it is waiting for the log to pass offset `at`.
 pub fn log_advanced(at: u64) {
     if at > WAKE_AT.load(Ordering::SeqCst) {
@@ -121,24 +129,24 @@ fn hold(is_strict: bool) {
         // SAFETY: the index is below the number of mapped pairs.
         let range = |next: u64| unsafe {
             let pair = HOLDS.load(Ordering::Relaxed).add((next % capacity) as usize * 2);
-            (*pair, *pair.add(1) & !STRICT, *pair.add(1) & STRICT != 0)
+            HoldRange { start: *pair, end: *pair.add(1) & !STRICT, is_strict: *pair.add(1) & STRICT != 0 }
         };
-        while next < count && range(next).1 < at {
+        while next < count && range(next).end < at {
             next += 1;
         }
         HOLD_NEXT.store(next, Ordering::Relaxed);
-        if next >= count || at <= range(next).0 || (is_strict && !range(next).2) {
+        if next >= count || at <= range(next).start || (is_strict && !range(next).is_strict) {
             return;
         }
         SIGNALLED.store(0, Ordering::SeqCst);
         SLEEPER.store(1, Ordering::SeqCst);
-        WAKE_AT.store(range(next).1, Ordering::SeqCst);
-        if AT.load(Ordering::SeqCst) <= range(next).1 {
+        WAKE_AT.store(range(next).end, Ordering::SeqCst);
+        if AT.load(Ordering::SeqCst) <= range(next).end {
             // SAFETY: the futex word and the timeout are statics.
             unsafe { syscall(SYS_FUTEX, SLEEPER.as_ptr(), FUTEX_WAIT_PRIVATE, 1, &raw const HOLD) };
         }
         WAKE_AT.store(u64::MAX, Ordering::SeqCst);
-        if AT.load(Ordering::SeqCst) == at && (!range(next).2 || is_woken_by_node()) {
+        if AT.load(Ordering::SeqCst) == at && (!range(next).is_strict || is_woken_by_node()) {
             TIMED_OUT_AT.store(at, Ordering::Relaxed);
             return;
         }

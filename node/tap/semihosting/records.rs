@@ -53,11 +53,19 @@ pub enum Call {
     Pid = 17,
 }
 
+/// The recorded outcome of a host call.
+struct Answer {
+    call: u8,
+    /// The value of `errno` after the call.
+    error: u8,
+    result: i64,
+}
+
 struct State {
     /// While recording, the guest's handles if the log ends with what may be a request's exception.
     request: Option<Handles>,
-    /// In a replay, the call, error number and result of the latest record, until QEMU makes that call.
-    answer: Option<(u8, u8, i64)>,
+    /// In a replay, the answer in the latest record, until QEMU makes that call.
+    answer: Option<Answer>,
     /// The data of the latest record.
     data: *mut u8,
     data_bytes: usize,
@@ -153,7 +161,8 @@ pub fn skip() {
         handles::restore(&before);
         with_state(|state| {
             if call != Call::More as u8 {
-                (state.answer, state.data_bytes) = (Some((call, error, result)), 0);
+                state.answer = Some(Answer { call, error, result });
+                state.data_bytes = 0;
             }
             // SAFETY: `data` is null or an allocation, and has room for the new bytes once `realloc` has succeeded.
             unsafe {
@@ -170,7 +179,7 @@ pub fn skip() {
 /// if the latest record is for another call or has been used.
 pub fn take(call: Call, buffer: &mut [u8]) -> Option<i64> {
     with_state(|state| {
-        let (_, error, result) = state.answer.take_if(|(recorded, ..)| *recorded == call as u8)?;
+        let Answer { error, result, .. } = state.answer.take_if(|answer| answer.call == call as u8)?;
         // SAFETY: `data` holds `data_bytes` bytes, and is not null once there is an answer.
         unsafe { buffer.as_mut_ptr().copy_from(state.data, state.data_bytes.min(buffer.len())) };
         set_errno(error.into());
