@@ -44,6 +44,16 @@ struct Inner {
     outbox: Option<Outbox>,
 }
 
+/// The end of a recording's closed chunks.
+pub struct ChunksEnd {
+    /// The number of events in the chunks.
+    pub events: u64,
+    /// The number of chunks.
+    pub chunks: u64,
+    /// The id of the last chunk.
+    pub last_chunk: Hash,
+}
+
 impl Chunker {
     /// Creates a chunker that adds its chunks to `outbox`.
     pub fn new(builder: ChunkBuilder, outbox: Outbox) -> Chunker {
@@ -110,12 +120,11 @@ impl Chunker {
         }
     }
 
-    /// Returns the number of events in closed chunks, the number of closed chunks, and the id of the last
-    /// one.
-    pub fn end(&self) -> (u64, u64, Hash) {
+    /// Returns the end of the closed chunks.
+    pub fn end(&self) -> ChunksEnd {
         let inner = self.lock();
-        let (events, last) = inner.builder.end();
-        (events, inner.chunks, last)
+        let (events, last_chunk) = inner.builder.end();
+        ChunksEnd { events, chunks: inner.chunks, last_chunk }
     }
 
     /// Returns the total size of the closed chunks.

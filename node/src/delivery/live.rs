@@ -170,14 +170,14 @@ impl LiveRecording {
             self.snapshot_uploads = None;
             stored.context("the snapshot upload task failed")??;
         }
-        let (events, chunks, last) = self.chunker.end();
-        let sealed = self.store.seal(self.id, self.epoch, events, last, is_cut);
+        let end = self.chunker.end();
+        let sealed = self.store.seal(self.id, self.epoch, end.events, end.last_chunk, is_cut);
         sealed.await.context("cannot seal the recording")?;
         if let Some(outbox) = self.chunker.take_outbox() {
             outbox.remove()?;
         }
         done();
-        if chunks > FEW_CHUNKS {
+        if end.chunks > FEW_CHUNKS {
             compact(&self.store, self.id, self.epoch).await;
         }
         // Wait for the upload task to end, so that its tracing spans are closed before the process exits.

@@ -47,11 +47,13 @@ pub struct Qcow2<'f> {
     pub has_backing: bool,
     /// Whether the reference counts may be wrong, because the image has `lazy_refcounts` and was not closed.
     pub is_dirty: bool,
-    snapshots: (u32, u64),
-    /// The offset and the number of entries of the L1 table for the current contents.
-    l1: (u64, u64),
-    /// The offset and the number of clusters of the refcount table.
-    refcounts: (u64, u64),
+    snapshot_count: u32,
+    snapshots_offset: u64,
+    /// The offset of the L1 table for the current contents.
+    l1_offset: u64,
+    l1_entries: u64,
+    refcounts_offset: u64,
+    refcounts_clusters: u64,
 }
 
 /// An internal snapshot of a qcow2 image.
@@ -106,9 +108,12 @@ impl<'f> Qcow2<'f> {
             guest_bytes: be64(&header, 24),
             has_backing: be64(&header, 8) != 0,
             is_dirty: incompatible & 1 != 0,
-            snapshots: (be32(&header, 60), be64(&header, 64)),
-            l1: (be64(&header, 40), be32(&header, 36).into()),
-            refcounts: (be64(&header, 48), be32(&header, 56).into()),
+            snapshot_count: be32(&header, 60),
+            snapshots_offset: be64(&header, 64),
+            l1_offset: be64(&header, 40),
+            l1_entries: be32(&header, 36).into(),
+            refcounts_offset: be64(&header, 48),
+            refcounts_clusters: be32(&header, 56).into(),
         })
     }
 
@@ -122,7 +127,8 @@ impl<'f> Qcow2<'f> {
 
     /// Returns the snapshot called `name`.
     pub fn snapshot(&self, name: &str) -> Result<Snapshot> {
-        let (count, mut at) = self.snapshots;
+        let count = self.snapshot_count;
+        let mut at = self.snapshots_offset;
         ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
         for _ in 0..count {
             let head = self.read(at, 40)?;

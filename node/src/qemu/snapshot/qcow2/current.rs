@@ -11,7 +11,7 @@ use std::io;
 impl Qcow2<'_> {
     /// Calls `visit` with the index of each allocated cluster of the virtual disk, in ascending order.
     pub fn visit_current_clusters(&self, visit: impl FnMut(u64, Cluster) -> Result<()>) -> Result<()> {
-        let l1 = self.table(self.l1.0, self.l1.1)?;
+        let l1 = self.table(self.l1_offset, self.l1_entries)?;
         let current = Snapshot { id: String::new(), l1, vm_state_bytes: 0, guest_bytes: self.guest_bytes };
         self.visit_clusters(&current, visit)
     }
@@ -29,7 +29,7 @@ impl Qcow2<'_> {
     /// Returns whether QEMU has emptied an image that [`super::write`] created, as it does after a `commit`. QEMU then
     /// moves the refcount table to the second cluster, unless the image has snapshots.
     pub fn was_emptied(&self) -> bool {
-        self.refcounts.0 == self.cluster
+        self.refcounts_offset == self.cluster
     }
 
     /// Returns whether the file has data that no table refers to. QEMU writes a cluster's data at once and its table
@@ -42,8 +42,9 @@ impl Qcow2<'_> {
             (clusters.start..clusters.end.min(file_clusters))
                 .for_each(|at| is_referenced[at as usize] = true);
         };
-        let mut l1_tables = vec![self.l1];
-        let (snapshots, mut at) = self.snapshots;
+        let mut l1_tables = vec![(self.l1_offset, self.l1_entries)];
+        let snapshots = self.snapshot_count;
+        let mut at = self.snapshots_offset;
         ensure!(snapshots <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({snapshots})");
         for _ in 0..snapshots {
             let head = self.read(at, 40)?;
@@ -60,7 +61,10 @@ impl Qcow2<'_> {
             l2_tables.extend(self.table(offset, entries)?.into_iter().map(|entry| entry & OFFSET));
         }
         l2_tables.remove(&0);
-        let pointers = l2_tables.into_iter().map(|offset| (offset, 1)).chain([self.refcounts]);
+        let pointers = l2_tables
+            .into_iter()
+            .map(|offset| (offset, 1))
+            .chain([(self.refcounts_offset, self.refcounts_clusters)]);
         for (offset, clusters) in pointers {
             mark(offset, clusters * self.cluster);
             self.table(offset, clusters * self.cluster / 8)?
@@ -81,7 +85,8 @@ impl Qcow2<'_> {
     /// Returns the names of all snapshots.
     pub(crate) fn snapshot_names(&self) -> Result<Vec<String>> {
         let mut names = vec![];
-        let (count, mut at) = self.snapshots;
+        let count = self.snapshot_count;
+        let mut at = self.snapshots_offset;
         ensure!(count <= SNAPSHOTS_MAX, "the qcow2 file has too many snapshots ({count})");
         for _ in 0..count {
             let head = self.read(at, 40)?;
