@@ -8,7 +8,7 @@ use crate::Hits;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
-use crate::observe::job::{Goal, Job, SpanFacts};
+use crate::observe::job::{FunctionAt, Goal, Job, SpanFacts};
 use crate::observe::trap_log::{self, Logged};
 use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
 use crate::runtime::GrowingFile;
@@ -130,10 +130,10 @@ impl Blocks {
         let exit =
             all.last().map_or(Exit::Jump, |last| self.qemu.instruction_set.exit(&self.qemu.encoding(last)));
         let doubtful =
-            last.first().map(|first| segment(last, self.job.function_at(first.pc).0, exit, 1, None));
+            last.first().map(|first| segment(last, self.job.function_at(first.pc).function, exit, 1, None));
         let mut parts = Vec::from_iter(last.first().zip(doubtful));
         while let Some(first) = rest.first() {
-            let (function, boundary) = self.job.function_at(first.pc);
+            let FunctionAt { function, boundary } = self.job.function_at(first.pc);
             let count = rest.partition_point(|instruction| instruction.pc < boundary).max(1);
             let exit = if count == rest.len() && doubtful.is_none() { exit } else { Exit::Jump };
             parts.push((first, segment(&rest[..count], function, exit, rest.len() as u64, doubtful)));
@@ -161,7 +161,7 @@ impl Blocks {
     pub fn finish(&mut self, pc: u64) -> SpanCounts {
         self.leave_at(self.span.to, pc, self.span.traps.len());
         // Count a call that the span's last instruction has made, because the next span cannot see it.
-        self.enter(pc, self.job.function_at(pc).0);
+        self.enter(pc, self.job.function_at(pc).function);
         self.hits.flush();
         if self.job.goal != Goal::Profile {
             return SpanCounts::default();
@@ -212,7 +212,8 @@ impl Blocks {
         self.tree.add(&self.cursor, self.icount, self.icount + current.sizes.len() as u64);
         self.icount += current.sizes.len() as u64;
         // A conditional call or return that was not taken continues with the next instruction.
-        if next_pc != current.end || current.exit == Exit::Call && self.job.function_at(next_pc).0 == next_pc
+        if next_pc != current.end
+            || current.exit == Exit::Call && self.job.function_at(next_pc).function == next_pc
         {
             self.cursor.exit = current.exit;
             if current.exit != Exit::Jump && self.job.goal == Goal::Handlers {

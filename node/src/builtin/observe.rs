@@ -92,8 +92,8 @@ fn run(
         machine.detach::<Profiler>().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
     let shift = span.manifest().builtin().map_or(0, |(spec, _)| spec.shift);
     let last = last.unwrap_or_else(|| clocks(machine));
-    counts.guest_ns = last.0.abs_diff(first.0);
-    counts.idle_ns = counts.guest_ns.saturating_sub((last.1 - first.1) << shift);
+    counts.guest_ns = last.guest_ns.abs_diff(first.guest_ns);
+    counts.idle_ns = counts.guest_ns.saturating_sub((last.instructions - first.instructions) << shift);
     std::mem::replace(&mut *written.lock(), Ok(())).context("cannot write the hits to a temporary file")?;
 
     let expected = &span.bounds.to_digest[..];
@@ -110,9 +110,14 @@ fn run(
     })
 }
 
-/// Returns the guest's clock, and the number of instructions that have advanced it.
-fn clocks(machine: &Machine) -> (i64, u64) {
-    (machine.virtual_now(), machine.icount() - machine.faults())
+/// The guest's clock, and the number of instructions that have advanced it.
+struct Clocks {
+    guest_ns: i64,
+    instructions: u64,
+}
+
+fn clocks(machine: &Machine) -> Clocks {
+    Clocks { guest_ns: machine.virtual_now(), instructions: machine.icount() - machine.faults() }
 }
 
 /// An observer that lists traps and, if the job asks for them, the events in their handlers.

@@ -5,7 +5,7 @@ use crate::observe::Job;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::Exit;
-use crate::observe::job::Goal;
+use crate::observe::job::{FunctionAt, Goal};
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
@@ -46,7 +46,7 @@ impl Profiler {
             let mut cursor = Cursor::new(number as u32, machine.icount() == 0);
             if machine.icount() > 0 {
                 // The hart's first event may be a trap, whose handler must know the function that it interrupts.
-                tree.enter(&mut cursor, pc, job.function_at(pc).0, machine.icount());
+                tree.enter(&mut cursor, pc, job.function_at(pc).function, machine.icount());
             }
             (cursor, 0)
         };
@@ -69,7 +69,7 @@ impl Profiler {
             // Count a call that the hart's last instruction has made, because the next span cannot see it.
             let (mut cursor, end) = self.harts[number];
             if cursor.end().is_some() {
-                let function = self.job.function_at(hart.pc).0;
+                let function = self.job.function_at(hart.pc).function;
                 self.enter(
                     &mut cursor,
                     function,
@@ -116,7 +116,7 @@ impl Profiler {
     /// parts instead.
     #[cold]
     fn load(&mut self, machine: &Machine, icount: u64, block: &ExecutedBlock) -> Option<[ExecutedBlock; 2]> {
-        let (function, boundary) = self.job.function_at(block.pc);
+        let FunctionAt { function, boundary } = self.job.function_at(block.pc);
         let end = block.pc.wrapping_add(block.bytes.into());
         if boundary < end
             && let Some(parts) = split(machine, block, boundary)

@@ -82,6 +82,14 @@ pub struct Ending {
     pub cutoff: Option<Cutoff>,
 }
 
+/// A point in a run.
+#[derive(Clone, Copy, Default)]
+struct RunPoint {
+    /// The time since the guest started.
+    time: Duration,
+    icount: u64,
+}
+
 /// The state of one run, as far as its end conditions are concerned.
 pub struct Judge {
     conditions: Conditions,
@@ -91,16 +99,16 @@ pub struct Judge {
     /// The time since the guest started.
     now: Duration,
     icount: u64,
-    /// The time and icount of the last output.
-    last_output: (Duration, u64),
+    /// The point of the last output.
+    last_output: RunPoint,
     /// The part of the current silence in which the guest was known to be executing instructions.
     busy_time: Duration,
     /// The code with which a user or the cluster asked to stop the guest.
     interrupt_code: Option<u16>,
     has_printed_until: bool,
     printed_lines: usize,
-    /// The time and icount at which the text of the stop cue was complete.
-    stop_cue_at: Option<(Duration, u64)>,
+    /// The point at which the text of the stop cue was complete.
+    stop_cue_at: Option<RunPoint>,
     /// The first failure and its time.
     failure: Option<(Failure, Duration)>,
 }
@@ -115,12 +123,12 @@ impl Judge {
             messages: fail_on.iter().map(|text| TextCounter::exact(text)).collect(),
             now: Duration::ZERO,
             icount: 0,
-            last_output: (Duration::ZERO, 0),
+            last_output: RunPoint::default(),
             busy_time: Duration::ZERO,
             interrupt_code: None,
             has_printed_until: false,
             printed_lines: 0,
-            stop_cue_at: stop_at.as_ref().is_some_and(|cue| cue.count == 0).then_some((Duration::ZERO, 0)),
+            stop_cue_at: stop_at.as_ref().is_some_and(|cue| cue.count == 0).then(RunPoint::default),
             failure: None,
             conditions,
         }
@@ -128,7 +136,8 @@ impl Judge {
 
     /// Processes console output that the guest printed at about `icount`.
     pub fn printed(&mut self, bytes: &[u8], icount: u64) {
-        (self.last_output, self.busy_time) = ((self.now, icount), Duration::ZERO);
+        self.last_output = RunPoint { time: self.now, icount };
+        self.busy_time = Duration::ZERO;
         for byte in bytes {
             if self.has_printed_until {
                 // The amount of output after that text depends on the host's speed, so it must not matter.
@@ -144,7 +153,7 @@ impl Judge {
             self.has_printed_until = self.until.push(*byte) > 0;
             let count = self.stop_cue.push(*byte);
             if self.conditions.options.stop_at.as_ref().is_some_and(|cue| count >= cue.count) {
-                self.stop_cue_at.get_or_insert((self.now, icount));
+                self.stop_cue_at.get_or_insert(RunPoint { time: self.now, icount });
             }
         }
     }
@@ -186,7 +195,7 @@ impl Judge {
 
     /// Returns the time for which the guest has been silent and has executed few instructions.
     pub fn idle_time(&self) -> Duration {
-        let instructions = self.icount.saturating_sub(self.last_output.1) as f64;
+        let instructions = self.icount.saturating_sub(self.last_output.icount) as f64;
         let is_idle = instructions < self.silence().as_secs_f64() * IDLE_INSTRUCTIONS_PER_SECOND;
         if is_idle { self.silence() } else { Duration::ZERO }
     }
@@ -265,15 +274,15 @@ impl Judge {
     }
 
     fn silence(&self) -> Duration {
-        self.now - self.last_output.0
+        self.now - self.last_output.time
     }
 
     fn has_reached_stop_cue(&self) -> bool {
-        let (Some(cue), Some((time, start))) = (&self.conditions.options.stop_at, self.stop_cue_at) else {
+        let (Some(cue), Some(at)) = (&self.conditions.options.stop_at, self.stop_cue_at) else {
             return false;
         };
-        self.now >= time + self.conditions.watch_after_cue
-            && (self.icount >= start.saturating_add(cue.offset) || self.idle_time() >= IDLE_AFTER_CUE)
+        self.now >= at.time + self.conditions.watch_after_cue
+            && (self.icount >= at.icount.saturating_add(cue.offset) || self.idle_time() >= IDLE_AFTER_CUE)
     }
 
     fn exceeded_limit(&self) -> Option<String> {

@@ -62,14 +62,22 @@ pub struct SpanFacts {
     pub inputs: Vec<[u64; 1]>,
 }
 
+/// The function that contains an address.
+#[derive(Clone, Copy, Debug)]
+pub struct FunctionAt {
+    /// The start of the function, or [`NO_FUNCTION`].
+    pub function: u64,
+    /// The next address at which the function changes.
+    pub boundary: u64,
+}
+
 impl Job {
-    /// Returns the start of the function that contains `pc`, or [`NO_FUNCTION`]. Also returns the next address at
-    /// which the function changes.
-    pub fn function_at(&self, pc: u64) -> (u64, u64) {
+    /// Returns the function that contains `pc`.
+    pub fn function_at(&self, pc: u64) -> FunctionAt {
         match self.functions.get(self.functions.partition_point(|[_, end]| *end <= pc)) {
-            Some(&[start, end]) if start <= pc => (start, end),
-            Some(&[start, _]) => (NO_FUNCTION, start),
-            None => (NO_FUNCTION, u64::MAX),
+            Some(&[start, end]) if start <= pc => FunctionAt { function: start, boundary: end },
+            Some(&[start, _]) => FunctionAt { function: NO_FUNCTION, boundary: start },
+            None => FunctionAt { function: NO_FUNCTION, boundary: u64::MAX },
         }
     }
 

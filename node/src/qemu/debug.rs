@@ -185,7 +185,7 @@ impl Replays {
             drop(stepper);
             let last = match at {
                 Some(at) => at,
-                None => stop::last_icount_before_exit(span, &self.build, icount, &|| false)?.0,
+                None => stop::last_icount_before_exit(span, &self.build, icount, &|| false)?.last_icount,
             };
             return Ok(Replay { early_end: Some(reason), ..self.replay_to(span, last, false, is_first)? });
         }

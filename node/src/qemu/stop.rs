@@ -30,10 +30,10 @@ pub(crate) fn locate(
         Reached::Target | Reached::Stuck(_) => return Ok((None, replay.icount - from)),
         Reached::Exited(_) => {
             drop(replay);
-            let last;
-            (last, replayed) = last_icount_before_exit(span, build, to, is_cancelled)?;
+            let search = last_icount_before_exit(span, build, to, is_cancelled)?;
+            replayed = search.replayed_instructions;
             replay = Stepper::start(span, build, false)?;
-            if replay.advance(last)? != Reached::Target {
+            if replay.advance(search.last_icount)? != Reached::Target {
                 return Ok((None, replayed));
             }
             "exit"
@@ -54,14 +54,19 @@ pub(crate) fn locate(
     Ok((Some(finding), replayed))
 }
 
-/// Returns the last icount at which a replay can pause, given that QEMU exits before it reaches `to`. Also
-/// returns the number of instructions replayed.
+/// The result of the search for the point at which QEMU exits.
+pub(super) struct ExitSearch {
+    pub(super) last_icount: u64,
+    replayed_instructions: u64,
+}
+
+/// Finds the last icount at which a replay can pause, given that QEMU exits before it reaches `to`.
 pub(super) fn last_icount_before_exit(
     span: &QemuSpan,
     build: &QemuBuild,
     to: u64,
     is_cancelled: &dyn Fn() -> bool,
-) -> Result<(u64, u64)> {
+) -> Result<ExitSearch> {
     let mut reached = span.from.icount;
     let mut missed = to;
     let mut replayed = 0;
@@ -77,5 +82,5 @@ pub(super) fn last_icount_before_exit(
         }
         replayed += replay.icount - span.from.icount;
     }
-    Ok((reached, replayed))
+    Ok(ExitSearch { last_icount: reached, replayed_instructions: replayed })
 }

@@ -41,14 +41,14 @@ const STACK_BYTES: u64 = 2048;
 #[boxed]
 pub(super) async fn complete(
     recording: &Recording,
-    (icount, cpu): (u64, u32),
+    icount: u64,
+    cpu: u32,
     mut inner: Backtrace,
     symbols: Arc<GuestSymbols>,
     control: Control,
 ) -> Vec<Frame> {
     let pc = inner.frames.first().map_or(0, |frame| frame.pc.0);
-    let mut history =
-        History { recording, symbols, control, cpu, end: (icount, pc), events: vec![], start: None };
+    let mut history = History { recording, symbols, control, cpu, icount, pc, events: vec![], start: None };
     let mut frames = vec![];
     let mut is_guess = false;
     for _ in 0..NESTING_MAX {
@@ -88,8 +88,10 @@ struct History<'a> {
     symbols: Arc<GuestSymbols>,
     control: Control,
     cpu: u32,
-    /// The icount and the pc at which the backtrace starts.
-    end: (u64, u64),
+    /// The icount at which the backtrace starts.
+    icount: u64,
+    /// The program counter at that icount.
+    pc: u64,
     /// The hits of [`Goal::Handlers`] before the frames that remain to be explained.
     events: Vec<RawHit>,
     /// The icount from which `events` is complete.
@@ -129,7 +131,7 @@ impl History<'_> {
     /// Returns the last trap that has not returned.
     async fn find_open(&mut self, inner: &Backtrace) -> Result<Option<Handler>> {
         let limit =
-            if inner.handler.is_some() { 0 } else { self.end.0.saturating_sub(SEARCHED_INSTRUCTIONS) };
+            if inner.handler.is_some() { 0 } else { self.icount.saturating_sub(SEARCHED_INSTRUCTIONS) };
         loop {
             let open = self.handlers().into_iter().find(|handler| handler.is_open);
             let is_exhausted =
@@ -189,7 +191,7 @@ impl History<'_> {
     /// Adds the events of the span before the known ones.
     async fn fetch_earlier(&mut self) -> Result<()> {
         let Recording { context, row, manifest } = self.recording;
-        let (icount, pc) = self.end;
+        let History { icount, pc, .. } = *self;
         let mut bounds = bounds_before(row, self.start.unwrap_or(icount).saturating_sub(1));
         if let Some(snapshot) = usable_snapshots(row).find(|snapshot| Some(snapshot.icount) == self.start) {
             bounds = ending_at(bounds, snapshot);

@@ -28,12 +28,18 @@ const BATCH_INSTRUCTIONS: usize = 64;
 /// The smallest page of any CPU.
 const PAGE_BYTES: u64 = 1024;
 
+/// A range of the guest's virtual memory.
+#[derive(Clone, Copy)]
+struct MemoryRange {
+    address: u64,
+    bytes: u64,
+}
+
 /// The parts of a request that the paused machine needs.
 #[derive(Clone, Copy)]
 struct Wanted {
     cpu: Option<u32>,
-    /// The address and the length of the memory.
-    memory: Option<(u64, u64)>,
+    memory: Option<MemoryRange>,
     unwinds: bool,
 }
 
@@ -56,8 +62,10 @@ pub(super) async fn at(
         anyhow::Ok(symbols.resolve(&memory)?)
     };
     let resolved = request.memory.as_deref().map(resolve).transpose();
-    let range =
-        |(address, bytes): (u64, Option<u64>)| (address, bytes.unwrap_or(MEMORY_BYTES).min(MEMORY_BYTES_MAX));
+    let range = |(address, bytes): (u64, Option<u64>)| MemoryRange {
+        address,
+        bytes: bytes.unwrap_or(MEMORY_BYTES).min(MEMORY_BYTES_MAX),
+    };
     let wanted = Wanted {
         cpu: request.cpu,
         memory: resolved.as_ref().ok().copied().flatten().map(range),
@@ -82,7 +90,7 @@ pub(super) async fn at(
     }
     if let Some(inner) = inner {
         moment.backtrace =
-            backtrace::complete(recording, (moment.icount, moment.cpu), inner, symbols, control).await;
+            backtrace::complete(recording, moment.icount, moment.cpu, inner, symbols, control).await;
     }
     Ok((moment, notes))
 }
@@ -118,7 +126,7 @@ fn read_builtin(
         code: listing(hart.pc, symbols, disassemble),
         ..MachineMoment::default()
     };
-    add_memory(&mut moment, (wanted.memory, Some(hart.x[2])), (8, false), read);
+    add_memory(&mut moment, wanted.memory, Some(hart.x[2]), 8, false, read);
     Ok((moment, wanted.unwinds.then(|| paused::backtrace(view, symbols))))
 }
 
@@ -149,21 +157,30 @@ fn read_qemu(
         MachineMoment { icount: paused.stepper.icount, pc: Hex(pc), registers, code, ..Default::default() };
     // Unwind first, because reading a device's register may change the machine.
     let inner = wanted.unwinds.then(|| paused.backtrace(symbols));
-    let words = (paused.word_bytes(), paused.is_big_endian());
-    add_memory(&mut moment, (wanted.memory, paused.stack_pointer()), words, |address, bytes| {
-        paused.read(address, bytes, true).ok()
-    });
+    let word_bytes = paused.word_bytes();
+    let is_big_endian = paused.is_big_endian();
+    add_memory(
+        &mut moment,
+        wanted.memory,
+        paused.stack_pointer(),
+        word_bytes,
+        is_big_endian,
+        |address, bytes| paused.read(address, bytes, true).ok(),
+    );
     Ok((moment, inner))
 }
 
 /// Reads the wanted memory or the stack. If that fails, reads up to the end of the first page.
 fn add_memory(
     moment: &mut MachineMoment,
-    (wanted, stack_pointer): (Option<(u64, u64)>, Option<u64>),
-    (word_bytes, is_big_endian): (u8, bool),
+    wanted: Option<MemoryRange>,
+    stack_pointer: Option<u64>,
+    word_bytes: u8,
+    is_big_endian: bool,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
 ) {
-    let Some((address, bytes)) = wanted.or(stack_pointer.map(|address| (address, MEMORY_BYTES))) else {
+    let stack = stack_pointer.map(|address| MemoryRange { address, bytes: MEMORY_BYTES });
+    let Some(MemoryRange { address, bytes }) = wanted.or(stack) else {
         moment.memory_error = Some("enter a variable or an address".into());
         return;
     };

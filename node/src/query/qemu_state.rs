@@ -64,7 +64,7 @@ pub async fn state_at(
     let (mut state, inner) = with_paused_qemu(recording, icount, Control::default(), read).await?;
     if let Some(inner) = inner {
         state.backtrace =
-            backtrace::complete(recording, (state.icount, 0), inner, symbols, Control::default()).await;
+            backtrace::complete(recording, state.icount, 0, inner, symbols, Control::default()).await;
     }
     Ok(state)
 }

@@ -93,7 +93,7 @@ pub async fn locate(
             unwound => unwound?,
         };
     let backtrace =
-        backtrace::complete(recording, (icount, cpu), unwound.swap_remove(0), symbols, control).await;
+        backtrace::complete(recording, icount, cpu, unwound.swap_remove(0), symbols, control).await;
     Ok(Located { at, backtrace })
 }
 

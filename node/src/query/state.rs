@@ -163,7 +163,7 @@ pub async fn state_at(
     let (mut state, hart, inner) = tokio::task::spawn_blocking(read).await??;
     if let Some(inner) = inner {
         state.backtrace =
-            backtrace::complete(recording, (icount, hart), inner, symbols, Control::default()).await;
+            backtrace::complete(recording, icount, hart, inner, symbols, Control::default()).await;
     }
     Ok(state)
 }

@@ -301,7 +301,8 @@ struct Line {
 
 impl Line {
     fn read_host(&self) {
-        let (Some(host), ending) = (&self.host, &self.shared.ending) else { return };
+        let Some(host) = &self.host else { return };
+        let ending = &self.shared.ending;
         let drain = || {
             let deadline = Instant::now() + DRAIN_TIMEOUT;
             while self.queued.load(Ordering::Relaxed) > 0 && Instant::now() < deadline && !ending.has_ended()
