@@ -331,14 +331,18 @@ impl Blocks {
                 return;
             }
         }
-        (hit.value, hit.bytes) = (cause, detail);
-        (hit.address, hit.has_address) = (address.unwrap_or(0), address.is_some());
+        hit.value = cause;
+        hit.bytes = detail;
+        hit.address = address.unwrap_or(0);
+        hit.has_address = address.is_some();
         if let Some(number) = cause.filter(|_| self.span.is_cortex_m) {
             let read =
                 |register| if (3..=7).contains(&number) { self.qemu.system_register(register) } else { 0 };
-            (hit.value, hit.bytes) = (Some(u64::from(read(HFSR)) << 32 | number), read(CFSR));
+            hit.value = Some(u64::from(read(HFSR)) << 32 | number);
+            hit.bytes = read(CFSR);
             if is_return && !matches!(number, 3..=7 | 11 | 12) {
-                (hit.kind, hit.icount) = (Kind::Interrupt, self.icount);
+                hit.kind = Kind::Interrupt;
+                hit.icount = self.icount;
             }
         }
         // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.

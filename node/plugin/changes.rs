@@ -148,7 +148,8 @@ impl Changes {
         let cause = self.cause(icount, has_trapped).filter(|_| since == step_start);
         let comparison = Comparison { icount, since, cause, includes_unmapped: is_in_doubt };
         self.shadow.compare(&ram, comparison, self.window, report);
-        (self.compared_at, self.log_offset) = (icount.max(self.compared_at), qemu.log_offset());
+        self.compared_at = icount.max(self.compared_at);
+        self.log_offset = qemu.log_offset();
         if self.countdown == 0 {
             let until_doubt = doubt.map_or(u64::MAX, |[from, _]| from.saturating_sub(icount));
             self.countdown = self.period.min(until_doubt).max(1);

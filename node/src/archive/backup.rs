@@ -188,7 +188,8 @@ impl BackupRun<'_> {
                     }
                 },
             }
-            (done.position, done.bytes_written) = (done.position + size(row), totals.bytes);
+            done.position += size(row);
+            done.bytes_written = totals.bytes;
             progress(done);
         }
         Ok(totals)

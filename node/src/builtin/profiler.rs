@@ -186,7 +186,8 @@ impl Observer for Profiler {
                 self.harts[hart] = (cursor, end_before(self, index));
                 self.blocks(machine, icount, &parts);
                 icount += u64::from(block.instructions);
-                (cursor, counted) = (self.harts[hart].0, icount);
+                cursor = self.harts[hart].0;
+                counted = icount;
                 continue;
             }
             let cached = &mut self.cache[slot(block)];

@@ -169,7 +169,8 @@ impl SeriesWriter {
                 waiting.extend_from_slice(&events);
             }
             Next::Open { first, events: waiting, .. } => {
-                (*first, *waiting) = (before, events.clone());
+                *first = before;
+                *waiting = events.clone();
             }
             Next::Started(next) => next.writer.chunker.push(events.clone()),
             Next::None | Next::Requested => {}

@@ -358,7 +358,8 @@ impl CallTree {
     }
 
     fn start_stack(&mut self, cursor: &mut Cursor, function: FunctionId) {
-        (cursor.node, cursor.callers_left) = (self.node(Link::Root, function), 0);
+        cursor.node = self.node(Link::Root, function);
+        cursor.callers_left = 0;
     }
 
     fn replace(&mut self, cursor: &mut Cursor, function: FunctionId) {

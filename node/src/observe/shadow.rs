@@ -148,7 +148,8 @@ impl Page {
             Some(location) if found != self.location => {
                 let contents = ram.contents(location, self.copy.len());
                 self.copy.copy_from_slice(contents);
-                (self.location, self.compared_at) = (found, None);
+                self.location = found;
+                self.compared_at = None;
             }
             Some(_) => {}
         }
@@ -211,7 +212,8 @@ mod tests {
         let mut ram = TwoPages { bytes: alloc::vec![0; 8192], mapped: Some(0) };
         assert_eq!(hits(&mut shadow, &ram, 1), []);
 
-        (ram.bytes[16], ram.bytes[26]) = (1, 2);
+        ram.bytes[16] = 1;
+        ram.bytes[26] = 2;
         shadow.accept(&ram, (14, 4), 1);
         let unseen =
             RawHit { address: 24, bytes: 4, value: Some(0x200), ..RawHit::new(Kind::UnseenWrite, 1, 0, 0) };
@@ -220,7 +222,8 @@ mod tests {
         ram.mapped = Some(4096);
         assert_eq!(hits(&mut shadow, &ram, 3), [], "another process has its own contents");
 
-        (ram.mapped, ram.bytes[4096 + 26]) = (None, 2);
+        ram.mapped = None;
+        ram.bytes[4096 + 26] = 2;
         assert_eq!(hits(&mut shadow, &ram, 4), []);
         ram.mapped = Some(4096);
         assert_eq!(

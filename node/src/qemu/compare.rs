@@ -179,7 +179,8 @@ fn narrow(
         if (after, until) == (lo, hi) {
             break;
         }
-        (lo, hi) = (after, until);
+        lo = after;
+        hi = until;
     }
     Ok(found)
 }

@@ -210,7 +210,8 @@ impl QemuSpan {
     fn set_end(&mut self, row: &v1::RecordingRow, to: Position, digest: Option<Hash>) -> Result<()> {
         let end = row.snapshots.iter().find(|at| at.icount == to.icount && at.event == to.event);
         self.end = end.map(|at| Hash::from_slice(&at.root)).transpose()?;
-        (self.to, self.digest) = (to, digest);
+        self.to = to;
+        self.digest = digest;
         Ok(())
     }
 

@@ -111,7 +111,8 @@ impl Stepper {
                 last = at;
                 last_progress.restart();
             } else if waited > STALL_TIMEOUT {
-                (self.icount, self.has_stalled) = (at, true);
+                self.icount = at;
+                self.has_stalled = true;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
                 return Ok(Reached::Stuck(at));

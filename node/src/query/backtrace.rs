@@ -59,7 +59,8 @@ pub(super) async fn complete(
         frames.extend(
             inner.frames.drain(..kept).map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }),
         );
-        (inner, is_guess) = (interrupted, is_guess || !is_checked);
+        inner = interrupted;
+        is_guess |= !is_checked;
     }
     frames
         .extend(inner.frames.into_iter().map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }));

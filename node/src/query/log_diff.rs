@@ -248,7 +248,8 @@ mod tests {
         let mut b = log();
         let x = b[3].body.clone();
         let y = b[4].body.clone();
-        (b[3].body, b[4].body) = (y, x);
+        b[3].body = y;
+        b[4].body = x;
         assert_eq!(change(compare(&a, &b)), Some((Change::Swapped, 3)));
         let mut b = log();
         b[9].body = Body::End;

@@ -86,7 +86,8 @@ pub(super) async fn at(
     };
     moment.cpus = cpus;
     if let Err(error) = resolved {
-        (moment.memory, moment.memory_error) = (None, Some(error.to_string()));
+        moment.memory = None;
+        moment.memory_error = Some(error.to_string());
     }
     if let Some(inner) = inner {
         moment.backtrace =

@@ -91,7 +91,8 @@ impl Builder<'_> {
             }
         }
         self.profile.ends = counts.ends.iter().map(|[cpu, node]| (*cpu as u32, *node as u32)).collect();
-        (self.profile.guest_ns, self.profile.idle_ns) = (counts.guest_ns, counts.idle_ns);
+        self.profile.guest_ns = counts.guest_ns;
+        self.profile.idle_ns = counts.idle_ns;
     }
 
     /// Counts each statement as often as its first instruction has run.

@@ -79,7 +79,8 @@ pub(super) async fn search(
         if wanted == doubts || narrowings == NARROWINGS_MAX {
             break (observed.verdict, file);
         }
-        (doubts, narrowings) = (wanted, narrowings + 1);
+        doubts = wanted;
+        narrowings += 1;
     };
     let count = file.count;
     let mut reader = HitReader {
@@ -223,7 +224,8 @@ impl HitReader {
         if kind != HitKind::DeviceWrite && has_writer {
             // QEMU's plugin has seen no instruction before an interrupt at the start of a span.
             let is_known = kind != HitKind::Interrupt || raw.pc != 0;
-            (hit.cpu, hit.at) = (Some(raw.cpu.into()), is_known.then(|| self.frame(raw.pc)));
+            hit.cpu = Some(raw.cpu.into());
+            hit.at = is_known.then(|| self.frame(raw.pc));
         }
         let related = Some(raw.related).filter(|address| *address != 0);
         match kind {
@@ -244,7 +246,8 @@ impl HitReader {
                     (cause.text, cause.value.map(Hex), cause.address.map(Hex));
             }
             _ => {
-                (hit.address, hit.bytes) = (Some(Hex(raw.address)), Some(raw.bytes.into()));
+                hit.address = Some(Hex(raw.address));
+                hit.bytes = Some(raw.bytes.into());
                 hit.text = match raw.kind {
                     Kind::TrapWrite => Some("exception frame".into()),
                     Kind::LateWrite if raw.related < raw.icount => {

@@ -334,8 +334,10 @@ impl<'a> Session<'a> {
                 if stop >= limit {
                     break;
                 }
-                (last, skipped_to) = (Some(stop), None);
-                (from, stops) = (if is_watched { stop } else { here + 1 }, stops + 1);
+                last = Some(stop);
+                skipped_to = None;
+                from = if is_watched { stop } else { here + 1 };
+                stops += 1;
                 if stops % STOPS_BEFORE_SKIP == 0 && from + 2 < limit {
                     skipped_to = Some(from.midpoint(limit));
                 }

@@ -42,7 +42,8 @@ impl Stopwatch {
 
     /// Starts again from zero.
     pub fn restart(&mut self) {
-        (self.sampled_at, self.tally) = (Instant::now(), Tally::default());
+        self.sampled_at = Instant::now();
+        self.tally = Tally::default();
     }
 
     /// Returns QEMU's own time since the start. Call this at least twice per second while waiting for QEMU.

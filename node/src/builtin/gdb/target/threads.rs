@@ -154,7 +154,8 @@ impl MultiThreadResume for Debuggee {
 
     fn clear_resume_actions(&mut self) -> Result<(), SessionError> {
         self.action = ResumeAction::Continue;
-        (self.continued_hart, self.is_scheduler_locked) = (None, false);
+        self.continued_hart = None;
+        self.is_scheduler_locked = false;
         Ok(())
     }
 

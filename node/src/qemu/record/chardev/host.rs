@@ -162,7 +162,8 @@ impl Host {
     }
 
     fn open_socket(&mut self, socket: &Socket) -> Result<()> {
-        (self.is_socket, self.is_telnet) = (true, socket.is_telnet);
+        self.is_socket = true;
+        self.is_telnet = socket.is_telnet;
         let address = describe(&socket.address);
         if socket.is_server {
             self.listeners =
