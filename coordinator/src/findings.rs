@@ -119,7 +119,8 @@ impl Case {
     /// Assumes the cause of an accepted divergence that looks the same, if there is one.
     fn adopt_precedent(&mut self, baseline: &Baseline) {
         let Some((cause, accepted)) = baseline.precedent(&self.occurrence) else { return };
-        (self.cause, self.need) = (cause.clone(), Need::Nothing);
+        self.cause = cause.clone();
+        self.need = Need::Nothing;
         if let (Some(accepted), Some(evidence)) = (accepted, &mut self.occurrence.evidence) {
             evidence.origin.clone_from(&accepted.origin);
             if accepted.origin.is_some() && accepted.emulator != evidence.emulator {
@@ -169,7 +170,8 @@ impl Analysis {
                 };
                 if is_incompatible {
                     case.cause = cause::incompatible(&replay.build, &replay.against);
-                    (case.classification, case.need) = (Classification::Incompatible, Need::Nothing);
+                    case.classification = Classification::Incompatible;
+                    case.need = Need::Nothing;
                 } else {
                     case.adopt_precedent(baseline);
                 }

@@ -120,7 +120,9 @@ impl Record {
         // Another grace period does not change which recordings have expired.
         self.is_deletion_stopped &= policy == self.policy;
         self.last_success_unix_ms.retain(|step, _| policy.has_step(*step));
-        (self.policy, self.has_new_settings, self.archive_backlog) = (policy, true, 0);
+        self.policy = policy;
+        self.has_new_settings = true;
+        self.archive_backlog = 0;
         self.grace_seconds = grace_seconds;
         true
     }

@@ -164,7 +164,8 @@ impl Rows {
         let part = if pairs.len() < 5 { "the range" } else { "the middle half" };
         eprintln!("    {part} of {} ratios is {:.3} to {:.3}", pairs.len(), half.0, half.1);
         if let Some(row) = self.0.last_mut() {
-            (row.pairs, row.quartiles) = (Some(pairs.to_vec()), Some(half));
+            row.pairs = Some(pairs.to_vec());
+            row.quartiles = Some(half);
         }
     }
 

@@ -120,7 +120,8 @@ async fn push_on_nodes(cluster: &Cluster, recordings: &[Recording], is_hold: boo
     let mut plan =
         user_work(spec, &Scheduling { priority: i32::MAX, slots: 0 }).batch_plan("legal hold".into());
     if !is_hold {
-        (plan.id, plan.selected_by) = (new_job_id(LABEL_JOBS), "changed labels".into());
+        plan.id = new_job_id(LABEL_JOBS);
+        plan.selected_by = "changed labels".into();
     }
     let timed_out = format!("the nodes did not finish batch {} within {} s", plan.id, TIMEOUT.as_secs());
     let entries = recordings.iter().map(Entry::for_archive).collect();

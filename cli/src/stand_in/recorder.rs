@@ -165,7 +165,8 @@ impl Recorder {
     fn abort(&self, signal: Signal) -> Result<()> {
         self.link.give_up();
         self.reporter.update(|report| {
-            (report.guest.recording, report.guest.state) = (self.name(), State::Failed);
+            report.guest.recording = self.name();
+            report.guest.state = State::Failed;
             let problem = format!(
                 "signal {} arrived while Heddle was still storing the guest's files",
                 signal.as_raw()
@@ -249,7 +250,8 @@ impl Recorder {
             *self.pid_file.lock() = Some(PidFile::create(path, pid.as_raw_nonzero().get())?);
         }
         self.reporter.update(|report| {
-            (report.guest.recording, report.guest.notes) = (name.clone(), plan.notes.clone());
+            report.guest.recording = name.clone();
+            report.guest.notes = plan.notes.clone();
             report.guest.problems.clone_from(&plan.warnings);
         });
         let mut labels = self.script.settings.labels.clone();
@@ -384,8 +386,11 @@ impl Recorder {
                 _ => End::WithoutCode,
             };
             let guest = &mut report.guest;
-            (guest.state, guest.id, report.token) = (State::Recorded, Some(recorded.id), recorded.token);
-            (guest.exit_code, guest.instructions) = (Some(recorded.exit_code), recorded.end.icount);
+            guest.state = State::Recorded;
+            guest.id = Some(recorded.id);
+            report.token = recorded.token;
+            guest.exit_code = Some(recorded.exit_code);
+            guest.instructions = recorded.end.icount;
             guest.problems.extend(recorded.disk_writes.warnings.clone());
             if recorded.is_truncated {
                 guest.problems.push("QEMU did not exit cleanly, so the recording is truncated".into());

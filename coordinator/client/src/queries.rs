@@ -135,7 +135,9 @@ impl RunningQuery {
                 self.targets.pop_front();
                 unanswered -= 1;
                 self.retries = None;
-                (self.returned_hits, self.repeated_hits, self.has_returned_output) = (0, 0, false);
+                self.returned_hits = 0;
+                self.repeated_hits = 0;
+                self.has_returned_output = false;
             }
             _ => {}
         }

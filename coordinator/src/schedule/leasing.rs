@@ -42,7 +42,8 @@ impl Scheduler {
                 if let Some(handoff) = handoff {
                     task.resume_from(handoff);
                 }
-                (task.state, task.is_slow) = (TaskState::Waiting, false);
+                task.state = TaskState::Waiting;
+                task.is_slow = false;
                 task.node.clear();
                 self.leases.remove(&(id.into(), index));
             }
@@ -70,7 +71,8 @@ impl Scheduler {
         let task = self.jobs.get_mut(id)?.tasks.get_mut(index as usize)?;
         if is_held && task.state == TaskState::Waiting && task.attempt < attempt {
             // Adopt the lease that a previous coordinator granted.
-            (task.attempt, task.node) = (attempt, node.into());
+            task.attempt = attempt;
+            task.node = node.into();
         }
         if let Some(backup) =
             task.backup.as_mut().filter(|backup| backup.node == node && backup.attempt == attempt)
@@ -253,7 +255,8 @@ impl Scheduler {
             task.backup.take_if(|backup| backup.until <= now);
             if matches!(task.state, TaskState::Leased { until_unix_ms, .. } if until_unix_ms <= now) {
                 if !task.promote_backup() {
-                    (task.state, task.is_slow) = (TaskState::Waiting, false);
+                    task.state = TaskState::Waiting;
+                    task.is_slow = false;
                     task.expired_leases += 1;
                     gone.push((id.clone(), *index));
                 }

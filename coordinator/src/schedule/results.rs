@@ -182,7 +182,8 @@ impl Scheduler {
                 task.avoid = Some(report.node.clone());
                 task.failed_nodes.push(report.node.clone());
                 if !task.promote_backup() {
-                    (task.state, task.is_slow) = (TaskState::Waiting, false);
+                    task.state = TaskState::Waiting;
+                    task.is_slow = false;
                     // Clear the node, so that a heartbeat that is still in flight does not renew the failed
                     // lease.
                     task.node.clear();

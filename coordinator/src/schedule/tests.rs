@@ -178,7 +178,8 @@ fn a_task_that_always_fails_fails_its_job() {
         for _ in 0..FAILURES_MAX {
             let task = lease(&mut s, "one", &builds(), 1, 0).unwrap();
             let mut failed = report(&task, "one", 1);
-            (failed.error, failed.incompatible) = ("no such block".into(), incompatible);
+            failed.error = "no such block".into();
+            failed.incompatible = incompatible;
             s.handle_report(&failed);
         }
         assert_eq!(s.jobs["j"].state, JobState::Failed);

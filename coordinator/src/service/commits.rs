@@ -214,9 +214,11 @@ impl Commits {
                 if !self.put(std::mem::take(&mut puts), std::mem::take(&mut deletes)).await {
                     return false;
                 }
-                (bytes, keys) = (0, 0);
+                bytes = 0;
+                keys = 0;
             }
-            (bytes, keys) = (bytes + more, keys + key.len());
+            bytes = bytes + more;
+            keys = keys + key.len();
             match value {
                 Some(value) => puts.push(v1::MetaRow { key, value: value.into() }),
                 None => deletes.push(key),

@@ -122,7 +122,8 @@ impl Dispatcher {
         let requests = requests.iter().map(|row| prost::Message::decode(&row.value[..]));
         let mut batch =
             Batch::new(&requests.collect::<Result<Vec<v1::BatchRequest>, _>>()?, row.created_unix_ms)?;
-        (batch.row.cut_above, batch.row.only) = (row.cut_above, row.only);
+        batch.row.cut_above = row.cut_above;
+        batch.row.only = row.only;
         let prefix = batch::results_prefix(id);
         for row in self.store.meta_scan(&prefix).await? {
             let number =

@@ -140,7 +140,8 @@ pub(crate) async fn stand_by(
                 set_target(leader.forward_target());
                 let reason = format!("this coordinator stands by for {}", leader.address);
                 if last.as_ref() != Some(&leader) {
-                    (last_change, last) = (Instant::now(), Some(leader));
+                    last_change = Instant::now();
+                    last = Some(leader);
                 } else if last_change.elapsed() > LEADER_TIMEOUT {
                     tracing::warn!(
                         silent = last.unwrap_or_default().address,

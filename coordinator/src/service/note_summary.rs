@@ -76,7 +76,8 @@ impl NoteSummary {
     }
 
     pub(super) fn finish_loading(&mut self) {
-        (self.is_loaded, self.overwritten) = (true, BTreeSet::new());
+        self.is_loaded = true;
+        self.overwritten = BTreeSet::new();
     }
 
     pub(super) fn is_loaded(&self) -> bool {

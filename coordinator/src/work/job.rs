@@ -402,14 +402,16 @@ impl Task {
         }));
         self.planned_span.get_or_insert_with(|| Box::new(self.span.clone()));
         self.span.snapshot_root = handoff.snapshot_root.to_vec();
-        (self.span.from_icount, self.span.from_event) = (handoff.icount, handoff.event);
+        self.span.from_icount = handoff.icount;
+        self.span.from_event = handoff.event;
         self.span.instructions = self.span.instructions.saturating_sub(done);
     }
 
     /// Replaces the task's lease by its backup lease. Returns false if there is no backup lease.
     pub fn promote_backup(&mut self) -> bool {
         let Some(Lease { node, attempt, until }) = self.backup.take() else { return false };
-        (self.node, self.attempt) = (node.clone(), attempt);
+        self.node = node.clone();
+        self.attempt = attempt;
         self.state = TaskState::Leased { node, until_unix_ms: until };
         true
     }

@@ -399,8 +399,8 @@ impl CallTree {
     /// Returns from a trap handler, and completes the call or return that the trap has interrupted.
     fn resume(&mut self, cursor: &mut Cursor, (node, exit): (u32, Exit), pc: u64, function: u64) -> bool {
         let interrupted = self.nodes[node as usize].function;
-        (cursor.node, cursor.function) =
-            (node, if interrupted.is_named { interrupted.address } else { NO_FUNCTION });
+        cursor.node = node;
+        cursor.function = if interrupted.is_named { interrupted.address } else { NO_FUNCTION };
         let is_plausible = pc == function || function == NO_FUNCTION || interrupted.contains(function);
         if is_plausible || matches!(exit, Exit::Return | Exit::TrapReturn) {
             // The trap may have interrupted a retpoline.

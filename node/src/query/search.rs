@@ -242,8 +242,9 @@ impl HitReader {
             HitKind::Interrupt | HitKind::Exception => {
                 hit.related = related.map(|handler| self.frame(handler));
                 let cause = trap_cause::explain(&self.manifest, &raw);
-                (hit.text, hit.value, hit.address) =
-                    (cause.text, cause.value.map(Hex), cause.address.map(Hex));
+                hit.text = cause.text;
+                hit.value = cause.value.map(Hex);
+                hit.address = cause.address.map(Hex);
             }
             _ => {
                 hit.address = Some(Hex(raw.address));

@@ -235,7 +235,8 @@ pub(crate) fn bearer(header: &str) -> Option<&str> {
 fn signature_only(algorithm: Algorithm) -> Validation {
     let mut rules = Validation::new(algorithm);
     rules.required_spec_claims.clear();
-    (rules.validate_exp, rules.validate_aud) = (false, false);
+    rules.validate_exp = false;
+    rules.validate_aud = false;
     rules
 }
 

@@ -124,7 +124,8 @@ impl StepReport {
 
     /// Counts a failure, and keeps its error if it is the first.
     pub fn add_failure(&mut self, error: String) {
-        (self.result, self.failed) = (RunResult::Failed, self.failed + 1);
+        self.result = RunResult::Failed;
+        self.failed = self.failed + 1;
         self.error.get_or_insert(error);
     }
 }

@@ -138,7 +138,8 @@ impl ConsolePiece {
                 piece.end == end && piece.from == whole.to && (piece.is_last || piece.to > piece.from)
             };
             let next = pieces.iter().find(follows)?;
-            (whole.to, whole.is_last) = (next.to, next.is_last);
+            whole.to = next.to;
+            whole.is_last = next.is_last;
             whole.is_approximate |= next.is_approximate;
             whole.text.extend(&next.text);
             whole.icounts.extend(&next.icounts);

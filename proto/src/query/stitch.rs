@@ -145,7 +145,8 @@ impl Stitcher {
         *count += statement.count;
         line.count = line.count.max(*count);
         if line.first_icount.is_none_or(|known| first_icount < known) {
-            (line.first_icount, line.first_address) = (Some(first_icount), statement.first_address);
+            line.first_icount = Some(first_icount);
+            line.first_address = statement.first_address;
         }
     }
 

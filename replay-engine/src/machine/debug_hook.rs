@@ -221,7 +221,8 @@ mod tests {
         let mut hart = Hart::new(VA);
         hart.pmp.set_address(15, u64::MAX);
         hart.pmp.set_configs(8, 0x1f << 56);
-        (hart.mode, hart.satp) = (Privilege::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
+        hart.mode = Privilege::Supervisor;
+        hart.satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
         let mut machine = Machine::new(ram, hart, 0, vec![]);
         assert_eq!(next_instruction_bits(&machine), Some(code[0]));
 

@@ -51,7 +51,8 @@ mod tests {
         assert_eq!((&json["pending"], &json["claimed"]), (&json!([10, 40]), &json!([])));
         assert_eq!(json["contexts"][1], json!({ "enable": [1, 10, 32], "threshold": 0 }));
         let mut queue = Virtqueue::default();
-        (queue.size, queue.descriptors) = (8, 1 << 63);
+        queue.size = 8;
+        queue.descriptors = 1 << 63;
         let json = serde_json::to_value(&queue).unwrap();
         assert_eq!((&json["descriptors"], &json["size"]), (&json!("0x8000000000000000"), &json!(8)));
     }

@@ -182,7 +182,8 @@ mod tests {
             hart.pmp.set_address(15, u64::MAX);
             hart.pmp.set_configs(8, 0x1f << 56);
         }
-        (hart.mode, hart.satp) = (Privilege::Supervisor, satp);
+        hart.mode = Privilege::Supervisor;
+        hart.satp = satp;
         hart
     }
 

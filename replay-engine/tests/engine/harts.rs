@@ -305,10 +305,13 @@ fn device_interrupts_only_the_enabled_context() {
     let mut m = machine(&code, 3, &[&setup[..], &handler[..]].concat(), 0);
     for number in 1..3 {
         let hart = m.hart_at_mut(number).unwrap();
-        (hart.pc, hart.mie) = (RAM_BASE + 0xc, irq::ALL & !irq::MTI);
+        hart.pc = RAM_BASE + 0xc;
+        hart.mie = irq::ALL & !irq::MTI;
     }
     let hart = m.hart_at_mut(1).unwrap();
-    (hart.mode, hart.stvec, hart.mideleg) = (Privilege::Supervisor, RAM_BASE + 0x14, irq::SUPERVISOR);
+    hart.mode = Privilege::Supervisor;
+    hart.stvec = RAM_BASE + 0x14;
+    hart.mideleg = irq::SUPERVISOR;
     hart.mstatus |= status::SIE;
     assert_eq!(run_to(&mut m, 1000), Exit::Idle);
     assert!(m.run_async(&AsyncEvent::Char { data: b"x".to_vec() }));

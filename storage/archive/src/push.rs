@@ -71,7 +71,9 @@ pub async fn push(
         // The archive entry that the store refers to was lost, or a sweep deleted it. The archived log may be
         // gone too. `verify` repairs the archived copy and writes a new entry.
         mended = verify(catalog, archive, &[], id).await?.mended;
-        (row, needs_check, has_wrong_hold) = (store.get(id).await?, false, false);
+        row = store.get(id).await?;
+        needs_check = false;
+        has_wrong_hold = false;
     }
     // Write another entry if the labels change during the upload, so that a newly added legal hold always
     // reaches the archive.

@@ -494,7 +494,9 @@ impl Journal {
         self.number += 1;
         self.capacity = file.len().at("inspect", &self.segments.disk.path(&segment_name(self.number)))?;
         lock(&self.segments.files).insert(self.number, self.capacity, Some(file.clone()));
-        (self.file, self.end, self.is_closed) = (file, BLOCK as u64, false);
+        self.file = file;
+        self.end = BLOCK as u64;
+        self.is_closed = false;
         self.start_segment(is_reused);
         self.segments.current.store(self.number, Ordering::Release);
         self.write_batch(&[opening.frame()], &mut vec![])

@@ -60,7 +60,8 @@ fn tries_the_next_segment_again_after_a_failed_background_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let (_, mut journal) = reopen(dir.path()).unwrap();
     let full = Error::Full { path: dir.path().into(), needed: SEGMENT };
-    (journal.next, journal.next_failed) = (NextSegment::Preparing(std::thread::spawn(|| Err(full))), true);
+    journal.next = NextSegment::Preparing(std::thread::spawn(|| Err(full)));
+    journal.next_failed = true;
     journal.segments().close_early(1);
     journal.write_sync_marker().unwrap();
     assert_eq!(journal.segments().current(), 2);

@@ -71,7 +71,8 @@ impl Window {
             let next = if follows { (2 * self.bytes.len()).clamp(WINDOW, WINDOW_MAX) } else { WINDOW };
             let mut window = vec![0; bytes.max(next).min(self.len - at)];
             self.file.read(&mut window, at as u64).at("read", &self.path)?;
-            (self.from, self.bytes) = (at, Bytes::from(window));
+            self.from = at;
+            self.bytes = Bytes::from(window);
         }
         Ok(Some(self.bytes.slice(at - self.from..end - self.from)))
     }

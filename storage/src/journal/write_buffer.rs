@@ -81,7 +81,8 @@ fn gather_in(
             }
             let (now, later) = rest.split_at(rest.len().min(buffer.len() - filled));
             buffer[filled..filled + now.len()].copy_from_slice(now);
-            (filled, rest) = (filled + now.len(), later);
+            filled = filled + now.len();
+            rest = later;
         }
     }
     write(&buffer[..filled])

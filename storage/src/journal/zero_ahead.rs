@@ -34,7 +34,8 @@ pub(super) struct ZeroAhead {
 impl ZeroAhead {
     /// Starts a segment in which zeros may be written up to offset `limit`.
     pub(super) fn start_segment(&mut self, limit: u64) {
-        (self.written, self.limit) = (0, limit);
+        self.written = 0;
+        self.limit = limit;
     }
 
     /// Records a batch from offset `start` to offset `end`, and returns how many zeros to write after it.

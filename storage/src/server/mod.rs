@@ -70,7 +70,8 @@ impl ReplicaConfig {
     /// Sets the cluster id and the number of shards from the existing replica in the data directory.
     pub fn adopt_cluster(&mut self) -> Result<(), Error> {
         let found = read_identity(&self.dir.join(IDENTITY))?;
-        (self.cluster, self.shards) = (found.cluster, found.shards);
+        self.cluster = found.cluster;
+        self.shards = found.shards;
         Ok(())
     }
 }

@@ -47,8 +47,10 @@ impl Members {
         let addresses = self.addresses.all();
         let mut me = row(status.id, addresses.get(&status.id).cloned().unwrap_or_default());
         if let Some(meta) = status.groups.first() {
-            (me.role, me.term) = (meta.role.into(), meta.term);
-            (me.committed, me.applied) = (meta.committed, meta.applied);
+            me.role = meta.role.into();
+            me.term = meta.term;
+            me.committed = meta.committed;
+            me.applied = meta.applied;
         }
         me.journal_bytes = status.journal_bytes;
         me.live_bytes = status.live_bytes;

@@ -308,7 +308,8 @@ impl ApplyContext<'_, '_> {
         let mut from = 0;
         for length in lengths {
             let to = from + *length as usize;
-            (self.bulk, self.bulk_from) = (all.slice(from..to), all_from + from);
+            self.bulk = all.slice(from..to);
+            self.bulk_from = all_from + from;
             from = to;
             outcome = self.append_to(id, &mut row)?;
             if matches!(outcome, CommandOutcome::Refused(_)) {

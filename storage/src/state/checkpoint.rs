@@ -95,7 +95,8 @@ impl CheckpointEncoder<'_> {
     }
 
     fn close(&mut self) -> Frame {
-        (self.bytes, self.frames) = (0, self.frames + 1);
+        self.bytes = 0;
+        self.frames = self.frames + 1;
         let rows = encode_rows(&std::mem::take(&mut self.part));
         self.frame(FrameKind::Rows, rows)
     }

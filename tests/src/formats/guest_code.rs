@@ -51,7 +51,9 @@ fn start(code: &[u8], execution: Execution) -> Standalone {
     for (number, register) in (1..).zip(&mut hart.x[1..32]) {
         *register = RAM_BASE + RAM_BYTES as u64 - 264 * (number - 1);
     }
-    (hart.mtvec, hart.mstatus, hart.fcsr) = (RAM_BASE, hart.mstatus | status::FS, 1);
+    hart.mtvec = RAM_BASE;
+    hart.mstatus = hart.mstatus | status::FS;
+    hart.fcsr = 1;
     let mut machine = Machine::new(ram, hart, 0, vec![]);
     machine.set_execution(execution);
     Standalone::new(machine, 0)

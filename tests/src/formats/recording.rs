@@ -173,7 +173,8 @@ fn sum_of_varints(bytes: &[u8]) -> u64 {
         shift += 7;
         if *byte < 0x80 {
             sum = sum.wrapping_add(value);
-            (value, shift) = (0, 0);
+            value = 0;
+            shift = 0;
         }
     }
     sum
@@ -330,7 +331,8 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
     let span = Span { instructions: 9, to_icount: 9, ..Span::default() };
     let mut tasks = hunt::tasks(vec![span.clone(), span.clone()]);
     for task in &mut tasks {
-        (task.state, task.result) = (TaskState::Done, Some(replayed()));
+        task.state = TaskState::Done;
+        task.result = Some(replayed());
     }
     tasks.push(Task { result: Some(lockstep()), ..Task::new(Work::Lockstep, Phase::Narrowing, span) });
     let job = Job {

@@ -249,8 +249,8 @@ async fn rejects_an_invalid_key_source() {
 async fn reports_the_earliest_expiry_of_each_file() {
     let setup = Setup::new().await;
     let mut params = rcgen::CertificateParams::default();
-    (params.is_ca, params.not_after) =
-        (rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained), date_time_ymd(2001, 1, 1));
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.not_after = date_time_ymd(2001, 1, 1);
     let old_ca = rcgen::CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     let crl = |number: u64, year| {
         let params = rcgen::CertificateRevocationListParams {

@@ -117,7 +117,8 @@ async fn judges_growing_qemu_logs() {
     let (mut copy, follower) = original.follow_first_half(&original.events).await;
     let earlier = copy.snapshots[0].clone();
     let last = copy.snapshots.last_mut().unwrap();
-    (last.root, last.digest) = (earlier.root, earlier.digest);
+    last.root = earlier.root;
+    last.digest = earlier.digest;
     copy.append_second_half().await;
     copy.seal().await;
     assert_eq!(follower.verdict().await.divergence().unwrap().kind, DivergenceKind::State);

@@ -103,7 +103,8 @@ impl LocalRun {
         Ok(match &self.guest {
             Record::Builtin(command) => {
                 let mut request = builtin::request(command, self.outbox_dir.clone())?;
-                (request.name, request.labels) = (name, labels);
+                request.name = name;
+                request.labels = labels;
                 request.seed = request.seed.map(|seed| seed.wrapping_add(self.number.into()));
                 request.controls = RecordControls {
                     chaos_seed: self.options.chaos_seed,
@@ -120,7 +121,8 @@ impl LocalRun {
             Record::Qemu(command) => {
                 let mut request =
                     qemu::request(command, self.outbox_dir.clone(), self.number == 0, self.format).await?;
-                (request.name, request.labels) = (name, labels);
+                request.name = name;
+                request.labels = labels;
                 if let Some(seed) = self.options.chaos_seed {
                     chaos::vary_qemu_speed(&mut request.planned.plan, seed);
                 }

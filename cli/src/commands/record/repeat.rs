@@ -133,7 +133,8 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
         return Err(error);
     }
     let Series { mut summary, fingerprints, to_verify, without_code, .. } = series;
-    (summary.seconds, summary.distinct_executions) = (started.elapsed().as_secs_f64(), fingerprints.len());
+    summary.seconds = started.elapsed().as_secs_f64();
+    summary.distinct_executions = fingerprints.len();
     if !is_interrupted {
         summary.verifications = series::verify(cluster, to_verify, format).await;
     }

@@ -206,7 +206,9 @@ async fn join_cluster(config: &mut ReplicaConfig, url: String) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
-    (config.cluster, config.shards, config.joins) = (reply.cluster, reply.shards, true);
+    config.cluster = reply.cluster;
+    config.shards = reply.shards;
+    config.joins = true;
     for row in reply.peers.into_iter().chain(reply.me) {
         if row.wish != DesiredState::Removed {
             config.peers.entry(row.id).or_insert(row.address);
@@ -242,7 +244,9 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
             result => break result.context("cannot replace the lost replica")?,
         }
     };
-    (config.cluster, config.shards, config.joins) = (reply.cluster, reply.shards, true);
+    config.cluster = reply.cluster;
+    config.shards = reply.shards;
+    config.joins = true;
     config.peers = reply.peers;
     config.id = reply.id;
     config.peers.insert(config.id, address);

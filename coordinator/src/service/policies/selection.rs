@@ -195,22 +195,22 @@ impl Selection {
         let mut deleted = HashSet::new();
         if let Some(rule) = policies.iter().find(|rule| rule.name() == policy.name) {
             let Decision { expiry, recordings, overlaps, .. } = self.decide_expiry(rule, policies, 0).await?;
-            (plan.deletion_limit, plan.overlaps) = (expiry.limit, overlaps);
-            (expired, deleted) = (recordings, expiry.deleted.into_keys().collect());
+            plan.deletion_limit = expiry.limit;
+            plan.overlaps = overlaps;
+            expired = recordings;
+            deleted = expiry.deleted.into_keys().collect();
         }
         let kept = selected.into_iter().map(|selected| selected.recording);
         let kept = kept.filter(|recording| !deleted.contains(&recording.id())).collect();
         let archived = self.choose_for_archive(policy, kept).await?;
         let costs =
             Cost::measure_each(&self.store, archived.iter().collect()).await.map_err(store_unavailable)?;
-        (plan.archive, plan.archive_bytes) =
-            (archived.iter().map(name).collect(), costs.iter().map(|cost| cost.local).sum());
+        plan.archive = archived.iter().map(name).collect();
+        plan.archive_bytes = costs.iter().map(|cost| cost.local).sum();
         let costs =
             Cost::measure_each(&self.store, expired.iter().collect()).await.map_err(store_unavailable)?;
-        (plan.delete, plan.delete_bytes) = (
-            expired.iter().map(name).collect(),
-            costs.iter().map(|cost| cost.local + cost.archive_only).sum(),
-        );
+        plan.delete = expired.iter().map(name).collect();
+        plan.delete_bytes = costs.iter().map(|cost| cost.local + cost.archive_only).sum();
         Ok(plan)
     }
 }

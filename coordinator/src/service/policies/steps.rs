@@ -275,7 +275,8 @@ impl Policies {
         let mut report =
             StepReport { batch: Some(id), succeeded: succeeded.len() as u64, ..StepReport::new(active.step) };
         if row.state == BatchState::Cancelled {
-            (report.result, report.failed) = (RunResult::Cancelled, u64::from(row.jobs) - report.succeeded);
+            report.result = RunResult::Cancelled;
+            report.failed = u64::from(row.jobs) - report.succeeded;
             return Ok((report, succeeded));
         }
         let (of_cluster, failed): (Vec<_>, _) =

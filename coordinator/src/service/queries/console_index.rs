@@ -83,7 +83,8 @@ impl ConsoleIndex {
                 break;
             };
             let is_last = piece.is_last;
-            (from, bytes) = (piece.to, bytes + piece.text.len());
+            from = piece.to;
+            bytes = bytes + piece.text.len();
             pieces.push(piece);
             if is_last {
                 return Ok(ConsolePiece::join(&pieces, first, row.committed_icount));

@@ -95,7 +95,9 @@ impl Task {
             elapsed_us,
             is_replaced: false,
         }));
-        (self.state, self.is_slow, self.backup) = (TaskState::Waiting, false, None);
+        self.state = TaskState::Waiting;
+        self.is_slow = false;
+        self.backup = None;
         self.result = None;
         self.node.clear();
     }

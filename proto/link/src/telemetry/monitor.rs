@@ -54,7 +54,8 @@ impl Monitor {
         let mut state = self.state.lock();
         state.is_working = false;
         if !state.is_logged && state.last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            (state.is_logged, state.last_warning) = (true, Some(Instant::now()));
+            state.is_logged = true;
+            state.last_warning = Some(Instant::now());
             tracing::warn!("cannot export {}: {cause}", self.subject);
         }
         self.failure.notify_waiters();

@@ -144,7 +144,9 @@ impl Planner<'_> {
             let taken = self.ide_taken.len();
             self.ide_slot(index, bus.clone(), unit.clone());
             if let Some(slot) = self.ide_taken.get(taken) {
-                (index, bus, unit) = (Some(*slot), None, None);
+                index = Some(*slot);
+                bus = None;
+                unit = None;
             }
         }
         let properties = options(&[

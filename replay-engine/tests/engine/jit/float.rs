@@ -27,7 +27,9 @@ fn machine(instruction: u32, execution: Execution) -> Machine {
 /// Returns a hart with interesting values in the registers that `instruction` reads.
 fn hart(random: &mut Generator, instruction: u32) -> Hart {
     let mut hart = Hart::new(RAM_BASE);
-    (hart.mtvec, hart.mstatus, hart.fcsr) = (RAM_BASE + 4, hart.mstatus | status::FS, flag::NX);
+    hart.mtvec = RAM_BASE + 4;
+    hart.mstatus = hart.mstatus | status::FS;
+    hart.fcsr = flag::NX;
     hart.x[..32].copy_from_slice(&random.registers());
     let doubles = DOUBLE.operands(&mut random.rng);
     let singles = SINGLE.operands(&mut random.rng);
@@ -37,7 +39,8 @@ fn hart(random: &mut Generator, instruction: u32) -> Hart {
         if random.one_in(6) {
             let near =
                 random.one_of(&LIMITS) * random.one_of(&[1.0, -1.0]) + f64::from(random.below(9)) / 4.0 - 1.0;
-            (double, single) = (near.to_bits(), (near as f32).to_bits().into());
+            double = near.to_bits();
+            single = (near as f32).to_bits().into();
         }
         // The generator usually keeps doubles in the first 16 registers.
         let register = (instruction >> shift & 31) as usize;

@@ -104,9 +104,13 @@ impl Program {
             *register = if number < 16 { f64::to_bits(value) } else { single };
         }
         hart.fcsr = self.random.one_of(&[0, flag::NX, flag::NX]);
-        (hart.mepc, hart.sepc) = (RAM_BASE + main as u64, RAM_BASE + main as u64);
-        (hart.mtvec, hart.stvec) = (RAM_BASE, RAM_BASE);
-        (hart.mie, hart.mcounteren, hart.scounteren) = (irq::STI, 7, 7);
+        hart.mepc = RAM_BASE + main as u64;
+        hart.sepc = RAM_BASE + main as u64;
+        hart.mtvec = RAM_BASE;
+        hart.stvec = RAM_BASE;
+        hart.mie = irq::STI;
+        hart.mcounteren = 7;
+        hart.scounteren = 7;
         hart.menvcfg |= envcfg::STCE;
         hart.mstatus |= status::MPIE | status::SPIE | status::SUM | status::MPP;
         // Start with FS dirty, clean or off.
@@ -114,7 +118,9 @@ impl Program {
         hart.pmp.set_address(0, u64::MAX);
         hart.pmp.set_configs(0, 0x1f);
         if self.mode != Privilege::Machine {
-            (hart.mode, hart.medeleg, hart.mideleg) = (Privilege::Supervisor, 0xb3ff, irq::SUPERVISOR);
+            hart.mode = Privilege::Supervisor;
+            hart.medeleg = 0xb3ff;
+            hart.mideleg = irq::SUPERVISOR;
             hart.satp = 8 << 60 | (RAM_BASE + TABLES as u64) >> 12;
             hart.mstatus |= if self.mode == Privilege::Supervisor { status::SPP } else { 0 };
         }

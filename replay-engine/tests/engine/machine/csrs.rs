@@ -71,7 +71,9 @@ fn csr_access_depends_on_mode_and_enable_bits() {
     for (mode, mcounteren, scounteren, menvcfg) in cases {
         for number in 0..4096u32 {
             let hart = machine.hart_mut();
-            (hart.mcounteren, hart.scounteren, hart.menvcfg) = (mcounteren, scounteren, menvcfg);
+            hart.mcounteren = mcounteren;
+            hart.scounteren = scounteren;
+            hart.menvcfg = menvcfg;
             let is_privileged = u64::from(number >> 8 & 3) <= mode as u64;
             let enabled = match mode {
                 Privilege::Machine => everything,
@@ -171,8 +173,10 @@ fn trapping_instruction_does_not_retire() {
     assert_eq!(m.hart().x[5], 0);
     let mut m = machine(&[code[1]], &[]);
     let hart = m.hart_mut();
-    (hart.mtvec, hart.pc) = (RAM_BASE, RAM_BASE + 64);
-    (hart.mie, hart.mip_soft) = (irq::SSI, irq::SSI);
+    hart.mtvec = RAM_BASE;
+    hart.pc = RAM_BASE + 64;
+    hart.mie = irq::SSI;
+    hart.mip_soft = irq::SSI;
     hart.mstatus |= status::MIE;
     step(&mut m);
     assert_eq!((m.hart().mcause, m.hart().x[5]), (1 << 63 | 1, 0));
@@ -190,7 +194,8 @@ fn mstatus_traps_instructions_and_return_clears_mprv() {
     let cause = |code: u32, mode: Privilege, status: u64| {
         let mut m = machine(&[code], &[]);
         let hart = m.hart_mut();
-        (hart.mode, hart.sepc) = (mode, RAM_BASE + 64);
+        hart.mode = mode;
+        hart.sepc = RAM_BASE + 64;
         hart.mstatus |= status;
         step(&mut m);
         let has_mtval = m.hart().mcause == 0 || m.hart().mtval == u64::from(code);

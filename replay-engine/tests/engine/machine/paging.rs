@@ -113,7 +113,8 @@ fn touch(code: u32, bits: u64, menvcfg: u64) -> (u64, u64) {
         ram.write(at, &value.to_le_bytes()).unwrap();
     }
     let hart = m.hart_mut();
-    (hart.mode, hart.menvcfg) = (Privilege::Supervisor, menvcfg);
+    hart.mode = Privilege::Supervisor;
+    hart.menvcfg = menvcfg;
     hart.satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
     let mut m = Machine::new(ram, m.hart().clone(), 0, vec![]);
     step(&mut m);
@@ -195,8 +196,10 @@ fn neighbours(code: &[u32], at: u64, bits: [u64; 2], rights: u64) -> Machine {
         ram.write(at, &value.to_le_bytes()).unwrap();
     }
     let hart = m.hart_mut();
-    (hart.mode, hart.satp) = (Privilege::Supervisor, 8 << 60 | (RAM_BASE + ROOT) >> 12);
-    (hart.medeleg, hart.stvec) = (1 << 5 | 1 << 7 | 1 << 13 | 1 << 15, TRAPS);
+    hart.mode = Privilege::Supervisor;
+    hart.satp = 8 << 60 | (RAM_BASE + ROOT) >> 12;
+    hart.medeleg = 1 << 5 | 1 << 7 | 1 << 13 | 1 << 15;
+    hart.stvec = TRAPS;
     // PMP entry 0 covers the second frame as a NAPOT region.
     hart.pmp.set_address(0, (RAM_BASE + FRAMES[1]) >> 2 | 0x1ff);
     hart.pmp.set_configs(0, 0x18 | rights);

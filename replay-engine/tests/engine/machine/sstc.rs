@@ -29,9 +29,11 @@ fn waiting(due: u64, shift: u32) -> Machine {
     let hart = m.hart_mut();
     hart.mode = Privilege::Supervisor;
     hart.stvec = (RAM_BASE + VECTOR) | 1;
-    (hart.mideleg, hart.mie) = (irq::SUPERVISOR, irq::STI);
+    hart.mideleg = irq::SUPERVISOR;
+    hart.mie = irq::STI;
     hart.mstatus |= status::SIE;
-    (hart.menvcfg, hart.mcounteren) = (envcfg::STCE, 7);
+    hart.menvcfg = envcfg::STCE;
+    hart.mcounteren = 7;
     Machine::new(m.ram().clone(), m.hart().clone(), shift, vec![])
 }
 

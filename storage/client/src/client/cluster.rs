@@ -77,7 +77,8 @@ impl StoreClient {
         rows.retain_mut(|row| match others.get(&row.address) {
             _ if row.role != ReplicaRole::Unreachable => true,
             Some(known) => {
-                (row.id, row.wish) = (known.id, known.wish.clone());
+                row.id = known.id;
+                row.wish = known.wish.clone();
                 row.wish != DesiredState::Removed
             }
             None => !is_answered,

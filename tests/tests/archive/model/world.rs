@@ -61,7 +61,8 @@ impl World {
 
     async fn restart(&mut self) {
         let (cluster, client) = start_cluster(self.path("cluster"), &self.objects, self.clock.as_ref()).await;
-        (self.cluster, self.client) = (Some(cluster), client);
+        self.cluster = Some(cluster);
+        self.client = client;
     }
 
     pub fn set_clock(&self, offset: &str) {

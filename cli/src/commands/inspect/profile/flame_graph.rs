@@ -33,7 +33,9 @@ pub(super) fn folded(profile: &Profile, baseline: Option<&Profile>) -> impl Iter
 /// Draws a flame graph.
 pub(super) fn svg(profile: &Profile, baseline: Option<&Profile>, title: &str) -> Result<Vec<u8>> {
     let mut options = Options::default();
-    (options.title, options.count_name, options.deterministic) = (title.into(), "instructions".into(), true);
+    options.title = title.into();
+    options.count_name = "instructions".into();
+    options.deterministic = true;
     let lines = Vec::from_iter(folded(profile, baseline));
     let mut svg = vec![];
     flamegraph::from_lines(&mut options, lines.iter().map(String::as_str), &mut svg)

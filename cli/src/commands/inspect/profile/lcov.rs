@@ -50,8 +50,8 @@ impl Tracefile {
                 let (first_line, total) =
                     file.functions.entry(plain(name).replace(',', ";")).or_insert((line, 0));
                 // The function in which the guest starts has run without a call.
-                (*first_line, *total) =
-                    (line.min(*first_line), *total + calls.max(function.first_icount.is_some().into()));
+                *first_line = line.min(*first_line);
+                *total = *total + calls.max(function.first_icount.is_some().into());
             }
         }
         files.values_mut().for_each(SourceFile::reconcile);
