@@ -174,7 +174,7 @@ impl Coordinator {
     /// Like [`Coordinator::start`]. With `pauses_policies`, stores every policy as paused before any of them runs.
     #[boxed]
     pub async fn start_with(config: CoordinatorConfig, pauses_policies: bool) -> Result<Coordinator> {
-        let store = StoreClient::new(config.replicas).with_patience(Duration::from_secs(60));
+        let store = StoreClient::new(config.replicas).with_retry_timeout(Duration::from_secs(60));
         let stop = StopSignal::default();
         let tunnels = Tunnels::start(&store, stop.clone());
         let epoch = leadership::warn_if_slow(&store, store.meta_acquire(&config.name)).await;

@@ -160,7 +160,8 @@ pub(crate) async fn reopen(cluster: &mut LocalCluster, store: &StoreClient) -> R
     cluster.kill("replica-2").await?;
     let started_at = Instant::now();
     cluster.start_component("replica-2")?;
-    let alone = StoreClient::new(vec![store.addresses()[1].clone()]).with_patience(Duration::from_secs(120));
+    let alone =
+        StoreClient::new(vec![store.addresses()[1].clone()]).with_retry_timeout(Duration::from_secs(120));
     while let Err(error) = alone.list().await {
         ensure!(matches!(error, StoreError::Unavailable(_)), error);
     }

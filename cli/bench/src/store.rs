@@ -318,7 +318,7 @@ async fn open(rows: &mut Rows, dir: &Path, chunks: u64) -> Result<()> {
     let started_at = Instant::now();
     cluster.start_component("replica-2")?;
     let address = store.addresses()[1].clone();
-    let alone = StoreClient::new(vec![address]).with_patience(Duration::from_secs(60));
+    let alone = StoreClient::new(vec![address]).with_retry_timeout(Duration::from_secs(60));
     let row = loop {
         match alone.get(id).await {
             Ok(row) => break row,

@@ -63,7 +63,7 @@ impl Leadership {
     ) -> Result<Leadership, StoreError> {
         let leader = Leader { address: address.into(), instance: Some(instance_id()), epoch, beat: 0 };
         let mut leadership =
-            Leadership { store: store.with_patience(HEARTBEAT_INTERVAL), leader, is_store_full };
+            Leadership { store: store.with_retry_timeout(HEARTBEAT_INTERVAL), leader, is_store_full };
         leadership.beat().await?;
         Ok(leadership)
     }
@@ -167,7 +167,7 @@ pub(crate) async fn stand_by(
 
 /// Reports in `ready` whether the store answers. Never returns.
 pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>) {
-    let store = store.with_patience(STORE_TIMEOUT);
+    let store = store.with_retry_timeout(STORE_TIMEOUT);
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let _before =

@@ -171,8 +171,14 @@ impl StoreClient {
     }
 
     /// Returns a clone that retries each request for at most `retry_timeout`.
-    pub fn with_patience(&self, retry_timeout: Duration) -> StoreClient {
+    pub fn with_retry_timeout(&self, retry_timeout: Duration) -> StoreClient {
         StoreClient { retry_timeout, ..self.clone() }
+    }
+
+    /// The former name of [`StoreClient::with_retry_timeout`].
+    #[deprecated = "use `with_retry_timeout`"]
+    pub fn with_patience(&self, retry_timeout: Duration) -> StoreClient {
+        self.with_retry_timeout(retry_timeout)
     }
 
     /// Returns a clone for reading the blocks of one recording. The clone sends the recording's id with each

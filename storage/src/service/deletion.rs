@@ -118,7 +118,7 @@ impl DeletionRecords {
         let epoch = self.catalog.get::<u64>(&Key::epoch()).map_err(internal)?.unwrap_or(0);
         let value = serde_json::to_vec(record).expect("a record has only string keys").into();
         let puts = vec![v1::MetaRow { key: format!("note/{note}"), value }];
-        match self.peers.with_patience(WRITE_TIMEOUT).meta_write(epoch, puts, vec![]).await {
+        match self.peers.with_retry_timeout(WRITE_TIMEOUT).meta_write(epoch, puts, vec![]).await {
             Ok(()) => Ok(()),
             Err(StoreError::Full(_)) => {
                 Err(Status::resource_exhausted(format!("the store is too full to write {note}")))

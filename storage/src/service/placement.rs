@@ -52,7 +52,7 @@ impl Placements {
 
     /// Asks shard 0 to assign the recording to a shard, or to protect its existing assignment from cleanup.
     pub(crate) async fn request_placement(&self, id: RecordingId) -> Result<u32, Status> {
-        let peers = self.peers.with_patience(PLACE_TIMEOUT);
+        let peers = self.peers.with_retry_timeout(PLACE_TIMEOUT);
         // Send the request from a separate task, so that it keeps running if the caller is cancelled.
         // Otherwise `peers` would never reach its timeout and learn that a replica is unresponsive.
         let placing = tokio::spawn(async move { peers.place(id).await });

@@ -94,7 +94,7 @@ async fn recordings_stay_intact_when_components_are_killed() {
     let mut random = StdRng::seed_from_u64(seed());
     let objects = ObjectStore::directory();
     let mut p = Processes::with_environment(2, &[]).await;
-    p.client.store = p.client.store.with_patience(Duration::from_secs(60));
+    p.client.store = p.client.store.with_retry_timeout(Duration::from_secs(60));
     let mut kept = recordings(&p, count(24, 200) as usize, &mut random).await;
     p.heddle(&["archive", "set", &objects.url]).await.expect(0);
 

@@ -209,7 +209,7 @@ async fn modes_choose_the_path(site: &Site<'_>) {
     let line = "storage --id 1 --shards 1 --listen 10.77.0.1:7003 --peer 1=https://10.77.0.1:7003 --dir old";
     let _old = site.serve(INSIDE, line);
     let tunnel = Tunnel::new("https://10.77.0.1:7003", Mode::Always).unwrap();
-    let store = StoreClient::new(vec![FOUNDER.into()]).with_tunnel(tunnel).with_patience(Duration::ZERO);
+    let store = StoreClient::new(vec![FOUNDER.into()]).with_tunnel(tunnel).with_retry_timeout(Duration::ZERO);
     until("the advice to upgrade", async || {
         store.list().await.unwrap_err().to_string().contains("upgrade it to release 0.6.0").then_some(())
     })

@@ -537,7 +537,7 @@ async fn reads_by_icount_and_follows_a_live_recording() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_nothing_is_acknowledged() {
     let mut p = Processes::start(0, 5000).await;
-    let store = p.client.store.with_patience(Duration::from_millis(600));
+    let store = p.client.store.with_retry_timeout(Duration::from_millis(600));
     p.cluster.kill("replica-1").await.unwrap();
     p.cluster.kill("replica-2").await.unwrap();
     let refused = store.open(new_id(), b"x", &manifest(), false).await.unwrap_err();
@@ -561,7 +561,7 @@ async fn wiped_replica_does_not_vote_under_its_old_id() {
     p.cluster.start_component(&others[0]).unwrap();
     p.client.store.open(new_id(), b"two of three", &manifest(), false).await.unwrap();
     p.cluster.kill(&others[1]).await.unwrap();
-    let store = p.client.store.with_patience(Duration::from_secs(2));
+    let store = p.client.store.with_retry_timeout(Duration::from_secs(2));
     let refused = store.open(new_id(), b"one and a wiped one", &manifest(), false).await.unwrap_err();
     assert!(matches!(refused, StoreError::Unavailable(_)), "{refused}");
     p.cluster.start_component(&others[1]).unwrap();

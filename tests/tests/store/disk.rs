@@ -318,7 +318,7 @@ async fn failed_catalog_is_rebuilt() {
         std::fs::write(&old, "").unwrap();
         std::fs::write(&trigger, format!("catalog {kind}")).unwrap();
         let _may_have_ended =
-            store.with_patience(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
+            store.with_retry_timeout(Duration::ZERO).open(new_id(), TOKEN, MANIFEST, false).await;
     };
     // Imitate an exceeded disk quota: the disk reports free space, but writes to the catalog fail as if it
     // were full.

@@ -255,7 +255,7 @@ async fn without_followers(cluster: &Cluster) {
         .await;
     others(leader).into_iter().for_each(|follower| cluster.network.partition(leader, follower));
 
-    let direct = StoreClient::new(vec![at(leader)]).with_patience(Duration::from_secs(1));
+    let direct = StoreClient::new(vec![at(leader)]).with_retry_timeout(Duration::from_secs(1));
     let lost = chunk(id, Some(&first), 2);
     let kept = chunk(id, Some(&first), 3);
     // Meanwhile, another writer takes over the recording through the other two replicas.
@@ -302,7 +302,7 @@ async fn with_unresponsive_leader(cluster: &Cluster) {
         (leaders[&0] == unresponsive && leaders[&3] == unresponsive).then_some(())
     })
     .await;
-    let impatient = store.with_patience(Duration::from_secs(1));
+    let impatient = store.with_retry_timeout(Duration::from_secs(1));
     let known = new_id_on(3);
     until("a recording", async || impatient.open(known, b"known", MANIFEST, false).await.ok()).await;
     // Make the other two replicas cache the address of shard 0's leader. They ask that leader to assign each

@@ -186,7 +186,7 @@ impl Load {
     fn start(store: &StoreClient, ledger: &Ledger, round: u64, random: &mut StdRng) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = |_| Writer {
-            store: store.with_patience(Duration::from_millis(500)),
+            store: store.with_retry_timeout(Duration::from_millis(500)),
             ledger: ledger.clone(),
             stop: stop.clone(),
             round,

@@ -433,7 +433,7 @@ async fn replace_discards_a_refused_directory_only_if_it_holds_no_data() {
     let id = store(&client, "kept", 500).await;
     let dir = stores.dir(2);
     let old = stores.dir(4);
-    let direct = StoreClient::new(vec![client.addresses()[1].clone()]).with_patience(Duration::ZERO);
+    let direct = StoreClient::new(vec![client.addresses()[1].clone()]).with_retry_timeout(Duration::ZERO);
     let catches_up =
         async || until("replica 2 to catch up", async || has(&direct, id, 500).await.then_some(())).await;
     catches_up().await;

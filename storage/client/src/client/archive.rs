@@ -122,7 +122,7 @@ impl StoreClient {
     #[boxed]
     pub async fn shelve(&self, id: RecordingId, back: bool) -> Result<(), StoreError> {
         // Transferring the data can take a long time.
-        let store = self.with_patience(EVICTION_TIMEOUT);
+        let store = self.with_retry_timeout(EVICTION_TIMEOUT);
         let shelve = |store: StoreClient, shard| async move {
             let request = v1::ShelveRequest { recording: id.to_vec().into(), shard, back };
             let shelve = |mut client: Client, request| async move { client.shelve(request).await };

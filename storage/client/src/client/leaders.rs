@@ -204,7 +204,7 @@ mod tests {
         let silent = [silent(), silent()];
         let store = StoreClient::new(silent.iter().map(|(_, address)| address.clone()).collect());
         store.leaders.lock().insert(Route::Shard(1), 0);
-        store.with_patience(Duration::ZERO).shards().await.unwrap_err();
+        store.with_retry_timeout(Duration::ZERO).shards().await.unwrap_err();
         assert_eq!([1, 2].map(|shard| store.tried(Route::Shard(shard))), [1, 1]);
         assert_eq!(store.read_replica.load(Ordering::Relaxed), 1);
     }
@@ -213,7 +213,7 @@ mod tests {
     async fn timed_out_call_moves_the_next_call_to_another_replica() {
         let silent = [silent(), silent()];
         let addresses = silent.iter().map(|(_, address)| address.clone()).collect();
-        let store = StoreClient::new(addresses).with_patience(Duration::ZERO);
+        let store = StoreClient::new(addresses).with_retry_timeout(Duration::ZERO);
         let id = RecordingId([7; 16]);
         let started = Instant::now();
         for tried in [0, 1, 0] {
