@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod alerts;
+mod imports;
 mod layers;
 mod manual;
 mod tidy;
