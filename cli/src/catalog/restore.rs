@@ -59,7 +59,10 @@ impl Counts {
     fn add(&mut self, name: &str, outcome: Result<EntryResult>) {
         match outcome {
             Ok(EntryResult::Restored) => self.restored += 1,
-            Ok(EntryResult::Trashed) => (self.restored, self.trashed) = (self.restored + 1, self.trashed + 1),
+            Ok(EntryResult::Trashed) => {
+                self.restored += 1;
+                self.trashed += 1;
+            }
             Ok(EntryResult::Present) => self.present += 1,
             Ok(EntryResult::Deleted) => self.deleted += 1,
             Err(error) => {

@@ -217,8 +217,8 @@ impl Commits {
                 bytes = 0;
                 keys = 0;
             }
-            bytes = bytes + more;
-            keys = keys + key.len();
+            bytes += more;
+            keys += key.len();
             match value {
                 Some(value) => puts.push(v1::MetaRow { key, value: value.into() }),
                 None => deletes.push(key),

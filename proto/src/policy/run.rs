@@ -125,7 +125,7 @@ impl StepReport {
     /// Counts a failure, and keeps its error if it is the first.
     pub fn add_failure(&mut self, error: String) {
         self.result = RunResult::Failed;
-        self.failed = self.failed + 1;
+        self.failed += 1;
         self.error.get_or_insert(error);
     }
 }

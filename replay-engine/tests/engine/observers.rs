@@ -91,8 +91,8 @@ fn blocks_cover_every_instruction_once() {
             next += u64::from(block.instructions);
         }
         assert_eq!(next - ATTACH_AT, steps.instructions.len() as u64, "seed {seed}");
-        traps = traps + steps.traps.len();
-        native = native + count;
+        traps += steps.traps.len();
+        native += count;
     }
     assert!(traps > 400, "{traps}");
     assert!(native > 30 * INSTRUCTIONS || Execution::check_jit().is_err(), "{native}");

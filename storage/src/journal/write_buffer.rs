@@ -81,7 +81,7 @@ fn gather_in(
             }
             let (now, later) = rest.split_at(rest.len().min(buffer.len() - filled));
             buffer[filled..filled + now.len()].copy_from_slice(now);
-            filled = filled + now.len();
+            filled += now.len();
             rest = later;
         }
     }

@@ -96,7 +96,7 @@ impl CheckpointEncoder<'_> {
 
     fn close(&mut self) -> Frame {
         self.bytes = 0;
-        self.frames = self.frames + 1;
+        self.frames += 1;
         let rows = encode_rows(&std::mem::take(&mut self.part));
         self.frame(FrameKind::Rows, rows)
     }

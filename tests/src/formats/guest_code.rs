@@ -52,7 +52,7 @@ fn start(code: &[u8], execution: Execution) -> Standalone {
         *register = RAM_BASE + RAM_BYTES as u64 - 264 * (number - 1);
     }
     hart.mtvec = RAM_BASE;
-    hart.mstatus = hart.mstatus | status::FS;
+    hart.mstatus |= status::FS;
     hart.fcsr = 1;
     let mut machine = Machine::new(ram, hart, 0, vec![]);
     machine.set_execution(execution);

@@ -32,7 +32,10 @@ pub async fn show_progress(
             // Ignore errors here, because the batch that transfers the recordings reports them.
             match cost.await.map_or(0, |cost| cost.moved_by(step)) {
                 0 => finished_bytes += waiting.remove(index).map_or(0, |(_, bytes)| bytes),
-                left => (index, partial_bytes) = (index + 1, partial_bytes + bytes.saturating_sub(left)),
+                left => {
+                    index += 1;
+                    partial_bytes += bytes.saturating_sub(left);
+                }
             }
         }
         progress.update_bytes(finished_bytes + partial_bytes);

@@ -38,7 +38,7 @@ impl Failures {
         output::eprint_line(format_args!("heddle: {}: {error:#}", name_and_id(recording)));
         // Code 4 would claim that the recording has no hits.
         let code = Some(exit_code(&error)).filter(|code| *code != NOTHING).unwrap_or(crate::exit::UNEXPECTED);
-        self.count = self.count + 1;
+        self.count += 1;
         self.exit_code = self.exit_code.max(code);
         Ok(())
     }

@@ -84,7 +84,7 @@ impl ConsoleIndex {
             };
             let is_last = piece.is_last;
             from = piece.to;
-            bytes = bytes + piece.text.len();
+            bytes += piece.text.len();
             pieces.push(piece);
             if is_last {
                 return Ok(ConsolePiece::join(&pieces, first, row.committed_icount));

@@ -28,7 +28,7 @@ fn machine(instruction: u32, execution: Execution) -> Machine {
 fn hart(random: &mut Generator, instruction: u32) -> Hart {
     let mut hart = Hart::new(RAM_BASE);
     hart.mtvec = RAM_BASE + 4;
-    hart.mstatus = hart.mstatus | status::FS;
+    hart.mstatus |= status::FS;
     hart.fcsr = flag::NX;
     hart.x[..32].copy_from_slice(&random.registers());
     let doubles = DOUBLE.operands(&mut random.rng);

@@ -51,7 +51,7 @@ impl Tracefile {
                     file.functions.entry(plain(name).replace(',', ";")).or_insert((line, 0));
                 // The function in which the guest starts has run without a call.
                 *first_line = line.min(*first_line);
-                *total = *total + calls.max(function.first_icount.is_some().into());
+                *total += calls.max(function.first_icount.is_some().into());
             }
         }
         files.values_mut().for_each(SourceFile::reconcile);
