@@ -79,8 +79,9 @@ struct BatchEntry {
 /// - The queue holds a task exactly if the task's `is_queued` is set. An entry of a batch is in the queue only until it
 ///   has a job.
 /// - A leased task is listed in `leases`. A job that has ended has no leases, and all of its tasks have ended.
-/// - A task that has ended accepts no other result. A later report can only mark it as disputed.
-/// - A quarantined node gets no lease.
+/// - A report never replaces the result of a task that has ended. It can only mark the task as disputed, and quarantine
+///   the node. The job may still run the task again, if its snapshot was faulty.
+/// - A quarantined node gets no new task. Its heartbeats still renew its earlier leases.
 /// - Only jobs that have ended are forgotten, oldest first, and only after their changes were taken.
 /// - A batch stays in `batches` until [`Scheduler::take_changed`] returns its final row.
 ///
@@ -255,7 +256,7 @@ impl Scheduler {
         &self.nodes
     }
 
-    /// Counts the tasks that have not ended.
+    /// Counts the queued and the leased tasks. A slow task can be both.
     pub fn tasks(&self) -> TaskCounts {
         TaskCounts { waiting: self.queue.count() as u64, leased: self.leases.len() as u64 }
     }

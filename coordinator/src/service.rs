@@ -113,7 +113,7 @@ impl Default for Retention {
 ///   write that fails permanently raises the stop signal, and the caller of [`Coordinator::stopped`] must then exit.
 /// - Only the dispatcher changes the scheduler. The other parts get read access through `Jobs`.
 /// - A submission, report or cancellation is answered only after its rows are durable. Leases and heartbeats are
-///   answered at once, because nodes report their leases to the next coordinator.
+///   answered without waiting for a write, because nodes report their leases to the next coordinator.
 /// - The scheduler is never locked across an await, nor while the records of the policies are locked. It is locked
 ///   before the commit queue, the batch index, the idle nodes and the slots of queries.
 /// - A part refers only to parts that were created before it.

@@ -60,8 +60,8 @@ pub enum ReplayEnd {
 /// - The first outcome is final. No event is consumed after it, or from the index in [`LogEnd::Before`] onwards.
 /// - `last_good` is the start of the replay, or the position just after the latest state check or digest that was
 ///   accepted.
-/// - A blocked replay diverges only once both threads have made an offer since the last progress. Consuming an event
-///   is progress, and the caller reports executed instructions with [`Replayer::progress`].
+/// - A checkpoint reports a blocked replay only once both threads have made an offer since the last progress.
+///   Consuming an event is progress, and the caller reports executed instructions with [`Replayer::progress`].
 pub struct Replayer {
     source: Box<dyn EventSource>,
     buffer: VecDeque<Event>,

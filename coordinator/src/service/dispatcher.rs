@@ -35,7 +35,7 @@ const JOB_LABEL: &str = "job";
 /// The only part of the coordinator that changes the scheduler.
 ///
 /// Once [`Dispatcher::take_over`] has loaded the stored work, every change goes through [`Dispatcher::apply`]. That method
-/// queues the change's rows before it unlocks the scheduler, so rows reach the store in the order of the changes. The tasks
+/// queues the change's rows before it unlocks the scheduler, so an old version of a row never replaces a newer one. The tasks
 /// that it spawns act only after those rows are durable.
 pub(super) struct Dispatcher {
     store: StoreClient,

@@ -304,7 +304,7 @@ enum NextSegment {
 /// - A location is returned only after its frame and all earlier frames are synced.
 /// - Frames have consecutive log sequence numbers (LSNs). Each batch starts at a block boundary after the previous
 ///   one, and lies within one segment. No batch is added to a segment that has a torn tail.
-/// - A batch header records only an LSN that was synced before the batch was written. Recovery relies on this to
+/// - The `synced_lsn` of a batch header was synced before the batch was written. Recovery relies on this to
 ///   tell corruption from a torn tail.
 /// - A segment is synced before the next one gets its opening frame. That frame repeats every group's newest hard
 ///   state, so recycling old segments never loses a vote.

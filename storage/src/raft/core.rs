@@ -34,8 +34,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// - `groups[i]` is the group with id `i`, and the set of groups never changes.
 /// - The core never writes the journal. It counts a write as durable only when the driver returns its token in
 ///   [`Input::Written`]. The driver must return each token once, and in the order of the writes.
-/// - A vote or an acknowledgement travels in the token of the write that it depends on, so it is sent only
-///   after that write is durable. A leader's entries are sent while its own write is in progress.
+/// - A vote or an acknowledgement is sent only after the writes that it depends on are durable. A leader's entries
+///   are sent while its own write is in progress.
 /// - An entry is applied only when it is committed and durable on this replica. A membership change also waits
 ///   until its commit is durable.
 /// - Raft is given a snapshot to install only after all of the snapshot's rows and data are durable.

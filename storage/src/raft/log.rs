@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 /// replica that joins later receives a snapshot, which contains the initial membership.
 pub(crate) const FIRST: EntryId = EntryId { index: 1, term: 1 };
 
-/// Identifies a log entry. Raft guarantees that two entries with the same index and term are equal.
+/// Identifies a log entry. Raft guarantees that two entries of one group with the same index and term are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// The entry's position in the log.
@@ -50,7 +50,8 @@ pub struct EntryId {
 ///   therefore exceed its limit.
 /// - No entry before `cached_from` has cached data.
 /// - Entries leave the front only through `truncate` and `start_after`. The caller ensures that they have been
-///   applied, or that a checkpoint or snapshot covers them.
+///   applied, or that a checkpoint or snapshot covers them. If the log lacks the entry that `start_after` names, all
+///   of it is discarded.
 #[derive(Debug)]
 pub struct RaftLog {
     segments: Segments,

@@ -66,10 +66,12 @@ pub struct PendingChanges {
 /// # Invariants
 ///
 /// - A read sees the newest value of a row: an active change hides a frozen one, which hides the stored row.
-/// - A [`Txn`] excludes all readers, so a single read sees all of its changes or none. It cannot be rolled back.
+/// - A [`Txn`] excludes all readers, so one `get`, `raw` or `range` sees all of its changes or none. A longer read
+///   can span transactions. A transaction cannot be rolled back.
 /// - At most one batch is frozen. The maintenance job calls [`Catalog::thaw`] only after it has stored the batch.
 /// - A group's [`GroupRow`] holds the index of the last entry whose changes the rows include. The group writes
-///   both in one transaction, so they are in the same batch.
+///   both in one transaction, so they are in the same batch. If applying fails, the replica stops before its
+///   changes are frozen.
 /// - After [`Catalog::count_live`], a segment's live bytes are the bytes that rows point at. Code that changes a
 ///   location in a row upholds this with [`Txn::retain`] and [`Txn::release`].
 #[derive(Clone, Debug)]

@@ -70,7 +70,7 @@ impl MonitorCommands {
 /// - The consumed offset and its position change in one write, so crash recovery sees a matching pair.
 /// - The tap blocks instead of overwriting a mark that has not been taken, so the caller must keep taking marks, even
 ///   if it does not need them.
-/// - [`Ring::feed`] stays at most half a ring ahead of QEMU's offset, so QEMU can seek backwards.
+/// - [`Ring::feed`] writes nothing more than half a ring beyond QEMU's offset, so QEMU can seek backwards.
 /// - QEMU can write to the whole file, so a length that comes from the header is checked before it is allocated.
 #[derive(Debug)]
 pub struct Ring {

@@ -35,7 +35,7 @@ pub struct Header {
     pub version: AtomicU32,
     /// Node: the [`TapMode`].
     pub mode: AtomicU32,
-    /// Tap: the [`Stage`].
+    /// Tap, or the node if QEMU has no tap: the [`Stage`].
     pub stage: AtomicU32,
     /// Tap: QEMU's process id.
     pub qemu_pid: AtomicU64,
@@ -46,7 +46,7 @@ pub struct Header {
     /// Node: its process id, or 0 if QEMU runs in another PID namespace.
     pub node_pid: AtomicU64,
     _padding_0: [u8; 16],
-    /// Tap: the log offset up to which QEMU has written or read.
+    /// Tap, or the node if QEMU has no tap: the log offset up to which QEMU has written or read.
     pub log_offset: AtomicU64,
     /// Tap: the number of marks written.
     pub marks_written: AtomicU64,
