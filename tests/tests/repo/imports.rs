@@ -1,8 +1,8 @@
 //! Finds the modules of a crate that import each other.
 //!
 //! A module counts as one unit with its submodules, so a cycle is always among modules that have the same parent. An
-//! import counts against the module that defines the item, also if it goes through a re-export. Test modules are
-//! ignored.
+//! import counts against the module that defines the item, also if it goes through a re-export by name. The
+//! names that a glob imports are not followed.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +35,11 @@ impl Imports {
         imports
     }
 
-    /// Returns each cycle, as the imports that form it.
+    /// Returns each cycle, as the imports that form it. The imports of unit tests do not count.
     pub fn cycles(&self) -> Vec<Vec<Import>> {
         let mut edges: BTreeMap<(ItemPath, ItemPath), Vec<Import>> = BTreeMap::new();
-        for import in self.between_modules() {
+        let is_in_test = |import: &Import| import.from.iter().any(|name| name.ends_with("tests"));
+        for import in self.between_modules().filter(|import| !is_in_test(import)) {
             edges.entry(import.siblings().unwrap()).or_default().push(import);
         }
         let mut reaches: BTreeSet<(ItemPath, ItemPath)> = edges.keys().cloned().collect();
@@ -119,10 +120,8 @@ impl Imports {
     ) -> &'a [TokenTree] {
         let name = tokens[0].to_string();
         let dir = dir.join(&name);
-        let is_test = name.ends_with("tests");
         let module = [parent, &[name]].concat();
         match &tokens[1] {
-            _ if is_test => {}
             TokenTree::Group(body) => self.read_tokens(body.stream(), &dir, &module),
             _ => {
                 // A module with a `path` attribute has neither file. It belongs to another crate, or is generated.
