@@ -35,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// - The core never writes the journal. It counts a write as durable only when the driver returns its token in
 ///   [`Input::Written`]. The driver must return each token once, and in the order of the writes.
 /// - A vote or an acknowledgement is sent only after the writes that it depends on are durable. A leader's entries
-///   are sent while its own write is in progress.
+///   are sent while its own write is in progress, but not before its term is durable.
 /// - An entry is applied only when it is committed and durable on this replica. A membership change also waits
 ///   until its commit is durable.
 /// - Raft is given a snapshot to install only after all of the snapshot's rows and data are durable.

@@ -1,6 +1,9 @@
 //! One Raft group of a replica. It batches proposals, serves linearizable reads and applies committed
 //! entries.
 
+#[cfg(test)]
+mod tests;
+
 use crate::error::Error;
 use crate::journal::{Frame, Location};
 use crate::raft::log::{EntryId, RaftLog, entry_frame, hard_state_frame};
@@ -57,6 +60,8 @@ pub struct Group {
     next_read: u64,
     /// The number of raft-rs `Ready` batches that are not durable yet.
     unwritten: usize,
+    /// The number of the `Ready` that writes the current term, until it is durable.
+    term_write: Option<u64>,
     election_ticks: usize,
     /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
@@ -129,6 +134,7 @@ impl Group {
             // Start at a random number, so that replies to reads from before a restart do not match.
             next_read: first_read,
             unwritten: 0,
+            term_write: None,
             election_ticks: ELECTION_TICKS,
             held: vec![],
             durable_commit: 0,
@@ -341,7 +347,15 @@ impl Group {
             if let Some(error) = self.node.store().take_failed() {
                 return Err(error);
             }
-            round.messages.append(&mut ready.take_messages());
+            if ready.hs().is_some_and(|new| new.term != self.node.store().hard_state().term) {
+                self.term_write = Some(ready.number());
+            }
+            // raft-rs lets a leader send at once, but a sole voter leads before its term is durable. After a power
+            // failure it would win the same term again, and a learner would keep entries of the first time.
+            let mut after = ready.take_messages();
+            if self.term_write.is_none() {
+                round.messages.append(&mut after);
+            }
             let reads = ready.take_read_states();
             if !ready.snapshot().is_empty() {
                 let metadata = ready.snapshot().get_metadata().clone();
@@ -363,7 +377,7 @@ impl Group {
                 }
             }
             let number = ready.number();
-            let mut after = ready.take_persisted_messages();
+            after.append(&mut ready.take_persisted_messages());
             if snapshot > 0 {
                 self.adopted = Some(AdoptedSnapshot { ready_number: number, index: snapshot });
             }
@@ -410,6 +424,7 @@ impl Group {
 
     fn durable(&mut self, number: u64) {
         self.node.on_persist_ready(number);
+        self.term_write.take_if(|written| *written <= number);
         if let Some(adopted) = self.adopted.take_if(|adopted| adopted.ready_number <= number) {
             self.node.advance_apply_to(adopted.index);
         }
