@@ -57,9 +57,9 @@ pub struct PackInfo {
     /// The pack's length in the plain object.
     pub bytes: u32,
     /// The place of the pack's directory.
-    pub directory: Extent,
+    pub directory: ByteRange,
     /// The place of the pack's body.
-    pub body: Extent,
+    pub body: ByteRange,
     /// The length of the pack's longest chain of bases, or zero if it has no bases.
     pub depth: u8,
     /// The object name and plain offset (`from`) of each base.
@@ -69,21 +69,21 @@ pub struct PackInfo {
 /// A range of a compacted object's bytes. The head stores it as the array `[from, bytes]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(u32, u32)", into = "(u32, u32)")]
-pub struct Extent {
+pub struct ByteRange {
     /// The offset from the end of the head.
     pub from: u32,
     /// The length.
     pub bytes: u32,
 }
 
-impl From<(u32, u32)> for Extent {
-    fn from((from, bytes): (u32, u32)) -> Extent {
-        Extent { from, bytes }
+impl From<(u32, u32)> for ByteRange {
+    fn from((from, bytes): (u32, u32)) -> ByteRange {
+        ByteRange { from, bytes }
     }
 }
 
-impl From<Extent> for (u32, u32) {
-    fn from(extent: Extent) -> (u32, u32) {
+impl From<ByteRange> for (u32, u32) {
+    fn from(extent: ByteRange) -> (u32, u32) {
         (extent.from, extent.bytes)
     }
 }
@@ -150,7 +150,7 @@ impl Writer {
     pub(crate) fn add(&mut self, pack: &SplitPack, body: &[u8], depth: u8, bases: Vec<(String, u32)>) {
         let append = |all: &mut Vec<u8>, bytes: &[u8]| {
             all.extend_from_slice(bytes);
-            Extent { from: (all.len() - bytes.len()) as u32, bytes: bytes.len() as u32 }
+            ByteRange { from: (all.len() - bytes.len()) as u32, bytes: bytes.len() as u32 }
         };
         let directory = append(&mut self.directories, &pack.directory);
         let body = append(&mut self.bodies, body);

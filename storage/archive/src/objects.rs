@@ -8,7 +8,7 @@
 
 use crate::bucket::{Bucket, READS};
 use crate::cache::Cache;
-use crate::compacted::{Contents, Extent, FRONT, Head, PackInfo, SplitPack};
+use crate::compacted::{ByteRange, Contents, FRONT, Head, PackInfo, SplitPack};
 use crate::format::{Entry, LogPart, PackPart, object_number};
 use crate::names::Name;
 use crate::request::{Failure, failure_of};
@@ -291,7 +291,7 @@ impl Objects {
         &self,
         opened: &LoadedHead,
         object: u64,
-        Extent { from, bytes }: Extent,
+        ByteRange { from, bytes }: ByteRange,
     ) -> Result<Bytes> {
         self.stored(Form::Compacted, object, opened.end + u64::from(from), bytes.into()).await
     }
