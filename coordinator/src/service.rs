@@ -89,6 +89,9 @@ pub struct CoordinatorConfig {
     pub address: Option<String>,
     /// The retention policy for results.
     pub retention: Retention,
+    /// The DNS name for which a node's certificate must be valid if the node advertises an IP address. With `None`,
+    /// the certificate must be valid for that address.
+    pub node_tls_name: Option<String>,
 }
 
 /// The retention policy for the results of jobs.
@@ -130,7 +133,6 @@ pub struct Coordinator {
     submitter: Arc<Submitter>,
     policies: Arc<Policies>,
     notes: Arc<Notes>,
-    nodes: NodeConnector,
     consoles: Arc<Consoles>,
     console_index: Arc<ConsoleIndex>,
     queries: Arc<Queries>,
@@ -234,7 +236,7 @@ impl Coordinator {
             policies.clone(),
             trash.clone(),
         ));
-        let nodes = NodeConnector::default();
+        let nodes = NodeConnector::new(config.node_tls_name);
         let console_index = Arc::new(ConsoleIndex::new(store.clone(), commits.clone()));
         let queries = Arc::new(Queries::new(
             store.clone(),
@@ -261,7 +263,7 @@ impl Coordinator {
         tokio::spawn(dispatcher.clone().expire_leases());
         let coordinator = Coordinator {
             notes: Arc::new(Notes::new(store.clone(), commits.clone(), policies.clone())),
-            consoles: Arc::new(Consoles::new(commits.clone(), jobs.clone(), nodes.clone())),
+            consoles: Arc::new(Consoles::new(commits.clone(), jobs.clone(), nodes)),
             store,
             epoch,
             stop,
@@ -272,7 +274,6 @@ impl Coordinator {
             dispatcher,
             submitter,
             policies,
-            nodes,
             console_index,
             queries,
             tunnels,
@@ -285,13 +286,6 @@ impl Coordinator {
         tokio::spawn(metrics.run());
         tokio::spawn(coordinator.clone().sweep(config.retention));
         Ok(coordinator)
-    }
-
-    /// Sets the DNS name for which a node's certificate must be valid if the node advertises an IP address.
-    /// By default, the certificate must be valid for that address. Only the first call has an effect.
-    pub fn with_node_tls_name(self, name: Option<String>) -> Coordinator {
-        self.nodes.set_tls_name(name);
-        self
     }
 
     /// Sets the URL at which users open the web UI. Clients learn it, and print links to its pages.

@@ -113,6 +113,7 @@ impl Embedded {
             lease_ms: DEFAULT_LEASE_MS,
             address: None,
             retention: Retention::default(),
+            node_tls_name: None,
         })
         .await?;
         let slots = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);

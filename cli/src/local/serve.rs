@@ -87,17 +87,10 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 }
             };
             check_urls(&address)?;
-            let config = CoordinatorConfig { name, replicas, lease_ms, address, retention };
+            let config = CoordinatorConfig { name, replicas, lease_ms, address, retention, node_tls_name };
             coordinator::run(
                 config,
-                coordinator::Options {
-                    listen,
-                    forward,
-                    node_tls_name,
-                    public_url,
-                    pause_policies,
-                    with_parent,
-                },
+                coordinator::Options { listen, forward, public_url, pause_policies, with_parent },
             )
             .await
         }

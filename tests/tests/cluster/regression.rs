@@ -258,6 +258,7 @@ async fn oldest_results_are_deleted_beyond_the_retention_limit() {
         lease_ms: 10_000,
         address: None,
         retention: Retention::default(),
+        node_tls_name: None,
     };
     let coordinator = Coordinator::start(config).await.unwrap();
     let kept = async || {

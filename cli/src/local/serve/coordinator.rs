@@ -18,7 +18,6 @@ use tonic::service::Routes;
 pub(super) struct Options {
     pub listen: SocketAddr,
     pub forward: bool,
-    pub node_tls_name: Option<String>,
     pub public_url: Option<PublicUrl>,
     pub pause_policies: bool,
     pub with_parent: bool,
@@ -33,7 +32,7 @@ pub(super) async fn run(config: CoordinatorConfig, options: Options) -> Result<(
     let public_url = options.public_url.as_ref().map(ToString::to_string);
     let coordinator = tokio::select! {
         started = Coordinator::start_with(config, options.pause_policies) => {
-            started?.with_node_tls_name(options.node_tls_name).with_public_url(public_url)
+            started?.with_public_url(public_url)
         }
         () = shutdown_signal() => return Ok(()),
     };
@@ -69,7 +68,6 @@ async fn run_with_standby(listener: Listener, config: CoordinatorConfig, options
         Coordinator::stand_by(&config, &ready, &leader, &store_state).await;
         let coordinator = Coordinator::start_with(config, options.pause_policies)
             .await?
-            .with_node_tls_name(options.node_tls_name)
             .with_public_url(options.public_url.as_ref().map(ToString::to_string));
         active = Some(coordinator.clone());
         routes.send_replace(Some(heddle_web::add_to(
