@@ -31,7 +31,7 @@ pub struct Build {
 
 /// The error for a build name that this binary does not provide.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("unknown emulator build {0:?}; available builds: {known} (to inject a fault, append +flip:ICOUNT:xN:BIT with plain numbers, as in +flip:50000:x10:5)", known = available_builds())]
+#[error("unknown emulator build {0:?}; available builds: {known} (to inject a fault, append +flip:ICOUNT:xN:BIT with plain numbers, N from 1 to 31 and BIT from 0 to 63, as in +flip:50000:x10:5)", known = available_builds())]
 pub struct UnknownBuild(String);
 
 fn available_builds() -> String {

@@ -1,11 +1,15 @@
 //! Runs two replays of one log in lockstep, to find the first icount at which their states differ and to
 //! report the differences.
+//!
+//! The coarse passes of a search may run native code. The last pass, which names the instruction, always runs in the
+//! interpreter.
 
 mod effect;
 
 pub use effect::first_effect;
 
 use crate::emulator::{Emulator, Step};
+use crate::machine::Execution;
 use crate::machine::debug_hook::{DebugHook, Search};
 use crate::machine::hart::Hart;
 use crate::machine::isa::disasm::{float_register_name, register_name};
@@ -20,14 +24,26 @@ use heddle_proto::verdict::{Finding, Masked};
 /// pass restarts both replays, and begins comparing at the last icount at which the previous pass found them
 /// equal.
 const STRIDES: [u64; 3] = [1 << 20, 1 << 12, 1];
-/// The number of instructions between two comparisons in each pass, if the registers are also checksummed
-/// before every instruction.
+/// The number of instructions between two comparisons in each pass, if the history of the registers is
+/// compared too.
 const TRACED_STRIDES: [u64; 2] = [1 << 16, 1];
 /// Controls how often two differing states are compared, to find where they become equal again. For the first
 /// 1024 instructions after the difference appears, they are compared after every instruction. After that,
-/// they are compared only when the icount is a multiple of 1024. The reported end of a temporary difference
-/// may therefore be later than its true end.
+/// they are compared only when the icount is a multiple of 1024, or of a larger power of two once the difference
+/// has lasted long. The reported end of a temporary difference may therefore be later than its true end.
 const MASK_COMPARE_INTERVAL: u64 = 1024;
+/// The number of comparisons after which their interval doubles.
+const MASK_COMPARISONS_PER_INTERVAL: u64 = 64;
+
+/// A way to keep the history of the registers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trace {
+    /// The hash of the overwritten values, which native code computes too. It also differs if only one replay
+    /// overwrites a register with the value that it already has.
+    Hash,
+    /// A checksum of all registers before every instruction, which needs the interpreter.
+    Checksums,
+}
 
 /// Two replays of the same log, on different emulator builds or with different files.
 pub struct Pair {
@@ -65,30 +81,35 @@ impl Pair {
         (pc, a.machine.instruction_at(pc))
     }
 
-    /// Makes both machines checksum their registers before every instruction from now on.
-    fn trace(&mut self) {
-        self.a.machine_mut().attach(RegisterTrace::default());
-        self.b.machine_mut().attach(RegisterTrace::default());
+    /// Makes both machines keep the history of their registers from now on, so that a comparison also notices a
+    /// difference that has disappeared again.
+    fn trace(&mut self, trace: Trace) {
+        for machine in [&mut self.a.machine, &mut self.b.machine] {
+            if trace == Trace::Checksums || !machine.hash_registers() {
+                machine.attach(RegisterTrace::default());
+            }
+        }
     }
 
     fn is_traced(&self) -> bool {
-        self.a.machine().observer::<RegisterTrace>().is_some()
+        self.a.machine.register_hash().is_some() || self.a.machine.observer::<RegisterTrace>().is_some()
+    }
+
+    fn use_interpreter(&mut self) {
+        self.a.machine.set_execution(Execution::Interpreter);
+        self.b.machine.set_execution(Execution::Interpreter);
     }
 
     fn registers_equal(&self) -> bool {
         let a = self.a.machine();
         let b = self.b.machine();
-        let traces_equal = a.observer::<RegisterTrace>() == b.observer::<RegisterTrace>();
-        let same_hart = a.current_hart() == b.current_hart();
-        let a = a.hart();
-        let b = b.hart();
-        let floats_equal = a.f == b.f && a.fcsr == b.fcsr;
-        traces_equal
-            && same_hart
-            && floats_equal
-            && a.x[..32] == b.x[..32]
-            && a.pc == b.pc
-            && a.mode == b.mode
+        let are_equal = |(a, b): (&Hart, &Hart)| {
+            a.x[..32] == b.x[..32] && a.f == b.f && a.fcsr == b.fcsr && a.pc == b.pc && a.mode == b.mode
+        };
+        a.register_hash() == b.register_hash()
+            && a.observer::<RegisterTrace>() == b.observer::<RegisterTrace>()
+            && a.current_hart() == b.current_hart()
+            && a.all_harts().zip(b.all_harts()).all(are_equal)
     }
 
     fn is_equal(&mut self) -> bool {
@@ -130,7 +151,7 @@ fn register_differences(a: &Hart, b: &Hart) -> Vec<String> {
 /// Finds the first difference between icounts `from` and `to`. Returns the difference, if any, and the number
 /// of instructions replayed.
 ///
-/// With `every_instruction`, the registers are compared after each instruction, which also finds a difference
+/// With `every_instruction`, the history of the registers is compared too, which also finds a difference
 /// that disappears again before `to`. The search switches to that mode by itself if a replay diverged from
 /// the log although the states were equal at every comparison.
 pub fn first_difference(
@@ -147,8 +168,10 @@ pub fn first_difference(
         let mut pair = make()?;
         let start = pair.icount();
         pair.advance(equal_at);
-        if every_instruction && *stride > 1 {
-            pair.trace();
+        if *stride == 1 {
+            pair.use_interpreter();
+        } else if every_instruction {
+            pair.trace(Trace::Hash);
         }
         let found = scan(&mut pair, to, *stride, &mut equal_at, is_cancelled)?;
         replayed += 2 * (pair.icount() - start);
@@ -239,14 +262,16 @@ fn follow_mask(
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<Option<Masked>, String> {
     while pair.icount() < to {
-        let next = pair.icount() + 1;
-        if next % 4096 == 0 && is_cancelled() {
+        if is_cancelled() {
             return Err("cancelled".into());
         }
-        let both_ran = pair.advance(next);
-        let should_compare =
-            next - from < MASK_COMPARE_INTERVAL || next % MASK_COMPARE_INTERVAL == 0 || next == to;
-        if should_compare && pair.is_equal() {
+        let next = pair.icount() + 1;
+        let interval = match next - from {
+            ..MASK_COMPARE_INTERVAL => 1,
+            lasted => MASK_COMPARE_INTERVAL.max((lasted / MASK_COMPARISONS_PER_INTERVAL).next_power_of_two()),
+        };
+        let both_ran = pair.advance(next.next_multiple_of(interval).min(to));
+        if pair.is_equal() {
             return Ok(Some(Masked { from, to: pair.icount() }));
         }
         if !both_ran {

@@ -1,7 +1,5 @@
 //! Compares two replays on the built-in machine in lockstep. The second one has another build, other files,
 //! or both.
-//!
-//! Both replays use the interpreter, so that a bug in the JIT can neither cause a difference nor hide one.
 
 use crate::builtin::replay::Span;
 use crate::control::Control;
@@ -12,7 +10,6 @@ use heddle_proto::verdict::{Finding, Overrides};
 use heddle_replay_engine::Build;
 use heddle_replay_engine::builds::UnknownBuild;
 use heddle_replay_engine::lockstep::{self, Pair};
-use heddle_replay_engine::machine::Execution;
 use std::sync::atomic::Ordering;
 
 /// Returns the first difference between the recorded build and `candidate`, if any, and the total number of
@@ -26,8 +23,7 @@ pub async fn compare(
 ) -> Result<(Option<Finding>, u64)> {
     let search = tokio::task::spawn_blocking(move || {
         let recorded: Build = span.build().parse().map_err(|error: UnknownBuild| error.to_string())?;
-        let start = |build| span.emulator_with(build, Execution::Interpreter);
-        let start_pair = || Ok(Pair { a: start(recorded)?, b: start(candidate)? });
+        let start_pair = || Ok(Pair { a: span.emulator(recorded)?, b: span.emulator(candidate)? });
         let end = if span.bounds.to_icount == 0 { u64::MAX } else { span.bounds.to_icount };
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
         lockstep::first_difference(start_pair, span.bounds.from_icount, end, every_instruction, &is_cancelled)
@@ -83,9 +79,7 @@ pub(crate) async fn first_effect(
     let recorded: Build = span.build().parse()?;
     let has_replaced_disk = !overrides.disks.is_empty();
     let search = tokio::task::spawn_blocking(move || {
-        let start = |span: &Span, build| {
-            span.emulator_with(build, Execution::Interpreter).map_err(|error| anyhow!(error))
-        };
+        let start = |span: &Span, build| span.emulator(build).map_err(|error| anyhow!(error));
         let start_pair = || Ok(Pair { a: start(&span, recorded)?, b: start(&changed, candidate)? });
         let end = if span.bounds.to_icount == 0 { u64::MAX } else { span.bounds.to_icount };
         let check_cancelled = || {

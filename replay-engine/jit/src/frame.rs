@@ -1,6 +1,6 @@
 //! The state that the machine passes to native code, and its layout in memory.
 
-use crate::Tlb;
+use crate::{RegisterHash, Tlb};
 use std::ops::Range;
 
 /// The work that native code does for observers.
@@ -11,6 +11,10 @@ pub struct Instrumentation {
     /// The offsets within a watched page at which native code leaves each access to the interpreter. With `None`, it
     /// does so at all offsets.
     pub watched_offsets: Option<Range<u16>>,
+    /// Whether native code updates [`Guest::register_hash`].
+    pub hashes_registers: bool,
+    /// Whether native code updates [`Guest::written_words`].
+    pub marks_stores: bool,
 }
 
 /// The floating-point instructions that native code may execute. It never changes `fcsr` or `mstatus.FS`, so it
@@ -88,6 +92,11 @@ pub struct Guest<'a> {
     pub has_pending_interrupt: bool,
     /// The floating-point instructions that native code may execute.
     pub float_mode: FloatMode,
+    /// The hash that gets the old value of each overwritten register, and the address after each jump or branch.
+    pub register_hash: Option<&'a mut RegisterHash>,
+    /// One byte for each [`WORD`](crate::WORD) of RAM and one more. A store sets it to 255, but is left to
+    /// the interpreter if it is from 1 to 127.
+    pub written_words: Option<&'a mut [u8]>,
 }
 
 /// The form of [`Guest`] that native code uses. Pointers are stored as host addresses.
@@ -115,6 +124,9 @@ pub(crate) struct Frame {
     pub(crate) privilege: u64,
     pub(crate) has_pending_interrupt: u64,
     pub(crate) float_mode: u64,
+    pub(crate) register_hash: u64,
+    /// The marks of written words, offset so that a quarter of a host address in RAM indexes them.
+    pub(crate) written_words: u64,
 
     /// The address of the first block, and later the address at which native code returned.
     pub(crate) exit_pc: u64,

@@ -15,6 +15,8 @@ pub struct Block {
     pub end: u16,
     /// From 1 to [`BLOCK_MAX`] instructions. Only the last one may jump.
     pub instructions: Vec<Instruction>,
+    /// The offset after each instruction.
+    pub ends: Vec<u16>,
     /// The kind of the last instruction, for the list of executed blocks.
     pub exit: crate::BlockExit,
 }
@@ -180,4 +182,14 @@ pub enum Instruction {
     JumpRegister { link: Register, base: Register, offset: i16 },
     /// An instruction that only the interpreter can execute.
     Interpret,
+}
+
+impl Instruction {
+    /// Returns whether the instruction is a jump or a branch.
+    pub(crate) fn is_jump(self) -> bool {
+        matches!(
+            self,
+            Instruction::Branch { .. } | Instruction::Jump { .. } | Instruction::JumpRegister { .. }
+        )
+    }
 }

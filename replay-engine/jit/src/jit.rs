@@ -3,7 +3,7 @@
 use crate::code_buffer::CodeBuffer;
 use crate::frame::{ExecutedBlock, ExitPoint, Frame, Guest, Instrumentation, NO_RESERVATION};
 use crate::ir::{BLOCK_MAX, Block};
-use crate::{Access, PAGE, peephole, x86};
+use crate::{Access, PAGE, WORD, peephole, x86};
 use memmap2::{MmapMut, MmapOptions};
 use std::collections::HashSet;
 use std::io;
@@ -88,7 +88,11 @@ impl Jit {
             let start = usize::from(block.start);
             let count = block.instructions.len();
             assert!(start < PAGE && start % 2 == 0 && (1..=BLOCK_MAX).contains(&count), "invalid {block:?}");
-            peephole::simplify(&mut block.instructions);
+            assert_eq!(block.ends.len(), count, "invalid {block:?}");
+            // The hash also covers the values that a merged pair would not write.
+            if !self.runtime.instrumentation.hashes_registers {
+                peephole::simplify(&mut block.instructions);
+            }
         }
         let (code, offsets) = x86::compile(&self.runtime, &blocks, self.code.next_offset());
         if code.len() > self.code.free_bytes() || self.pages.len() >= PAGES_MAX {
@@ -124,7 +128,8 @@ impl Jit {
     /// Runs native code from the block at `offset` in the guest's code page, and updates `guest`.
     ///
     /// # Panics
-    /// Panics if the guest's TLB was created for other RAM, or this cache for less RAM.
+    /// Panics if the guest's TLB was created for other RAM, or this cache for less RAM, or if the guest lacks a
+    /// field that the instrumentation needs.
     #[inline(always)]
     pub fn run(&mut self, guest: &mut Guest, offset: u16) -> Exit {
         let tables = self.entry_points.as_chunks::<4>().0;
@@ -139,6 +144,17 @@ impl Jit {
             guest.reservation.map_or((NO_RESERVATION, 0), |(at, value)| (ram.wrapping_add(at), value));
         let budget =
             if self.executed.is_empty() { guest.budget } else { guest.budget.min(LISTED_MAX as u64) };
+        let mut register_hash = 0;
+        if self.runtime.instrumentation.hashes_registers {
+            let hash = guest.register_hash.as_deref_mut().expect("the guest has no hash of its registers");
+            register_hash = std::ptr::from_mut(hash).expose_provenance() as u64;
+        }
+        let mut written_words = 0;
+        if self.runtime.instrumentation.marks_stores {
+            let marks = guest.written_words.as_deref_mut().unwrap_or_default();
+            assert!(marks.len() > guest.ram.len().div_ceil(WORD), "the marks do not cover the guest's RAM");
+            written_words = (marks.as_mut_ptr().expose_provenance() as u64).wrapping_sub(ram / WORD as u64);
+        }
         let first_block = self.executed.as_mut_ptr().expose_provenance() as u64;
         let mut frame = Frame {
             code_address,
@@ -157,13 +173,15 @@ impl Jit {
             privilege: guest.privilege.into(),
             has_pending_interrupt: guest.has_pending_interrupt.into(),
             float_mode: guest.float_mode as u64,
+            register_hash,
+            written_words,
             exit_pc: code_address + u64::from(offset) % PAGE as u64,
             exit_point: 0,
         };
         // SAFETY: `self.code` starts with the runtime, and every entry point is 0 or the start of a compiled block.
         // The frame points to registers and RAM that are borrowed exclusively. The assertions above ensure that
-        // all TLB entries lie within that RAM, and that the table of entry points covers it. The budget
-        // keeps the list of blocks within `self.executed`.
+        // all TLB entries lie within that RAM, and that the table of entry points and the marks cover it.
+        // The budget keeps the list of blocks within `self.executed`. A `RegisterHash` exists only if the host has AES.
         unsafe { self.runtime.enter(self.code.as_ptr(), entry_point, &mut frame) };
 
         let ExitPoint { executed, unexecuted, .. } = ExitPoint::decode(frame.exit_point as u32);

@@ -5,7 +5,7 @@
 //! common case of each instruction. In every other case it returns before the instruction has had any effect,
 //! and the machine interprets the instruction. Native code therefore never traps or accesses a device.
 //!
-//! The interface is safe for any input. Native code accesses only the registers in [`Guest`], and RAM pages
+//! The interface is safe for any input. Native code accesses only the fields of [`Guest`], and RAM pages
 //! that it finds in a [`Tlb`], which accepts only pages inside the guest's RAM.
 //!
 //! Only the module `x86` knows the host's instruction set.
@@ -18,12 +18,16 @@ mod groups;
 pub mod ir;
 mod jit;
 mod peephole;
+mod register_hash;
 mod tlb;
 mod x86;
 
 pub use frame::{BlockExit, ExecutedBlock, FloatMode, Guest, Instrumentation};
 pub use jit::{Error, Exit, Jit};
+pub use register_hash::RegisterHash;
 pub use tlb::{Access, MmuIndex, TLB_ENTRIES, Tlb};
 
 /// The size of a guest page in bytes.
 const PAGE: usize = 4096;
+/// The number of bytes of RAM that one element of [`Guest::written_words`] stands for.
+pub const WORD: usize = 4;

@@ -2,16 +2,16 @@
 //!
 //! The two replays differ from power-on, because their memory or disks hold different files. That alone is
 //! not an effect. An effect is a difference in a register, a device or the console output, or a difference in
-//! memory that the files do not explain. Registers are checksummed before every instruction, so the search
+//! memory that the files do not explain. The search compares the history of the registers too, so it
 //! also finds a difference that lasts for only one instruction.
 
-use super::{Pair, describe, register_differences};
+use super::{Pair, Trace, describe, register_differences};
 use crate::machine::RAM_BASE;
 use crate::machine::ram::{PAGE, Ram};
 use heddle_proto::verdict::Finding;
 
 /// The number of instructions between two comparisons in each pass of the search, from coarse to fine.
-const STRIDES: [u64; 4] = [1 << 20, 1 << 13, 1 << 6, 1];
+const STRIDES: [u64; 3] = [1 << 20, 1 << 10, 1];
 
 /// Finds the first effect before icount `to`. Returns the effect, if any, and the number of instructions
 /// replayed.
@@ -26,35 +26,44 @@ pub fn first_effect<E>(
     check_cancelled: impl Fn() -> Result<(), E>,
 ) -> Result<(Option<Finding>, u64), E> {
     let mut equal_at = 0;
-    let mut end = to;
     let mut replayed = 0;
-    for stride in STRIDES {
-        let mut pair = make()?;
-        let comparer = Comparer::new(&mut pair, !has_replaced_disk);
-        pair.advance(equal_at);
-        pair.trace();
-        let mut found = None;
-        while equal_at < end && found.is_none() {
-            check_cancelled()?;
-            let (pc, instruction) = if stride == 1 { pair.next_instruction() } else { Default::default() };
-            let next = equal_at.saturating_add(stride).min(end);
-            let both_ran = pair.advance(next);
-            let differs = comparer.effects(&mut pair);
-            if !differs.is_empty() {
-                found = Some(describe(&mut pair, pc, instruction, differs));
-                end = next;
-            } else if both_ran {
-                equal_at = next;
-            } else {
-                break;
+    // The hash differs even if a changed instruction has no effect. The slower checksums then search the rest.
+    for trace in [Trace::Hash, Trace::Checksums] {
+        let mut end = to;
+        for stride in STRIDES {
+            let mut pair = make()?;
+            let comparer = Comparer::new(&mut pair, !has_replaced_disk);
+            pair.advance(equal_at);
+            pair.trace(if stride == 1 { Trace::Checksums } else { trace });
+            let mut found = None;
+            while equal_at < end && found.is_none() {
+                check_cancelled()?;
+                let (pc, instruction) =
+                    if stride == 1 { pair.next_instruction() } else { Default::default() };
+                let next = equal_at.saturating_add(stride).min(end);
+                let both_ran = pair.advance(next);
+                let differs = comparer.effects(&mut pair);
+                if !differs.is_empty() {
+                    found = Some(describe(&mut pair, pc, instruction, differs));
+                    end = next;
+                } else if both_ran {
+                    equal_at = next;
+                } else {
+                    break;
+                }
+            }
+            replayed += 2 * pair.icount();
+            match found {
+                Some(found) if stride == 1 => {
+                    return Ok((Some(Finding { replayed_instructions: replayed, ..found }), replayed));
+                }
+                Some(_) => {}
+                None if stride == STRIDES[0] => return Ok((None, replayed)),
+                None => break,
             }
         }
-        replayed += 2 * pair.icount();
-        if found.is_none() || stride == 1 {
-            return Ok((found.map(|found| Finding { replayed_instructions: replayed, ..found }), replayed));
-        }
     }
-    unreachable!("the last stride is 1")
+    Ok((None, replayed))
 }
 
 /// Compares two replays, and ignores the differences that their files explain.

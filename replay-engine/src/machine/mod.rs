@@ -12,6 +12,7 @@ pub(crate) mod cpu;
 pub mod debug_hook;
 mod devices;
 mod exec;
+pub mod footprint;
 mod hex_format;
 pub(crate) mod inputs;
 pub mod isa;
@@ -49,7 +50,7 @@ use devices::uart::Uart;
 use devices::virtio_block::VirtioBlock;
 use exec::Exec;
 use hart::Hart;
-use heddle_jit::Access;
+use heddle_jit::{Access, RegisterHash};
 use heddle_proto::ClockKind;
 use observe::Observers;
 use outputs::Outputs;
@@ -193,6 +194,8 @@ pub struct Machine {
     // Information for the host, which the guest cannot observe.
     outputs: Outputs,
     observers: Observers,
+    register_hash: Option<RegisterHash>,
+    footprint: Option<Box<footprint::Footprint>>,
     /// The first trap of the current hart's latest chain of traps, used to diagnose trap loops.
     first_trap: Option<cpu::trap_chain::FirstTrap>,
     /// Whether the guest shut down by requesting a reset.
@@ -238,6 +241,8 @@ impl Machine {
             shutdown: None,
             outputs: Outputs::default(),
             observers: Observers::default(),
+            register_hash: None,
+            footprint: None,
             htif: None,
             semihosting: None,
             first_trap: None,

@@ -194,8 +194,12 @@ impl Machine {
             all.device_writes |= interest.device_writes;
             all.watches.extend(interest.watches);
         }
-        let instrumentation =
-            Instrumentation { lists_blocks: all.blocks, watched_offsets: all.watched_offsets() };
+        let instrumentation = Instrumentation {
+            lists_blocks: all.blocks,
+            watched_offsets: all.watched_offsets(),
+            hashes_registers: self.register_hash.is_some(),
+            marks_stores: self.ram.written.is_some(),
+        };
         self.exec.code_cache.native.instrument(instrumentation);
         self.ram.device_writes =
             (all.device_writes || all.watches.iter().any(|watch| watch.is_physical)).then(Vec::new);
@@ -235,18 +239,17 @@ impl Machine {
         self.for_each_observer(|observer, machine| observer.blocks(machine, icount, blocks));
     }
 
-    /// Reports an access within one page, if it is watched.
+    /// Notes an access within one page that has taken the slow path, and reports it if it is watched.
     #[inline]
     pub(super) fn report_access(&mut self, access: Access, va: u64, pa: u64, bytes: usize, value: u64) {
         let is_store = access == Access::Store;
-        if self.interest().covers(
-            va,
-            pa,
-            bytes as u64,
-            if is_store { AccessKind::Write } else { AccessKind::Read },
-        ) {
-            let value = value & u64::MAX >> (64 - 8 * bytes);
-            let access = MemoryAccess { is_store, virtual_address: va, physical_address: pa, bytes, value };
+        let value = value & u64::MAX >> (64 - 8 * bytes);
+        let access = MemoryAccess { is_store, virtual_address: va, physical_address: pa, bytes, value };
+        if self.footprint.is_some() {
+            self.add_to_footprint(access);
+        }
+        let kind = if is_store { AccessKind::Write } else { AccessKind::Read };
+        if self.interest().covers(va, pa, bytes as u64, kind) {
             self.for_each_observer(|observer, machine| observer.access(machine, &access));
         }
     }
@@ -283,7 +286,8 @@ impl Machine {
 }
 
 /// A running checksum of the registers before every instruction. It reveals a register that differs between two
-/// executions only briefly.
+/// executions only briefly. It is far slower than [`Machine::hash_registers`], but works on every host, and ignores a
+/// write that changes nothing.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct RegisterTrace(u64);
 

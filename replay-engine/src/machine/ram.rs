@@ -1,5 +1,9 @@
 //! Guest RAM, with tracking of dirty pages, decoded code and the images loaded at boot.
 
+mod written_words;
+
+pub use written_words::{WORD, WrittenWords};
+
 use bytes::Bytes;
 use memmap2::{MmapMut, MmapOptions};
 use std::borrow::Cow;
@@ -84,6 +88,8 @@ pub struct Ram {
     loaded: BTreeMap<usize, Bytes>,
     /// The byte ranges that devices have written, if an observer may want them.
     pub(in crate::machine) device_writes: Option<Vec<Range<u64>>>,
+    /// The written words, if the machine tracks its footprint. The footprint marks the harts' stores on the slow path.
+    pub(in crate::machine) written: Option<WrittenWords>,
 }
 
 impl Ram {
@@ -102,7 +108,17 @@ impl Ram {
         let dirty = vec![];
         let stale_code = vec![];
         let loaded = BTreeMap::new();
-        Some(Ram { pages, flags, dirty, code, watched: 0..0, stale_code, loaded, device_writes: None })
+        Some(Ram {
+            pages,
+            flags,
+            dirty,
+            code,
+            watched: 0..0,
+            stale_code,
+            loaded,
+            device_writes: None,
+            written: None,
+        })
     }
 
     /// Makes the host allocate all pages now instead of on first access. If the host cannot, the pages are
@@ -161,11 +177,22 @@ impl Ram {
         &self.pages.0
     }
 
-    /// Returns all of RAM for writes that are not tracked. The caller may write only to pages for which
-    /// [`Ram::allows_fast_stores`] is true.
+    /// Returns all of RAM and the marks of its written words, for native code. The caller may write only to pages
+    /// for which [`Ram::allows_fast_stores`] is true.
     #[inline(always)]
-    pub(in crate::machine) fn untracked_bytes(&mut self) -> &mut [u8] {
-        &mut self.pages.0
+    pub(in crate::machine) fn untracked_bytes(&mut self) -> (&mut [u8], Option<&mut [u8]>) {
+        (&mut self.pages.0, self.written.as_mut().map(WrittenWords::marks))
+    }
+
+    /// Stores an `N`-byte value to a page for which [`Ram::allows_fast_stores`] is true. Returns `None` if the store
+    /// must take the slow path instead.
+    #[inline(always)]
+    pub(in crate::machine) fn store_untracked<const N: usize>(&mut self, at: u64, value: u64) -> Option<()> {
+        if let Some(written) = &mut self.written {
+            written.mark_fast_store::<N>(at)?;
+        }
+        *self.pages.0.get_mut(at as usize..)?.first_chunk_mut::<N>()? = *value.to_le_bytes().first_chunk()?;
+        Some(())
     }
 
     /// Returns whether stores to a page can skip write tracking, because the page is already dirty, has no
@@ -178,6 +205,9 @@ impl Ram {
     fn note_device_write(&mut self, at: u64, len: usize) {
         if let Some(writes) = &mut self.device_writes {
             writes.push(at..at + len as u64);
+        }
+        if let Some(written) = &mut self.written {
+            written.mark_device_write(at, len);
         }
     }
 
@@ -274,7 +304,7 @@ impl Ram {
     }
 
     /// Returns the pages that have ever been written. All other pages are zero.
-    pub(crate) fn used_pages(&self) -> impl Iterator<Item = u32> {
+    pub fn used_pages(&self) -> impl Iterator<Item = u32> {
         (0u32..).zip(&self.flags).filter(|(_, flags)| **flags & USED != 0).map(|(page, _)| page)
     }
 

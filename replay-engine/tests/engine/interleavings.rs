@@ -277,8 +277,9 @@ fn hunt_locates_injected_fault_or_reports_it_masked() {
         register: 1 + rng.below(31) as u8,
         bit: rng.below(64) as u8,
     };
-    let faults: Vec<Fault> = seeds(25).map(random).collect();
-    assert!(hunted(&recorded, &faults).exact > 0);
+    let faults: Vec<Fault> = seeds(200).map(random).collect();
+    let counts = hunted(&recorded, &faults);
+    assert!(counts.exact > 0 && counts.masked > 0, "{counts:?}");
     // Corrupt a register just before an event adds the registers to the running checksum. The guest soon
     // overwrites the register, so no later state differs, but the replay still diverges at the next state
     // check.

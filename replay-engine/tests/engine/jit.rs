@@ -35,6 +35,7 @@ fn assert_same(expected: &Machine, found: &Machine, context: &str) {
         (progress, machine.ram().dirty().to_vec())
     };
     assert_eq!(summary(expected), summary(found), "{context}");
+    assert_eq!(expected.register_hash(), found.register_hash(), "{context}");
     for (expected, found) in expected.all_harts().zip(found.all_harts()) {
         assert_eq!(
             (expected.pc, &expected.x[..32], expected.f),
@@ -53,6 +54,11 @@ fn compare(seed: u64) -> (u64, u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(!seed);
     let [mut interpreted, mut compiled, mut switching] =
         [Execution::Interpreter, EAGER, Execution::Jit].map(|execution| start(seed, execution));
+    if seed % 3 == 0 {
+        for guest in [&mut interpreted, &mut compiled, &mut switching] {
+            guest.machine_mut().hash_registers();
+        }
+    }
     let mut icount = 0;
     while icount < INSTRUCTIONS {
         let scale = rng.gen_range(0..14);
@@ -91,6 +97,17 @@ fn random_programs_give_the_same_states_with_and_without_the_jit() {
     eprintln!("{programs} programs from seed {first} on: {native} of {all} instructions ran as native code");
     assert!(all > programs * INSTRUCTIONS * 9 / 10, "too many programs stopped early");
     assert!(native * 10 >= all * 9, "less than 90% of the instructions ran as native code");
+}
+
+#[test]
+fn hashing_registers_does_not_change_the_execution() {
+    for seed in 0..100 {
+        let [mut plain, mut hashed] = [Execution::Interpreter; 2].map(|execution| start(seed, execution));
+        hashed.machine_mut().hash_registers();
+        assert_eq!(plain.run(INSTRUCTIONS), hashed.run(INSTRUCTIONS));
+        assert!(plain.machine().all_harts().eq(hashed.machine().all_harts()), "seed {seed}");
+        assert!(plain.machine().ram().pages() == hashed.machine().ram().pages(), "seed {seed}");
+    }
 }
 
 /// The native code of a running machine must be mapped executable, and nowhere writable.

@@ -9,6 +9,7 @@ use heddle_replay_engine::machine::observe::{
 };
 use heddle_replay_engine::machine::{Execution, Machine, RAM_BASE};
 use heddle_replay_engine::{AsyncQueue, Emulator, guest, schedule};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 
 #[derive(Debug, Default, PartialEq)]
@@ -154,6 +155,43 @@ fn accesses_next_to_a_watched_byte_run_as_native_code() {
         10 * (unwatched - byte) < unwatched - pages || Execution::check_jit().is_err(),
         "{unwatched} {byte} {pages}"
     );
+}
+
+#[test]
+fn footprint_has_every_access_and_the_last_stores() {
+    let mut compared = 0;
+    for seed in 0..60 {
+        let (events, _) = observe(seed, Execution::Interpreter, watch(0, u64::MAX, true, AccessKind::Any));
+        let mut last_stores = HashMap::new();
+        for (icount, pc, access) in events.accesses.iter().filter(|(.., access)| access.is_store) {
+            let bytes = access.physical_address..access.physical_address + access.bytes as u64;
+            last_stores.extend(bytes.map(|address| (address / 4 * 4, (*icount, *pc, *access))));
+        }
+        let pages = |access: &MemoryAccess| (access.virtual_address >> 12, access.physical_address >> 12);
+        let pages = BTreeSet::from_iter(events.accesses.iter().map(|(.., access)| pages(access)));
+        for execution in [Execution::Interpreter, EAGER] {
+            let mut guest = start(seed, execution);
+            guest.run(ATTACH_AT);
+            let listed = (0..3 * 4096).step_by(24).map(|offset| DATA + offset..DATA + offset + 12);
+            guest.machine_mut().track_footprint(listed.collect());
+            guest.run(INSTRUCTIONS);
+            let (footprint, written) = guest.machine().footprint().unwrap();
+            let found = BTreeSet::from_iter(footprint.pages().map(|mapping| (mapping.vpn, mapping.ppn)));
+            assert_eq!(found, pages, "seed {seed}");
+            for address in (DATA..DATA + 3 * 4096).step_by(4) {
+                let at = address - RAM_BASE;
+                let expected = last_stores.get(&address).copied();
+                // Native code also marks the word of a conditional store that fails.
+                let may_be_extra = expected.is_none() && execution == EAGER;
+                assert!(written.is_written(at) == expected.is_some() || may_be_extra, "seed {seed}, {at:#x}");
+                if let Some(store) = footprint.last_store(at).filter(|_| written.is_listed(at)) {
+                    assert_eq!(Some((store.icount, store.pc, store.access)), expected, "seed {seed}");
+                    compared += 1;
+                }
+            }
+        }
+    }
+    assert!(compared > 200, "{compared}");
 }
 
 #[test]

@@ -306,6 +306,11 @@ impl Assembler {
         }
     }
 
+    pub(super) fn compare_byte(&mut self, byte: Mem, value: i8) {
+        self.emit(Size::Byte, [0x80], Alu::Cmp as u8, byte.into());
+        self.code.push(value as u8);
+    }
+
     /// Sets the flags from `a & b`, where `b` is a register or a constant.
     pub(super) fn test(&mut self, size: Size, a: impl Into<Operand>, b: impl Into<Operand>) {
         match b.into() {
@@ -437,7 +442,27 @@ impl Assembler {
         self.code.push(0);
     }
 
-    pub(super) fn copy_to_xmm(&mut self, size: Size, xmm: Reg, from: Reg) {
+    /// Performs one round of AES encryption. The host must support `aesenc`.
+    pub(super) fn aes_round(&mut self, state: Reg, key: Reg) {
+        self.emit(Size::Half, [0x0f, 0x38, 0xdc], state.0, key.into());
+    }
+
+    /// Replaces one of the four 32-bit words of an SSE register. The host must support SSE4.1.
+    pub(super) fn insert_word(&mut self, xmm: Reg, from: Reg, index: u8) {
+        self.emit(Size::Half, [0x0f, 0x3a, 0x22], xmm.0, from.into());
+        self.code.push(index);
+    }
+
+    pub(super) fn load_xmm(&mut self, xmm: Reg, from: Mem) {
+        self.emit(Size::Word, [0x0f, 0x10], xmm.0, from.into());
+    }
+
+    pub(super) fn store_xmm(&mut self, to: Mem, xmm: Reg) {
+        self.emit(Size::Word, [0x0f, 0x11], xmm.0, to.into());
+    }
+
+    /// Copies a value to the low bits of an SSE register, and clears the others.
+    pub(super) fn copy_to_xmm(&mut self, size: Size, xmm: Reg, from: impl Into<Operand>) {
         self.code.push(0x66);
         self.emit(size, [0x0f, 0x6e], xmm.0, from.into());
     }

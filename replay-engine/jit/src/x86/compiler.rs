@@ -5,6 +5,7 @@
 mod float;
 mod integer;
 mod memory;
+mod tracking;
 
 use super::Runtime;
 use super::assembler::{Alu, Assembler, Cc, Label, Operand, Reg, Single};
@@ -112,7 +113,7 @@ impl<'a> Compiler<'a> {
         self.exit = None;
     }
 
-    fn list_block(&mut self, &Block { start, end, ref instructions, exit }: &Block) {
+    fn list_block(&mut self, &Block { start, end, ref instructions, exit, .. }: &Block) {
         let listed = ExecutedBlock {
             pc: 0,
             bytes: end.wrapping_sub(start),
@@ -139,15 +140,14 @@ impl<'a> Compiler<'a> {
             if let Some((_, label)) = labels.iter().find(|(index, _)| *index == self.index) {
                 self.asm.bind(*label);
             }
-            self.emit_instruction(*instruction);
+            match self.runtime.instrumentation.hashes_registers {
+                true => self.emit_hashed(*instruction),
+                false => self.emit_instruction(*instruction),
+            }
             self.move_to(self.block, self.index + 1);
         }
         let block = &self.blocks[self.block];
-        if !matches!(
-            block.instructions.last(),
-            Some(Instruction::Branch { .. } | Instruction::Jump { .. } | Instruction::JumpRegister { .. })
-                | Some(Instruction::Interpret)
-        ) {
+        if !block.instructions.last().is_some_and(|last| last.is_jump() || *last == Instruction::Interpret) {
             self.jump(block.end.into());
         }
     }

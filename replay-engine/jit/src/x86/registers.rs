@@ -7,6 +7,7 @@
 
 use super::assembler::{Operand, Reg};
 use crate::ir::{Register, Source};
+use crate::register_hash::LANES;
 
 pub(super) const RAX: Reg = Reg(0);
 pub(super) const RCX: Reg = Reg(1);
@@ -20,6 +21,8 @@ pub(super) const TLB: Reg = Reg(14);
 pub(super) const BUDGET: Reg = Reg(15);
 pub(super) const XMM0: Reg = Reg(0);
 pub(super) const XMM1: Reg = Reg(1);
+/// The SSE register that holds the next value for the hash of the registers.
+pub(super) const HASHED_VALUE: Reg = Reg(2);
 
 /// The registers that the System V calling convention requires a function to preserve.
 pub(super) const CALLEE_SAVED: [Reg; 6] = [Reg(3), Reg(5), Reg(12), Reg(13), Reg(14), Reg(15)];
@@ -74,6 +77,11 @@ pub(super) fn source(source: Source) -> Operand {
         Source::Register(register) => place(register),
         Source::Immediate(value) => Operand::Imm(value),
     }
+}
+
+/// Returns the SSE register that holds the lane of the hash for a guest register's number.
+pub(super) fn hash_lane(number: u8) -> Reg {
+    Reg(4 + number % LANES)
 }
 
 /// Returns the host register in which to compute the new value of `rd`.

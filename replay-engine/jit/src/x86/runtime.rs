@@ -4,6 +4,7 @@ use super::assembler::{Alu, Assembler, Reg};
 use super::registers::*;
 use crate::frame::{Frame, Instrumentation};
 use crate::ir::Size::{Double, Half, Word};
+use crate::register_hash::LANES;
 use std::mem::offset_of;
 
 /// The registers in which the System V calling convention passes the first two arguments.
@@ -20,7 +21,7 @@ pub(crate) struct Runtime {
     pub(super) counts_bits: bool,
     pub(super) has_fma: bool,
     pub(super) has_pclmulqdq: bool,
-    pub(super) instrumentation: Instrumentation,
+    pub(crate) instrumentation: Instrumentation,
 }
 
 impl Runtime {
@@ -34,8 +35,16 @@ impl Runtime {
         asm.extend(Half, false, RAX, RCX);
         asm.alu(Alu::Add, Double, RAX, field!(code_address));
         asm.bind(epilogue);
+        if instrumentation.hashes_registers {
+            asm.mov(Double, RDX, field!(register_hash));
+            (0..LANES).for_each(|lane| asm.store_xmm(RDX.at(16 * i32::from(lane)), hash_lane(lane)));
+        }
         emit_epilogue(&mut asm);
         let enter = asm.offset();
+        if instrumentation.hashes_registers {
+            asm.mov(Double, RAX, ARGUMENTS[0].at(offset_of!(Frame, register_hash) as i32));
+            (0..LANES).for_each(|lane| asm.load_xmm(hash_lane(lane), RAX.at(16 * i32::from(lane))));
+        }
         emit_prologue(&mut asm);
         let [counts_bits, has_fma, has_pclmulqdq] = detect_features();
         (Runtime { enter, leave, counts_bits, has_fma, has_pclmulqdq, instrumentation }, asm.finish())

@@ -16,6 +16,9 @@ impl Machine {
     /// Recomputes how data accesses are translated. Call this after `mstatus`, `satp` or the privilege mode
     /// changes.
     pub(in crate::machine) fn update_paging(&mut self) {
+        if let Some(footprint) = &mut self.footprint {
+            footprint.note_satp(self.hart.satp);
+        }
         let mode = self.hart.data_mode();
         let is_unchecked = mode == Privilege::Machine && !self.exec.regions.can_deny_machine();
         self.exec.data_paging = (!is_unchecked).then_some(mode);
@@ -176,8 +179,7 @@ impl Machine {
     #[inline(always)]
     pub(in crate::machine) fn store_fast<const N: usize>(&mut self, va: u64, value: u64) -> bool {
         let at = self.exec.fast_tlb.find::<N>(va, Access::Store);
-        let to = at.and_then(|at| self.ram.untracked_bytes().get_mut(at as usize..)?.first_chunk_mut::<N>());
-        to.zip(value.to_le_bytes().first_chunk::<N>()).map(|(to, from)| *to = *from).is_some()
+        at.and_then(|at| self.ram.store_untracked::<N>(at, value)).is_some()
     }
 
     /// Loads an `N`-byte value, zero-extended, from virtual address `va`.
@@ -238,13 +240,17 @@ impl Machine {
         match self.ram.store_by_hart::<N>(at, value) {
             Some(()) => {
                 self.fill_fast_tlb(va, at, Access::Store);
+                // HTIF may answer by overwriting the stored value, so the store must be reported first.
+                self.report_access(Access::Store, va, pa, N, value);
                 if self.ram.has_stale_code() {
                     self.handle_tracked_store(pa, N);
                 }
             }
-            None => self.store_device(va, pa, N, value, host)?,
+            None => {
+                self.store_device(va, pa, N, value, host)?;
+                self.report_access(Access::Store, va, pa, N, value);
+            }
         }
-        self.report_access(Access::Store, va, pa, N, value);
         Ok(())
     }
 

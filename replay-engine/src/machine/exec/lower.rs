@@ -22,6 +22,7 @@ pub(super) fn lower_block(start: u16, ops: &[Op]) -> Block {
         start,
         end: ops.last().map_or(start, |op| op.next),
         instructions: ops.iter().map(lower).collect(),
+        ends: ops.iter().map(|op| op.next).collect(),
         exit: ops.last().map(Op::block_exit).unwrap_or_default(),
     }
 }

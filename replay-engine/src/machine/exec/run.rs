@@ -7,6 +7,7 @@
 //! translation runs on the slow path ([`Machine::execute`]), and ends the block if it does any of these.
 //! Native code may enable interrupts without a check, but only while none is pending.
 
+mod hashed;
 mod native;
 
 use super::code_cache::{self, CodeCache};
@@ -95,6 +96,7 @@ impl Machine {
     fn run_blocks(&mut self, cache: &mut CodeCache, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
         let steps = self.interest().instructions;
         let reports_blocks = self.interest().blocks;
+        let hashes = self.register_hash.is_some();
         let icount = self.icount;
         let mut at = Cursor { pc: self.hart.pc, bound: icount, budget: 0, next_poll: icount, check_at: 0 };
         let (mut single, mut truncated);
@@ -151,7 +153,10 @@ impl Machine {
             let from = at.icount() - executed as u64;
             // With the JIT, every block must start in this loop, which counts it and looks for its native code.
             let chains = !(uses_jit || steps || reports_blocks);
-            let result = self.interpret(ops, &page, &mut at, chains, host);
+            let result = match hashes {
+                true => self.interpret_hashed(ops, page.at, &mut at, host),
+                false => self.interpret(ops, &page, &mut at, chains, host),
+            };
             if reports_blocks {
                 let instructions = (at.icount() - from) as u8;
                 let last = &ops[usize::from(instructions) - executed - 1];
@@ -317,6 +322,7 @@ impl Machine {
     /// Takes a trap whose handler starts at `handler_icount`, and returns the address of that handler.
     fn trap(&mut self, trap: Trap, handler_icount: u64) -> u64 {
         self.record_trap(trap, handler_icount);
+        self.add_to_hash(0, 0, self.hart.pc);
         self.for_each_observer(|observer, machine| observer.trap(machine, trap));
         self.hart.enter_trap(trap.cause, trap.tval);
         self.update_paging();

@@ -41,6 +41,7 @@ impl Compiler<'_> {
     pub(super) fn float_store(&mut self, value: Register, to: Location) {
         self.require(FloatMode::Exact);
         let address = self.address(to, Access::Store);
+        self.mark_written(address, to.size);
         self.asm.mov(Double, RCX, field!(f));
         self.asm.mov(to.size, RCX, slot(value));
         self.asm.mov(to.size, address, RCX);

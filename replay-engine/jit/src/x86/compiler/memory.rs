@@ -33,6 +33,7 @@ impl Compiler<'_> {
 
     pub(super) fn store(&mut self, value: Operand, to: Location) {
         let address = self.address(to, Access::Store);
+        self.mark_written(address, to.size);
         let value = match value {
             Operand::Mem(_) => self.in_register(value, RCX).into(),
             _ => value,
@@ -55,6 +56,9 @@ impl Compiler<'_> {
         self.exit_if(Cc::NOT_EQUAL);
         let address = self.single_address(Location { base, offset: 0, size }, access);
         self.asm.lea(Double, RAX, address);
+        if access == Access::Store {
+            self.mark_written(RAX.at(0), size);
+        }
         self.asm.extend(size, true, RCX, RAX.at(0));
         self.asm.mov(Double, RDX, value);
         let mut keep_old_if = |condition: Cc| {

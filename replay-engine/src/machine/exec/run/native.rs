@@ -52,6 +52,7 @@ impl Machine {
             _ => FloatMode::Exact,
         };
         let old_status = hart.status();
+        let (ram, written_words) = self.ram.untracked_bytes();
         let mut guest = Guest {
             status: old_status,
             privilege: hart.mode as u8,
@@ -60,7 +61,9 @@ impl Machine {
             x: hart.x.first_chunk_mut().expect("the hart has 32 registers"),
             f: &mut hart.f,
             reservation: &mut hart.reservation,
-            ram: self.ram.untracked_bytes(),
+            ram,
+            written_words,
+            register_hash: self.register_hash.as_mut(),
             tlb: &self.exec.fast_tlb,
             code_address,
             code_page,
