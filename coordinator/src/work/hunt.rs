@@ -11,8 +11,8 @@
 //! all spans match, same build:   spans -> done
 //! ```
 //!
-//! Narrowing compares the states of both emulators at ever shorter intervals. Tracing compares checksums of the
-//! registers before every instruction, because a difference can disappear before a span ends. Such a difference is
+//! Narrowing compares the states of both emulators at ever shorter intervals. Tracing compares hashes of the
+//! registers' history, because a difference can disappear before a span ends. Such a difference is
 //! reported as `masked`, with the icount from which the states are equal again.
 
 use crate::work::job::{Job, JobKind, Span, Task, TaskState, Work};
@@ -25,6 +25,8 @@ use heddle_proto::{Divergence, DivergenceKind};
 
 /// The finding kind for two runs that differ only in the replaced input files themselves.
 const INPUTS: &str = "inputs";
+/// The length up to which the spans of the built-in machine are joined for tracing.
+const TRACED_INSTRUCTIONS_MIN: u64 = 200_000_000;
 
 /// Returns the first tasks of a hunt: one replay for each span.
 pub fn tasks(spans: Vec<Span>) -> Vec<Task> {
@@ -86,9 +88,7 @@ pub fn advance(job: &mut Job) {
         Phase::Narrowing if tasks_in_phase(job, Phase::Narrowing).all(|(_, task)| task.has_ended()) => {
             confirm(job)
         }
-        Phase::Tracing if tasks_in_phase(job, Phase::Tracing).all(|(_, task)| task.has_ended()) => {
-            finish(job, None)
-        }
+        Phase::Tracing => after_tracing(job),
         Phase::Repeat => confirm(job),
         _ => {}
     }
@@ -106,12 +106,45 @@ fn after_spans(job: &mut Job) {
         }
         None if all_ended && job.is_unchanged() => finish(job, None),
         None if all_ended => {
-            let spans: Vec<Span> =
-                tasks_in_phase(job, Phase::Spans).map(|(_, task)| task.span.clone()).collect();
+            let spans = traced_spans(job);
             job.tasks.extend(spans.into_iter().map(|span| Task::new(Work::Trace, Phase::Tracing, span)));
             job.phase = Phase::Tracing;
         }
         None => {}
+    }
+}
+
+/// Returns the spans to trace. The built-in machine needs as long to start a short span as to run it, so those are joined.
+fn traced_spans(job: &Job) -> Vec<Span> {
+    let mut spans: Vec<Span> = vec![];
+    for (_, task) in tasks_in_phase(job, Phase::Spans) {
+        // A handoff moves the start of a task's span.
+        let span = task.planned_span.as_deref().unwrap_or(&task.span);
+        match spans.last_mut() {
+            Some(last) if !job.is_qemu() && last.instructions < TRACED_INSTRUCTIONS_MIN => {
+                last.to_icount = span.to_icount;
+                last.to_event = span.to_event;
+                last.to_digest.clone_from(&span.to_digest);
+                last.instructions += span.instructions;
+            }
+            _ => spans.push(span.clone()),
+        }
+    }
+    spans
+}
+
+/// Ends the hunt once all spans up to the first difference have been traced.
+fn after_tracing(job: &mut Job) {
+    let has_finding =
+        |task: &Task| matches!(task.result, Some(TaskResult::Lockstep { finding: Some(_), .. }));
+    let deciding =
+        tasks_in_phase(job, Phase::Tracing).find(|(_, task)| !task.has_ended() || has_finding(task));
+    if deciding.is_none_or(|(_, task)| task.has_ended()) {
+        job.tasks
+            .iter_mut()
+            .filter(|task| !task.has_ended())
+            .for_each(|task| task.state = TaskState::Dropped);
+        finish(job, None);
     }
 }
 
