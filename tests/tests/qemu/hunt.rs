@@ -87,6 +87,7 @@ fn builtin_hunt_finds_the_first_effect_of_a_kernel() {
     let unused = site.heddle("hunt g --with kernel=unused.elf").expect(0).out;
     assert!(unused.contains("no divergence") && unused.contains("input     old.elf: "), "{unused}");
     assert_eq!(site.hunt("g --against +flip:7007:x7:40")["finding"]["icount"], 7007);
+    assert!(site.heddle("hunt g --against +flip:99999:x7:40").expect(0).err.contains("never injected"));
     let unknown = site.heddle("hunt g --with initrd=new.elf").expect(2).err;
     assert!(unknown.contains("its files are kernel (old.elf)"), "{unknown}");
 
@@ -96,6 +97,28 @@ fn builtin_hunt_finds_the_first_effect_of_a_kernel() {
     assert!(identical.contains("new.elf is identical"), "{identical}");
     let (_, suggested) = identical.trim_end().split_once("run: heddle hunt ").unwrap();
     assert_eq!(site.hunt(suggested)["function"], "read_value");
+}
+
+#[test]
+fn builtin_hunt_finds_reordered_instructions_but_not_useless_ones() {
+    let Some(site) = Site::new(None) else { return };
+    for (name, first, second) in [
+        ("old.elf", "addi zero, zero, 0", "li a0, 1\n li a1, 2"),
+        ("useless.elf", "addi a2, a2, 0", "li a0, 1\n li a1, 2"),
+        ("swapped.elf", "addi zero, zero, 0", "li a1, 2\n li a0, 1"),
+        ("both.elf", "addi a2, a2, 0", "li a1, 2\n li a0, 1"),
+    ] {
+        let code = format!(
+            ".option norvc\n li t2, 5000\n 1: {first}\n addi t2, t2, -1\n bnez t2, 1b\n {second}\n {POWER_OFF}"
+        );
+        site.tools.elf(name, RAM, &code);
+    }
+    site.heddle("record builtin --name g --memory 8M --kernel old.elf").expect(0);
+    site.heddle("hunt g --with kernel=useless.elf").expect(0);
+    for with in ["swapped.elf", "both.elf"] {
+        let differs = &site.hunt(&format!("g --with kernel={with}"))["finding"]["differs"];
+        assert!(text(&differs[0]).starts_with("a0 (0x1 / "), "{with}: {differs}");
+    }
 }
 
 #[test]

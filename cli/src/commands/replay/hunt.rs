@@ -56,6 +56,7 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
     if command.batch.dry_run {
         return recordings::print_dry_run(&[recording], "hunted", format);
     }
+    warn_of_unused_fault(&recording, against);
     let symbol_files =
         store_symbol_files(cluster, &command.symbols, std::slice::from_ref(&recording)).await?;
     let overrides = store_overrides(cluster, &recording, &command).await?;
@@ -111,6 +112,19 @@ pub async fn run(cluster: &Cluster, mut command: Hunt, format: Format) -> Result
         ));
     }
     Ok(if card.outcome == JobOutcome::Match { OK } else { DIVERGED })
+}
+
+/// Prints a note if `against` has a fault at an icount that no replay of the recording reaches.
+fn warn_of_unused_fault(recording: &Recording, against: Option<&str>) {
+    let Recording { row, manifest } = recording;
+    let fault = against.and_then(|against| against.split_once("+flip:")?.1.split(':').next()?.parse().ok());
+    let first = manifest.first_icount(&row.snapshots) + 1;
+    if fault.is_some_and(|icount| !(first..=row.committed_icount).contains(&icount)) {
+        output::eprint_line(format_args!(
+            "heddle: note: the fault is never injected, because its icount is not from {first} to {}",
+            row.committed_icount
+        ));
+    }
 }
 
 /// Uploads the files of `--with`, looks up the recording of `--log`, and returns them as overrides for the
