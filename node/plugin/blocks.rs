@@ -8,7 +8,8 @@ use crate::Hits;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
-use crate::observe::job::{FunctionAt, Goal, Job, SpanFacts};
+use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
+use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
 use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
 use crate::runtime::GrowingFile;
@@ -80,6 +81,8 @@ pub struct Blocks {
     /// Whether the job lists the next call, because it is the first after a trap or a return from one.
     lists_call: bool,
     hits: Hits,
+    /// The calls, if the job asks for a summary.
+    pub calls: Option<CallList>,
     segments: Vec<&'static Segment>,
     /// The count and first icount of the segments' parts that ran before QEMU left them early.
     partial: BTreeMap<(u64, u64), (u64, u64)>,
@@ -113,6 +116,7 @@ impl Blocks {
             next_trap: 0,
             trap_log: GrowingFile::open(c"observer-traps"),
             lists_call: job.goal == Goal::Handlers,
+            calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
             span,
             hits,
@@ -239,10 +243,15 @@ impl Blocks {
     #[inline(never)]
     fn enter(&mut self, pc: u64, function: u64) {
         let related = self.cursor.call_site(self.current.end);
-        if self.tree.enter(&mut self.cursor, pc, function, self.icount)
-            && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
-        {
-            self.hits.push(RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) });
+        if !self.tree.enter(&mut self.cursor, pc, function, self.icount) || function == NO_FUNCTION {
+            return;
+        }
+        let call = || RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) };
+        if let Some(calls) = &mut self.calls {
+            calls.push(function, call());
+        }
+        if matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)) {
+            self.hits.push(call());
         }
     }
 

@@ -7,6 +7,7 @@
 //! observer-traps   the causes of traps                              written by QEMU, and emptied by the plugin
 //! observer-hits    the hits                                         written by the plugin
 //! observer-pc      the final pc, as 8 bytes                         written by the node before it ends QEMU
+//! observer-summary the summary, if the job asks for one             written by the plugin
 //! observer-counts  the profile, which is empty for a search         written last, and only if all went well
 //! ```
 //!
@@ -22,6 +23,7 @@ mod blocks;
 mod changes;
 mod qemu;
 mod runtime;
+mod summarizer;
 
 // The node uses the other halves of these modules.
 #[allow(dead_code)]
@@ -31,7 +33,9 @@ mod observe {
     pub mod hits;
     pub mod instructions;
     pub mod job;
+    pub mod ranges;
     pub mod shadow;
+    pub mod summary;
     pub mod trap_log;
     pub mod words;
 }
@@ -47,13 +51,9 @@ use observe::hits::HitLog;
 use observe::job::{Goal, Job};
 use observe::words::to_words;
 use qemu::{Info, Qemu};
+use summarizer::Summarizer;
 
 type Hits = HitLog<fn(&[u8])>;
-
-enum Observer {
-    Accesses(&'static mut Accesses),
-    Blocks(&'static mut Blocks),
-}
 
 /// The version of the plugin API. QEMU reads it after the library's constructor has set it.
 #[unsafe(export_name = "qemu_plugin_version")]
@@ -99,14 +99,24 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     runtime::create_output(c"observer-hits");
     let hits: Hits = HitLog::new(job.window, runtime::write_output);
     let is_new_api = span.api_version >= 7;
-    match job.goal {
-        Goal::Accesses(filter) => accesses::start(Box::leak(Box::new(Accesses::new(
-            qemu,
-            filter,
-            Changes::new(filter, job, span),
-            hits,
-        )))),
-        _ => blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits)))),
+    if let Some(variables) = &job.summarized {
+        summarizer::start(Box::leak(Box::new(Summarizer::new(Qemu::find(info)?, variables, &span))));
+    }
+    if let Goal::Accesses(filter) = job.goal {
+        // A summary needs the calls too.
+        if job.summarized.is_some() {
+            let no_hits: Hits = HitLog::new(job.window, |_| {});
+            blocks::start(Box::leak(Box::new(Blocks::new(
+                Qemu::find(info)?,
+                job.clone(),
+                span.clone(),
+                no_hits,
+            ))));
+        }
+        let changes = Changes::new(filter, job, span);
+        accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, changes, hits))));
+    } else {
+        blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
     }
     let translated =
         if is_new_api { translated as *const c_void } else { translated_with_id as *const c_void };
@@ -118,32 +128,33 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     Ok(())
 }
 
-fn observer() -> Option<Observer> {
-    accesses::state().map(Observer::Accesses).or_else(|| blocks::state().map(Observer::Blocks))
-}
-
 extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
     translated(block);
 }
 
 extern "C" fn translated(block: *mut c_void) {
-    match observer() {
-        Some(Observer::Accesses(accesses)) => accesses.instrument(block),
-        Some(Observer::Blocks(blocks)) => blocks.instrument(block),
-        None => {}
+    if let Some(blocks) = blocks::state() {
+        blocks.instrument(block);
+    }
+    if let Some(accesses) = accesses::state() {
+        accesses.instrument(block);
+    }
+    if let Some(summarizer) = summarizer::state() {
+        summarizer.instrument(block);
     }
 }
 
 extern "C" fn finish() {
     let Some(pc) = runtime::read(c"observer-pc").and_then(|pc| to_words(&pc).pop()) else { return };
-    let counts = match observer() {
-        Some(Observer::Blocks(blocks)) => blocks.finish(pc),
-        Some(Observer::Accesses(accesses)) => {
-            accesses.finish();
-            SpanCounts::default()
-        }
-        None => return,
-    };
+    if let Some(accesses) = accesses::state() {
+        accesses.finish();
+    }
+    let counts = blocks::state().map_or_else(SpanCounts::default, |blocks| blocks.finish(pc));
+    let calls = blocks::state().and_then(|blocks| blocks.calls.take());
+    if let (Some(summarizer), Some(calls)) = (summarizer::state(), calls) {
+        runtime::create_output(c"observer-summary");
+        runtime::write_output(&summarizer.finish(calls.into_summary()).encode());
+    }
     if !runtime::has_failed() {
         runtime::create_output(c"observer-counts");
         runtime::write_output(&counts.encode());

@@ -32,8 +32,8 @@ struct AccessedValue {
 
 /// The flag for a callback that reads no registers.
 pub const NO_REGISTERS: c_int = 0;
-const READS: c_int = 1;
-const WRITES: c_int = 2;
+pub const READS: c_int = 1;
+pub const WRITES: c_int = 2;
 const INSTRUCTION_BYTES_MAX: usize = 16;
 const PAGE: u64 = 4096;
 
@@ -304,7 +304,11 @@ impl Qemu {
                 let lower_bytes = if is_big_endian { after } else { offset };
                 return Some(((u128::from(high) << 64 | u128::from(low)) >> (8 * lower_bytes)) as u64);
             }
-            self.locate(access, address).filter(|(_, is_device)| !is_device)?;
+            // Asking for the physical address can crash QEMU 7.2 if an MPU or PMP region ends within the page.
+            let location = qemu_plugin_get_hwaddr(access, address);
+            if location.is_null() || qemu_plugin_hwaddr_is_io(location) {
+                return None;
+            }
             let value = &mut [0; 8][..bytes];
             let status =
                 (self.read_virtual)(*self.current_cpu, address + offset, value.as_mut_ptr(), bytes, false);

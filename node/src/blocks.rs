@@ -229,6 +229,20 @@ impl BlockCache {
         found
     }
 
+    /// Returns the first block of a stored file.
+    pub(crate) async fn image_start(&self, image: &Image) -> Result<Bytes> {
+        let get = async |hash: Hash| {
+            let blocks = self.get(&[hash]).await.with_context(|| format!("cannot fetch {}", image.name));
+            anyhow::Ok(blocks?.swap_remove(0))
+        };
+        let mut block = get(image.index).await?;
+        for _level in ["top index", "index"] {
+            let Some(first) = hashes(&block)?.first().copied() else { return Ok(Bytes::new()) };
+            block = get(first).await?;
+        }
+        Ok(block)
+    }
+
     /// Returns the contents of a stored file, after verifying its hash.
     #[boxed]
     pub async fn image(&self, image: &Image) -> Result<Bytes> {

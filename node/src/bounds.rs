@@ -43,11 +43,21 @@ pub(crate) fn ending_at(bounds: v1::SpanBounds, snapshot: &v1::SnapshotRow) -> v
 /// Splits a recording that starts at icount `first` into spans that double in length. A search that stops at its first
 /// hit then needs few restores, and replays at most twice as far as that hit.
 pub(crate) fn growing_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanBounds> {
+    split(row, first, usize::is_power_of_two)
+}
+
+/// Splits a recording that starts at icount `first` at every snapshot.
+pub(crate) fn shortest_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanBounds> {
+    split(row, first, |_| true)
+}
+
+/// Splits a recording at the snapshots whose numbers, counted from 1, `is_chosen` accepts.
+fn split(row: &v1::RecordingRow, first: u64, is_chosen: fn(usize) -> bool) -> Vec<v1::SpanBounds> {
     let mut snapshots: Vec<_> = usable_snapshots(row).filter(|snapshot| snapshot.icount > first).collect();
     snapshots.sort_by_key(|snapshot| snapshot.icount);
     let mut spans = vec![];
     let mut start = None;
-    for (_, end) in snapshots.into_iter().enumerate().filter(|(index, _)| (index + 1).is_power_of_two()) {
+    for (_, end) in snapshots.into_iter().enumerate().filter(|(index, _)| is_chosen(index + 1)) {
         spans.push(ending_at(bounds_from(start.replace(end)), end));
     }
     spans.push(bounds_from(start));

@@ -20,6 +20,8 @@ pub struct GuestSymbols {
     pub files: Vec<UsedFile>,
     /// The reasons why some symbols are missing.
     pub notes: Vec<String>,
+    /// Whether a source could not be read, so that another process may find more symbols.
+    pub is_incomplete: bool,
 }
 
 /// An ELF file that provides symbols.

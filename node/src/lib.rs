@@ -21,6 +21,7 @@ pub mod backend;
 pub mod blocks;
 pub mod bounds;
 pub mod builtin;
+pub mod cache;
 pub mod chaos;
 pub mod console;
 pub mod container;

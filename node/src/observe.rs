@@ -8,7 +8,9 @@ pub mod call_tree;
 pub mod hits;
 pub mod instructions;
 pub mod job;
+pub mod ranges;
 pub mod shadow;
+pub mod summary;
 pub mod trap_log;
 mod words;
 
@@ -31,12 +33,14 @@ pub struct Observed {
     pub hits: Option<File>,
     /// The profile, if the job asked for one.
     pub counts: SpanCounts,
+    /// The summary of the span, if the job asked for one.
+    pub summary: Option<summary::Summary>,
 }
 
 impl Observed {
     /// Returns the result of a replay that has diverged.
     pub(crate) fn diverged(verdict: Verdict) -> Observed {
-        Observed { verdict, hits: None, counts: SpanCounts::default() }
+        Observed { verdict, hits: None, counts: SpanCounts::default(), summary: None }
     }
 }
 

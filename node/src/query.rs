@@ -1,6 +1,7 @@
 //! Answers questions about stored recordings. Results are typed values, and nothing here prints.
 
 mod backtrace;
+pub mod cached;
 pub mod console;
 pub mod gdb_symbols;
 pub mod location;
@@ -15,5 +16,6 @@ pub mod run_diff;
 mod search;
 pub mod span;
 pub mod state;
+mod summaries;
 pub mod symbols;
 mod trap_cause;

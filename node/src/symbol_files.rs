@@ -7,7 +7,7 @@ use crate::error::QueryError;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_proto::query::{SymbolFile, parse_number};
-use heddle_proto::{Manifest, RecordingId, v1};
+use heddle_proto::{Hash, Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
 use heddle_symbols::{ElfFile, FILE_BYTES_MAX};
 use std::path::Path;
@@ -19,6 +19,8 @@ pub struct LocalSymbolFile {
     pub name: String,
     /// The contents.
     pub bytes: Bytes,
+    /// The hash of the contents.
+    pub hash: Hash,
     /// The address at which the file's first segment runs, if that differs from the address in the file.
     pub address: Option<u64>,
 }
@@ -41,7 +43,7 @@ impl LocalSymbolFile {
         let bytes = Bytes::from(std::fs::read(path).map_err(|error| invalid(error.to_string()))?);
         ElfFile::parse(&bytes, address).map_err(|error| invalid(error.to_string()))?;
         let name = Path::new(path).file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(LocalSymbolFile { name, bytes, address })
+        Ok(LocalSymbolFile { name, hash: Hash::of(&bytes), bytes, address })
     }
 }
 
@@ -52,7 +54,7 @@ pub async fn store(
     files: &[LocalSymbolFile],
 ) -> Result<Vec<SymbolFile>> {
     let mut stored = vec![];
-    for LocalSymbolFile { name, bytes, address } in files {
+    for LocalSymbolFile { name, bytes, address, .. } in files {
         stored.push(SymbolFile { image: put_image(store, id, name, bytes).await?, address: *address });
     }
     Ok(stored)
@@ -89,7 +91,7 @@ pub(crate) async fn fetch(blocks: &BlockCache, manifest: &Manifest) -> Vec<Resul
         SymbolFile::from_labels(&manifest.labels).into_iter().take(2 * SymbolFile::COUNT_MAX)
     {
         let bytes = blocks.image(&image).await;
-        files.push(bytes.map(|bytes| LocalSymbolFile { name: image.name, bytes, address }));
+        files.push(bytes.map(|bytes| LocalSymbolFile { name: image.name, hash: image.hash, bytes, address }));
     }
     files
 }

@@ -24,6 +24,10 @@ pub const LAST_HITS_MAX: u64 = 1_000_000;
 pub const HITS_PER_ANSWER: usize = 1024;
 /// The maximum size of an encoded answer.
 pub const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// The gRPC header with which a node's answer for a span says that the node caches answers.
+pub const HAS_CACHE_HEADER: &str = "heddle-has-cache";
+/// The gRPC header that makes such a node fail with `NOT_FOUND` instead of replaying the span.
+pub const ONLY_KNOWN_HEADER: &str = "heddle-only-known";
 /// The size at which an encoded answer continues in another message.
 const REPLY_BYTES: usize = 1 << 20;
 

@@ -2,6 +2,7 @@
 
 use super::substitute::Trials;
 use crate::blocks::BlockCache;
+use crate::cache::Cache;
 use crate::error::Unsupported;
 use crate::guest_symbols::SymbolCache;
 use crate::qemu::doctor::ensure_supported;
@@ -40,6 +41,8 @@ pub struct TaskContext {
     pub coordinator_address: String,
     /// Symbol files that only this process has. They apply to every recording.
     pub symbol_files: Vec<LocalSymbolFile>,
+    /// The cache of answers, if there is one.
+    pub cache: Option<Cache>,
     pub(crate) symbols: SymbolCache,
     pub(super) trials: Trials,
     emulators: Arc<Emulators>,
@@ -97,6 +100,7 @@ impl TaskContext {
             coordinator,
             coordinator_address,
             symbol_files: vec![],
+            cache: Cache::of_user(),
             symbols: SymbolCache::default(),
             trials: Trials::default(),
             emulators: Arc::new(emulators),

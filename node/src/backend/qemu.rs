@@ -230,7 +230,7 @@ impl Backend for QemuBackend {
             return Ok(None);
         }
         let search = move |paused: &mut Paused| {
-            let Some(captured) = paused.stepper.capture_for_comparison()? else { return Ok(None) };
+            let captured = paused.stepper.capture_for_comparison()?.context("QEMU has queued events")?;
             let mut source = Overlay { blocks: captured.blocks.into_iter().collect(), below: blocks.clone() };
             paused::kernel_symbols(&captured.root, &mut source, &spec, layout)
         };
@@ -262,7 +262,16 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
         ensure!(!cancel.load(Ordering::Relaxed), "the task was cancelled");
         let (span, build) = fetch_to_inspect(recording, bounds, control).await?;
         let inspect = inspect.clone();
-        spawn_blocking(move || inspect(&mut Paused::at(&span, &build, icount, cancel)?)).await?
+        let control = control.clone();
+        let run = move || {
+            let mut paused = Paused::at(&span, &build, icount, cancel)?;
+            let inspected = inspect(&mut paused);
+            if paused.stepper.has_failed {
+                control.mark_incomplete();
+            }
+            inspected
+        };
+        spawn_blocking(run).await?
     };
     in_slot(control.clone(), or_from_power_on(&bounds_before(&recording.row, icount), run)).await
 }

@@ -121,6 +121,12 @@ impl Recording {
         }
     }
 
+    /// Returns the name of the QEMU build that replays this recording here, if there is one.
+    pub(crate) async fn emulator_name(&self) -> Option<String> {
+        self.manifest.qemu()?;
+        self.own_or_closest_qemu().await.ok().map(|build| build.name)
+    }
+
     /// Returns the note for the user if a substitute replays this recording.
     pub async fn substitute_note(&self) -> Option<String> {
         self.manifest.qemu()?;

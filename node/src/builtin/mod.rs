@@ -14,3 +14,4 @@ mod profiler;
 pub mod range;
 pub mod record;
 pub mod replay;
+mod summarizer;

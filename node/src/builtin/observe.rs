@@ -6,6 +6,7 @@ use super::hits::{Hits, hit_at};
 use super::profiler::Profiler;
 use super::range::run_to;
 use super::replay::{INCONSISTENT, Span};
+use super::summarizer::Summarizer;
 use crate::control::Control;
 use crate::observe::call_tree::SpanCounts;
 use crate::observe::hits::{HitLog, Kind, RawHit, Window};
@@ -58,12 +59,25 @@ fn run(
     let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
     let window = if job.goal == Goal::Profile { job.window } else { Window::ALL };
     let machine = emulator.machine_mut();
+    let summarizer = job.summarized.as_ref().map(|variables| Summarizer::start(machine, variables));
     match job.goal {
-        Goal::Accesses(filter) => machine.attach(AccessFinder::new(filter, job, machine, hits)),
-        Goal::Traps | Goal::Exceptions | Goal::Handlers => {
-            machine.attach(TrapFinder { job, hits, lists_call: vec![true; machine.all_harts().count()] })
+        Goal::Accesses(filter) => {
+            // A summary needs the calls too.
+            if summarizer.is_some() {
+                machine.attach(Profiler::new(
+                    job.clone(),
+                    machine,
+                    HitLog::new(job.window, Box::new(|_| {})),
+                ));
+            }
+            machine.attach(AccessFinder::new(filter, job.clone(), machine, hits));
         }
-        Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job, machine, hits)),
+        Goal::Traps | Goal::Exceptions | Goal::Handlers => machine.attach(TrapFinder {
+            job: job.clone(),
+            hits,
+            lists_call: vec![true; machine.all_harts().count()],
+        }),
+        Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job.clone(), machine, hits)),
     }
     let mut clocks_at = |icount: u64| {
         run_to(&mut emulator, icount, control).map_err(|error| anyhow!(error))?;
@@ -88,8 +102,8 @@ fn run(
     if let Some(mut hits) = hits.or(machine.detach::<TrapFinder>().map(|finder| finder.hits)) {
         hits.flush();
     }
-    let mut counts =
-        machine.detach::<Profiler>().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
+    let mut profiler = machine.detach::<Profiler>();
+    let mut counts = profiler.as_mut().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
     let shift = span.manifest().builtin().map_or(0, |(spec, _)| spec.shift);
     let last = last.unwrap_or_else(|| clocks(machine));
     counts.guest_ns = last.guest_ns.abs_diff(first.guest_ns);
@@ -101,8 +115,13 @@ fn run(
         || expected.is_empty()
         || verdict.digest.is_some_and(|digest| digest.0 == expected);
     let is_match = verdict.is_match() && is_consistent;
-    let observed =
-        if is_match { Observed { verdict, hits: Some(file), counts } } else { Observed::diverged(verdict) };
+    let observed = if is_match {
+        let summary = summarizer.zip(profiler.and_then(|profiler| profiler.calls));
+        let summary = summary.map(|(summarizer, calls)| summarizer.finish(machine, calls.into_summary()));
+        Observed { verdict, hits: Some(file), counts, summary }
+    } else {
+        Observed::diverged(verdict)
+    };
     Ok(Attempt {
         result: (observed, is_consistent),
         is_match,

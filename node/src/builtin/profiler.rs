@@ -5,7 +5,8 @@ use crate::observe::Job;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::Exit;
-use crate::observe::job::{FunctionAt, Goal};
+use crate::observe::job::{FunctionAt, Goal, NO_FUNCTION};
+use crate::observe::summary::CallList;
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
@@ -36,6 +37,8 @@ pub(super) struct Profiler {
     harts: Vec<(Cursor, u64)>,
     job: Arc<Job>,
     hits: Hits,
+    /// The calls, if the job asks for a summary.
+    pub(super) calls: Option<CallList>,
 }
 
 impl Profiler {
@@ -58,13 +61,14 @@ impl Profiler {
             executed: HashMap::new(),
             tree,
             harts,
+            calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
             hits,
         }
     }
 
     /// Ends the span, and returns its counts without the guest's time.
-    pub(super) fn finish(mut self, machine: &Machine) -> SpanCounts {
+    pub(super) fn finish(&mut self, machine: &Machine) -> SpanCounts {
         for (number, hart) in machine.all_harts().enumerate() {
             // Count a call that the hart's last instruction has made, because the next span cannot see it.
             let (mut cursor, end) = self.harts[number];
@@ -87,9 +91,9 @@ impl Profiler {
         }
         (0..CACHE_ENTRIES).for_each(|slot| self.evict(slot));
         SpanCounts {
-            nodes: self.tree.into_nodes(),
+            nodes: std::mem::replace(&mut self.tree, CallTree::new(self.job.window)).into_nodes(),
             ends: self.harts.iter().filter_map(|(cursor, _)| cursor.end()).collect(),
-            executed: self.executed.into_values().collect(),
+            executed: self.executed.values().copied().collect(),
             ..SpanCounts::default()
         }
     }
@@ -98,9 +102,13 @@ impl Profiler {
     #[inline(always)]
     fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) {
         let related = cursor.call_site(call.related);
-        if self.tree.enter(cursor, call.pc, function, call.icount)
-            && matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
-        {
+        if !self.tree.enter(cursor, call.pc, function, call.icount) || function == NO_FUNCTION {
+            return;
+        }
+        if let Some(calls) = &mut self.calls {
+            calls.push(function, RawHit { related, ..call });
+        }
+        if matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)) {
             self.hits.push(RawHit { related, ..call });
         }
     }

@@ -59,14 +59,17 @@ pub struct RawHit {
 
 impl RawHit {
     /// The size of an encoded hit.
-    pub const BYTES: usize = 48;
+    pub const BYTES: usize = 8 * RawHit::WORDS;
+    /// The same size in 64-bit words.
+    pub const WORDS: usize = 6;
 
     /// Creates a hit without details.
     pub fn new(kind: Kind, icount: u64, cpu: u8, pc: u64) -> RawHit {
         RawHit { kind, icount, cpu, pc, related: 0, address: 0, has_address: false, bytes: 0, value: None }
     }
 
-    fn encode(&self) -> [u64; 6] {
+    /// Encodes the hit as words.
+    pub fn encode(&self) -> [u64; RawHit::WORDS] {
         let small = u32::from_le_bytes([
             self.kind as u8,
             self.cpu,
@@ -79,8 +82,13 @@ impl RawHit {
 
     /// Decodes a hit that a [`HitLog`] has written.
     pub fn decode(bytes: &[u8; RawHit::BYTES]) -> Option<RawHit> {
-        let [sizes, icount, pc, related, address, value] =
-            core::array::from_fn(|n| u64::from_le_bytes(bytes.as_chunks().0[n]));
+        RawHit::from_words(core::array::from_fn(|n| u64::from_le_bytes(bytes.as_chunks().0[n])))
+    }
+
+    /// Decodes the result of [`RawHit::encode`].
+    pub fn from_words(words: [u64; RawHit::WORDS]) -> Option<RawHit> {
+        let [sizes, icount, pc, related, address, value] = words;
+        let bytes = sizes.to_le_bytes();
         use Kind::*;
         let kinds = [
             Read,

@@ -1,6 +1,7 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
 use super::hits::{AccessFilter, Window};
+use super::ranges::Ranges;
 use super::words::{split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
@@ -37,6 +38,17 @@ pub struct Job {
     /// The ranges of icounts in which an earlier observation has found a change of memory without its exact position.
     /// They are ascending and do not overlap.
     pub doubts: Vec<[u64; 2]>,
+    /// The variables, if the observation must also summarize the span.
+    pub summarized: Option<Variables>,
+}
+
+/// The virtual memory on which a [summary](super::summary) has details.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Variables {
+    /// The pages that hold variables.
+    pub pages: Ranges,
+    /// The words whose last stores are wanted.
+    pub words: Ranges,
 }
 
 /// The facts about a span that the QEMU plugin cannot get from QEMU.
@@ -95,6 +107,11 @@ impl Job {
         }
         words.push(span.inputs.len() as u64);
         words.extend(span.inputs.as_flattened());
+        words.push(self.summarized.is_some().into());
+        for ranges in self.summarized.iter().flat_map(|variables| [&variables.pages, &variables.words]) {
+            words.push(ranges.as_slice().len() as u64);
+            words.extend(ranges.as_slice().as_flattened());
+        }
         match &self.goal {
             Goal::Accesses(filter) => {
                 let flags = [filter.clips, filter.is_write, filter.is_physical, filter.value.is_some()];
@@ -122,6 +139,10 @@ impl Job {
         let functions = split_list(&mut rest)?.to_vec();
         let doubts = split_list(&mut rest)?.to_vec();
         let inputs = split_list(&mut rest)?.to_vec();
+        let is_summarized = *rest.split_off_first()? != 0;
+        let mut ranges = || Some(split_list(&mut rest)?.iter().map(|[start, end]| *start..*end).collect());
+        let summarized =
+            if is_summarized { Some(Variables { pages: ranges()?, words: ranges()? }) } else { None };
         let goal = match *rest {
             [0, address, bytes, low, high, clips, is_write, is_physical, has_value] => {
                 let value = (has_value != 0).then_some(i128::from(high as i64) << 64 | i128::from(low));
@@ -147,6 +168,6 @@ impl Job {
             traps,
             inputs,
         };
-        Some((Job { goal, window, functions, doubts }, span))
+        Some((Job { goal, window, functions, doubts, summarized }, span))
     }
 }

@@ -5,6 +5,7 @@ use crate::error::{QueryError, Unsupported};
 use crate::observe::call_tree::SpanCounts;
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::{Goal, SpanFacts};
+use crate::observe::summary::Summary;
 use crate::observe::{Job, Observed};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::Plugin;
@@ -41,7 +42,7 @@ pub(crate) fn observe(
     };
     let spec = span.spec()?;
     let logs_traps = match job.goal {
-        Goal::Accesses(_) => false,
+        Goal::Accesses(_) if job.summarized.is_none() => false,
         Goal::Traps | Goal::Exceptions => instruction_set(&span.manifest) != InstructionSet::Other,
         // On these two, not every trap of the replay log enters a handler.
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
@@ -75,7 +76,8 @@ pub(crate) fn observe(
     let counts =
         counts.with_context(|| format!("the plugin wrote no results: {}", replay.process.read_stderr()))?;
     let hits = File::open(dir.join("observer-hits")).context("cannot open the plugin's hits")?;
-    Ok(Observed { verdict, hits: Some(hits), counts })
+    let summary = std::fs::read(dir.join("observer-summary")).ok().and_then(|bytes| Summary::decode(&bytes));
+    Ok(Observed { verdict, hits: Some(hits), counts, summary })
 }
 
 /// Replays `span` with a user's plugin, which `build` must isolate. Returns the verdict, and a file with everything that

@@ -130,7 +130,9 @@ impl Paused {
             let read = Vec::from_iter(digits.filter_map(|digits| u8::from_str_radix(digits, 16).ok()));
             return if read.len() as u64 == bytes { Ok(read) } else { bail!(unmapped()) };
         }
-        if !self.stepper.hmp(&format!("memsave {address:#x} {bytes} \"memory\""))?.is_empty() {
+        let error = self.stepper.hmp(&format!("memsave {address:#x} {bytes} \"memory\""))?;
+        if !error.is_empty() {
+            self.stepper.has_failed |= !error.contains("Invalid addr");
             bail!(unmapped());
         }
         let path = self.stepper.started().scratch.path().join("memory");

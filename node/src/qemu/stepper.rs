@@ -49,6 +49,8 @@ pub struct Stepper {
     pub icount: u64,
     /// Whether the replay has got stuck although the guest has not powered off.
     pub has_stalled: bool,
+    /// Whether a request for a part of the state has failed for a reason that may not occur again.
+    pub(crate) has_failed: bool,
     saved: u32,
 }
 
@@ -58,7 +60,15 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
-        Ok(Stepper { started, qmp, gdb: None, icount: span.from.icount, has_stalled: false, saved: 0 })
+        Ok(Stepper {
+            started,
+            qmp,
+            gdb: None,
+            icount: span.from.icount,
+            has_stalled: false,
+            has_failed: false,
+            saved: 0,
+        })
     }
 
     /// Runs the replay to `icount` and pauses it there.
@@ -226,7 +236,7 @@ impl Stepper {
     /// Returns the disassembly of the instruction at the program counter, or an empty string if it is not
     /// available. `registers` is the current result of [`Stepper::registers`].
     pub fn instruction(&mut self, registers: &str) -> String {
-        disassembly::at_pc(|command| self.qmp.hmp(command), find_pc(registers)).unwrap_or_default()
+        disassembly::at_pc(|command| self.hmp(command), find_pc(registers)).unwrap_or_default()
     }
 
     /// Saves the current state and splits it into blocks. Returns `None` if QEMU cannot save because async
@@ -237,7 +247,9 @@ impl Stepper {
 
     /// Like [`Stepper::capture`], but also works at the icount of an event. The result cannot be restored.
     pub(crate) fn capture_for_comparison(&mut self) -> Result<Option<Captured>> {
-        self.save(capture_for_comparison)
+        let captured = self.save(capture_for_comparison);
+        self.has_failed |= !matches!(captured, Ok(Some(_)));
+        captured
     }
 
     fn save(&mut self, read: fn(&str, &Path, &[PathBuf]) -> Result<Captured>) -> Result<Option<Captured>> {
@@ -266,7 +278,7 @@ impl Stepper {
 
     /// Runs a human monitor (HMP) command and returns its output.
     pub fn hmp(&mut self, command: &str) -> Result<String> {
-        self.qmp.hmp(command)
+        self.qmp.hmp(command).inspect_err(|_| self.has_failed = true)
     }
 
     /// Returns the guest's console output so far.

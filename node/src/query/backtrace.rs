@@ -6,7 +6,7 @@
 //! That trap is usually the last one that has not returned. But a handler may switch threads, so the choice is checked:
 //! one frame of the backtrace must have the stack pointer with which the handler made its first call.
 
-use super::observation::observe;
+use super::observation::{job, observe};
 use super::raw_hits::HitFile;
 use crate::backend::Recording;
 use crate::bounds::{bounds_before, ending_at, usable_snapshots};
@@ -53,8 +53,10 @@ pub(super) async fn complete(
     let mut is_guess = false;
     for _ in 0..NESTING_MAX {
         let crossing = if inner.is_complete { Ok(None) } else { history.cross(&inner).await };
-        let crossing =
-            crossing.inspect_err(|error| tracing::debug!("cannot find the interrupted code: {error:#}"));
+        if let Err(error) = &crossing {
+            tracing::debug!("cannot find the interrupted code: {error:#}");
+            history.control.mark_incomplete();
+        }
         let Ok(Some(Crossing { kept, interrupted, is_checked })) = crossing else { break };
         frames.extend(
             inner.frames.drain(..kept).map(|frame| Frame { guessed: frame.guessed || is_guess, ..frame }),
@@ -201,17 +203,8 @@ impl History<'_> {
             bounds = v1::SpanBounds { to_icount: icount, to_event, ..bounds };
         }
         let window = Window { from: 0, before: icount + 1, limit: EVENTS_MAX, keeps_last: true };
-        let replay = |bounds| {
-            observe(
-                self.recording,
-                bounds,
-                Goal::Handlers,
-                window,
-                vec![],
-                &self.symbols,
-                self.control.clone(),
-            )
-        };
+        let job = job(Goal::Handlers, window, &self.symbols);
+        let replay = |bounds| observe(self.recording, bounds, job.clone(), self.control.clone());
         let mut observed = replay(bounds.clone()).await;
         // QEMU does not restore the state of every device from a snapshot.
         if observed.is_err() && manifest.qemu().is_some() && bounds.from_icount > 0 {

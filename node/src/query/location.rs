@@ -1,13 +1,14 @@
 //! Resolves a location that a user gives, such as a guest time or console text, to an icount.
 
-use super::search;
+use super::cached::cached;
+use super::span::{Answers, SpanQuestion};
 use crate::backend::Recording;
-use crate::bounds::growing_spans;
+use crate::bounds::{growing_spans, shortest_spans};
 use crate::control::Control;
 use crate::error::QueryError;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, QueryOptions, Search, Subject};
+use heddle_proto::query::{Answer, QueryOptions, Question, Search, Subject};
 use heddle_proto::v1;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ pub enum Location {
 pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> {
     let first = recording.first_icount();
     let end = recording.row.committed_icount;
+    let control = &Control::default();
     let icount = match location {
         Location::Icount(icount) => *icount,
         Location::End(back) => end.checked_sub(*back).ok_or_else(|| {
@@ -41,9 +43,17 @@ pub async fn resolve(recording: &Recording, location: &Location) -> Result<u64> 
                 "end-{back} is before the beginning of the recording, which ends at icount {end}"
             ))
         })?,
-        Location::Clock(time) => return Ok(find_time(recording, *time).await?.max(first)),
-        Location::Text(text) => find_text(recording, text).await?,
-        Location::Function(name) => find_call(recording, name).await?,
+        Location::Clock(time) => {
+            return Ok(cached(recording, location, control, Box::pin(find_time(recording, *time)))
+                .await?
+                .max(first));
+        }
+        Location::Text(text) => {
+            cached(recording, location, control, Box::pin(find_text(recording, text))).await?
+        }
+        Location::Function(name) => {
+            cached(recording, location, control, Box::pin(find_call(recording, name, control))).await?
+        }
     };
     if (1..first).contains(&icount) {
         bail!(QueryError::Invalid(format!(
@@ -77,12 +87,26 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
     Ok(icount)
 }
 
-/// Replays one span after another until the guest calls the function.
-async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
+/// Searches one span after another until the guest calls the function.
+async fn find_call(recording: &Recording, name: &str, control: &Control) -> Result<u64> {
     let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
-    let target = v1::QueryTarget::default();
-    let options = QueryOptions::default();
-    let ask = |bounds| search::search(recording, &search, &options, &target, bounds, Control::default());
+    let question = &Question::Search(search);
+    let options = &QueryOptions::default();
+    let ask = |bounds| async move {
+        let asked = SpanQuestion::new(recording, question, options, v1::QueryTarget::default(), bounds);
+        match asked.known_answers(control).await? {
+            Some(answers) => Ok(answers),
+            None => asked.replay(control.clone()).await,
+        }
+    };
+    // The summaries that queries have left may know the call.
+    for bounds in shortest_spans(&recording.row, recording.first_icount()) {
+        let asked = SpanQuestion::new(recording, question, options, v1::QueryTarget::default(), bounds);
+        let Some(answers) = asked.known_answers(control).await? else { break };
+        if let Some(icount) = first_hit(answers)? {
+            return Ok(icount);
+        }
+    }
     for bounds in growing_spans(&recording.row, recording.first_icount()) {
         let may_fall_back = recording.manifest.qemu().is_some() && !bounds.snapshot_root.is_empty();
         let answers = match ask(bounds.clone()).await {
@@ -98,15 +122,22 @@ async fn find_call(recording: &Recording, name: &str) -> Result<u64> {
             }
             answers => answers?,
         };
-        for answer in answers {
-            if let Answer::Hits(hits) = answer?
-                && let Some(first) = hits.first()
-            {
-                return Ok(first.icount);
-            }
+        if let Some(icount) = first_hit(answers)? {
+            return Ok(icount);
         }
     }
     bail!(QueryError::NotFound(format!("the guest never calls {name}")))
+}
+
+fn first_hit(answers: Answers) -> Result<Option<u64>> {
+    for answer in answers {
+        if let Answer::Hits(hits) = answer?
+            && let Some(first) = hits.first()
+        {
+            return Ok(Some(first.icount));
+        }
+    }
+    Ok(None)
 }
 
 async fn find_text(recording: &Recording, text: &str) -> Result<u64> {

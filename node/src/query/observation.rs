@@ -5,33 +5,59 @@ use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::Window;
-use crate::observe::job::Goal;
+use crate::observe::job::{Goal, Variables};
+use crate::observe::ranges::{PAGE, Ranges, WORD};
 use crate::observe::{Job, Observed};
 use crate::qemu::span::BrokenSnapshot;
 use anyhow::{Result, bail};
 use heddle_proto::v1;
+use std::ops::Range;
 use std::sync::Arc;
+
+/// The maximum number of pages with variables that a summary covers (64 MiB).
+const VARIABLE_PAGES_MAX: usize = 16 << 10;
+/// The number of bytes at the start of each variable that a summary covers, and of which it keeps the last stores.
+const COVERED_BYTES_MAX: u64 = 64 << 10;
+const LISTED_BYTES_MAX: u64 = 64;
+
+/// Returns the job that collects the data of `goal` within `window`.
+pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
+    let functions = match goal {
+        Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
+        Goal::Calls(_) | Goal::Profile => functions(symbols),
+    };
+    Job { goal, window, functions, doubts: vec![], summarized: None }
+}
+
+/// Makes a job summarize its span too.
+pub(super) fn with_summary(job: Job, symbols: &GuestSymbols) -> Job {
+    let mut variables = Vec::from_iter(symbols.table.variable_ranges());
+    variables.sort_unstable_by_key(|range| range.start);
+    let starts = |bytes_max: u64, unit: u64| {
+        let start = |range: &Range<u64>| {
+            let end = range.end.min(range.start.saturating_add(bytes_max));
+            range.start / unit * unit..end.div_ceil(unit).saturating_mul(unit)
+        };
+        Ranges::from_iter(variables.iter().map(start))
+    };
+    let pages = starts(COVERED_BYTES_MAX, PAGE);
+    let pages = pages.step_by(PAGE).take(VARIABLE_PAGES_MAX).map(|page| page..page.saturating_add(PAGE));
+    let variables = Variables { pages: pages.collect(), words: starts(LISTED_BYTES_MAX, WORD) };
+    Job { functions: functions(symbols), summarized: Some(variables), ..job }
+}
+
+fn functions(symbols: &GuestSymbols) -> Vec<[u64; 2]> {
+    symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
+}
 
 /// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.
 pub(super) async fn observe(
     recording: &Recording,
     bounds: v1::SpanBounds,
-    goal: Goal,
-    window: Window,
-    doubts: Vec<[u64; 2]>,
-    symbols: &GuestSymbols,
+    job: Job,
     control: Control,
 ) -> Result<Observed> {
-    let functions = match goal {
-        Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
-        Goal::Calls(_) | Goal::Profile => {
-            symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
-        }
-    };
-    let observed = recording
-        .backend()
-        .observe(recording, bounds, Arc::new(Job { goal, window, functions, doubts }), control)
-        .await;
+    let observed = recording.backend().observe(recording, bounds, Arc::new(job), control).await;
     let reason = match observed {
         Err(error) if error.is::<BrokenSnapshot>() => format!("the replay from a snapshot failed: {error:#}"),
         Ok(observed) => match observed.verdict.divergence() {

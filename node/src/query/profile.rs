@@ -1,6 +1,6 @@
 //! Profiles a span, and adds names and source lines to its counts.
 
-use super::observation::observe;
+use super::observation::{job, observe};
 use super::symbols;
 use crate::backend::Recording;
 use crate::control::Control;
@@ -33,7 +33,7 @@ pub(super) async fn span(
 ) -> Result<(Verdict, SpanProfile)> {
     let symbols = symbols::load(recording, &control).await?;
     let lists_all = coverage == Coverage::All && bounds.snapshot_root.is_empty();
-    let observed = observe(recording, bounds, Goal::Profile, window, vec![], &symbols, control).await?;
+    let observed = observe(recording, bounds, job(Goal::Profile, window, &symbols), control).await?;
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);

@@ -1,5 +1,6 @@
 //! Reads the registers, the stack and the memory of a QEMU guest at a location in a recording.
 
+use super::cached::cached;
 use super::location::{Location, resolve_within};
 use super::state::{MemoryDump, MemoryRequest, Register, StateRequest, check_hart};
 use super::{backtrace, symbols};
@@ -10,10 +11,10 @@ use crate::qemu::registers::parse_pc;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::{Frame, Hex};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The state of a QEMU guest at one icount.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QemuState {
     /// The number of instructions executed.
     pub icount: u64,
@@ -40,7 +41,19 @@ pub async fn state_at(
 ) -> Result<QemuState> {
     request.hart.map(|hart| check_hart(hart, 1)).transpose()?;
     let icount = resolve_within(recording, location).await?;
-    let symbols = symbols::load(recording, &Control::default()).await?;
+    let control = &Control::default();
+    cached(recording, ("state", icount, request), control, replay_to(recording, icount, request, control))
+        .await
+}
+
+#[boxed]
+async fn replay_to(
+    recording: &Recording,
+    icount: u64,
+    request: StateRequest,
+    control: &Control,
+) -> Result<QemuState> {
+    let symbols = symbols::load(recording, control).await?;
     let shared = symbols.clone();
     let read = move |paused: &mut Paused| {
         let memory = request.memory.map(|MemoryRequest { address, bytes, is_virtual }| {
@@ -61,10 +74,10 @@ pub async fn state_at(
         };
         Ok((state, (!shared.table.is_empty()).then(|| paused.backtrace(&shared.table))))
     };
-    let (mut state, inner) = with_paused_qemu(recording, icount, Control::default(), read).await?;
+    let (mut state, inner) = with_paused_qemu(recording, icount, control.clone(), read).await?;
     if let Some(inner) = inner {
         state.backtrace =
-            backtrace::complete(recording, state.icount, 0, inner, symbols, Control::default()).await;
+            backtrace::complete(recording, state.icount, 0, inner, symbols, control.clone()).await;
     }
     Ok(state)
 }

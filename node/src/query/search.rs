@@ -1,7 +1,8 @@
 //! Searches one span for accesses, calls or traps, and adds symbols to the hits.
 
-use super::observation::observe;
+use super::observation::{job, observe, with_summary};
 use super::raw_hits::HitFile;
+use super::summaries::Summaries;
 use super::{symbols, trap_cause};
 use crate::backend::Recording;
 use crate::control::Control;
@@ -9,7 +10,7 @@ use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::instructions::InstructionSet;
-use crate::observe::job::Goal;
+use crate::observe::job::{Goal, Job};
 use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::qemu::target::{can_translate, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
@@ -37,7 +38,42 @@ const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 /// The answers for one span. Reading them may block.
 pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
 
-/// Replays a span, and returns its verdict, notes and hits.
+/// Returns the notes and the hits of a span, if its summaries have them. Starts no replay of the span.
+#[boxed]
+pub(super) async fn search_summaries(
+    recording: &Recording,
+    search: &Search,
+    options: &QueryOptions,
+    target: &v1::QueryTarget,
+    bounds: &v1::SpanBounds,
+    control: &Control,
+) -> Result<Option<Answers>> {
+    let summaries = Summaries::list(recording, bounds).await;
+    let Some(summaries) = summaries.filter(Summaries::cover_span) else { return Ok(None) };
+    let symbols = symbols::load(recording, control).await?;
+    let (goal, notes) = goal(recording, &search.subject, options, &symbols)?;
+    let hits = summaries.hits(goal, window(search, target)).await;
+    let Some(mut hits) = hits.filter(|_| control.is_complete()) else { return Ok(None) };
+    if search.is_backward {
+        hits.reverse();
+    }
+    let mut describer = Describer { manifest: recording.manifest.clone(), symbols, frames: HashMap::new() };
+    let starts = (0..hits.len()).step_by(HITS_PER_ANSWER);
+    let hits =
+        starts.map(move |start| describer.answer(&hits[start..hits.len().min(start + HITS_PER_ANSWER)]));
+    Ok(Some(Box::new(notes.into_iter().map(Answer::Note).chain(hits).map(Ok)) as Answers))
+}
+
+fn window(search: &Search, target: &v1::QueryTarget) -> Window {
+    Window {
+        from: target.from_icount,
+        before: target.before_icount.unwrap_or(u64::MAX),
+        limit: search.limit.unwrap_or(u64::MAX),
+        keeps_last: search.is_backward,
+    }
+}
+
+/// Replays a span, and returns its verdict, notes and hits. Also summarizes the span, if it has no summary.
 #[boxed]
 pub(super) async fn search(
     recording: &Recording,
@@ -52,25 +88,22 @@ pub(super) async fn search(
     if target.before_icount.is_some_and(|before| before <= target.from_icount) {
         return Ok(Box::new(std::iter::empty()) as Answers);
     }
-    let window = Window {
-        from: target.from_icount,
-        before: target.before_icount.unwrap_or(u64::MAX),
-        limit: search.limit.unwrap_or(u64::MAX),
-        keeps_last: search.is_backward,
-    };
+    let window = window(search, target);
+    // A search for traps makes QEMU log more about them, which could change the calls.
+    let may_summarize = matches!(goal, Goal::Calls(_) | Goal::Accesses(_));
+    let summaries = Summaries::list(recording, &bounds).await;
+    let mut unsummarized = summaries.filter(|summaries| may_summarize && !summaries.has_own());
     let mut doubts = vec![];
     let mut narrowings = 0;
     let (verdict, file) = loop {
-        let observed = observe(
-            recording,
-            bounds.clone(),
-            goal.clone(),
-            window,
-            doubts.clone(),
-            &symbols,
-            control.clone(),
-        )
-        .await?;
+        let mut job = Job { doubts: doubts.clone(), ..job(goal.clone(), window, &symbols) };
+        if unsummarized.is_some() {
+            job = with_summary(job, &symbols);
+        }
+        let observed = observe(recording, bounds.clone(), job, control.clone()).await?;
+        if let (Some(summaries), Some(summary)) = (unsummarized.take(), observed.summary) {
+            summaries.add(summary, &control).await;
+        }
         let file = HitFile::new(observed.hits)?;
         let wanted = match &goal {
             Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &file, filter, window)?,
@@ -82,15 +115,9 @@ pub(super) async fn search(
         doubts = wanted;
         narrowings += 1;
     };
-    let count = file.count;
-    let mut reader = HitReader {
-        manifest: recording.manifest.clone(),
-        file,
-        is_backward: search.is_backward,
-        symbols,
-        frames: HashMap::new(),
-    };
-    let hits = (0..count).step_by(HITS_PER_ANSWER).map(move |done| reader.read(done).map(Answer::Hits));
+    let mut describer = Describer { manifest: recording.manifest.clone(), symbols, frames: HashMap::new() };
+    let starts = (0..file.count).step_by(HITS_PER_ANSWER);
+    let hits = starts.map(move |done| Ok(describer.answer(&file.read(done, window.keeps_last)?)));
     let first = [Answer::Replayed(verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
     Ok(Box::new(first.map(Ok).chain(hits)))
 }
@@ -188,19 +215,16 @@ fn goal(
     Ok((goal, notes))
 }
 
-/// Reads the hits of a span from their file.
-struct HitReader {
+/// Adds symbols to hits.
+struct Describer {
     manifest: Manifest,
-    file: HitFile,
-    is_backward: bool,
     symbols: Arc<GuestSymbols>,
     frames: HashMap<u64, Frame>,
 }
 
-impl HitReader {
-    /// Returns the hits that follow the first `done`, in the order of the search.
-    fn read(&mut self, done: u64) -> Result<Vec<Hit>> {
-        Ok(self.file.read(done, self.is_backward)?.into_iter().map(|raw| self.describe(raw)).collect())
+impl Describer {
+    fn answer(&mut self, hits: &[RawHit]) -> Answer {
+        Answer::Hits(hits.iter().map(|raw| self.describe(*raw)).collect())
     }
 
     fn frame(&mut self, pc: u64) -> Frame {

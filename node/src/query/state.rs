@@ -1,5 +1,6 @@
 //! Reads the registers, memory and device state of the built-in machine at a location in a recording.
 
+use super::cached::cached;
 use super::location::{Location, resolve_within};
 use super::{backtrace, symbols};
 use crate::backend::Recording;
@@ -14,7 +15,7 @@ use heddle_proto::query::Frame;
 use heddle_replay_engine::debugger::{Session, registers};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ pub struct MemoryRequest {
 /// The state of the machine at one icount.
 ///
 /// Registers and addresses are serialized as hexadecimal strings, because JSON numbers cannot hold 64 bits.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MachineState {
     /// The number of instructions executed.
     pub icount: u64,
@@ -52,7 +53,7 @@ pub struct MachineState {
     /// The privilege mode of the selected hart.
     pub mode: String,
     /// The program counter of the selected hart.
-    #[serde(serialize_with = "hex_number")]
+    #[serde(with = "hex_number")]
     pub pc: u64,
     /// The disassembled instruction at the program counter.
     pub instruction: String,
@@ -76,17 +77,17 @@ pub struct MachineState {
 }
 
 /// The name and value of a register.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Register {
     /// The register's name.
     pub name: String,
     /// The register's value.
-    #[serde(serialize_with = "hex_number")]
+    #[serde(with = "hex_number")]
     pub value: u64,
 }
 
 /// One part of the state that the digest covers, such as a hart, a device or RAM.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Leaf {
     /// The hash of this part.
     pub hash: Hash,
@@ -96,21 +97,21 @@ pub struct Leaf {
 }
 
 /// The contents of a range of guest memory.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemoryDump {
     /// The address of the first byte.
-    #[serde(serialize_with = "hex_number")]
+    #[serde(with = "hex_number")]
     pub address: u64,
     /// Whether the address is virtual rather than physical.
     #[serde(rename = "virtual")]
     pub is_virtual: bool,
     /// The contents, which are serialized as one hexadecimal string.
-    #[serde(serialize_with = "hex_bytes")]
+    #[serde(with = "hex_bytes")]
     pub bytes: Vec<u8>,
 }
 
 /// The overview of a machine with several harts.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Harts {
     /// The hart whose registers the state contains.
     #[serde(rename = "hart")]
@@ -123,14 +124,14 @@ pub struct Harts {
 }
 
 /// A summary of one hart's state.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HartSummary {
     /// The hart's number.
     pub hart: u32,
     /// The privilege mode.
     pub mode: String,
     /// The program counter.
-    #[serde(serialize_with = "hex_number")]
+    #[serde(with = "hex_number")]
     pub pc: u64,
     /// Whether the hart is waiting for an interrupt.
     #[serde(rename = "waits")]
@@ -149,9 +150,21 @@ pub async fn state_at(
         check_hart(hart, machine.harts as usize)?;
     }
     let icount = resolve_within(recording, location).await?;
+    let control = &Control::default();
+    cached(recording, ("state", icount, request), control, replay_to(recording, icount, request, control))
+        .await
+}
+
+#[boxed]
+async fn replay_to(
+    recording: &Recording,
+    icount: u64,
+    request: StateRequest,
+    control: &Control,
+) -> Result<MachineState> {
     let context = &recording.context;
     let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
-    let symbols = symbols::load(recording, &Control::default()).await?;
+    let symbols = symbols::load(recording, control).await?;
     let shared = symbols.clone();
     let read = move || {
         let mut session = origin.session_exactly_at(icount, &Control::default())?;
@@ -162,8 +175,7 @@ pub async fn state_at(
     };
     let (mut state, hart, inner) = tokio::task::spawn_blocking(read).await??;
     if let Some(inner) = inner {
-        state.backtrace =
-            backtrace::complete(recording, icount, hart, inner, symbols, Control::default()).await;
+        state.backtrace = backtrace::complete(recording, icount, hart, inner, symbols, control.clone()).await;
     }
     Ok(state)
 }
@@ -259,12 +271,29 @@ pub(super) fn mode_name(hart: &Hart) -> String {
     format!("{:?}", hart.mode).to_lowercase()
 }
 
-fn hex_number<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(&format_args!("{number:#x}"))
+mod hex_number {
+    use heddle_proto::query::Hex;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+        Hex(*number).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<u64, D::Error> {
+        Hex::deserialize(deserializer).map(|number| number.0)
+    }
 }
 
-fn hex_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&hex::encode(bytes))
+mod hex_bytes {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(bytes))
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        hex::decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Loads the symbols of a recording: from the user's symbol files, the recorded ELF files, and a running Linux.
 
+use super::cached::{Entry, group_of_execution};
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::QueryError;
@@ -11,7 +12,7 @@ use heddle_proto::Hash;
 use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile};
 use heddle_proto::run::slots;
 use heddle_store::StoreError;
-use heddle_symbols::{ElfError, ElfFile, LookupError, SymbolKind, Symbols};
+use heddle_symbols::{ElfError, ElfFile, Kallsyms, LookupError, SymbolKind, Symbols};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -24,10 +25,14 @@ pub async fn load(recording: &Recording, control: &Control) -> Result<Arc<GuestS
     let Recording { context, row, manifest } = recording;
     let attached = manifest.labels.get(SymbolFile::LABEL);
     let local = context.symbol_files.len();
-    let key =
-        format!("{} {} {} {local} {attached:?}", manifest.id, row.committed_events, row.snapshots.is_empty());
+    let last_snapshot = row.snapshots.iter().map(|snapshot| snapshot.icount).max();
+    let key = format!("{} {:?} {last_snapshot:?} {local} {attached:?}", manifest.id, row.last_chunk);
     let slot = context.symbols.slot(Hash::of(key.as_bytes()));
-    slot.get_or_try_init(|| read(recording, control)).await.cloned()
+    let symbols = slot.get_or_try_init(|| read(recording, control)).await?;
+    if symbols.is_incomplete {
+        control.mark_incomplete();
+    }
+    Ok(symbols.clone())
 }
 
 async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbols>> {
@@ -43,9 +48,17 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     }
     let (data, programs): (Vec<_>, Vec<_>) =
         slots(manifest).into_iter().partition(|slot| matches!(&*slot.role, "drive" | "initrd"));
+    let mut is_incomplete = !notes.is_empty();
+    let has_symbol_files = !files.is_empty();
     for slot in programs {
-        let bytes = context.blocks.reading(manifest.id).image(&slot.image).await?;
-        files.push((LocalSymbolFile { name: slot.image.name, bytes, address: None }, Some(slot.role)));
+        let blocks = context.blocks.reading(manifest.id);
+        // An image without symbols is needed only to check the symbol files against it.
+        if !has_symbol_files && !blocks.image_start(&slot.image).await?.starts_with(&elf::abi::ELFMAGIC) {
+            continue;
+        }
+        let bytes = blocks.image(&slot.image).await?;
+        let file = LocalSymbolFile { name: slot.image.name, hash: slot.image.hash, bytes, address: None };
+        files.push((file, Some(slot.role)));
     }
     let parse = |(file, role): (LocalSymbolFile, Option<String>)| {
         (ElfFile::parse(&file.bytes, file.address), file, role)
@@ -81,10 +94,15 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     let mut kernel = None;
     if !is_bare_metal || !data.is_empty() {
         let instructions_max = if is_bare_metal { 0 } else { KERNEL_SEARCH_INSTRUCTIONS };
-        match recording.backend().kernel_symbols(recording, instructions_max, control.clone()).await {
+        match kernel_symbols(recording, instructions_max, control).await {
             Ok(found) => kernel = found,
-            Err(error) => notes
-                .push(format!("cannot search the guest's memory for symbols: {}", lasting(error, control)?)),
+            Err(error) => {
+                notes.push(format!(
+                    "cannot search the guest's memory for symbols: {}",
+                    lasting(error, control)?
+                ));
+                is_incomplete = true;
+            }
         }
     }
 
@@ -110,7 +128,25 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
             }
         }
     }
-    Ok(Arc::new(GuestSymbols { table, files, notes }))
+    Ok(Arc::new(GuestSymbols { table, files, notes, is_incomplete }))
+}
+
+/// Returns the symbols of a running Linux, from the cache if possible.
+async fn kernel_symbols(
+    recording: &Recording,
+    instructions_max: u64,
+    control: &Control,
+) -> Result<Option<Kallsyms>> {
+    let entry = Entry::new(group_of_execution(recording, "kernel symbols"), instructions_max);
+    let decode = |bytes: &[u8]| if bytes.is_empty() { Some(None) } else { Kallsyms::decode(bytes).map(Some) };
+    if let Some(known) = entry.get(decode).await {
+        return Ok(known);
+    }
+    let found = recording.backend().kernel_symbols(recording, instructions_max, control.clone()).await?;
+    if entry.is_enabled() {
+        entry.put(found.as_ref().map(Kallsyms::encode).unwrap_or_default(), control).await;
+    }
+    Ok(found)
 }
 
 /// Returns whether an ELF file evidently cannot run on the emulator with this name.

@@ -3,15 +3,16 @@
 use super::{Worker, needs_another_build};
 use crate::control::Control;
 use crate::error::{Inconclusive, QueryError};
-use crate::query::span::{self, Answers};
-use anyhow::{Context, Result};
-use heddle_proto::query::{Answer, Query, SymbolFile};
+use crate::query::span::{Answers, SpanQuestion};
+use anyhow::{Context, Result, bail};
+use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Query, SymbolFile};
 use heddle_proto::v1::span_queries_server::SpanQueries;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreError;
 use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 type Replies = mpsc::Sender<Result<v1::QueryReply, Status>>;
@@ -25,16 +26,21 @@ impl SpanQueries for Worker {
         request: Request<v1::SpanQueryRequest>,
     ) -> Result<Response<Self::QuerySpanStream>, Status> {
         let (sender, replies) = mpsc::channel(2);
-        tokio::spawn(self.clone().serve_span(request.into_inner(), sender));
-        Ok(Response::new(ReceiverStream::new(replies)))
+        let may_replay = !request.metadata().contains_key(ONLY_KNOWN_HEADER);
+        tokio::spawn(self.clone().serve_span(request.into_inner(), may_replay, sender));
+        let mut response = Response::new(ReceiverStream::new(replies));
+        if self.context.cache.is_some() {
+            response.metadata_mut().insert(HAS_CACHE_HEADER, MetadataValue::from_static("1"));
+        }
+        Ok(response)
     }
 }
 
 impl Worker {
-    async fn serve_span(self, request: v1::SpanQueryRequest, replies: Replies) {
+    async fn serve_span(self, request: v1::SpanQueryRequest, may_replay: bool, replies: Replies) {
         let control = Control { slot: Some(self.slots.ticket()), ..Control::default() };
         let cancel = control.cancel.clone();
-        let replay = self.replay_span(request, control);
+        let replay = self.answer_span(request, may_replay, control);
         tokio::pin!(replay);
         let replayed = tokio::select! {
             replayed = &mut replay => replayed,
@@ -60,9 +66,10 @@ impl Worker {
         });
     }
 
-    async fn replay_span(
+    async fn answer_span(
         &self,
         request: v1::SpanQueryRequest,
+        may_replay: bool,
         control: Control,
     ) -> Result<(RecordingId, Answers)> {
         let query: Query =
@@ -72,13 +79,19 @@ impl Worker {
         let target = request.target.unwrap_or_default();
         let bounds = request.span.unwrap_or_default();
         let id = RecordingId::from_slice(&target.recording)?;
+        // A search of the summaries may need the memory too, to find the symbols of a kernel.
         let (mut recording, _memory) = self.admit(id).await?;
         if !query.symbol_files.is_empty() {
             let labels = &mut recording.manifest.labels;
             let files = [query.symbol_files, SymbolFile::from_labels(labels)].concat();
             labels.insert(SymbolFile::LABEL.into(), SymbolFile::to_label(&files));
         }
-        let answers = span::answer(&recording, &query.question, &options, &target, bounds, control).await?;
+        let asked = SpanQuestion::new(&recording, &query.question, &options, target, bounds);
+        let answers = match asked.known_answers(&control).await? {
+            Some(answers) => answers,
+            None if may_replay => asked.replay(control).await?,
+            None => bail!(QueryError::NotFound("the answer needs a replay".into())),
+        };
         let note = recording.substitute_note().await.map(|note| Ok(Answer::Note(note)));
         Ok((id, Box::new(note.into_iter().chain(answers))))
     }

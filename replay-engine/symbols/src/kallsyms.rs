@@ -14,6 +14,7 @@
 //! token index  u16 for each token: its offset in `tokens`
 //! ```
 
+mod encoding;
 mod image;
 mod modules;
 mod paging;

@@ -110,6 +110,21 @@ impl Symbols {
         self.functions.iter().map(|(range, _)| range.clone())
     }
 
+    /// Returns the ranges of all variables, including each CPU's copies, in no particular order. None is empty.
+    pub fn variable_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.all.iter().flat_map(|symbol| {
+            let bases: &[u64] = match symbol.kind {
+                SymbolKind::Function => &[],
+                SymbolKind::Variable => &[0],
+                SymbolKind::PerCpu => &self.per_cpu_areas,
+            };
+            let starts = bases.iter().map(|base| base.wrapping_add(symbol.address));
+            starts
+                .map(|start| start..start.saturating_add(symbol.bytes.max(1)))
+                .filter(|range| !range.is_empty())
+        })
+    }
+
     /// Returns the function that contains `pc`.
     pub fn function_at(&self, pc: u64) -> Option<&Symbol> {
         let (range, index) =

@@ -11,6 +11,7 @@ use crate::work::local_replay;
 use anyhow::Result;
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;
+use heddle_node::query::cached::cached;
 use heddle_node::query::qemu_state::{self, QemuState};
 use heddle_node::query::state::{
     HartSummary, Leaf, MachineState, MemoryDump, MemoryRequest, Register, StateRequest, state_at,
@@ -51,8 +52,10 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
         Some(memory) => Some(memory_request(&recording, memory, command.r#virtual).await?),
         None => None,
     };
-    for note in &symbols::load(&recording, &Control::default()).await?.notes {
-        output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
+    let control = &Control::default();
+    let notes = async { Ok(symbols::load(&recording, control).await?.notes.clone()) };
+    for note in cached(&recording, "notes on the symbols", control, notes).await? {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
     let at = (&command.at).into();
     let request = StateRequest { hart: command.hart, memory };
@@ -74,9 +77,13 @@ async fn memory_request(
     if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
         return Ok(MemoryRequest { address: address.wrapping_add(offset), bytes, is_virtual });
     }
-    let symbols = symbols::load(recording, &Control::default()).await?;
-    let (address, bytes) = symbols.resolve(memory)?;
-    if let Some(note) = symbols.note_on(memory) {
+    let control = &Control::default();
+    let resolve = async {
+        let symbols = symbols::load(recording, control).await?;
+        Ok((symbols.resolve(memory)?, symbols.note_on(memory)))
+    };
+    let ((address, bytes), note) = cached(recording, memory, control, resolve).await?;
+    if let Some(note) = note {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
     // Linux's own symbol table has no sizes.

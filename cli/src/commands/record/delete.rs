@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::exit::{CORRUPT, OK, USAGE, coded};
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
+use heddle_node::cache::Cache;
 use heddle_proto::RecordingId;
 use heddle_store::StoreClient;
 
@@ -54,6 +55,7 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
             true => cluster.store.purge(recording.id()).await?,
             false => cluster.store.delete(recording.id()).await?,
         }
+        Cache::forget(recording.id());
         eprintln!("deleted {}", name_and_id(recording));
     }
     print_for_programs(&selected, format).map(|()| OK)

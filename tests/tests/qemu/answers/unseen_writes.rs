@@ -8,6 +8,8 @@ fn last_write(guest: &Guest, memory: &str) -> Value {
     let write = guest.hits(&format!("writes {memory} --last")).remove(0);
     let icount = number(&write["icount"]);
     assert_ne!(guest.memory(icount, memory), guest.memory(icount + 1, memory), "{write}");
+    // The first query has summarized the span.
+    assert_eq!(guest.hits(&format!("writes {memory} --last --after 1"))[0], write);
     write
 }
 
@@ -45,6 +47,9 @@ fn exception_frame_is_a_write() {
         "{write}"
     );
 
+    let untouched = guest.hits("writes stack+56:4 --first").remove(0);
+    assert!(untouched["text"] == "exception frame" && untouched["icount"] == write["icount"], "{untouched}");
+
     // Only the CPU sees its fault registers, and nothing answers at the other address.
     assert_eq!(guest.state("--at stub --memory 0xe000ed28:4")["memory"]["bytes"], "00000100");
     guest.heddle("state guest --at stub --memory 0x70000000:4").expect(2);
@@ -53,15 +58,16 @@ fn exception_frame_is_a_write() {
 #[test]
 fn dma_is_a_write_by_an_unseen_source() {
     // Has the device fw_cfg copy its signature.
-    let source = r#"volatile unsigned signature;
+    let source = r#"volatile unsigned signature[2] = {0, 5};
         void run(void) {
-            signature = 7;
-            volatile unsigned request[] = {__builtin_bswap32(0xa), __builtin_bswap32(4), 0, __builtin_bswap32((long)&signature)};
+            signature[0] = 7;
+            volatile unsigned request[] = {__builtin_bswap32(0xa), __builtin_bswap32(8), 0, __builtin_bswap32((long)&signature)};
             __asm__ volatile("outl %0, %1" : : "a"(__builtin_bswap32((long)request)), "d"((short)0x518));
             finish();
         }"#;
     let Some(guest) = Guest::running(X86_64, source) else { return };
-    let write = last_write(&guest, "signature");
+    let write = last_write(&guest, "signature:4");
+    assert_eq!(last_write(&guest, "signature+4:4")["value"], "0x0", "only the device writes this word");
     assert_eq!((number(&write["value"]) as u32).to_le_bytes(), *b"QEMU");
     assert!(write["text"] == "unseen source" && write["function"] == "run", "{write}");
 }
