@@ -191,7 +191,8 @@ impl Processes {
         .await
     }
 
-    async fn with_config(config: LocalConfig, dir: TempDir) -> Processes {
+    /// Starts a cluster in `dir`, and waits until all replicas are up.
+    pub async fn with_config(config: LocalConfig, dir: TempDir) -> Processes {
         let cluster = LocalCluster::start(config).await.unwrap();
         let client = Cluster::in_dir(dir.path()).unwrap();
         // The cluster is ready as soon as a majority is up. Wait for all replicas, because a test may start

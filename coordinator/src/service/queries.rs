@@ -2,6 +2,7 @@
 //!
 //! A query is not a stored job. It lives as long as its stream, and a client repeats it after a failover.
 
+mod cache_hints;
 mod console_index;
 mod node_slots;
 mod ordered;
@@ -12,6 +13,7 @@ use super::node_connector::NodeConnector;
 use super::planner::Planner;
 use super::stop::StopSignal;
 use super::stored_recordings::{ensure_replayable, read_recording};
+use cache_hints::CacheHints;
 pub(super) use console_index::ConsoleIndex;
 use heddle_coordinator_client::Recording;
 use heddle_link::access::Role;
@@ -90,6 +92,7 @@ pub(super) struct Queries {
     nodes: NodeConnector,
     index: Arc<ConsoleIndex>,
     slots: Arc<NodeSlots>,
+    hints: Arc<CacheHints>,
 }
 
 impl Queries {
@@ -101,7 +104,8 @@ impl Queries {
         nodes: NodeConnector,
         index: Arc<ConsoleIndex>,
     ) -> Queries {
-        Queries { slots: Arc::new(NodeSlots::new(jobs.clone())), store, stop, jobs, planner, nodes, index }
+        let slots = Arc::new(NodeSlots::new(jobs.clone()));
+        Queries { slots, hints: Arc::default(), store, stop, jobs, planner, nodes, index }
     }
 
     /// Returns all answers to a question about one recording. Dropping the future cancels the work.
@@ -209,6 +213,7 @@ impl Queries {
         Arc::new(RecordingQuery {
             jobs: self.jobs.clone(),
             node_slots: self.slots.clone(),
+            hints: self.hints.clone(),
             nodes: self.nodes.clone(),
             asked,
             target,

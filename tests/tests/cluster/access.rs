@@ -258,17 +258,22 @@ fn scoped_user_queries_only_its_own_recordings(users: &Users) {
     // The CLI cannot find a recording outside the user's label scope, so ask the coordinator directly.
     let foreign = users.run("admin", "get recording foreign -o json").expect(0).json();
     let recording = hex::decode(foreign["id"].as_str().unwrap()).unwrap();
-    let search = Search { subject: Subject::Console("round".into()), limit: Some(1), is_backward: false };
-    let query = Query { question: Question::Search(search), symbol_files: vec![] };
-    let request = QueryRequest {
-        query: serde_json::to_vec(&query).unwrap().into(),
-        targets: vec![QueryTarget { recording: recording.into(), ..Default::default() }],
-        spans: 0,
-    };
-    for (user, is_allowed) in [("reader", true), ("scoped", false)] {
-        let reply = call_service(users, user, "Queries/Query", &request);
-        let outcome = (reply.contains("round"), reply.contains("is limited to"));
-        assert_eq!(outcome, (is_allowed, !is_allowed), "{user}: {reply}");
+    // The second question has a cached answer by the time the scoped user asks it.
+    for (subject, owner, answer) in
+        [(Subject::Console("round".into()), "reader", "round"), (Subject::Traps, "admin", "interrupt")]
+    {
+        let search = Search { subject, limit: Some(1), is_backward: false };
+        let query = Query { question: Question::Search(search), symbol_files: vec![] };
+        let request = QueryRequest {
+            query: serde_json::to_vec(&query).unwrap().into(),
+            targets: vec![QueryTarget { recording: recording.clone().into(), ..Default::default() }],
+            spans: 0,
+        };
+        for (user, is_allowed) in [(owner, true), ("scoped", false)] {
+            let reply = call_service(users, user, "Queries/Query", &request);
+            let outcome = (reply.contains(answer), reply.contains("is limited to"));
+            assert_eq!(outcome, (is_allowed, !is_allowed), "{user}: {reply}");
+        }
     }
 }
 

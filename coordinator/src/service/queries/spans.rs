@@ -1,5 +1,6 @@
 //! Runs a query on the spans of one recording, and joins their answers.
 
+use super::cache_hints::CacheHints;
 use super::node_slots::{NodeSlots, Slot};
 use super::ordered::{self, Task};
 use super::{Asked, client_gone};
@@ -10,17 +11,23 @@ use crate::work::plan::{self, Limits};
 use heddle_coordinator_client::queries::AnswerStream;
 use heddle_link::channel::is_transient;
 use heddle_proto::manifest::Manifest;
-use heddle_proto::query::{Answer, Question, Search, Stitcher, Subject};
+use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Question, Search, Stitcher, Subject};
 use heddle_proto::v1;
 use heddle_proto::v1::span_queries_client::SpanQueriesClient;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
-use tonic::{Code, Status};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status};
 
 /// The number of spans per slot if the whole recording must be replayed. More spans balance the load better, but each
 /// has to restore a snapshot.
 const SPANS_PER_SLOT: usize = 4;
+/// The minimum number of spans of a search. Their summaries let later searches skip most of the recording.
+const SEARCH_SPANS_MIN: usize = 32;
+/// How long to wait for an answer from a node's cache. The node may first have to load the recording's symbols.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of attempts at a span whose replay is inconclusive, for example because QEMU stalls.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -28,6 +35,7 @@ const ATTEMPTS_MAX: usize = 3;
 pub(super) struct RecordingQuery {
     pub(super) jobs: Arc<Jobs>,
     pub(super) node_slots: Arc<NodeSlots>,
+    pub(super) hints: Arc<CacheHints>,
     pub(super) nodes: NodeConnector,
     pub(super) asked: Arc<Asked>,
     pub(super) target: v1::QueryTarget,
@@ -83,6 +91,8 @@ impl RecordingQuery {
             || search.is_some_and(|search| search.limit.is_some() || from > 0 || before.is_some());
         let mut spans = self.split(match self.asked.spans {
             0 if may_skip_spans => usize::MAX,
+            0 if search.is_some() && self.row.snapshots.len() < SEARCH_SPANS_MIN => usize::MAX,
+            0 if search.is_some() => SEARCH_SPANS_MIN.max(SPANS_PER_SLOT * self.slots()),
             0 => (SPANS_PER_SLOT * self.slots()).min(self.row.snapshots.len() + 1),
             spans => spans as usize,
         });
@@ -113,6 +123,9 @@ impl RecordingQuery {
         let start = move |span: Span| {
             let query = query.clone();
             async move {
+                if let Some(answers) = query.ask_cache(&span).await {
+                    return Task::spawn(async { Ok(answers) });
+                }
                 let slot = query.node_slots.acquire(&query.manifest.build, &[]).await;
                 Task::spawn(async move { query.replay(span, slot).await })
             }
@@ -174,10 +187,11 @@ impl RecordingQuery {
         let mut attempts = 1;
         let mut error = Status::unimplemented(format!("no running node offers build {build}"));
         while let Some(held) = slot {
-            let status = match self.ask(&held, &span, &target).await {
-                Ok(answers) => return Ok(answers),
-                Err(status) => status,
-            };
+            let status =
+                match self.ask(&held.node, &held.address, Request::new(self.request(&span, &target))).await {
+                    Ok(answers) => return Ok(answers),
+                    Err(status) => status,
+                };
             let is_search = matches!(self.asked.query.question, Question::Search(_));
             let may_be_snapshot =
                 is_search && self.manifest.qemu().is_some() && !span.snapshot_root.is_empty();
@@ -214,16 +228,48 @@ impl RecordingQuery {
         Err(error)
     }
 
-    async fn ask(&self, slot: &Slot, span: &Span, target: &v1::QueryTarget) -> Result<SpanAnswers, Status> {
-        let request = v1::SpanQueryRequest {
+    /// Asks the node that is likely to know the answers for a span without a replay. That takes no slot.
+    async fn ask_cache(&self, span: &Span) -> Option<SpanAnswers> {
+        let mut request = Request::new(self.request(span, &self.target));
+        request.metadata_mut().insert(ONLY_KNOWN_HEADER, MetadataValue::from_static("1"));
+        let name = self.hints.node_for(request.get_ref())?;
+        let address = {
+            let scheduler = self.jobs.scheduler();
+            let mut nodes = scheduler.live_nodes_offering(&self.manifest.build, self.jobs.now());
+            nodes.find(|(other, _)| **other == name)?.1.address.clone()
+        };
+        let answered = tokio::time::timeout(CACHE_TIMEOUT, self.ask(&name, &address, request)).await;
+        if answered.is_err() {
+            self.hints.forget(&name);
+        }
+        answered.ok()?.ok()
+    }
+
+    fn request(&self, span: &Span, target: &v1::QueryTarget) -> v1::SpanQueryRequest {
+        v1::SpanQueryRequest {
             query: self.asked.encoded.clone(),
             target: Some(target.clone()),
             span: Some(span.bounds()),
-        };
+        }
+    }
+
+    async fn ask(
+        &self,
+        node: &str,
+        address: &str,
+        request: Request<v1::SpanQueryRequest>,
+    ) -> Result<SpanAnswers, Status> {
+        let message = request.get_ref().clone();
         // Each span has its own connection, because the unread answers of later spans would fill the flow control
         // window of a shared one.
-        let mut node = SpanQueriesClient::new(self.nodes.connect(&slot.address)?);
-        let mut stream = AnswerStream::new(node.query_span(request).await?.into_inner());
-        Ok((stream.next().await?.1, stream))
+        let response = SpanQueriesClient::new(self.nodes.connect(address)?).query_span(request).await?;
+        let has_cache = response.metadata().contains_key(HAS_CACHE_HEADER);
+        let mut stream = AnswerStream::new(response.into_inner());
+        let first = stream.next().await?.1;
+        if has_cache {
+            let is_search = matches!(self.asked.query.question, Question::Search(_));
+            self.hints.add(&message, node, is_search && matches!(first, Answer::Replayed(_)));
+        }
+        Ok((first, stream))
     }
 }

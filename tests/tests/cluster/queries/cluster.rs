@@ -1,7 +1,11 @@
 //! Tests queries on a cluster whose worker nodes fail.
 
 use super::Workspace;
-use heddle_tests::{Child, Processes, until};
+use heddle_cli::local::LocalConfig;
+use heddle_coordinator_client::queries::RunningQuery;
+use heddle_proto::query::{Answer, Query, Question, Search, Subject};
+use heddle_proto::v1::QueryTarget;
+use heddle_tests::{Child, Processes, three_replicas, until};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use tokio::task::block_in_place;
@@ -58,5 +62,38 @@ async fn killing_a_node_neither_loses_nor_repeats_hits() {
             processes.cluster.start_component(node).unwrap();
         }
     }
+    processes.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_search_goes_to_the_nodes_that_have_the_summaries() {
+    let Some(mut workspace) = Workspace::new() else { return };
+    let dir = tempfile::TempDir::new().unwrap();
+    let mut config = LocalConfig { nodes: 3, ..three_replicas(dir.path()) };
+    for name in ["node-1", "node-2", "node-3"] {
+        let cache = workspace.file(name).display().to_string();
+        config.environment.insert(name.into(), vec![("XDG_CACHE_HOME".into(), cache)]);
+    }
+    let processes = Processes::with_config(config, dir).await;
+    workspace.cluster = Some(processes.cluster.dir().into());
+    block_in_place(|| {
+        workspace.build("accesses", "guest.elf", "-DSTEPS=2500000");
+        workspace.record("guest", "--snapshot-every 10M");
+        assert_eq!(workspace.hits("guest writes level").len(), 10);
+    });
+    let search = Search { subject: Subject::Calls("set_level".into()), limit: None, is_backward: false };
+    let query = Query { question: Question::Search(search), symbol_files: vec![] };
+    let target =
+        QueryTarget { recording: processes.row("guest").await.unwrap().recording, ..Default::default() };
+    let coordinator = heddle_link::channel::connect(&processes.cluster.file().coordinator).unwrap();
+    let mut answers = RunningQuery::new(coordinator, query, vec![target], 0);
+    let mut calls = 0;
+    while let Some((_, answer)) = answers.next().await.unwrap() {
+        match answer {
+            Answer::Hits(hits) => calls += hits.len(),
+            other => assert_eq!(other, Answer::Finished, "no span may be replayed"),
+        }
+    }
+    assert_eq!(calls, 10);
     processes.cluster.stop().await;
 }
