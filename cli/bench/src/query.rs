@@ -1,16 +1,20 @@
 //! `heddle bench query`: compares `heddle query` and `heddle profile` with a plain replay and with gdb.
 
+mod answers;
 mod gdb;
 
 use crate::boot::PC;
 use crate::cost::{Cost, cluster_cpu_seconds, median, timed, wait_until_cluster_idle};
 use crate::machine::LINUX_APPEND;
-use crate::{Rows, start_cluster};
+use crate::{Rows, cluster_config};
+use answers::CachingCluster;
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchQuery, Format};
 use heddle_cli::catalog::recordings;
 use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{OK, USAGE, coded};
+use heddle_cli::local::LocalCluster;
+use heddle_node::cache::SIZE_VARIABLE;
 use serde::Deserialize;
 use std::path::Path;
 use std::process::Command;
@@ -55,34 +59,56 @@ struct CommandCosts {
 pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     let mut guests = vec![];
-    if is_wanted("builtin") {
+    if is_wanted("builtin") || is_wanted("answers") {
         guests.push(("builtin", riscv_boot(&command.guests.join("riscv"))?));
     }
-    if is_wanted("qemu") {
+    if is_wanted("qemu") || is_wanted("answers") {
         PC.check(&command.guests)?;
         guests.push(("qemu", [vec!["--".into()], PC.command_line(&command.guests, "5", 0)].concat()));
     }
-    gdb::check()?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let one_slot = start_cluster(&dir.path().join("one-slot"), 1).await?;
-    let two_slots = start_cluster(&dir.path().join("two-slots"), 2).await?;
     let mut rows = Rows::default();
-    for (emulator, arguments) in guests {
-        let bench = Bench { emulator, one_slot: one_slot.dir(), two_slots: two_slots.dir() };
-        bench.record(&arguments, &dir.path().join("exported.heddle"))?;
-        bench.measure(command.runs, &mut rows).await?;
+    if is_wanted("builtin") || is_wanted("qemu") {
+        gdb::check()?;
+        let one_slot = start_without_cache(&dir.path().join("one-slot"), 1).await?;
+        let two_slots = start_without_cache(&dir.path().join("two-slots"), 2).await?;
+        for (emulator, arguments) in guests.iter().filter(|(emulator, _)| is_wanted(emulator)) {
+            let bench = Bench { emulator, one_slot: one_slot.dir(), two_slots: two_slots.dir() };
+            bench.record(arguments, &dir.path().join("exported.heddle"))?;
+            bench.measure(command.runs, &mut rows).await?;
+        }
+        one_slot.stop().await;
+        two_slots.stop().await;
     }
-    one_slot.stop().await;
-    two_slots.stop().await;
+    if is_wanted("answers") {
+        let cluster = CachingCluster::start(dir.path()).await?;
+        for (emulator, arguments) in &guests {
+            cluster.measure(emulator, arguments, command.runs, &mut rows).await?;
+        }
+        cluster.stop().await;
+    }
     rows.print("query", format)?;
     Ok(OK)
+}
+
+/// Starts a cluster whose nodes replay the spans of every query.
+async fn start_without_cache(dir: &Path, nodes: u64) -> Result<LocalCluster> {
+    let mut config = cluster_config(dir, nodes);
+    let variables = vec![(SIZE_VARIABLE.to_string(), "0".to_string())];
+    config.environment.extend((1..=nodes).map(|number| (format!("node-{number}"), variables.clone())));
+    LocalCluster::start(config).await
 }
 
 impl Bench<'_> {
     /// Records and indexes the guest, and copies it through `file`, so that both clusters replay the same spans.
     fn record(&self, arguments: &[String], file: &Path) -> Result<()> {
         let name = self.emulator;
-        timed(heddle(self.two_slots).args(["record", self.emulator, "--name", name]).args(arguments))?;
+        let mut record = heddle(self.two_slots);
+        record.args(["record", self.emulator, "--name", name]);
+        if self.emulator == "builtin" {
+            record.args(["--snapshot-every", "0"]);
+        }
+        timed(record.args(arguments))?;
         timed(heddle(self.two_slots).args(["index", name, "--snapshots", SNAPSHOTS]))?;
         let (_, exported) =
             timed(Command::new(crate::heddle()).arg("--cluster").arg(self.two_slots).args(["export", name]))?;
@@ -184,12 +210,10 @@ impl Bench<'_> {
     }
 }
 
-/// Returns the options of `heddle record builtin` that boot the Linux guest in `dir`, without snapshots.
+/// Returns the options of `heddle record builtin` that boot the Linux guest in `dir`.
 fn riscv_boot(dir: &Path) -> Result<Vec<String>> {
     let mut arguments: Vec<String> =
-        ["--memory", "256M", "--sleep", "off", "--snapshot-every", "0", "--append", LINUX_APPEND]
-            .map(String::from)
-            .into();
+        ["--memory", "256M", "--sleep", "off", "--append", LINUX_APPEND].map(String::from).into();
     for (option, name) in [("--bios", "fw_dynamic.bin"), ("--kernel", "Image"), ("--initrd", "initrd")] {
         let file = dir.join(name);
         if !file.is_file() {
@@ -202,12 +226,17 @@ fn riscv_boot(dir: &Path) -> Result<Vec<String>> {
     Ok(arguments)
 }
 
-/// Runs a command that replays, and returns its standard output and its cost, which includes the CPU time of the
-/// clusters and of their emulators.
+/// Runs a command that replays in [`SPANS`] spans.
 async fn run_in_spans(cluster: &Path, arguments: &[&str]) -> Result<(Cost, Vec<u8>)> {
+    run_on_cluster(heddle(cluster).args(arguments).args(["--spans", SPANS])).await
+}
+
+/// Runs a command, and returns its standard output and its cost, which includes the CPU time of the clusters and of
+/// their emulators.
+async fn run_on_cluster(command: &mut Command) -> Result<(Cost, Vec<u8>)> {
     wait_until_cluster_idle().await;
     let before = cluster_cpu_seconds();
-    let (cost, out) = timed(heddle(cluster).args(arguments).args(["--spans", SPANS]))?;
+    let (cost, out) = timed(command)?;
     // An emulator's CPU time only counts after its node has reaped it, which can be after the last answer.
     wait_until_cluster_idle().await;
     Ok((Cost { cpu: cost.cpu + cluster_cpu_seconds() - before, ..cost }, out))

@@ -274,6 +274,7 @@ pub struct BenchQuery {
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("builtin").help("A Linux boot on the built-in machine"),
         PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
+        PossibleValue::new("answers").help("Cached answers, answers from summaries, and a hunt"),
     ])]
     pub part: Vec<String>,
     /// Directory of the Linux guests that `tests/linux-guest` and `tests/riscv-guest` create.
