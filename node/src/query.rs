@@ -15,6 +15,7 @@ mod raw_hits;
 pub mod run_diff;
 mod search;
 pub mod span;
+pub(crate) mod span_question;
 pub mod state;
 mod summaries;
 pub mod symbols;

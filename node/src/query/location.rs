@@ -1,7 +1,8 @@
 //! Resolves a location that a user gives, such as a guest time or console text, to an icount.
 
 use super::cached::cached;
-use super::span::{Answers, SpanQuestion};
+use super::search::{self, Answers};
+use super::span_question::SpanQuestion;
 use crate::backend::Recording;
 use crate::bounds::{growing_spans, shortest_spans};
 use crate::control::Control;
@@ -89,14 +90,19 @@ async fn find_time(recording: &Recording, time: Duration) -> Result<u64> {
 
 /// Searches one span after another until the guest calls the function.
 async fn find_call(recording: &Recording, name: &str, control: &Control) -> Result<u64> {
-    let search = Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
-    let question = &Question::Search(search);
+    let search = &Search { subject: Subject::Calls(name.into()), limit: Some(1), is_backward: false };
+    let question = &Question::Search(search.clone());
     let options = &QueryOptions::default();
     let ask = |bounds| async move {
         let asked = SpanQuestion::new(recording, question, options, v1::QueryTarget::default(), bounds);
         match asked.known_answers(control).await? {
             Some(answers) => Ok(answers),
-            None => asked.replay(control.clone()).await,
+            None => {
+                let SpanQuestion { target, bounds, .. } = &asked;
+                let answers =
+                    search::search(recording, search, options, target, bounds.clone(), control.clone());
+                asked.store(answers.await?, control).await
+            }
         }
     };
     // The summaries that queries have left may know the call.

@@ -3,7 +3,8 @@
 use super::{Worker, needs_another_build};
 use crate::control::Control;
 use crate::error::{Inconclusive, QueryError};
-use crate::query::span::{Answers, SpanQuestion};
+use crate::query::span::{self, Answers};
+use crate::query::span_question::SpanQuestion;
 use anyhow::{Context, Result, bail};
 use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Query, SymbolFile};
 use heddle_proto::v1::span_queries_server::SpanQueries;
@@ -89,7 +90,7 @@ impl Worker {
         let asked = SpanQuestion::new(&recording, &query.question, &options, target, bounds);
         let answers = match asked.known_answers(&control).await? {
             Some(answers) => answers,
-            None if may_replay => asked.replay(control).await?,
+            None if may_replay => span::answer(&asked, control).await?,
             None => bail!(QueryError::NotFound("the answer needs a replay".into())),
         };
         let note = recording.substitute_note().await.map(|note| Ok(Answer::Note(note)));
