@@ -10,8 +10,8 @@ use crate::observe::Moment;
 use crate::observe::hits::Window;
 use anyhow::{Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, Located, QueryOptions, Question, Search, Subject};
-use heddle_proto::{Verdict, v1};
+use heddle_proto::Verdict;
+use heddle_proto::query::{Answer, Located, Question, Search, Subject};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -25,20 +25,14 @@ const OUTPUT_PIECE_BYTES: usize = 64 << 10;
 /// Replays the span of a question, and caches the answers.
 #[boxed]
 pub(crate) async fn answer(asked: &SpanQuestion<'_>, control: Control) -> Result<Answers> {
-    let SpanQuestion { recording, question, options, target, bounds } = asked;
-    let answers = compute(recording, question, options, target, bounds.clone(), control.clone()).await?;
+    let answers = compute(asked, control.clone()).await?;
     asked.store(answers, &control).await
 }
 
 #[boxed]
-async fn compute(
-    recording: &Recording,
-    question: &Question,
-    options: &QueryOptions,
-    target: &v1::QueryTarget,
-    bounds: v1::SpanBounds,
-    control: Control,
-) -> Result<Answers> {
+async fn compute(asked: &SpanQuestion<'_>, control: Control) -> Result<Answers> {
+    let &SpanQuestion { recording, question, options, ref target, .. } = asked;
+    let bounds = asked.bounds.clone();
     let answers: Vec<Answer> = match question {
         Question::Search(search @ Search { subject: Subject::Console(text), .. }) => {
             let console = console::replay(recording, control).await?;
