@@ -190,7 +190,7 @@ impl Summarizer {
         self.countdown = (self.pages.len() as u64).saturating_sub(ALWAYS_COMPARED_PAGES) * ACCESSES_PER_PAGE;
     }
 
-    /// Looks up the RAM that is now behind a page.
+    /// Looks up the RAM to which a page is now mapped.
     fn relocate(&mut self, index: usize, is_start: bool) {
         let page = &mut self.pages[index];
         let physical = match self.translates {

@@ -12,7 +12,7 @@ const STORES_MAX: u32 = 128;
 /// A store, and its position among all listed stores.
 pub type NumberedStore = (u64, RawHit);
 
-/// The RAM behind a virtual page.
+/// The RAM to which a virtual page is mapped.
 #[derive(Clone, Copy)]
 pub struct Location {
     pub physical: u64,
@@ -96,7 +96,7 @@ impl VariablePage {
         self.location.is_some_and(|location| location.physical == physical)
     }
 
-    /// Notes that other RAM is now behind the page, and copies it if it is the first.
+    /// Notes that the page is now mapped to other RAM, and copies that RAM if this is the first mapping.
     pub fn move_to(&mut self, location: Location, is_start: bool) {
         if self.location.is_some() {
             self.has_moved = true;

@@ -3,9 +3,9 @@
 //! It has the calls of the functions that are called rarely, the last store to each variable, and the memory that has
 //! not been touched. An emulator leaves out every address about which it is not sure.
 //!
-//! A search for writes to a virtual address also reports changes of the RAM behind it. That RAM is known only for a
-//! *fixed* page, which is one in the kernel's half of the address space or at its own physical address. Any other page
-//! may belong to a process that is mapped only briefly.
+//! A search for writes to a virtual address also reports changes of the RAM to which it is mapped. That RAM is known
+//! only for a *fixed* page, which is one in the kernel's half of the address space or at its own physical address. Any
+//! other page may belong to a process that is mapped only briefly.
 
 use super::hits::{AccessFilter, RawHit, Window};
 use super::job::Goal;
