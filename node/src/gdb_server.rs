@@ -7,8 +7,12 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+
+/// The interval at which gdb shows the progress of a long move.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The settings of a gdb server.
 pub struct DebugOptions {
@@ -55,6 +59,34 @@ pub struct GdbServer {
 pub(crate) struct GdbSocket {
     path: SocketPath,
     _dir: Temporary,
+}
+
+/// Tells gdb's user how far a long move has come.
+pub(crate) struct ProgressNotes {
+    shown_at: Instant,
+}
+
+impl ProgressNotes {
+    pub(crate) fn start() -> ProgressNotes {
+        ProgressNotes { shown_at: Instant::now() }
+    }
+
+    /// Returns the payload of a packet that prints `icount`, if one is due. gdb accepts it only while the guest runs.
+    pub(crate) fn due(&mut self, icount: u64) -> Option<Vec<u8>> {
+        if self.shown_at.elapsed() < PROGRESS_INTERVAL {
+            return None;
+        }
+        self.shown_at = Instant::now();
+        let text = format!("heddle: replaying at icount {icount}; press Ctrl-C to stop\n");
+        let digits = text.bytes().flat_map(|byte| format!("{byte:02x}").into_bytes());
+        Some([b'O'].into_iter().chain(digits).collect())
+    }
+}
+
+/// Returns the packet of gdb's remote protocol that carries `payload`.
+pub(crate) fn packet(payload: &[u8]) -> Vec<u8> {
+    let checksum = payload.iter().fold(0u8, |sum, byte| sum.wrapping_add(*byte));
+    [b"$", payload, format!("#{checksum:02x}").as_bytes()].concat()
 }
 
 impl GdbSocket {

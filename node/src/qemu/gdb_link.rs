@@ -6,6 +6,7 @@
 //! 0x03                                                  interrupts the guest
 //! ```
 
+use crate::gdb_server::packet;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -36,8 +37,7 @@ impl GdbLink {
     }
 
     pub(crate) fn send(&mut self, payload: &[u8]) -> Result<()> {
-        let checksum = payload.iter().fold(0u8, |sum, byte| sum.wrapping_add(*byte));
-        self.write(&[b"$", payload, format!("#{checksum:02x}").as_bytes()].concat())
+        self.write(&packet(payload))
     }
 
     /// Acknowledges a packet. QEMU does not need this, and pauses the guest if the byte arrives late.

@@ -12,12 +12,13 @@
 
 mod error;
 pub mod registers;
+mod scan;
 mod session;
 mod snapshot_cache;
 
 pub use crate::machine::debug_hook::{AccessKind, Hit, Watchpoint};
 pub use error::SessionError;
-pub use session::{Session, Stop};
+pub use session::{Progress, Session, Stop};
 
 use crate::emulator::Emulator;
 use crate::page_tree::BlockSource;

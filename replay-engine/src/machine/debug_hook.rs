@@ -1,14 +1,15 @@
 //! The debug hook, which checks breakpoints and watchpoints before every instruction.
 //!
 //! The hook runs after any pending interrupt has been taken. It can stop the run, but it never modifies the
-//! machine and is not stored in snapshots.
+//! machine and is not stored in snapshots. It needs the interpreter, so a long search first runs a [`HitFilter`].
 
 use super::Machine;
 use super::cpu::page_table;
-use super::hart::{Privilege, TLB_ENTRIES};
+use super::hart::{Privilege, TLB_ENTRIES, Trap};
 use super::isa::decode::decode;
 pub use super::isa::op::AccessKind;
-use super::observe::{Interest, Observer};
+use super::isa::op::Code;
+use super::observe::{ExecutedBlock, Interest, MemoryAccess, Observer, Watch};
 
 /// A watched range of virtual addresses. An access that faults still triggers the watchpoint, but a write by
 /// a device does not.
@@ -72,6 +73,74 @@ impl DebugHook {
     pub(crate) fn hit(&self) -> Option<(u64, Hit)> {
         self.hit
     }
+
+    fn is_selected(&self, machine: &Machine) -> bool {
+        self.only_hart.is_none_or(|only_hart| only_hart == machine.current_hart())
+    }
+
+    /// Returns the watchpoint that the next instruction triggers.
+    fn watchpoint(&self, machine: &Machine) -> Option<Watchpoint> {
+        if self.watchpoints.is_empty() || !self.is_selected(machine) {
+            return None;
+        }
+        let bits = next_instruction_bits(machine)?;
+        let access = Access::decode(bits, &machine.hart().x[..])?;
+        let watchpoint = self.watchpoints.iter().find(|watchpoint| access.triggers(watchpoint))?;
+        let is_conditional = matches!(decode(bits).code, Code::ScW | Code::ScD);
+        (!is_conditional || holds_reservation(machine, access)).then_some(*watchpoint)
+    }
+}
+
+/// Notices whether a [`DebugHook`] may have had a hit. It misses none, and lets native code run.
+pub(crate) struct HitFilter {
+    hook: DebugHook,
+    has_passed: bool,
+}
+
+impl HitFilter {
+    pub(crate) fn new(hook: DebugHook) -> HitFilter {
+        HitFilter { hook, has_passed: false }
+    }
+
+    /// Returns whether the run may have passed a hit since the last reset.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.has_passed
+    }
+
+    /// Forgets the instructions so far, and returns whether they may have contained a hit.
+    pub(crate) fn reset(&mut self) -> bool {
+        std::mem::take(&mut self.has_passed)
+    }
+}
+
+impl Observer for HitFilter {
+    fn interest(&self) -> Interest {
+        let watch = |&Watchpoint { address, bytes, kind }| Watch { address, bytes, is_physical: false, kind };
+        Interest {
+            blocks: !self.hook.breakpoints.is_empty(),
+            watches: self.hook.watchpoints.iter().map(watch).collect(),
+            ..Interest::default()
+        }
+    }
+
+    fn blocks(&mut self, machine: &Machine, _: u64, blocks: &[ExecutedBlock]) {
+        // A block whose fetch has failed has no bytes.
+        let contains =
+            |block: &ExecutedBlock, pc: u64| pc.wrapping_sub(block.pc) < u64::from(block.bytes.max(1));
+        // The inner loop has no branch, so that the compiler can vectorize it.
+        let has_run = |pc: &u64| blocks.iter().fold(false, |found, block| found | contains(block, *pc));
+        self.has_passed =
+            self.has_passed || (self.hook.is_selected(machine) && self.hook.breakpoints.iter().any(has_run));
+    }
+
+    fn access(&mut self, machine: &Machine, _: &MemoryAccess) {
+        self.has_passed |= self.hook.is_selected(machine);
+    }
+
+    /// Notices an access that faults.
+    fn trap(&mut self, machine: &Machine, _: Trap) {
+        self.has_passed |= self.hook.watchpoint(machine).is_some();
+    }
 }
 
 impl Observer for DebugHook {
@@ -81,13 +150,9 @@ impl Observer for DebugHook {
 
     fn stops_before_instruction(&mut self, machine: &Machine) -> bool {
         let icount = machine.icount();
-        let hart = machine.hart();
-        let is_selected = self.only_hart.is_none_or(|only_hart| only_hart == machine.current_hart());
-        let is_breakpoint = is_selected && self.breakpoints.binary_search(&hart.pc).is_ok();
-        let is_watching = is_selected && !self.watchpoints.is_empty();
-        let bits = if is_watching { next_instruction_bits(machine) } else { None };
-        let access = bits.and_then(|bits| Access::decode(bits, &hart.x[..]));
-        let watched = access.and_then(|access| self.watchpoints.iter().find(|w| access.triggers(w)));
+        let is_breakpoint =
+            self.is_selected(machine) && self.breakpoints.binary_search(&machine.hart().pc).is_ok();
+        let watched = self.watchpoint(machine);
         match self.search {
             Search::Immediate => self.has_stopped = true,
             Search::First(from) if is_breakpoint && icount > from => {
@@ -96,7 +161,7 @@ impl Observer for DebugHook {
             }
             Search::First(_) => {
                 if let Some(watchpoint) = watched {
-                    self.hit = Some((icount, Hit::Watchpoint(*watchpoint)));
+                    self.hit = Some((icount, Hit::Watchpoint(watchpoint)));
                     self.has_stopped = true;
                 }
             }
@@ -105,7 +170,7 @@ impl Observer for DebugHook {
                     self.hit = Some((icount, Hit::Breakpoint));
                 }
                 if let Some(watchpoint) = watched {
-                    self.hit = Some((icount + 1, Hit::Watchpoint(*watchpoint)));
+                    self.hit = Some((icount + 1, Hit::Watchpoint(watchpoint)));
                 }
             }
         }
@@ -118,6 +183,15 @@ impl Machine {
     pub(crate) fn is_stopped_by_debugger(&self) -> bool {
         self.observer::<DebugHook>().is_some_and(|hook| hook.has_stopped)
     }
+}
+
+/// Returns whether the current hart's reservation lets a conditional store succeed. One that fails accesses nothing.
+fn holds_reservation(machine: &Machine, access: Access) -> bool {
+    machine.hart().reservation.is_some_and(|(at, value)| {
+        let bytes = access.bytes as usize;
+        (at ^ access.address) & 0xfff == 0
+            && machine.ram().slice(at, bytes) == Some(&value.to_le_bytes()[..bytes])
+    })
 }
 
 /// Returns the encoding that the current hart will fetch at its pc, without side effects.

@@ -78,8 +78,8 @@ fn registers(machine: &Machine) -> (u64, u8, Vec<u64>) {
     (hart.pc, hart.mode as u8, hart.x[..32].to_vec())
 }
 
-fn never() -> impl FnMut() -> bool {
-    || false
+fn never() -> impl FnMut(u64) -> bool {
+    |_| false
 }
 
 fn random_icounts(rng: &mut SeededRng, end: u64, count: usize) -> Vec<u64> {
@@ -345,12 +345,47 @@ fn watchpoint_stops_before_access_forwards_and_after_it_backwards() {
 }
 
 #[test]
+fn long_searches_stop_where_the_interpreter_does() {
+    let recorded = record(8, 2);
+    let mut rng = SeededRng::new(8);
+    let mut filtering = session(&recorded);
+    // With a single step, a search interprets every instruction.
+    let mut interpreting = Session::with_spacing(Box::new(recorded.clone()), 1 << 40).unwrap();
+    let mut distant_hits = 0;
+    for (round, at) in random_icounts(&mut rng, recorded.end, 24).into_iter().enumerate() {
+        interpreting.goto(at).unwrap();
+        let hart = interpreting.machine().hart();
+        let kind = [AccessKind::Read, AccessKind::Write, AccessKind::Any][round % 3];
+        let watchpoint = Watchpoint { address: hart.x[[2, 10, 11, 15][rng.below(4) as usize]], bytes: 1, kind };
+        let points = match round % 2 {
+            0 => StopPoints { breakpoints: BTreeSet::from([hart.pc]), ..StopPoints::default() },
+            _ => StopPoints { watchpoints: vec![watchpoint], ..StopPoints::default() },
+        };
+        for is_backward in [false, true] {
+            let from = rng.below(recorded.end);
+            let [found, expected] = [&mut filtering, &mut interpreting].map(|session| {
+                session.points = points.clone();
+                session.goto(from).unwrap();
+                let stop = match is_backward {
+                    true => session.run_backward(0, &mut never()),
+                    false => session.run_forward(u64::MAX, &mut never()),
+                };
+                (stop.unwrap(), session.icount(), registers(session.machine()))
+            });
+            assert_eq!(found, expected, "{points:?} from {from}");
+            distant_hits += usize::from(matches!(found.0, Stop::Found(_)) && found.1.abs_diff(from) > 8 * SPACING);
+        }
+    }
+    assert!(distant_hits >= 8, "only {distant_hits} searches were long");
+}
+
+#[test]
 fn interrupted_run_can_resume() {
     let recorded = record(7, 0);
     let mut session = session(&recorded);
     session.points.breakpoints.insert(1);
     let mut polls = 0;
-    let mut third = || {
+    let mut third = |_| {
         polls += 1;
         polls == 3
     };
@@ -358,7 +393,7 @@ fn interrupted_run_can_resume() {
     let here = session.icount();
     assert!(here > 0 && here < recorded.end);
     assert_eq!(session.run_forward(u64::MAX, &mut never()).unwrap(), Stop::End);
-    assert_eq!(session.run_backward(0, &mut || true).unwrap(), Stop::Interrupted);
+    assert_eq!(session.run_backward(0, &mut |_| true).unwrap(), Stop::Interrupted);
     assert_eq!(session.icount(), recorded.end);
     assert_eq!(session.run_backward(here, &mut never()).unwrap(), Stop::Reached);
     assert_eq!(session.icount(), here);

@@ -57,7 +57,7 @@ impl Walk {
                 walk.compare(page, before.as_ref().unwrap_or(&now), &now, icount);
                 before = Some(now);
             }
-            assert_eq!(replay.run_forward(icount + 1, &mut || false), Ok(Stop::Reached));
+            assert_eq!(replay.run_forward(icount + 1, &mut |_| false), Ok(Stop::Reached));
         }
         walk
     }
@@ -161,7 +161,7 @@ fn next_access(replay: &mut Replay, word: u64, kind: AccessKind, from: u64, to: 
     seek(replay, from);
     let watchpoints = vec![Watchpoint { address: word, bytes: WORD as u64, kind }];
     replay.points = StopPoints { watchpoints, ..StopPoints::default() };
-    let stop = replay.run_forward(to, &mut || false).unwrap();
+    let stop = replay.run_forward(to, &mut |_| false).unwrap();
     replay.points = StopPoints::default();
     matches!(stop, Stop::Found(_)).then(|| replay.icount())
 }

@@ -7,6 +7,7 @@
 mod riscv;
 mod target;
 
+use crate::gdb_server::{ProgressNotes, packet};
 use anyhow::{Context, Result, bail};
 use gdbstub::conn::{Connection, ConnectionExt};
 use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonError};
@@ -72,12 +73,12 @@ impl BlockingEventLoop for EventLoop {
         WaitForStopReasonError<<Debuggee as Target>::Error, <GdbConnection as Connection>::Error>,
     > {
         let mut connection_error = None;
-        let mut is_interrupted = || match conn.peek() {
-            Ok(byte) => byte.is_some(),
-            Err(error) => {
+        let mut notes = ProgressNotes::start();
+        let mut is_interrupted = |icount| {
+            poll(conn, notes.due(icount)).unwrap_or_else(|error| {
                 connection_error = Some(error);
                 true
-            }
+            })
         };
         let stopped = match target.run_action(&mut is_interrupted) {
             Ok(stopped) => stopped,
@@ -95,6 +96,18 @@ impl BlockingEventLoop for EventLoop {
     fn on_interrupt(target: &mut Debuggee) -> Result<Option<Self::StopReason>, <Debuggee as Target>::Error> {
         Ok(Some(target.interrupted()))
     }
+}
+
+/// Sends gdb a progress note, if there is one, and returns whether gdb has sent anything but acknowledgements.
+fn poll(connection: &mut GdbConnection, note: Option<Vec<u8>>) -> io::Result<bool> {
+    if let Some(note) = note {
+        connection.write_all(&packet(&note))?;
+        connection.flush()?;
+    }
+    while connection.peek()? == Some(b'+') {
+        connection.read()?;
+    }
+    Ok(connection.peek()?.is_some())
 }
 
 #[cfg(test)]

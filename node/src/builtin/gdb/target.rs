@@ -23,7 +23,7 @@ use gdbstub::target::ext::monitor_cmd::{ConsoleOutput, MonitorCmd, MonitorCmdOps
 use gdbstub::target::{Target, TargetError, TargetResult};
 use heddle_proto::verdict::on_hart;
 use heddle_replay_engine::debugger::SessionError;
-use heddle_replay_engine::debugger::{AccessKind, Hit, Session, Stop, StopPoints, Watchpoint};
+use heddle_replay_engine::debugger::{AccessKind, Hit, Progress, Session, Stop, StopPoints, Watchpoint};
 use std::collections::BTreeSet;
 use threads::thread;
 
@@ -89,7 +89,7 @@ impl Debuggee {
     /// the action completed.
     pub(super) fn run_action(
         &mut self,
-        is_interrupted: &mut dyn FnMut() -> bool,
+        is_interrupted: Progress,
     ) -> Result<Option<MultiThreadStopReason<u64>>, SessionError> {
         let here = self.session.icount();
         self.session.points.only_hart = self.locked_hart();

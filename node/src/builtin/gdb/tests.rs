@@ -109,7 +109,7 @@ impl Debuggee {
 
     /// Resumes execution and returns the icount and the reason of the next stop.
     fn next_stop(&mut self) -> (u64, Reason<u64>) {
-        let reason = self.run_action(&mut || false).unwrap().unwrap();
+        let reason = self.run_action(&mut |_| false).unwrap().unwrap();
         (self.session.icount(), reason)
     }
 

@@ -187,9 +187,9 @@ fn stops(session: &mut Session, end: u64, is_backward: bool) -> Vec<(u64, usize)
     let mut stops = vec![];
     loop {
         let stop = if is_backward {
-            session.run_backward(0, &mut || false)
+            session.run_backward(0, &mut |_| false)
         } else {
-            session.run_forward(end, &mut || false)
+            session.run_forward(end, &mut |_| false)
         };
         if stop.unwrap() != Stop::Found(Hit::Breakpoint) {
             return stops;

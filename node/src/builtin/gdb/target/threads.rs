@@ -24,7 +24,7 @@ use gdbstub::target::ext::base::reverse_exec::{ReverseCont, ReverseContOps, Reve
 use gdbstub::target::ext::base::singlethread::SingleThreadBase;
 use gdbstub::target::{TargetError, TargetResult};
 use heddle_replay_engine::debugger::SessionError;
-use heddle_replay_engine::debugger::{Hit, Stop};
+use heddle_replay_engine::debugger::{Hit, Progress, Stop};
 
 /// Returns the thread id of a hart.
 pub(crate) fn thread(hart: usize) -> Tid {
@@ -55,7 +55,7 @@ impl Debuggee {
     }
 
     /// Runs forward until any hart hits a breakpoint or watchpoint.
-    pub(super) fn run_all(&mut self, is_interrupted: &mut dyn FnMut() -> bool) -> Result<Stop, SessionError> {
+    pub(super) fn run_all(&mut self, is_interrupted: Progress) -> Result<Stop, SessionError> {
         if self.has_unreported_breakpoint() {
             return Ok(Stop::Found(Hit::Breakpoint));
         }
@@ -67,11 +67,7 @@ impl Debuggee {
     /// gdb steps over an instruction by setting a breakpoint after it. This method reports that breakpoint as
     /// soon as the hart's pc reaches it. If it waited for the hart's next time slice, the other harts would
     /// run in between and could pass their own breakpoints unreported.
-    pub(super) fn run_locked(
-        &mut self,
-        hart: usize,
-        is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, SessionError> {
+    pub(super) fn run_locked(&mut self, hart: usize, is_interrupted: Progress) -> Result<Stop, SessionError> {
         let stop = self.step_hart(hart, is_interrupted)?;
         if stop != Stop::Reached {
             return Ok(stop);
@@ -84,11 +80,7 @@ impl Debuggee {
 
     /// Runs forward until `hart` has executed one instruction. Other harts run first if their time slices
     /// come first.
-    pub(super) fn step_hart(
-        &mut self,
-        hart: usize,
-        is_interrupted: &mut dyn FnMut() -> bool,
-    ) -> Result<Stop, SessionError> {
+    pub(super) fn step_hart(&mut self, hart: usize, is_interrupted: Progress) -> Result<Stop, SessionError> {
         loop {
             if self.has_unreported_breakpoint() {
                 return Ok(Stop::Found(Hit::Breakpoint));
