@@ -20,6 +20,9 @@ use std::collections::BTreeMap;
 
 /// The minimum election timeout, in ticks. Each actual timeout is random, up to twice as long.
 pub const ELECTION_TICKS: usize = 10;
+/// The interval between the heartbeats of idle groups, in ticks. All groups of a replica send theirs at the same tick,
+/// so that they share a network message. Two intervals are shorter than an election timeout.
+const IDLE_HEARTBEAT_TICKS: u64 = 4;
 /// A read index request that has no answer after this many ticks fails with a retryable error.
 const READ_TICKS: u64 = 10;
 
@@ -63,6 +66,8 @@ pub struct Group {
     /// The number of the `Ready` that writes the current term, until it is durable.
     term_write: Option<u64>,
     election_ticks: usize,
+    /// The number of ticks that Raft has not seen yet, because this replica leads an idle group.
+    deferred_ticks: u64,
     /// The committed entries that cannot be applied until the commit of a membership change is durable.
     held: Vec<Entry>,
     durable_commit: u64,
@@ -136,6 +141,7 @@ impl Group {
             unwritten: 0,
             term_write: None,
             election_ticks: ELECTION_TICKS,
+            deferred_ticks: 0,
             held: vec![],
             durable_commit: 0,
             adopted: None,
@@ -177,8 +183,11 @@ impl Group {
         let before = self.phase();
         // Do not tick until a newly installed snapshot is durable. A tick could start an election, for which
         // raft-rs would read entries that the snapshot has replaced.
-        if self.adopted.is_none() {
-            self.node.tick();
+        self.deferred_ticks = if self.is_leader() { self.deferred_ticks + 1 } else { 1 };
+        if self.adopted.is_none() && (now % IDLE_HEARTBEAT_TICKS == 0 || !self.is_idle_leader()) {
+            for _ in 0..std::mem::take(&mut self.deferred_ticks) {
+                self.node.tick();
+            }
         }
         self.reset_election_timeout(before, random_timeout);
         let old = self.reads.iter().filter(|(_, (asked, _))| now.saturating_sub(*asked) > READ_TICKS);
@@ -187,6 +196,13 @@ impl Group {
             senders.into_iter().for_each(|sender| drop(sender.send(Err(RequestError::Retry))));
         }
         self.led_since = if self.is_leader() { self.led_since.or(Some(now)) } else { None };
+    }
+
+    /// Returns whether this replica leads the group, and every follower has all of its entries.
+    fn is_idle_leader(&self) -> bool {
+        let raft = &self.node.raft;
+        let last = raft.raft_log.last_index();
+        self.is_leader() && self.reads.is_empty() && raft.prs().iter().all(|(_, peer)| peer.matched == last)
     }
 
     /// Starts an election immediately if this replica is the only voter.
