@@ -118,6 +118,7 @@ pub struct Scheduler {
     ended: VecDeque<String>,
     judged: Vec<LastReplay>,
     verified: Vec<VerificationNote>,
+    serial: Vec<RecordingId>,
     surplus_runs: Vec<SurplusRun>,
     jobs_started: u64,
     /// The ids of the single jobs that changed since the last call of `take_changed`.
@@ -160,6 +161,8 @@ pub struct Changes {
     pub judged: Vec<LastReplay>,
     /// The recordings that were found to be verified or unreplayable.
     pub verified: Vec<VerificationNote>,
+    /// The recordings whose snapshots were found not to replay.
+    pub serial: Vec<RecordingId>,
     /// The guest templates (recordings that hold only a guest's files and settings) to delete, because their
     /// batches have ended.
     pub templates: Vec<RecordingId>,
@@ -405,6 +408,7 @@ impl Scheduler {
     /// Returns the changes since the last call, and removes the batches that have ended.
     pub fn take_changed(&mut self) -> Changes {
         let mut changes = Changes { judged: std::mem::take(&mut self.judged), ..Changes::default() };
+        changes.serial = std::mem::take(&mut self.serial);
         changes.verified = std::mem::take(&mut self.verified);
         changes.surplus_runs = std::mem::take(&mut self.surplus_runs);
         for id in std::mem::take(&mut self.changed) {

@@ -20,6 +20,8 @@ pub mod notes {
     pub const LAST_MATCH: &str = "proved/";
     /// The key prefix for the latest verdict of a recording's own emulator. The rest of the key is the recording's id.
     pub const VERIFIED: &str = "verified/";
+    /// The key prefix that marks a recording whose snapshots do not replay. The rest of the key is the recording's id.
+    pub const SERIAL: &str = "serial/";
     /// The key prefix for the settings and state of the archive.
     pub const ARCHIVE: &str = "archive/";
     /// The key prefix under which a backup stores the row of a finished job or batch. The rest of the key is

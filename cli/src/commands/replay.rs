@@ -119,10 +119,9 @@ async fn replay_on_cluster(
         Vec::from_iter(job.tasks.iter().map(|task| &task.snapshot_fault).filter(|fault| !fault.is_empty()));
     if let Some(first) = faults.first() {
         eprintln!(
-            "heddle: replayed {} of {} again from power-on, because each failed when started from a snapshot; \
+            "heddle: replayed again from power-on, because {} failed when started from a snapshot; \
              QEMU does not restore the full state of some devices. First failure: {first}",
-            faults.len(),
-            counted(job.tasks.len(), "span"),
+            counted(faults.len(), "span"),
         );
     }
     let judgement =

@@ -2,7 +2,7 @@
 //! new changes collect in the next group.
 
 use super::stop::StopSignal;
-use super::stored_notes::{replay_result_rows, verification_row};
+use super::stored_notes::{replay_result_rows, serial_row, verification_row};
 use crate::schedule::Changes;
 use crate::service::note_summary::NoteSummary;
 use crate::work::batch::{self, ResultsRow, encode_results};
@@ -116,6 +116,7 @@ impl Commits {
         });
         let judged = changes.judged.iter().flat_map(replay_result_rows);
         let judged = judged.chain(changes.verified.iter().map(verification_row));
+        let judged = judged.chain(changes.serial.iter().copied().map(serial_row));
         let judged = judged.map(|(key, value)| (key, Row::Encoded(value)));
         let hunting = changes.hunting.into_iter().map(|(id, hunting)| {
             let encode = |hunting| {

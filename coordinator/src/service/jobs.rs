@@ -6,15 +6,16 @@ use super::rows::job_row;
 use super::scope::{Scope, in_scope, may_see_batch};
 use super::store_unavailable;
 use super::stored::{batch_row, batch_rows, stored_results};
+use super::stored_notes::serial_row;
 use crate::schedule::Scheduler;
 use crate::work::batch;
 use crate::work::job::Job;
 use crate::work::summary::Summary;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
-use heddle_proto::v1;
 use heddle_proto::view::BatchView;
 use heddle_proto::wire::{BatchState, JobState};
+use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -82,6 +83,12 @@ impl Jobs {
             (read(&scheduler), self.commits.add(Default::default()))
         };
         self.commits.written(group).await.map(|()| value)
+    }
+
+    /// Notes that a recording's snapshots do not replay, so that later work on it is not split.
+    pub(super) async fn mark_serial(&self, recording: RecordingId) -> Result<(), Status> {
+        let (key, value) = serial_row(recording);
+        self.commits.put_row(key, Some(value)).await
     }
 
     /// Returns whether the coordinator has run for less than one lease period, in which case some nodes may

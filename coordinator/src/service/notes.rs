@@ -13,7 +13,9 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{AUDITED_NOTES, DAMAGED_NOTES, DELETED_NOTES, RELEASED_NOTES};
-use heddle_proto::wire::notes::{ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY, VERIFIED};
+use heddle_proto::wire::notes::{
+    ACCEPTED, ARCHIVE, ENDED, FINDINGS, LAST_MATCH, LAST_REPLAY, SERIAL, VERIFIED,
+};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
 use serde::Deserialize;
@@ -25,9 +27,10 @@ use tonic::{Code, Status};
 const USER_PREFIXES: [&str; 3] = [FINDINGS, ACCEPTED, AUDITED_NOTES];
 /// The key prefixes that only operators may write: the archive's settings, and replay results restored from
 /// another cluster.
-const OPERATOR_PREFIXES: [&str; 4] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED];
+const OPERATOR_PREFIXES: [&str; 5] = [ARCHIVE, LAST_REPLAY, LAST_MATCH, VERIFIED, SERIAL];
 /// The key prefixes of the results that belong to one recording, whose id is the rest of the key.
-const RECORDING_PREFIXES: [&str; 5] = [LAST_REPLAY, LAST_MATCH, VERIFIED, AUDITED_NOTES, DAMAGED_NOTES];
+const RECORDING_PREFIXES: [&str; 6] =
+    [LAST_REPLAY, LAST_MATCH, VERIFIED, SERIAL, AUDITED_NOTES, DAMAGED_NOTES];
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
 /// enough to also delete the recording from a backup disk that was offline for months.
 const DELETION_DAYS: u32 = 400;

@@ -4,6 +4,7 @@
 //! node offers a build, it therefore asks that node to look for it.
 
 use super::jobs::Jobs;
+use super::stored_notes::serial_recordings;
 use super::stored_recordings::{ensure_replayable, read_recording, read_recordings};
 use crate::work::batch::Batch;
 use crate::work::job::{Job, Target, is_faulty_qemu};
@@ -12,8 +13,9 @@ use crate::work::spec::{InvalidSpec, Submission};
 use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
-use heddle_proto::RecordingId;
 use heddle_proto::run::files_key;
+use heddle_proto::v1::RecordingRow;
+use heddle_proto::{Manifest, RecordingId};
 use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashSet};
 use std::pin::Pin;
@@ -49,7 +51,8 @@ impl Planner {
         let Recording { row, manifest } = read_recording(&self.store, recording).await?;
         caller.may(&manifest.labels)?;
         ensure_replayable(&row)?;
-        let tasks = plan::tasks(&submission.spec, &row, &manifest, Limits::SINGLE_JOB).map_err(invalid)?;
+        let limits = Limits::SINGLE_JOB.serial_if(self.is_serial(&row, &manifest).await?);
+        let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
         let against = if against.is_empty() { manifest.build.clone() } else { against };
         self.ensure_offered(&manifest.build, &against).await?;
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
@@ -67,12 +70,19 @@ impl Planner {
         let left_out: HashSet<&u32> = left_out.iter().collect();
         let mut entries = batch.to_plan();
         entries.retain(|(number, _)| !left_out.contains(number));
+        let serial =
+            serial_recordings(&self.store, &Vec::from_iter(entries.iter().map(|(_, id)| *id))).await?;
         let mut jobs = vec![];
         read_recordings(&self.store, entries, |number, recording| {
             // If the recording is missing, plan a single task. That task then fails on a node, which reports
             // the error.
             let tasks = recording.map(|Recording { row, manifest }| {
-                plan::tasks(batch.spec(), &row, &manifest, batch.limits())
+                plan::tasks(
+                    batch.spec(),
+                    &row,
+                    &manifest,
+                    batch.limits().serial_if(serial.contains(&manifest.id)),
+                )
             });
             jobs.extend(
                 batch.start_entry(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)),
@@ -81,6 +91,12 @@ impl Planner {
         })
         .await?;
         Ok(jobs)
+    }
+
+    /// Returns whether a recording is known to have snapshots that do not replay.
+    pub(super) async fn is_serial(&self, row: &RecordingRow, manifest: &Manifest) -> Result<bool, Status> {
+        let may_be = manifest.qemu().is_some() && !row.snapshots.is_empty();
+        Ok(may_be && serial_recordings(&self.store, &[manifest.id]).await?.contains(&manifest.id))
     }
 
     /// Fails unless at least one node offers both emulator builds: `build` or a substitute, and `against`.

@@ -211,6 +211,7 @@ impl Queries {
         self.planner.ensure_offered(&manifest.build, &manifest.build).await?;
         let adds_to_index = asked.console_search().is_some();
         Arc::new(RecordingQuery {
+            is_serial: self.planner.is_serial(&row, &manifest).await?,
             jobs: self.jobs.clone(),
             node_slots: self.slots.clone(),
             hints: self.hints.clone(),

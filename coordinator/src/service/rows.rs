@@ -16,7 +16,7 @@ pub(crate) fn job_row(job: &Job) -> v1::JobRow {
         recording: job.recording.to_vec().into(),
         state: job.state.into(),
         against: job.against.clone(),
-        tasks: job.tasks.iter().enumerate().map(|(index, task)| task_row(index, task)).collect(),
+        tasks: task_rows(job),
         outcome: job.outcome.clone(),
         result: serde_json::to_vec(&job.result).unwrap_or_default().into(),
         created_unix_ms: job.created_unix_ms,
@@ -42,6 +42,16 @@ pub(crate) fn page(rows: impl Iterator<Item = v1::JobRow>) -> v1::JobsReply {
         jobs.push(row);
     }
     v1::JobsReply { jobs, more: false }
+}
+
+/// Returns the rows of a job's tasks. A task that several spans were merged into takes their place.
+fn task_rows(job: &Job) -> Vec<v1::TaskRow> {
+    let tasks = job.tasks.iter().enumerate().filter(|(_, task)| !task.is_merged);
+    let mut rows = Vec::from_iter(tasks.map(|(index, task)| task_row(index, task)));
+    if rows.len() < job.tasks.len() {
+        rows.sort_by_key(|row| (row.what != wire::Phase::Spans, row.to_icount));
+    }
+    rows
 }
 
 fn task_row(index: usize, task: &Task) -> v1::TaskRow {

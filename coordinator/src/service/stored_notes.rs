@@ -2,15 +2,16 @@
 
 use super::store_unavailable;
 use heddle_archive::settings::{self, Settings};
+use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{DAMAGED_NOTES, Damaged};
 use heddle_proto::report::LastReplay;
 use heddle_proto::verification::VerificationNote;
 use heddle_proto::view::RecordingView;
-use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, VERIFIED};
+use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, SERIAL, VERIFIED};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
-use serde::de::DeserializeOwned;
-use std::collections::HashMap;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use std::collections::{HashMap, HashSet};
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -45,6 +46,21 @@ pub(super) fn replay_result_rows(replay: &LastReplay) -> impl Iterator<Item = (S
 pub(super) fn verification_row(note: &VerificationNote) -> (String, Vec<u8>) {
     let value = serde_json::to_vec(note).expect("a verification has only string keys");
     (format!("{KEY}{VERIFIED}{}", note.recording), value)
+}
+
+/// Returns the row that marks a recording whose snapshots do not replay.
+pub(super) fn serial_row(recording: RecordingId) -> (String, Vec<u8>) {
+    let value = serde_json::json!({ "recording": recording, "at_unix_ms": unix_ms() });
+    (format!("{KEY}{SERIAL}{recording}"), value.to_string().into())
+}
+
+/// Returns a set that contains those of `ids` whose snapshots do not replay.
+pub(super) async fn serial_recordings(
+    store: &StoreClient,
+    ids: &[RecordingId],
+) -> Result<HashSet<RecordingId>, Status> {
+    let ids = (ids.len() <= LOOKUPS_MAX).then_some(ids);
+    Ok(notes_about::<IgnoredAny>(store, SERIAL, ids).await?.into_keys().collect())
 }
 
 /// Adds each recording's last replay, last match, verification and damage to its view.

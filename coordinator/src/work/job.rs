@@ -165,6 +165,9 @@ pub struct Task {
     /// Whether the node replayed from power-on, because QEMU could not start from the planned snapshot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_broken_snapshot: bool,
+    /// Whether the task was dropped because a later task, which starts at power-on, covers its span.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_merged: bool,
     /// The error message of the last failed attempt.
     pub error: String,
     /// Whether the last attempt failed because none of the node's builds can run the task.
@@ -350,6 +353,7 @@ impl Task {
             handed_off: None,
             snapshot_attempt: None,
             has_broken_snapshot: false,
+            is_merged: false,
             error: String::new(),
             is_incompatible: false,
             is_disputed: false,

@@ -20,6 +20,11 @@ pub struct Limits {
 impl Limits {
     /// The limits for a job that is not an entry of a batch.
     pub const SINGLE_JOB: Limits = Limits { spans_max: 1024, span_instructions: u64::MAX };
+
+    /// Returns these limits, or a limit of one span if the recording's snapshots do not replay.
+    pub fn serial_if(self, is_serial: bool) -> Limits {
+        if is_serial { Limits { spans_max: 1, ..self } } else { self }
+    }
 }
 
 /// Returns the first tasks of a job on the recording that `row` and `manifest` describe.

@@ -12,6 +12,7 @@ use heddle_proto::wire::{JobOutcome, Phase};
 
 /// Adds the tasks that confirm the job's divergences, or ends the job if it needs no more replays.
 pub fn advance(job: &mut Job) {
+    job.merge_waiting_spans();
     let spans = job.span_count();
     if !job.tasks[..spans].iter().all(Task::has_ended) {
         return;
@@ -78,8 +79,8 @@ pub fn conclude(job: &mut Job, mut judgement: Judgement) {
 pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<Judgement> {
     let task = &job.tasks[index];
     let Some(verdict) = task.verdict() else {
-        if task.is_replaced() && task.error.is_empty() {
-            // Another task replays the whole recording, and has the judgement.
+        if task.is_merged || (task.is_replaced() && task.error.is_empty()) {
+            // Another task replays this span, and has the judgement.
             return Some(Conclusion::Match.into());
         }
         let stated = Judgement::from_error(&task.error, false).and_then(|judgement| judgement.reason);
@@ -98,7 +99,7 @@ pub fn judge_span(job: &mut Job, index: usize, skips_baseline: bool) -> Option<J
         }
         let reason = match task.snapshot_fault() {
             Some(_) if task.has_broken_snapshot => {
-                Some("QEMU exited during a replay from a snapshot, but the span matched from power-on")
+                Some("QEMU could not continue from a snapshot, but the span matched from power-on")
             }
             Some(_) => Some("a span diverged because of a snapshot, but matched from power-on"),
             None => task.is_disputed.then_some("a second node reported a different result for a span"),

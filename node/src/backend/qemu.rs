@@ -91,6 +91,16 @@ impl Backend for QemuBackend {
                 (is_own && !build.has_name(&recording.manifest.build)).then(|| build.name.clone());
             let span = fetch(recording, &build, bounds).await?;
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
+            // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
+            if build
+                .version
+                .split('.')
+                .next()
+                .and_then(|major| major.parse().ok())
+                .is_some_and(|major: u32| major <= 10)
+            {
+                span.ensure_restorable(&build)?;
+            }
             let own_control = control.clone();
             let mut replayed = spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
             if let Some(substitute) = substitute {

@@ -152,6 +152,26 @@ fn spans_share_one_whole_replay() {
 }
 
 #[test]
+fn one_replay_takes_the_place_of_the_spans_after_a_faulty_snapshot() {
+    for (against, results, outcome) in
+        [(QEMU, "m1mm", "match"), (QEMU, "m1m22", "diverged"), (CANDIDATE, "m1m22m", "diverged")]
+    {
+        let mut job = start(JobKind::Replay, QEMU, against, 6).jobs["j"].clone();
+        let mut spans = vec![];
+        let mut serial = vec![];
+        for result in results.chars() {
+            let mut s = take_over(&job);
+            let span = run_next(&mut s, result).0.span.unwrap();
+            spans.push((span.from_icount, span.to_icount));
+            serial = s.take_changed().serial;
+            job = s.jobs["j"].clone();
+        }
+        assert_eq!(spans[..4], [(0, 10), (10, 20), (0, 20), (0, 60)], "{results}");
+        assert_eq!((&*job.outcome, serial.len()), (outcome, usize::from(against == QEMU)), "{results}");
+    }
+}
+
+#[test]
 fn retries_and_repeats_run_on_another_node() {
     for first in ['?', '1'] {
         let mut s = start(JobKind::Replay, QEMU, QEMU, 1);

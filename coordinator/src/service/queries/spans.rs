@@ -41,25 +41,29 @@ pub(super) struct RecordingQuery {
     pub(super) target: v1::QueryTarget,
     pub(super) row: v1::RecordingRow,
     pub(super) manifest: Manifest,
+    /// Whether the recording's snapshots are known not to replay.
+    pub(super) is_serial: bool,
 }
 
 /// The first answer for a span, and the stream of the others. The node has finished its replay.
 type SpanAnswers = (Answer, AnswerStream);
+type StartedSpans = ordered::Prefetched<(Span, Task<Result<SpanAnswers, Status>>)>;
 
 impl RecordingQuery {
     /// Sends the answers for the recording.
     pub(super) async fn run(self: Arc<Self>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
         let spans = self.plan();
-        let may_fall_back = spans.len() > 1
-            && self.manifest.qemu().is_some()
-            && matches!(self.asked.query.question, Question::Profile(_));
-        match self.join(spans, answers).await {
-            // QEMU does not restore the state of every device from a snapshot.
-            Err(status) if may_fall_back && status.code() == Code::Aborted => {
-                self.join(self.split(1), answers).await
-            }
-            result => result,
+        let last = spans.iter().max_by_key(|span| span.from_icount);
+        let Some(serial) = last.map(Span::extended_to_power_on) else {
+            return self.join(spans, None, answers).await;
+        };
+        if self.is_serial {
+            return self.join(vec![serial], None, answers).await;
         }
+        // QEMU does not restore the state of every device from a snapshot.
+        let may_fall_back =
+            self.manifest.qemu().is_some() && !matches!(self.asked.query.question, Question::Plugin { .. });
+        self.join(spans, may_fall_back.then_some(serial), answers).await
     }
 
     fn slots(&self) -> usize {
@@ -113,30 +117,60 @@ impl RecordingQuery {
         spans
     }
 
-    async fn join(self: &Arc<Self>, spans: Vec<Span>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
-        let mut wanted = match &self.asked.query.question {
-            Question::Search(Search { limit: Some(limit), .. }) => *limit,
-            _ => u64::MAX,
-        };
+    /// Starts to answer `spans`, a few ahead of the consumer.
+    fn start(self: &Arc<Self>, spans: Vec<Span>, target: v1::QueryTarget, has_limit: bool) -> StartedSpans {
         let query = self.clone();
         // Slots are acquired here, one after another, so that the spans start in the order of their answers.
         let start = move |span: Span| {
             let query = query.clone();
+            let request = query.request(&span, &target);
             async move {
-                if let Some(answers) = query.ask_cache(&span).await {
-                    return Task::spawn(async { Ok(answers) });
+                if let Some(answers) = query.ask_cache(request.clone()).await {
+                    return (span, Task::spawn(async { Ok(answers) }));
                 }
                 let slot = query.node_slots.acquire(&query.manifest.build, &[]).await;
-                Task::spawn(async move { query.replay(span, slot).await })
+                (span, Task::spawn(async move { query.replay(request, slot).await }))
             }
         };
-        let ahead = if wanted == u64::MAX { 2 * self.slots() } else { self.slots() - 1 };
-        let mut started = ordered::prefetch(spans, ahead, start);
+        ordered::prefetch(spans, if has_limit { self.slots() - 1 } else { 2 * self.slots() }, start)
+    }
+
+    /// Sends the answers of `spans`. If one fails from its snapshot, `serial` answers for it and for all that follow.
+    async fn join(
+        self: &Arc<Self>,
+        spans: Vec<Span>,
+        mut serial: Option<Span>,
+        answers: &mpsc::Sender<Answer>,
+    ) -> Result<(), Status> {
+        let search = match &self.asked.query.question {
+            Question::Search(search) => Some(search),
+            _ => None,
+        };
+        let mut wanted = search.and_then(|search| search.limit).unwrap_or(u64::MAX);
+        let mut started = self.start(spans, self.target.clone(), wanted < u64::MAX);
+        let mut has_fallen_back = false;
         let mut stitcher = Stitcher::default();
         let mut notes = HashSet::new();
         let mut last_hit = None;
-        while let Some(task) = started.next().await {
-            let (mut answer, mut stream) = task.join().await??;
+        while let Some((span, task)) = started.next().await {
+            let result = task.join().await?;
+            let has_diverged = result.as_ref().is_err_and(|status| status.code() == Code::Aborted);
+            if let Some(mut serial) = serial.take_if(|_| has_diverged && !span.snapshot_root.is_empty()) {
+                let mut target = self.target.clone();
+                match search {
+                    Some(Search { is_backward: true, .. }) => serial = span.extended_to_power_on(),
+                    Some(_) => target.from_icount = target.from_icount.max(span.from_icount),
+                    None => stitcher = Stitcher::default(),
+                }
+                started = self.start(vec![serial], target, false);
+                has_fallen_back = true;
+                continue;
+            }
+            let (mut answer, mut stream) = result?;
+            if has_fallen_back {
+                // The answer does not depend on the mark.
+                let _written = self.jobs.mark_serial(self.manifest.id).await;
+            }
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
             let mut neighbour = last_hit.clone();
             while answer != Answer::Finished {
@@ -180,27 +214,21 @@ impl RecordingQuery {
     }
 
     /// Has a node replay a span. Tries other nodes if that node cannot.
-    async fn replay(&self, mut span: Span, mut slot: Option<Slot>) -> Result<SpanAnswers, Status> {
+    async fn replay(
+        &self,
+        request: v1::SpanQueryRequest,
+        mut slot: Option<Slot>,
+    ) -> Result<SpanAnswers, Status> {
         let build = &self.manifest.build;
-        let mut target = self.target.clone();
         let mut excluded = vec![];
         let mut attempts = 1;
         let mut error = Status::unimplemented(format!("no running node offers build {build}"));
         while let Some(held) = slot {
-            let status =
-                match self.ask(&held.node, &held.address, Request::new(self.request(&span, &target))).await {
-                    Ok(answers) => return Ok(answers),
-                    Err(status) => status,
-                };
-            let is_search = matches!(self.asked.query.question, Question::Search(_));
-            let may_be_snapshot =
-                is_search && self.manifest.qemu().is_some() && !span.snapshot_root.is_empty();
+            let status = match self.ask(&held.node, &held.address, Request::new(request.clone())).await {
+                Ok(answers) => return Ok(answers),
+                Err(status) => status,
+            };
             match status.code() {
-                // QEMU does not restore the state of every device from a snapshot.
-                Code::Aborted if may_be_snapshot => {
-                    target.from_icount = target.from_icount.max(span.from_icount);
-                    span = span.extended_to_power_on();
-                }
                 Code::DeadlineExceeded if attempts < ATTEMPTS_MAX => attempts += 1,
                 Code::Unimplemented => {
                     let reason = Some(status.message()).filter(|message| !message.is_empty());
@@ -229,8 +257,8 @@ impl RecordingQuery {
     }
 
     /// Asks the node that is likely to know the answers for a span without a replay. That takes no slot.
-    async fn ask_cache(&self, span: &Span) -> Option<SpanAnswers> {
-        let mut request = Request::new(self.request(span, &self.target));
+    async fn ask_cache(&self, request: v1::SpanQueryRequest) -> Option<SpanAnswers> {
+        let mut request = Request::new(request);
         request.metadata_mut().insert(ONLY_KNOWN_HEADER, MetadataValue::from_static("1"));
         let name = self.hints.node_for(request.get_ref())?;
         let address = {

@@ -3,12 +3,13 @@
 //! Some of QEMU's devices do not save all of their state, so a replay from a snapshot can stall although the
 //! recording is fine. A span that diverges after a snapshot is therefore replayed from power-on before the
 //! divergence is reported. If QEMU cannot even load the snapshot, the node replays from power-on by itself.
+//! Once one snapshot has proved faulty, a single replay from power-on takes the place of the spans that have not started.
 //!
 //! Saving a snapshot can also change a device, so that no replay reaches the state of the next snapshot. A divergence
 //! at the snapshot that ends a span therefore never makes a recording unreplayable. A replay of the whole recording,
 //! which uses no snapshot but the final one, takes the place of that span.
 
-use super::{Job, JobKind, Span, Task, TaskState};
+use super::{Job, JobKind, Span, Task, TaskState, Work};
 use crate::work::confirm;
 use heddle_proto::Divergence;
 use heddle_proto::qemu::BUILD_PREFIX;
@@ -36,6 +37,32 @@ impl Job {
     /// snapshot affects both alike.
     pub fn needs_snapshot_check(&self) -> bool {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
+    }
+
+    /// Returns whether a span has failed from its snapshot, but matched from power-on.
+    pub fn has_faulty_start(&self) -> bool {
+        self.tasks.iter().any(|task| !task.is_replaced() && task.snapshot_fault().is_some())
+    }
+
+    /// After a faulty start, replaces the waiting spans by one replay from power-on. Each of them would otherwise need its
+    /// own. A span that has already diverged keeps its task, because the difference may not last until a later span.
+    pub fn merge_waiting_spans(&mut self) {
+        if !self.has_faulty_start()
+            || self.tasks.iter().any(|task| task.is_merged || task.phase != Phase::Spans)
+        {
+            return;
+        }
+        let is_untried = |task: &&mut Task| {
+            task.state == TaskState::Waiting && task.snapshot_attempt.is_none() && task.span.from_icount > 0
+        };
+        let waiting = Vec::from_iter(self.tasks.iter_mut().filter(is_untried));
+        let [_, .., last] = &waiting[..] else { return };
+        let merged = Task::new(Work::Replay, Phase::Spans, last.span.extended_to_power_on());
+        for task in waiting {
+            task.state = TaskState::Dropped;
+            task.is_merged = true;
+        }
+        self.tasks.push(merged);
     }
 
     /// Requeues the span at `index` as a replay of the whole recording, if the recording's own emulator diverged only at
@@ -107,8 +134,8 @@ impl Task {
         self.snapshot_attempt.as_ref().is_some_and(|attempt| attempt.is_replaced)
     }
 
-    /// Extends the span to power-on if `verdict` shows that the node had to start there, because QEMU crashed when it
-    /// started from the span's snapshot.
+    /// Extends the span to power-on if `verdict` shows that the node had to start there, because QEMU cannot continue
+    /// from the span's snapshot.
     pub fn note_start(&mut self, verdict: &Verdict) {
         if verdict.from.icount < self.span.from_icount && self.span.from_icount <= verdict.to.icount {
             self.span = self.span.extended_to_power_on();
@@ -123,7 +150,7 @@ impl Task {
             return None;
         }
         if self.has_broken_snapshot {
-            return Some("QEMU exited during the replay from the snapshot".into());
+            return Some("QEMU cannot continue from the snapshot".into());
         }
         self.snapshot_attempt.as_ref()?.verdict.divergence().map(ToString::to_string)
     }
