@@ -92,6 +92,11 @@ pub fn log_advanced(at: u64) {
     }
 }
 
+/// Makes the main loop search all ranges again, because QEMU has loaded a snapshot and may have gone back in the log.
+pub fn log_moved() {
+    HOLD_NEXT.store(0, Ordering::Relaxed);
+}
+
 /// Maps the file that lists the log ranges in which all events belong to the vCPU thread. Does nothing if the
 /// node has not provided that file.
 pub fn map_holds() {

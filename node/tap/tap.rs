@@ -515,6 +515,7 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     let at = base.saturating_add_signed(offset);
     AT.store(at, Ordering::Relaxed);
     IS_AT_EOF.store(0, Ordering::Relaxed);
+    sleep::log_moved();
     // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
     // next byte.
     MARKED_NEXT.store(u64::MAX, Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! Pauses a QEMU replay at an icount and serves gdb there.
 
+mod near_snapshot;
 mod session;
 
 use crate::blocks::BlockCache;
@@ -40,6 +41,8 @@ struct Replays {
     first_icount: u64,
     /// Whether a running QEMU can load its own snapshot, which its backward steps and searches do.
     can_reload: Cell<bool>,
+    /// Whether a session may save temporary snapshots.
+    can_save: Cell<bool>,
     runtime: Handle,
     options: DebugOptions,
     /// Set when the user ends the session.
@@ -52,6 +55,8 @@ struct Replay {
     span: Arc<QemuSpan>,
     /// The icount of the snapshot that QEMU has saved because a debugger connected, if that is after the span's start.
     saved_at: Option<u64>,
+    /// The icount of the temporary snapshot, if there is one.
+    near: Option<u64>,
     /// Whether gdb has interrupted a backward search.
     is_searching: bool,
     /// The reason why the replay has not reached the requested icount.
@@ -77,6 +82,7 @@ pub(crate) async fn serve(
     let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
         can_reload: Cell::new(can_reload),
+        can_save: Cell::new(near_snapshot::is_reliable(board)),
         first_icount: manifest.first_icount(&row.snapshots),
         blocks: blocks.clone(),
         row: row.clone(),
@@ -173,7 +179,7 @@ impl Replays {
         if !is_first {
             stepper.connect_gdb_server()?;
         }
-        let stopped = match stepper.advance(icount)? {
+        let stopped = match stepper.advance_past_traps(icount)? {
             Reached::Target => None,
             Reached::Stuck(at) => Some((Some(at), Stalled(at).to_string())),
             Reached::Exited(output) => Some((None, format!("QEMU ended before icount {icount}: {output}"))),
@@ -199,7 +205,7 @@ impl Replays {
         }
         stepper.connect_gdb_server()?;
         let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
-        Ok(Replay { stepper, span: span.clone(), saved_at, is_searching: false, early_end: None })
+        Ok(Replay { stepper, span: span.clone(), saved_at, near: None, is_searching: false, early_end: None })
     }
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {

@@ -21,6 +21,7 @@ pub mod replay;
 pub mod self_test;
 pub mod snapshot;
 pub mod span;
+pub(crate) mod stall;
 pub mod stepper;
 pub(crate) mod stop;
 pub(crate) mod target;

@@ -46,7 +46,7 @@ impl Paused {
         span.ensure_restorable(build)?;
         let mut stepper = Stepper::start(span, build, false)?;
         stepper.started().process.set_cancel_flag(cancel);
-        let reason = match stepper.advance(icount.min(span.to.icount))? {
+        let reason = match stepper.advance_past_traps(icount.min(span.to.icount))? {
             Reached::Stuck(at) if stepper.has_stalled => format!("the replay is stuck at icount {at}"),
             Reached::Exited(output) => format!("QEMU ended before icount {icount}: {output}"),
             Reached::Target | Reached::Stuck(_) => {
@@ -70,17 +70,17 @@ impl Paused {
 
     /// Moves forwards to a moment.
     pub(crate) fn move_to(&mut self, moment: Moment) -> Result<()> {
-        // A pause lets QEMU take the traps at its icount first, but a step does not.
+        // Only a step stops before the traps at its icount.
         let steps = matches!(moment, Moment::BeforeTrap(_));
         let icount = moment.icount().saturating_sub(steps.into()).min(self.end);
-        let reached = self.stepper.advance(icount)?;
+        let reached = self.stepper.advance_past_traps(icount)?;
         ensure!(
             reached == Reached::Target || icount == self.end,
             "the replay does not reach icount {icount}"
         );
         if steps && self.stepper.icount < moment.icount() {
             self.stepper.connect_gdb_server()?;
-            self.stepper.resume(b"s", &mut || Ok(false))?;
+            self.stepper.resume(b"s", &mut |_| Ok(false))?;
         }
         self.registers = self.stepper.registers()?;
         if let Moment::BeforeTrap(trap) = moment {

@@ -50,7 +50,7 @@ pub(crate) fn replay_and_keep(
         std::mem::take(&mut started.feed),
         span.to,
     );
-    let mut watch = Watch::new(&mut started.process, build, control);
+    let mut watch = Watch::new(&mut started.process, Some(span), build, control);
     let end = loop {
         match watch.poll(&mut started.process, &mut tracer)? {
             Some(end) => break end,

@@ -9,9 +9,12 @@ use crate::qemu::registers::find_pc;
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
+use crate::qemu::stall::StallTimeout;
 use anyhow::{Context, Result, bail};
 use heddle_link::socket_path::SocketPath;
+use heddle_proto::{Body, QemuEvent};
 use serde_json::json;
+use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,8 +23,13 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The time to wait for QEMU's gdb server before checking on QEMU and the user.
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The replay counts as stuck if its icount does not change for this long, in QEMU's own time.
+/// The longest time for which a replay may stay at one icount, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of times that a paused replay is resumed to take the traps at its icount.
+const SETTLE_ATTEMPTS: usize = 100;
+
+/// Receives the icount that QEMU last reported, and returns whether to interrupt the guest.
+pub(crate) type Interrupts<'a> = &'a mut dyn FnMut(u64) -> Result<bool>;
 
 /// The outcome of advancing a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +60,9 @@ pub struct Stepper {
     /// Whether a request for a part of the state has failed for a reason that may not occur again.
     pub(crate) has_failed: bool,
     saved: u32,
+    stall_timeout: StallTimeout,
+    /// For each icount with an interrupt or exception, the log offset just past the last of them.
+    trap_ends: HashMap<u64, u64>,
 }
 
 impl Stepper {
@@ -60,7 +71,14 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
+        let traps = started.feed.event_ranges().iter().filter_map(|range| {
+            let event = span.events.get(range.event.checked_sub(span.from.event)? as usize)?;
+            let is_trap = matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception));
+            is_trap.then_some((event.icount, range.end))
+        });
         Ok(Stepper {
+            trap_ends: traps.collect(),
+            stall_timeout: StallTimeout::for_span(span, STALL_TIMEOUT),
             started,
             qmp,
             gdb: None,
@@ -76,11 +94,26 @@ impl Stepper {
         self.seek(icount.max(self.icount))
     }
 
+    /// Like [`Stepper::advance`], but also takes the interrupts and exceptions at `icount`. Otherwise QEMU's pause races
+    /// with them.
+    pub(crate) fn advance_past_traps(&mut self, icount: u64) -> Result<Reached> {
+        let mut reached = self.advance(icount)?;
+        let Some(&end) = self.trap_ends.get(&self.icount) else { return Ok(reached) };
+        for _ in 0..SETTLE_ATTEMPTS {
+            if reached != Reached::Target || self.started.process.ring.offset()? > end {
+                break;
+            }
+            reached = self.run_to(self.icount)?;
+        }
+        Ok(reached)
+    }
+
     /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount.
     pub(crate) fn seek(&mut self, icount: u64) -> Result<Reached> {
-        if icount == self.icount {
-            return Ok(Reached::Target);
-        }
+        if icount == self.icount { Ok(Reached::Target) } else { self.run_to(icount) }
+    }
+
+    fn run_to(&mut self, icount: u64) -> Result<Reached> {
         self.try_advance(icount).or_else(|error| {
             // The monitor may have failed because QEMU exited.
             match self.started.process.wait_after_monitor_failure()? {
@@ -120,7 +153,7 @@ impl Stepper {
             if at != last {
                 last = at;
                 last_progress.restart();
-            } else if waited > STALL_TIMEOUT {
+            } else if waited > self.stall_timeout.at(Some(at)) {
                 self.icount = at;
                 self.has_stalled = true;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
@@ -155,13 +188,13 @@ impl Stepper {
     /// Sends QEMU's gdb server a packet that does not resume the guest, and returns the reply.
     pub(crate) fn ask_gdb_server(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
         self.send_to_gdb_server(packet)?;
-        self.gdb_reply(&mut || Ok(false))
+        self.gdb_reply(&mut |_| Ok(false))
     }
 
     fn send_to_gdb_server(&mut self, packet: &[u8]) -> Result<()> {
         // QEMU 7.2 also reports the stops that the monitor has caused. The reply to `qC` marks the end of those.
         self.gdb_link()?.send(b"qC")?;
-        while !self.gdb_reply(&mut || Ok(false))?.starts_with(b"QC") {}
+        while !self.gdb_reply(&mut |_| Ok(false))?.starts_with(b"QC") {}
         self.gdb_link()?.send(packet)
     }
 
@@ -170,11 +203,7 @@ impl Stepper {
     }
 
     /// Sends QEMU's gdb server a packet that resumes the guest, and returns the reply once the guest has stopped.
-    pub(crate) fn resume(
-        &mut self,
-        packet: &[u8],
-        interrupts: &mut dyn FnMut() -> Result<bool>,
-    ) -> Result<Vec<u8>> {
+    pub(crate) fn resume(&mut self, packet: &[u8], interrupts: Interrupts) -> Result<Vec<u8>> {
         self.send_to_gdb_server(packet)?;
         let reply = self.gdb_reply(interrupts)?;
         self.refresh()?;
@@ -183,16 +212,17 @@ impl Stepper {
 
     /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
     /// Fails with [`Stalled`] if the guest neither stops nor makes progress.
-    pub(crate) fn gdb_reply(&mut self, interrupts: &mut dyn FnMut() -> Result<bool>) -> Result<Vec<u8>> {
+    pub(crate) fn gdb_reply(&mut self, interrupts: Interrupts) -> Result<Vec<u8>> {
         let mut last = None;
         let mut last_progress = self.started.process.stopwatch();
         let mut checked_at = Instant::now();
         loop {
+            let icount = last.unwrap_or(self.icount);
             let gdb = self.gdb_link()?;
             match gdb.receive(GDB_POLL_INTERVAL)? {
                 Some(Message::Packet(reply)) => return Ok(reply),
                 Some(Message::Closed) => bail!("QEMU has ended: {}", self.started.process.read_stderr()),
-                _ if interrupts()? => gdb.interrupt()?,
+                _ if interrupts(icount)? => gdb.interrupt()?,
                 _ => {}
             }
             self.ensure_running()?;
@@ -200,7 +230,7 @@ impl Stepper {
                 let icount = self.qmp.icount()?;
                 if last.replace(icount) != Some(icount) {
                     last_progress.restart();
-                } else if last_progress.elapsed()? > STALL_TIMEOUT {
+                } else if last_progress.elapsed()? > self.stall_timeout.at(Some(icount)) {
                     bail!(Stalled(icount));
                 }
                 checked_at = Instant::now();

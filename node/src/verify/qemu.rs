@@ -54,7 +54,7 @@ fn replay(mut feeder: Feeder, build: &QemuBuild, control: &Control) -> Result<(R
     let mut started = feeder.span.start_following(build)?;
     feeder.unsent.extend(header(build.dialect()?));
     let mut tracer = Tracer::new(&feeder.span);
-    let mut watch = Watch::new(&mut started.process, build, control);
+    let mut watch = Watch::new(&mut started.process, None, build, control);
     let end = loop {
         feeder.feed(&mut started, &mut tracer)?;
         // Read the offset first, so that the last poll before a wait sees all of QEMU's progress.

@@ -330,6 +330,11 @@ impl Feed {
         &self.vcpu_only
     }
 
+    /// Returns the range of each event, in feed order.
+    pub fn event_ranges(&self) -> &[EventRange] {
+        &self.event_ranges
+    }
+
     /// Returns the byte range of each event, in feed order.
     pub fn into_event_ranges(self) -> Vec<EventRange> {
         self.event_ranges

@@ -356,7 +356,8 @@ fn long_searches_stop_where_the_interpreter_does() {
         interpreting.goto(at).unwrap();
         let hart = interpreting.machine().hart();
         let kind = [AccessKind::Read, AccessKind::Write, AccessKind::Any][round % 3];
-        let watchpoint = Watchpoint { address: hart.x[[2, 10, 11, 15][rng.below(4) as usize]], bytes: 1, kind };
+        let watchpoint =
+            Watchpoint { address: hart.x[[2, 10, 11, 15][rng.below(4) as usize]], bytes: 1, kind };
         let points = match round % 2 {
             0 => StopPoints { breakpoints: BTreeSet::from([hart.pc]), ..StopPoints::default() },
             _ => StopPoints { watchpoints: vec![watchpoint], ..StopPoints::default() },
@@ -373,7 +374,8 @@ fn long_searches_stop_where_the_interpreter_does() {
                 (stop.unwrap(), session.icount(), registers(session.machine()))
             });
             assert_eq!(found, expected, "{points:?} from {from}");
-            distant_hits += usize::from(matches!(found.0, Stop::Found(_)) && found.1.abs_diff(from) > 8 * SPACING);
+            distant_hits +=
+                usize::from(matches!(found.0, Stop::Found(_)) && found.1.abs_diff(from) > 8 * SPACING);
         }
     }
     assert!(distant_hits >= 8, "only {distant_hits} searches were long");

@@ -228,7 +228,7 @@ fn interrupt_is_reported_for_locked_hart() {
             debuggee.set_resume_action_continue(thread(2), None).unwrap();
             debuggee.set_resume_action_scheduler_lock().unwrap();
         }
-        assert_eq!(debuggee.run_action(&mut || true), Ok(None));
+        assert_eq!(debuggee.run_action(&mut |_| true), Ok(None));
         let interrupted = Reason::SignalWithThread { tid: thread(hart), signal: Signal::SIGINT };
         assert_eq!(debuggee.interrupted(), interrupted);
     }

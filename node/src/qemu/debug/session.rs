@@ -12,7 +12,8 @@
 //! QEMU does not always reload its state correctly. On boards that are known for that, and after a stall on any other, the
 //! session starts a new QEMU for each backward move, and searches forwards.
 
-use super::{POLL, Replay, Replays};
+use super::{POLL, Replay, Replays, near_snapshot};
+use crate::gdb_server::ProgressNotes;
 use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::registers::parse_pc;
 use crate::qemu::stepper::{Reached, Stalled};
@@ -54,6 +55,7 @@ pub(super) struct Session<'a> {
     /// Whether gdb has asked for an interrupt that no reply has reported yet.
     is_interrupted: bool,
     has_written: bool,
+    notes: ProgressNotes,
 }
 
 impl<'a> Session<'a> {
@@ -66,6 +68,7 @@ impl<'a> Session<'a> {
             points: vec![],
             is_interrupted: false,
             has_written: false,
+            notes: ProgressNotes::start(),
         }
     }
 
@@ -139,7 +142,7 @@ impl<'a> Session<'a> {
         // The output of a `monitor` command precedes the reply.
         while packet.starts_with(b"qRcmd") && reply.starts_with(b"O") && reply != b"OK" {
             self.gdb.send(&reply)?;
-            reply = self.replay.stepper.gdb_reply(&mut || Ok(false))?;
+            reply = self.replay.stepper.gdb_reply(&mut |_| Ok(false))?;
         }
         Ok(reply)
     }
@@ -148,12 +151,15 @@ impl<'a> Session<'a> {
     fn move_or_recover(&mut self, command: &[u8]) -> Result<Vec<u8>> {
         // A `monitor` command may have moved the guest.
         let here = self.replay.stepper.refresh()?;
+        self.notes = ProgressNotes::start();
         loop {
             let stall = match self.move_guest(command, here) {
                 Err(error) if error.is::<Stalled>() => error,
                 result => return result,
             };
-            let may_be_reload = self.replays.can_reload.replace(false);
+            // Saving changes the state of some devices, so suspect the temporary snapshots first.
+            let has_saved = self.replay.near.is_some() && self.replays.can_save.replace(false);
+            let may_be_reload = has_saved || self.replays.can_reload.replace(false);
             let next = if may_be_reload { "trying a slower way" } else { "staying at the previous position" };
             (self.replays.options.notify)(&format!("{stall}; {next}"));
             self.replace(self.replays.restart(self.replay, here)?)?;
@@ -167,7 +173,7 @@ impl<'a> Session<'a> {
         // After an interrupted search, QEMU ignores all breakpoints until it has completed a backward step.
         if std::mem::take(&mut self.replay.is_searching) {
             self.seek(here.max(self.start() + 1))?;
-            self.replay.stepper.resume(b"bs", &mut || Ok(false))?;
+            self.replay.stepper.resume(b"bs", &mut |_| Ok(false))?;
             self.seek(here)?;
         }
         match command {
@@ -204,6 +210,7 @@ impl<'a> Session<'a> {
     }
 
     fn check_interrupt(&mut self) -> Result<bool> {
+        self.notes.due(self.icount()).map_or(Ok(()), |note| self.gdb.send(&note))?;
         self.is_interrupted |= self.gdb.receive(Duration::from_micros(1))?.is_some();
         Ok(self.is_interrupted)
     }
@@ -246,10 +253,30 @@ impl<'a> Session<'a> {
         if here <= self.start() {
             self.start_earlier(here - 1)?;
         } else if self.replays.can_reload.get() {
+            self.save_near()?;
             return self.search(b"bs");
         }
         self.seek(here - 1)?;
         Ok(STOPPED.into())
+    }
+
+    /// Saves a temporary snapshot shortly before the current position, unless QEMU has one there.
+    fn save_near(&mut self) -> Result<()> {
+        if !self.replays.can_save.get() {
+            return Ok(());
+        }
+        let here = self.icount();
+        let saved = [self.replay.saved_at, self.replay.near].into_iter().flatten();
+        let base = saved.filter(|icount| *icount < here).fold(self.start(), u64::max);
+        for icount in near_snapshot::candidates(&self.replay.span, base, here) {
+            self.seek(icount)?;
+            if near_snapshot::save(&mut self.replay.stepper)? {
+                let old = self.replay.near.replace(icount);
+                old.map_or(Ok(()), |old| near_snapshot::delete(&mut self.replay.stepper, old))?;
+                break;
+            }
+        }
+        self.seek(here)
     }
 
     fn continue_backward(&mut self) -> Result<Vec<u8>> {
@@ -288,13 +315,22 @@ impl<'a> Session<'a> {
     /// Moves to the last stop before icount `limit` that the current QEMU can reach. Returns `None` if there is none.
     fn find_stop_before(&mut self, limit: u64) -> Result<Option<Vec<u8>>> {
         if !self.replays.can_reload.get() {
-            return self.search_forwards(limit);
+            return self.search_forwards(self.start(), limit);
         }
         let previous = limit - 1;
         // Going back to the previous instruction takes a replay, so it is put off if QEMU's search may suffice.
         let checks_first = self.icount() < previous || self.points.iter().any(|point| !is_watchpoint(point));
         if checks_first && self.stops_at(previous)? {
             return Ok(Some(STOPPED.into()));
+        }
+        if let Some(near) = self.replay.near.filter(|near| *near < limit) {
+            if let Some(reply) = self.search_forwards(near, limit)? {
+                return Ok(Some(reply));
+            }
+            // QEMU's search would skip the instruction before this snapshot.
+            self.seek(near)?;
+            near_snapshot::delete(&mut self.replay.stepper, near)?;
+            self.replay.near = None;
         }
         self.seek(limit)?;
         let reply = self.search(b"bc")?;
@@ -310,9 +346,8 @@ impl<'a> Session<'a> {
         Ok(is_hit.then_some(reply))
     }
 
-    /// Like [`Session::find_stop_before`], but only runs forwards.
-    fn search_forwards(&mut self, mut limit: u64) -> Result<Option<Vec<u8>>> {
-        let mut from = self.start();
+    /// Like [`Session::find_stop_before`], but only runs forwards from icount `from`.
+    fn search_forwards(&mut self, mut from: u64, mut limit: u64) -> Result<Option<Vec<u8>>> {
         let mut last = None;
         loop {
             self.seek(from)?;
@@ -369,12 +404,13 @@ impl<'a> Session<'a> {
 
     /// Resumes the guest with the chosen points, and returns QEMU's reply once it has stopped.
     fn run(&mut self, packet: &[u8], is_chosen: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
-        let Session { replay: Replay { stepper, .. }, gdb, points, is_interrupted, .. } = self;
+        let Session { replay: Replay { stepper, .. }, gdb, points, is_interrupted, notes, .. } = self;
         let points = Vec::from_iter(points.iter().filter(|point| is_chosen(point)));
         for point in &points {
             stepper.ask_gdb_server(&[b"Z", &point[..]].concat())?;
         }
-        let reply = stepper.resume(packet, &mut || {
+        let reply = stepper.resume(packet, &mut |icount| {
+            notes.due(icount).map_or(Ok(()), |note| gdb.send(&note))?;
             *is_interrupted |= gdb.receive(Duration::from_micros(1))?.is_some();
             Ok(*is_interrupted)
         })?;

@@ -8,25 +8,32 @@ use crate::qemu::process::Process;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::stopwatch::Stopwatch;
 use crate::qemu::replay::tracer::Tracer;
+use crate::qemu::span::QemuSpan;
+use crate::qemu::stall::StallTimeout;
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::Divergence;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// By default, a replay counts as stalled if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// If the log offset does not advance for this long, QEMU is asked for its icount. A compute-bound guest can run
 /// for a long time without reading the log.
 const ICOUNT_QUERY_DELAY: Duration = Duration::from_millis(700);
+/// The interval between further queries, while QEMU reports the same icount.
+const ICOUNT_QUERY_INTERVAL: Duration = Duration::from_millis(200);
 /// If the log offset does not advance for this long, the tap must let QEMU's main loop run even in a range that
 /// leads up to a shutdown, so that the monitor answers.
 const WAKE_DELAY: Duration = Duration::from_secs(2);
 /// If QEMU does not load the tap, a replay counts as finished once it has stayed at the final icount for this
 /// long. The later comparison of digests shows whether QEMU has handled the events at that icount.
 const END_DELAY: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(2);
+/// The bounds of the interval between two checks. It is a hundredth of the replay's duration so far, because each check
+/// costs CPU time, but the last one delays the verdict.
+const POLL_MIN: Duration = Duration::from_millis(2);
+const POLL_MAX: Duration = Duration::from_millis(20);
 /// How often to ask QEMU for its icount if it does not load the tap. There is then no other way to see the
 /// replay's progress.
 const ICOUNT_POLL: Duration = Duration::from_millis(20);
@@ -46,7 +53,9 @@ pub(crate) enum End {
 /// The state of watching one replay.
 pub(crate) struct Watch {
     is_tapped: bool,
-    stall_timeout: Duration,
+    stall_timeout: StallTimeout,
+    /// The start of the replay, unless its log is growing and must be fed promptly.
+    started_at: Option<Instant>,
     progress: Arc<AtomicU64>,
     /// Measures the time since the last progress.
     idle: Stopwatch,
@@ -62,12 +71,22 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Starts to watch `process`.
-    pub(crate) fn new(process: &mut Process, build: &QemuBuild, control: &Control) -> Watch {
+    /// Starts to watch `process`, which replays `span` or else a growing log.
+    pub(crate) fn new(
+        process: &mut Process,
+        span: Option<&QemuSpan>,
+        build: &QemuBuild,
+        control: &Control,
+    ) -> Watch {
         process.set_cancel_flag(control.cancel.clone());
+        let stall_timeout = match (control.stall_timeout, span) {
+            (None, Some(span)) if build.is_tapped => StallTimeout::for_span(span, STALL_TIMEOUT),
+            (timeout, _) => StallTimeout::fixed(timeout.unwrap_or(STALL_TIMEOUT)),
+        };
         Watch {
             is_tapped: build.is_tapped,
-            stall_timeout: control.stall_timeout.unwrap_or(STALL_TIMEOUT),
+            stall_timeout,
+            started_at: span.map(|_| Instant::now()),
             progress: control.progress.clone(),
             idle: process.stopwatch(),
             offset: 0,
@@ -97,16 +116,20 @@ impl Watch {
             self.note_progress(tracer.icount);
         }
         let idle = self.idle.elapsed()?;
-        if idle >= WAKE_DELAY.min(self.stall_timeout / 2) {
+        let timeout = self.stall_timeout.at(None);
+        if idle >= WAKE_DELAY.min(timeout / 2) {
             process.ring.wake_main_loop(offset)?;
         }
         if self.query.as_ref().is_some_and(JoinHandle::is_finished) {
             let answer = self.finish_query()?;
             return Ok(self.judge(answer, idle, tracer));
         }
-        let delay = if self.is_tapped { ICOUNT_QUERY_DELAY } else { Duration::ZERO };
-        let due = (self.queried_at.unwrap_or_default() + delay).min(self.stall_timeout);
-        if self.query.is_none() && idle >= due {
+        let due = match self.queried_at {
+            _ if !self.is_tapped => Duration::ZERO,
+            Some(queried_at) => queried_at + ICOUNT_QUERY_INTERVAL,
+            None => ICOUNT_QUERY_DELAY,
+        };
+        if self.query.is_none() && idle >= due.min(timeout) {
             self.queried_at = Some(idle);
             self.start_query(process)?;
         }
@@ -115,7 +138,8 @@ impl Watch {
 
     /// Waits until the next call of [`Watch::poll`] is due.
     pub(crate) fn sleep(&self) {
-        std::thread::sleep(if self.is_tapped { POLL } else { ICOUNT_POLL });
+        let share = self.started_at.map(|at| at.elapsed() / 100).unwrap_or_default();
+        std::thread::sleep(if self.is_tapped { share.clamp(POLL_MIN, POLL_MAX) } else { ICOUNT_POLL });
     }
 
     /// Returns the connection to QEMU's monitor, for use after the replay has ended.
@@ -148,7 +172,8 @@ impl Watch {
                 End::Parked
             });
         }
-        (still >= self.stall_timeout).then(|| End::Stuck(self.icount.unwrap_or(0).max(tracer.icount)))
+        (still >= self.stall_timeout.at(answer))
+            .then(|| End::Stuck(self.icount.unwrap_or(0).max(tracer.icount)))
     }
 
     fn start_query(&mut self, process: &Process) -> Result<()> {

@@ -1,0 +1,74 @@
+//! Checks that the shortcuts for seeking and for faulty snapshots do not change an answer.
+
+use super::{AARCH64, BUILTIN, CORTEX_M, Guest, RISCV32, X86_64, number};
+use heddle_tests::gdb::values;
+use heddle_tests::run;
+
+/// Calls `mark` twice, far from each other and from power-on.
+const TWO_MARKS: &str = r#"volatile unsigned marks;
+    __attribute__((noipa)) void mark(void) { marks++; }
+    __attribute__((noipa)) void spin(unsigned steps) { for (volatile unsigned step = 0; step < steps; step++) {} }
+    __attribute__((noipa)) void last(void) { spin(100); finish(); }
+    void run(void) { spin(2000000); mark(); spin(4000000); mark(); spin(5000); last(); }"#;
+
+#[test]
+fn backward_moves_find_near_and_distant_hits() {
+    for board in [BUILTIN, X86_64, AARCH64, CORTEX_M] {
+        let Some(guest) = Guest::running(board, TWO_MARKS) else { return };
+        let icounts =
+            |question| Vec::from_iter(guest.hits(question).iter().map(|hit| number(&hit["icount"])));
+        let calls = icounts("calls mark");
+        let writes = icounts("writes marks");
+        let last = icounts("calls last")[0];
+        // The first backward step after `continue` is far from QEMU's own snapshots.
+        let steps = ["break *last", "continue", "delete", "reverse-stepi", "where", "reverse-stepi", "where"];
+        let searches = ["reverse-continue", "where"].repeat(3);
+
+        let (output, stops) = guest.gdb(100, &[&steps[..], &["break *mark"], &searches].concat());
+        assert_eq!(stops, [last - 1, last - 2, calls[1], calls[0], 0], "{output}");
+
+        let (output, stops) = guest.gdb(100, &[&steps[..], &["watch -location marks"], &searches].concat());
+        // QEMU stops after a write, and the built-in machine at it.
+        let after = u64::from(!guest.board.qemu.is_empty());
+        assert_eq!(stops, [last - 1, last - 2, writes[1] + after, writes[0] + after, 0], "{output}");
+
+        let pc = guest.state(&format!("--at {}", last - 2))["pc"].clone();
+        let (output, _) = guest.gdb(100, &[&steps[..], &["p/x $pc"]].concat());
+        assert_eq!(values(&output), [pc.as_str().unwrap()], "{output}");
+    }
+}
+
+#[test]
+fn state_at_an_interrupt_is_always_in_its_handler() {
+    for board in [CORTEX_M, AARCH64] {
+        let Some(guest) = Guest::with_timer(board) else { return };
+        let mut pcs = vec![];
+        for hit in guest.hits("traps --interrupts --limit 12") {
+            let mut command = guest.embedded.command();
+            command.args(["state", "guest", "-o", "json", "--at", &hit["icount"].to_string()]);
+            let pc = run(&mut command, b"").expect(0).json()["pc"].clone();
+            assert_ne!(pc, hit["pc"], "{hit}");
+            pcs.push(pc);
+        }
+        assert!(pcs.len() == 12 && pcs.iter().all(|pc| *pc == pcs[0]), "{pcs:?}");
+    }
+}
+
+/// QEMU's snapshots of this board omit the timer.
+#[test]
+fn faulty_snapshots_are_tried_only_once() {
+    let spans = |guest: &Guest| {
+        let report = guest.heddle("replay guest --spans 10 -o json").expect(0).json();
+        report["spans"].as_array().unwrap().len()
+    };
+    for question in [None, Some("writes level"), Some("writes level --last")] {
+        let Some(guest) = Guest::with_timer(RISCV32) else { return };
+        let serial = question.map(|question| guest.hits(&format!("{question} --spans 1")));
+        assert!(guest.index().len() > 5);
+        match question {
+            Some(question) => assert_eq!(Some(guest.hits(&format!("{question} --spans 10"))), serial),
+            None => assert!(spans(&guest) > 1),
+        }
+        assert_eq!(spans(&guest), 1, "{question:?}");
+    }
+}
