@@ -2,6 +2,7 @@
 
 mod answers;
 mod gdb;
+mod seeks;
 
 use crate::boot::PC;
 use crate::cost::{Cost, cluster_cpu_seconds, median, timed, wait_until_cluster_idle};
@@ -15,6 +16,7 @@ use heddle_cli::cluster::Cluster;
 use heddle_cli::exit::{OK, USAGE, coded};
 use heddle_cli::local::LocalCluster;
 use heddle_node::cache::SIZE_VARIABLE;
+use seeks::Seeks;
 use serde::Deserialize;
 use std::path::Path;
 use std::process::Command;
@@ -59,10 +61,10 @@ struct CommandCosts {
 pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     let mut guests = vec![];
-    if is_wanted("builtin") || is_wanted("answers") {
+    if is_wanted("builtin") || is_wanted("answers") || is_wanted("seeks") {
         guests.push(("builtin", riscv_boot(&command.guests.join("riscv"))?));
     }
-    if is_wanted("qemu") || is_wanted("answers") {
+    if is_wanted("qemu") || is_wanted("answers") || is_wanted("seeks") {
         PC.check(&command.guests)?;
         guests.push(("qemu", [vec!["--".into()], PC.command_line(&command.guests, "5", 0)].concat()));
     }
@@ -85,6 +87,15 @@ pub async fn query(command: BenchQuery, format: Format) -> Result<u8> {
         for (emulator, arguments) in &guests {
             cluster.measure(emulator, arguments, command.runs, &mut rows).await?;
         }
+        cluster.stop().await;
+    }
+    if let (true, [(_, builtin), (_, qemu)]) = (is_wanted("seeks"), &guests[..]) {
+        gdb::check()?;
+        let cluster = start_without_cache(&dir.path().join("seeks"), 2).await?;
+        let seeks = Seeks { cluster: cluster.dir(), runs: command.runs };
+        seeks.reverse_continue(builtin, &mut rows).await?;
+        seeks.reverse_step(qemu, &mut rows).await?;
+        seeks.faulty_snapshots(&command.guests.join("riscv"), &mut rows).await?;
         cluster.stop().await;
     }
     rows.print("query", format)?;

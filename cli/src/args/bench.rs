@@ -275,6 +275,7 @@ pub struct BenchQuery {
         PossibleValue::new("builtin").help("A Linux boot on the built-in machine"),
         PossibleValue::new("qemu").help("A short Linux boot on QEMU"),
         PossibleValue::new("answers").help("Cached answers, answers from summaries, and a hunt"),
+        PossibleValue::new("seeks").help("Backward moves in gdb, and spans on a board whose snapshots do not restore"),
     ])]
     pub part: Vec<String>,
     /// Directory of the Linux guests that `tests/linux-guest` and `tests/riscv-guest` create.

@@ -1,7 +1,4 @@
-//! Measures how fast gdb moves from one hit of a watchpoint to the next in a session of `heddle debug`.
-//!
-//! The time starts at an additional first stop, so it excludes seeking, connecting and loading symbols. The target
-//! applies to `reverse-continue`, which is how users search for the cause of a bad value.
+//! Times the moves of gdb in a session of `heddle debug`.
 
 use anyhow::{Context, Result, ensure};
 use heddle_cli::exit::{USAGE, coded};
@@ -16,7 +13,7 @@ const GDB: &str = "gdb-multiarch";
 /// The number of seconds after which gdb is killed, because a step in QEMU can hang.
 const TIMEOUT_SECONDS: &str = "120";
 /// The start of the line that gdb prints at each stop.
-const VALUE_PREFIX: &str = "watched value: ";
+const VALUE_PREFIX: &str = "value at the stop: ";
 
 /// A running `heddle debug`. It ends when this value is dropped.
 pub(super) struct Session {
@@ -52,16 +49,26 @@ impl Session {
     ///
     /// The time starts at an additional first stop, so it excludes connecting and loading the symbols.
     pub(super) fn stops_per_second(&self, address: &str, resume: &str, stops: usize) -> Result<f64> {
+        let variable = format!("*(unsigned long long *) {address}");
+        let reached = self.stops(&format!("watch {variable}"), &vec![resume; stops + 1], &variable)?;
+        // QEMU reports a backward stop as a plain SIGTRAP, so only the value shows that gdb has reached another write.
+        ensure!(
+            reached.windows(2).all(|pair| pair[0].0 != pair[1].0),
+            "a run of {resume} did not reach a new value"
+        );
+        Ok(stops as f64 / (reached[stops].1 - reached[0].1).as_secs_f64())
+    }
+
+    /// Runs the gdb command `setup`, and then `moves`. Returns the value of `expression` and the time after each move.
+    pub(super) fn stops(&self, setup: &str, moves: &[&str], expression: &str) -> Result<Vec<(u64, Instant)>> {
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--signal=KILL", TIMEOUT_SECONDS, GDB, "-nx", "-batch"]);
         for line in &self.connect {
             command.arg("-ex").arg(line);
         }
-        let variable = format!("*(unsigned long long *) {address}");
-        command.arg("-ex").arg(format!("watch {variable}"));
-        // QEMU reports a backward stop as a plain SIGTRAP, so only the value shows that gdb has reached another write.
-        let print = format!("printf \"{VALUE_PREFIX}%llu\\n\", {variable}");
-        for _ in 0..=stops {
+        command.args(["-ex", setup]);
+        let print = format!("printf \"{VALUE_PREFIX}%llu\\n\", {expression}");
+        for resume in moves {
             // `echo` flushes gdb's output, so that each stop is read when it happens.
             command.args(["-ex", resume, "-ex", print.as_str(), "-ex", "echo \\n"]);
         }
@@ -69,18 +76,18 @@ impl Session {
         command.env("LC_ALL", "C").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors.reopen()?);
         let mut gdb = command.spawn().context("cannot start gdb")?;
         let lines = gdb.stdout.take().into_iter().flat_map(|out| BufReader::new(out).lines());
-        let values = lines.map_while(Result::ok).filter(|line| line.starts_with(VALUE_PREFIX));
-        let mut reached: Vec<(String, Instant)> = values.map(|value| (value, Instant::now())).collect();
-        reached.dedup_by(|a, b| a.0 == b.0);
+        let values =
+            lines.map_while(Result::ok).filter_map(|line| line.strip_prefix(VALUE_PREFIX)?.parse().ok());
+        let reached: Vec<(u64, Instant)> = values.map(|value| (value, Instant::now())).collect();
         let status = gdb.wait().context("cannot wait for gdb")?;
         ensure!(
-            status.success() && reached.len() == stops + 1,
-            "gdb reached a new value in {} of {} runs of {resume}, and ended with {status}: {}",
+            status.success() && reached.len() == moves.len(),
+            "gdb completed {} of {} moves, and ended with {status}: {}",
             reached.len(),
-            stops + 1,
+            moves.len(),
             std::fs::read_to_string(errors.path()).unwrap_or_default()
         );
-        Ok(stops as f64 / reached[stops].1.duration_since(reached[0].1).as_secs_f64())
+        Ok(reached)
     }
 }
 
