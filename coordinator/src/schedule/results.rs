@@ -285,7 +285,7 @@ impl Scheduler {
             job.tasks.truncate(job.span_count());
         }
         self.verified.extend(job.verification_note());
-        if job.is_unchanged() && job.substitute().is_none() && job.has_faulty_start() {
+        if job.has_faulty_start() {
             self.serial.push(job.recording);
         }
         if job.kind == JobKind::Replay

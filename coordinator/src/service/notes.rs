@@ -4,7 +4,7 @@
 use super::commits::Commits;
 use super::policies::Policies;
 use super::scope::{out_of_scope, read_scope};
-use super::stored_notes::{KEY, NOTE_BYTES_MAX, row_key};
+use super::stored_notes::{Dated, KEY, NOTE_BYTES_MAX, row_key};
 use super::stored_recordings::read_recording;
 use super::{DAY_MS, store_unavailable};
 use crate::service::ended::is_result;
@@ -18,7 +18,6 @@ use heddle_proto::wire::notes::{
 };
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
-use serde::Deserialize;
 use std::collections::HashSet;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -34,13 +33,6 @@ const RECORDING_PREFIXES: [&str; 6] =
 /// The number of days for which the coordinator keeps the note that a recording was deleted. This is long
 /// enough to also delete the recording from a backup disk that was offline for months.
 const DELETION_DAYS: u32 = 400;
-
-/// The fields that all expiring notes have.
-#[derive(Deserialize)]
-struct Dated {
-    recording: RecordingId,
-    at_unix_ms: u64,
-}
 
 /// Returns the recording id, or its prefix, in the key of a replay result or an audit attempt.
 fn recording_of(key: &str) -> Option<&str> {

@@ -51,9 +51,10 @@ impl Planner {
         let Recording { row, manifest } = read_recording(&self.store, recording).await?;
         caller.may(&manifest.labels)?;
         ensure_replayable(&row)?;
-        let limits = Limits::SINGLE_JOB.serial_if(self.is_serial(&row, &manifest).await?);
-        let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
         let against = if against.is_empty() { manifest.build.clone() } else { against };
+        let is_own = against == manifest.build && !submission.spec.has_overrides();
+        let limits = Limits::SINGLE_JOB.serial_if(is_own && self.is_serial(&row, &manifest).await?);
+        let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
         self.ensure_offered(&manifest.build, &against).await?;
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
         Ok(Job::new(id, submission, target, tasks, unix_ms()))
@@ -70,8 +71,10 @@ impl Planner {
         let left_out: HashSet<&u32> = left_out.iter().collect();
         let mut entries = batch.to_plan();
         entries.retain(|(number, _)| !left_out.contains(number));
-        let serial =
-            serial_recordings(&self.store, &Vec::from_iter(entries.iter().map(|(_, id)| *id))).await?;
+        let has_candidate =
+            batch.spec().has_overrides() || batch.waiting().any(|entry| entry.build != entry.against);
+        let own = Vec::from_iter(entries.iter().filter(|_| !has_candidate).map(|(_, id)| *id));
+        let serial = serial_recordings(&self.store, &own).await?;
         let mut jobs = vec![];
         read_recordings(&self.store, entries, |number, recording| {
             // If the recording is missing, plan a single task. That task then fails on a node, which reports

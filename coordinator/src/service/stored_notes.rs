@@ -1,6 +1,6 @@
 //! Maps notes to rows of the store, and reads them: single notes, and those that belong to recordings.
 
-use super::store_unavailable;
+use super::{DAY_MS, store_unavailable};
 use heddle_archive::settings::{self, Settings};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::{DAMAGED_NOTES, Damaged};
@@ -10,7 +10,8 @@ use heddle_proto::view::RecordingView;
 use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, SERIAL, VERIFIED};
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -22,6 +23,15 @@ pub(super) const KEY: &str = "note/";
 pub(super) const NOTE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of recordings whose notes are read one by one. For more, all notes are read.
 const LOOKUPS_MAX: usize = 256;
+/// The number of days after which faulty snapshots are tried again, in case their failure was an accident.
+const SERIAL_DAYS: u64 = 7;
+
+/// The fields that all expiring notes have.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Dated {
+    pub(super) recording: RecordingId,
+    pub(super) at_unix_ms: u64,
+}
 
 /// Returns the key of the store's row that holds a note.
 pub(super) fn row_key(note: &str) -> String {
@@ -50,8 +60,9 @@ pub(super) fn verification_row(note: &VerificationNote) -> (String, Vec<u8>) {
 
 /// Returns the row that marks a recording whose snapshots do not replay.
 pub(super) fn serial_row(recording: RecordingId) -> (String, Vec<u8>) {
-    let value = serde_json::json!({ "recording": recording, "at_unix_ms": unix_ms() });
-    (format!("{KEY}{SERIAL}{recording}"), value.to_string().into())
+    let value =
+        serde_json::to_vec(&Dated { recording, at_unix_ms: unix_ms() }).expect("a note has only string keys");
+    (format!("{KEY}{SERIAL}{recording}"), value)
 }
 
 /// Returns a set that contains those of `ids` whose snapshots do not replay.
@@ -60,7 +71,9 @@ pub(super) async fn serial_recordings(
     ids: &[RecordingId],
 ) -> Result<HashSet<RecordingId>, Status> {
     let ids = (ids.len() <= LOOKUPS_MAX).then_some(ids);
-    Ok(notes_about::<IgnoredAny>(store, SERIAL, ids).await?.into_keys().collect())
+    let notes = notes_about::<Dated>(store, SERIAL, ids).await?.into_values();
+    let is_recent = |note: &Dated| unix_ms().abs_diff(note.at_unix_ms) < SERIAL_DAYS * DAY_MS;
+    Ok(notes.filter(is_recent).map(|note| note.recording).collect())
 }
 
 /// Adds each recording's last replay, last match, verification and damage to its view.

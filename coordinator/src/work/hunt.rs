@@ -34,7 +34,7 @@ pub fn tasks(spans: Vec<Span>) -> Vec<Task> {
 }
 
 fn tasks_in_phase(job: &Job, phase: Phase) -> impl Iterator<Item = (usize, &Task)> {
-    job.tasks.iter().enumerate().filter(move |(_, task)| task.phase == phase)
+    job.tasks.iter().enumerate().filter(move |(_, task)| task.phase == phase && !task.is_merged)
 }
 
 /// Returns the index of the first span that diverged, once all earlier spans are known to match.

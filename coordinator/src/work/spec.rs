@@ -88,6 +88,11 @@ pub enum InvalidSpec {
 }
 
 impl JobSpec {
+    /// Returns whether the job replaces some of the recording's inputs.
+    pub fn has_overrides(&self) -> bool {
+        matches!(self, JobSpec::Hunt { overrides, .. } if !overrides.is_empty())
+    }
+
     /// Returns a hunt without overrides that skips the spans before `from_icount`.
     pub fn hunt_from(from_icount: u64) -> JobSpec {
         JobSpec::Hunt { overrides: vec![], replaces_files: false, from_icount }

@@ -153,9 +153,12 @@ fn spans_share_one_whole_replay() {
 
 #[test]
 fn one_replay_takes_the_place_of_the_spans_after_a_faulty_snapshot() {
-    for (against, results, outcome) in
-        [(QEMU, "m1mm", "match"), (QEMU, "m1m22", "diverged"), (CANDIDATE, "m1m22m", "diverged")]
-    {
+    for (against, results, outcome) in [
+        (QEMU, "m1mm", "match"),
+        (QEMU, "m1m22", "diverged"),
+        (QEMU, "m1m!!!!", "error"),
+        (CANDIDATE, "m1mmmmm", "match"),
+    ] {
         let mut job = start(JobKind::Replay, QEMU, against, 6).jobs["j"].clone();
         let mut spans = vec![];
         let mut serial = vec![];
@@ -166,7 +169,8 @@ fn one_replay_takes_the_place_of_the_spans_after_a_faulty_snapshot() {
             serial = s.take_changed().serial;
             job = s.jobs["j"].clone();
         }
-        assert_eq!(spans[..4], [(0, 10), (10, 20), (0, 20), (0, 60)], "{results}");
+        let next = if against == QEMU { (0, 60) } else { (20, 30) };
+        assert_eq!(spans[..4], [(0, 10), (10, 20), (0, 20), next], "{results}");
         assert_eq!((&*job.outcome, serial.len()), (outcome, usize::from(against == QEMU)), "{results}");
     }
 }

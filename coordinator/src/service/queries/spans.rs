@@ -53,8 +53,12 @@ impl RecordingQuery {
     /// Sends the answers for the recording.
     pub(super) async fn run(self: Arc<Self>, answers: &mpsc::Sender<Answer>) -> Result<(), Status> {
         let spans = self.plan();
-        let last = spans.iter().max_by_key(|span| span.from_icount);
-        let Some(serial) = last.map(Span::extended_to_power_on) else {
+        // Saving a snapshot can change a device, so a profile does not rely on the digest of one.
+        let serial = match self.asked.query.question {
+            Question::Profile(_) => self.split(1).pop(),
+            _ => spans.iter().max_by_key(|span| span.from_icount).map(Span::extended_to_power_on),
+        };
+        let Some(serial) = serial.filter(|serial| spans != [serial.clone()]) else {
             return self.join(spans, None, answers).await;
         };
         if self.is_serial {
@@ -155,7 +159,8 @@ impl RecordingQuery {
         while let Some((span, task)) = started.next().await {
             let result = task.join().await?;
             let has_diverged = result.as_ref().is_err_and(|status| status.code() == Code::Aborted);
-            if let Some(mut serial) = serial.take_if(|_| has_diverged && !span.snapshot_root.is_empty()) {
+            let may_be_snapshot = search.is_none() || !span.snapshot_root.is_empty();
+            if let Some(mut serial) = serial.take_if(|_| has_diverged && may_be_snapshot) {
                 let mut target = self.target.clone();
                 match search {
                     Some(Search { is_backward: true, .. }) => serial = span.extended_to_power_on(),

@@ -39,9 +39,12 @@ impl Job {
         self.build.starts_with(BUILD_PREFIX) && (self.kind == JobKind::Replay || self.is_unchanged())
     }
 
-    /// Returns whether a span has failed from its snapshot, but matched from power-on.
+    /// Returns whether a span has failed from its snapshot but matched from power-on, on the recording's own emulator.
+    /// A candidate's spans stay apart, because it may differ at only one snapshot.
     pub fn has_faulty_start(&self) -> bool {
-        self.tasks.iter().any(|task| !task.is_replaced() && task.snapshot_fault().is_some())
+        self.is_unchanged()
+            && self.substitute().is_none()
+            && self.tasks.iter().any(|task| !task.is_replaced() && task.snapshot_fault().is_some())
     }
 
     /// After a faulty start, replaces the waiting spans by one replay from power-on. Each of them would otherwise need its
@@ -61,6 +64,8 @@ impl Job {
         for task in waiting {
             task.state = TaskState::Dropped;
             task.is_merged = true;
+            // An older coordinator reports this, because it does not know the flag.
+            task.error = "it was merged into a later span; replay the recording again".into();
         }
         self.tasks.push(merged);
     }
