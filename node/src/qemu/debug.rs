@@ -57,6 +57,8 @@ struct Replay {
     saved_at: Option<u64>,
     /// The icount of the temporary snapshot, if there is one.
     near: Option<u64>,
+    /// Whether this QEMU has ever saved a temporary snapshot.
+    has_saved: bool,
     /// Whether gdb has interrupted a backward search.
     is_searching: bool,
     /// The reason why the replay has not reached the requested icount.
@@ -82,7 +84,7 @@ pub(crate) async fn serve(
     let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
     let replays = Replays {
         can_reload: Cell::new(can_reload),
-        can_save: Cell::new(near_snapshot::is_reliable(board)),
+        can_save: Cell::new(manifest.qemu().is_some_and(near_snapshot::is_reliable)),
         first_icount: manifest.first_icount(&row.snapshots),
         blocks: blocks.clone(),
         row: row.clone(),
@@ -205,7 +207,15 @@ impl Replays {
         }
         stepper.connect_gdb_server()?;
         let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
-        Ok(Replay { stepper, span: span.clone(), saved_at, near: None, is_searching: false, early_end: None })
+        Ok(Replay {
+            stepper,
+            span: span.clone(),
+            saved_at,
+            near: None,
+            has_saved: false,
+            is_searching: false,
+            early_end: None,
+        })
     }
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {

@@ -3,6 +3,7 @@
 //! QEMU's monitor answers only while the vCPU is outside the guest's code. If it keeps reporting one icount, the vCPU
 //! is waiting for something. Nothing outside the log can end that wait, except work that the host has to finish.
 
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::span::QemuSpan;
 use heddle_proto::{Body, Event, QemuEvent};
 use std::time::Duration;
@@ -23,9 +24,13 @@ impl StallTimeout {
         StallTimeout { long, waits: None }
     }
 
-    /// Returns the timeout `long` for the start of `span`, where QEMU loads its state, and for its async events.
-    pub(crate) fn for_span(span: &QemuSpan, long: Duration) -> StallTimeout {
-        StallTimeout::for_events(span.from.icount, &span.events, long)
+    /// Returns the timeout `long` for the start of `span`, where QEMU loads its state, and for its async events. A QEMU
+    /// without the tap gets it everywhere, because it sleeps as long as the guest did.
+    pub(crate) fn for_span(span: &QemuSpan, build: &QemuBuild, long: Duration) -> StallTimeout {
+        match build.is_tapped {
+            true => StallTimeout::for_events(span.from.icount, &span.events, long),
+            false => StallTimeout::fixed(long),
+        }
     }
 
     fn for_events(from: u64, events: &[Event], long: Duration) -> StallTimeout {

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time for which a replay may stay at one icount, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of times that a paused replay is resumed to take the traps at its icount.
+/// The number of times that a paused replay is resumed in vain before it must have taken the traps at its icount.
 const SETTLE_ATTEMPTS: usize = 100;
 
 /// Receives the icount that QEMU last reported, and returns whether to interrupt the guest.
@@ -61,7 +61,8 @@ pub struct Stepper {
     pub(crate) has_failed: bool,
     saved: u32,
     stall_timeout: StallTimeout,
-    /// For each icount with an interrupt or exception, the log offset just past the last of them.
+    /// For each icount with an interrupt or exception, the log offset just past the last of them. Only the tap
+    /// reports offsets.
     trap_ends: HashMap<u64, u64>,
 }
 
@@ -77,8 +78,8 @@ impl Stepper {
             is_trap.then_some((event.icount, range.end))
         });
         Ok(Stepper {
-            trap_ends: traps.collect(),
-            stall_timeout: StallTimeout::for_span(span, STALL_TIMEOUT),
+            trap_ends: traps.filter(|_| build.is_tapped).collect(),
+            stall_timeout: StallTimeout::for_span(span, build, STALL_TIMEOUT),
             started,
             qmp,
             gdb: None,
@@ -91,7 +92,7 @@ impl Stepper {
 
     /// Runs the replay to `icount` and pauses it there.
     pub fn advance(&mut self, icount: u64) -> Result<Reached> {
-        self.seek(icount.max(self.icount))
+        self.seek(icount.max(self.icount), &mut |_| Ok(false))
     }
 
     /// Like [`Stepper::advance`], but also takes the interrupts and exceptions at `icount`. Otherwise QEMU's pause races
@@ -99,22 +100,29 @@ impl Stepper {
     pub(crate) fn advance_past_traps(&mut self, icount: u64) -> Result<Reached> {
         let mut reached = self.advance(icount)?;
         let Some(&end) = self.trap_ends.get(&self.icount) else { return Ok(reached) };
-        for _ in 0..SETTLE_ATTEMPTS {
-            if reached != Reached::Target || self.started.process.ring.offset()? > end {
-                break;
+        let mut vain_attempts = 0;
+        while reached == Reached::Target
+            && let offset = self.started.process.ring.offset()?
+            && offset <= end
+        {
+            if vain_attempts == SETTLE_ATTEMPTS {
+                self.has_stalled = true;
+                return Ok(Reached::Stuck(self.icount));
             }
-            reached = self.run_to(self.icount)?;
+            reached = self.run_to(self.icount, &mut |_| Ok(false))?;
+            vain_attempts = if self.started.process.ring.offset()? == offset { vain_attempts + 1 } else { 0 };
         }
         Ok(reached)
     }
 
-    /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount.
-    pub(crate) fn seek(&mut self, icount: u64) -> Result<Reached> {
-        if icount == self.icount { Ok(Reached::Target) } else { self.run_to(icount) }
+    /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount. After an
+    /// interrupt, the result is [`Reached::Stuck`].
+    pub(crate) fn seek(&mut self, icount: u64, interrupts: Interrupts) -> Result<Reached> {
+        if icount == self.icount { Ok(Reached::Target) } else { self.run_to(icount, interrupts) }
     }
 
-    fn run_to(&mut self, icount: u64) -> Result<Reached> {
-        self.try_advance(icount).or_else(|error| {
+    fn run_to(&mut self, icount: u64, interrupts: Interrupts) -> Result<Reached> {
+        self.try_advance(icount, interrupts).or_else(|error| {
             // The monitor may have failed because QEMU exited.
             match self.started.process.wait_after_monitor_failure()? {
                 Some(status) => {
@@ -125,7 +133,7 @@ impl Stepper {
         })
     }
 
-    fn try_advance(&mut self, icount: u64) -> Result<Reached> {
+    fn try_advance(&mut self, icount: u64, interrupts: Interrupts) -> Result<Reached> {
         self.qmp.events.clear();
         if icount < self.icount {
             self.qmp.command("replay-seek", json!({ "icount": icount }))?;
@@ -133,7 +141,7 @@ impl Stepper {
             self.qmp.command("replay-break", json!({ "icount": icount }))?;
             self.qmp.command("cont", json!({}))?;
         }
-        let mut last = self.icount;
+        let mut last = (self.icount, 0);
         let mut last_progress = self.started.process.stopwatch();
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
@@ -149,16 +157,19 @@ impl Stepper {
                 return Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())));
             }
             let at = self.qmp.icount()?;
+            // An idle guest can have many events at one icount.
+            let now = (at, self.started.process.ring.offset()?);
             let waited = last_progress.elapsed()?;
-            if at != last {
-                last = at;
+            let has_stalled = now == last && waited > self.stall_timeout.at(Some(at));
+            if now != std::mem::replace(&mut last, now) {
                 last_progress.restart();
-            } else if waited > self.stall_timeout.at(Some(at)) {
-                self.icount = at;
-                self.has_stalled = true;
+            }
+            if has_stalled || interrupts(at)? {
+                self.has_stalled |= has_stalled;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
                 let _ = self.qmp.command("stop", json!({}));
-                return Ok(Reached::Stuck(at));
+                self.icount = if has_stalled { at } else { self.qmp.icount()? };
+                return Ok(Reached::Stuck(self.icount));
             }
         }
     }
@@ -217,7 +228,7 @@ impl Stepper {
         let mut last_progress = self.started.process.stopwatch();
         let mut checked_at = Instant::now();
         loop {
-            let icount = last.unwrap_or(self.icount);
+            let icount = last.map_or(self.icount, |(icount, _)| icount);
             let gdb = self.gdb_link()?;
             match gdb.receive(GDB_POLL_INTERVAL)? {
                 Some(Message::Packet(reply)) => return Ok(reply),
@@ -228,7 +239,8 @@ impl Stepper {
             self.ensure_running()?;
             if checked_at.elapsed() >= POLL_INTERVAL {
                 let icount = self.qmp.icount()?;
-                if last.replace(icount) != Some(icount) {
+                let now = (icount, self.started.process.ring.offset()?);
+                if last.replace(now) != Some(now) {
                     last_progress.restart();
                 } else if last_progress.elapsed()? > self.stall_timeout.at(Some(icount)) {
                     bail!(Stalled(icount));
@@ -297,6 +309,11 @@ impl Stepper {
         let captured = read(&name, &vm_state, overlays)?;
         discard(&name, &vm_state)?;
         Ok(Some(captured))
+    }
+
+    /// Makes QEMU save a snapshot for its own use. Returns false if it refuses because async events are queued.
+    pub(crate) fn try_save(&mut self, name: &str) -> Result<bool> {
+        self.qmp.try_save(name)
     }
 
     /// Returns an error if QEMU cannot save this machine's state.

@@ -352,7 +352,7 @@ fn long_searches_stop_where_the_interpreter_does() {
     // With a single step, a search interprets every instruction.
     let mut interpreting = Session::with_spacing(Box::new(recorded.clone()), 1 << 40).unwrap();
     let mut distant_hits = 0;
-    for (round, at) in random_icounts(&mut rng, recorded.end, 24).into_iter().enumerate() {
+    for (round, at) in random_icounts(&mut rng, recorded.end, 60).into_iter().enumerate() {
         interpreting.goto(at).unwrap();
         let hart = interpreting.machine().hart();
         let kind = [AccessKind::Read, AccessKind::Write, AccessKind::Any][round % 3];

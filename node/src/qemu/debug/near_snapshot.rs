@@ -6,7 +6,7 @@ use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::Stepper;
 use anyhow::{Result, ensure};
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, Event, QemuEvent};
+use heddle_proto::{Body, Event, QemuEvent, QemuSpec};
 
 /// The cost of the replay from a new snapshot to the current position, in instructions.
 const NEAR_COST: u64 = 300_000;
@@ -14,12 +14,13 @@ const NEAR_COST: u64 = 300_000;
 const FAR_COST: u64 = 10 * NEAR_COST;
 /// The number of icounts to try. QEMU refuses to save while async events are queued.
 const CANDIDATES: usize = 6;
-/// The starts of the names of the boards that QEMU is known to restore in full at any icount.
+/// The families of boards that QEMU is known to restore in full at any icount.
 const BOARDS: [&str; 4] = ["pc", "q35", "virt", "mps2"];
 
-/// Returns whether such a snapshot is reliable on a board whose state QEMU can reload.
-pub(super) fn is_reliable(board: &str) -> bool {
-    BOARDS.iter().any(|start| board.starts_with(start))
+/// Returns whether such a snapshot is reliable, given that QEMU can reload the board. Saving changes an e1000.
+pub(super) fn is_reliable(spec: &QemuSpec) -> bool {
+    let family = spec.machine_type.split('-').next().unwrap_or_default();
+    BOARDS.contains(&family) && !spec.arguments.iter().any(|argument| argument.contains("e1000"))
 }
 
 /// Returns the icounts at which to try saving, in ascending order, for backward steps from `here`. Returns none if the
@@ -54,7 +55,7 @@ fn candidates_among(events: &[Event], base: u64, here: u64) -> Vec<u64> {
 
 /// Saves a snapshot at the current icount. Returns false if QEMU refuses.
 pub(super) fn save(stepper: &mut Stepper) -> Result<bool> {
-    Ok(stepper.hmp(&format!("savevm {}", name(stepper.icount)))?.is_empty())
+    stepper.try_save(&name(stepper.icount))
 }
 
 /// Deletes the snapshot of `icount`. Call this only at an icount where QEMU has saved, because it would otherwise

@@ -158,7 +158,7 @@ impl<'a> Session<'a> {
                 result => return result,
             };
             // Saving changes the state of some devices, so suspect the temporary snapshots first.
-            let has_saved = self.replay.near.is_some() && self.replays.can_save.replace(false);
+            let has_saved = self.replay.has_saved && self.replays.can_save.replace(false);
             let may_be_reload = has_saved || self.replays.can_reload.replace(false);
             let next = if may_be_reload { "trying a slower way" } else { "staying at the previous position" };
             (self.replays.options.notify)(&format!("{stall}; {next}"));
@@ -210,9 +210,8 @@ impl<'a> Session<'a> {
     }
 
     fn check_interrupt(&mut self) -> Result<bool> {
-        self.notes.due(self.icount()).map_or(Ok(()), |note| self.gdb.send(&note))?;
-        self.is_interrupted |= self.gdb.receive(Duration::from_micros(1))?.is_some();
-        Ok(self.is_interrupted)
+        let icount = self.icount();
+        poll_gdb(&mut self.gdb, &mut self.notes, &mut self.is_interrupted, icount)
     }
 
     /// Moves to the instruction that faults at the current icount, if the guest is past that fault. Such an instruction
@@ -254,7 +253,7 @@ impl<'a> Session<'a> {
             self.start_earlier(here - 1)?;
         } else if self.replays.can_reload.get() {
             self.save_near()?;
-            return self.search(b"bs");
+            return if self.is_interrupted { Ok(INTERRUPTED.into()) } else { self.search(b"bs") };
         }
         self.seek(here - 1)?;
         Ok(STOPPED.into())
@@ -269,12 +268,23 @@ impl<'a> Session<'a> {
         let saved = [self.replay.saved_at, self.replay.near].into_iter().flatten();
         let base = saved.filter(|icount| *icount < here).fold(self.start(), u64::max);
         for icount in near_snapshot::candidates(&self.replay.span, base, here) {
-            self.seek(icount)?;
-            if near_snapshot::save(&mut self.replay.stepper)? {
-                let old = self.replay.near.replace(icount);
-                old.map_or(Ok(()), |old| near_snapshot::delete(&mut self.replay.stepper, old))?;
-                break;
+            self.seek_or_interrupt(icount)?;
+            if self.is_interrupted {
+                return Ok(());
             }
+            match near_snapshot::save(&mut self.replay.stepper) {
+                Ok(false) => continue,
+                Ok(true) => {
+                    self.replay.has_saved = true;
+                    let old = self.replay.near.replace(icount);
+                    old.map_or(Ok(()), |old| near_snapshot::delete(&mut self.replay.stepper, old))?;
+                }
+                Err(error) => {
+                    self.replays.can_save.set(false);
+                    (self.replays.options.notify)(&format!("{error:#}; backward steps will be slower"));
+                }
+            }
+            break;
         }
         self.seek(here)
     }
@@ -324,7 +334,9 @@ impl<'a> Session<'a> {
             return Ok(Some(STOPPED.into()));
         }
         if let Some(near) = self.replay.near.filter(|near| *near < limit) {
-            if let Some(reply) = self.search_forwards(near, limit)? {
+            // QEMU aborts later if a watchpoint triggers at the icount at which a forward run must pause.
+            let can_search = !self.points.iter().any(|point| is_watchpoint(point));
+            if can_search && let Some(reply) = self.search_forwards(near, limit)? {
                 return Ok(Some(reply));
             }
             // QEMU's search would skip the instruction before this snapshot.
@@ -409,11 +421,7 @@ impl<'a> Session<'a> {
         for point in &points {
             stepper.ask_gdb_server(&[b"Z", &point[..]].concat())?;
         }
-        let reply = stepper.resume(packet, &mut |icount| {
-            notes.due(icount).map_or(Ok(()), |note| gdb.send(&note))?;
-            *is_interrupted |= gdb.receive(Duration::from_micros(1))?.is_some();
-            Ok(*is_interrupted)
-        })?;
+        let reply = stepper.resume(packet, &mut |icount| poll_gdb(gdb, notes, is_interrupted, icount))?;
         for point in &points {
             stepper.ask_gdb_server(&[b"z", &point[..]].concat())?;
         }
@@ -424,11 +432,14 @@ impl<'a> Session<'a> {
         if icount < self.icount() && !self.replays.can_reload.get() {
             return self.replace(self.replays.restart(self.replay, icount)?);
         }
-        match self.replay.stepper.seek(icount)? {
-            Reached::Target => Ok(()),
-            Reached::Stuck(at) => bail!(Stalled(at)),
-            Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
-        }
+        ensure_reached(self.replay.stepper.seek(icount, &mut |_| Ok(false))?, icount)
+    }
+
+    /// Moves to `icount` with the current QEMU, unless gdb interrupts that.
+    fn seek_or_interrupt(&mut self, icount: u64) -> Result<()> {
+        let Session { replay: Replay { stepper, .. }, gdb, is_interrupted, notes, .. } = self;
+        let reached = stepper.seek(icount, &mut |icount| poll_gdb(gdb, notes, is_interrupted, icount))?;
+        if *is_interrupted { Ok(()) } else { ensure_reached(reached, icount) }
     }
 
     /// Replaces QEMU with one that starts at an earlier snapshot, and replays up to `icount`.
@@ -451,6 +462,26 @@ impl<'a> Session<'a> {
 
     fn icount(&self) -> u64 {
         self.replay.stepper.icount
+    }
+}
+
+/// Shows gdb the progress if that is due, and returns whether gdb has asked for an interrupt.
+fn poll_gdb(
+    gdb: &mut GdbLink,
+    notes: &mut ProgressNotes,
+    is_interrupted: &mut bool,
+    icount: u64,
+) -> Result<bool> {
+    notes.due(icount).map_or(Ok(()), |note| gdb.send(&note))?;
+    *is_interrupted |= gdb.receive(Duration::from_micros(1))?.is_some();
+    Ok(*is_interrupted)
+}
+
+fn ensure_reached(reached: Reached, icount: u64) -> Result<()> {
+    match reached {
+        Reached::Target => Ok(()),
+        Reached::Stuck(at) => bail!(Stalled(at)),
+        Reached::Exited(output) => bail!("QEMU ended before icount {icount}: {output}"),
     }
 }
 

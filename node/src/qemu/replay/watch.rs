@@ -80,7 +80,7 @@ impl Watch {
     ) -> Watch {
         process.set_cancel_flag(control.cancel.clone());
         let stall_timeout = match (control.stall_timeout, span) {
-            (None, Some(span)) if build.is_tapped => StallTimeout::for_span(span, STALL_TIMEOUT),
+            (None, Some(span)) => StallTimeout::for_span(span, build, STALL_TIMEOUT),
             (timeout, _) => StallTimeout::fixed(timeout.unwrap_or(STALL_TIMEOUT)),
         };
         Watch {

@@ -9,7 +9,7 @@ const TWO_MARKS: &str = r#"volatile unsigned marks;
     __attribute__((noipa)) void mark(void) { marks++; }
     __attribute__((noipa)) void spin(unsigned steps) { for (volatile unsigned step = 0; step < steps; step++) {} }
     __attribute__((noipa)) void last(void) { spin(100); finish(); }
-    void run(void) { spin(2000000); mark(); spin(4000000); mark(); spin(5000); last(); }"#;
+    void run(void) { spin(400000); mark(); spin(600000); mark(); spin(5000); last(); }"#;
 
 #[test]
 fn backward_moves_find_near_and_distant_hits() {
@@ -43,7 +43,7 @@ fn state_at_an_interrupt_is_always_in_its_handler() {
     for board in [CORTEX_M, AARCH64] {
         let Some(guest) = Guest::with_timer(board) else { return };
         let mut pcs = vec![];
-        for hit in guest.hits("traps --interrupts --limit 12") {
+        for hit in guest.hits("traps --limit 12") {
             let mut command = guest.embedded.command();
             command.args(["state", "guest", "-o", "json", "--at", &hit["icount"].to_string()]);
             let pc = run(&mut command, b"").expect(0).json()["pc"].clone();
