@@ -89,7 +89,7 @@ impl Backend for QemuBackend {
             };
             let substitute =
                 (is_own && !build.has_name(&recording.manifest.build)).then(|| build.name.clone());
-            let span = fetch(recording, &build, bounds).await?;
+            let span = fetch_restorable(recording, &build, bounds).await?;
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
             // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
             if build
@@ -148,7 +148,7 @@ impl Backend for QemuBackend {
             let context = &recording.context;
             let control = control.clone();
             let build = requested_build(recording, request, &control).await?;
-            let span = fetch(recording, &build, bounds).await?;
+            let span = fetch_restorable(recording, &build, bounds).await?;
             let end = match request.bounds.to_icount {
                 0 => span.to.icount,
                 icount => icount.min(span.to.icount),
@@ -340,21 +340,26 @@ async fn fetch(recording: &Recording, build: &QemuBuild, bounds: SpanBounds) -> 
     Ok(span)
 }
 
-/// Fetches a span for the recorded build or its substitute. A build that cannot restore snapshots fails with
-/// [`BrokenSnapshot`], so that a question is answered from power-on instead.
+/// Like [`fetch`], but a build that cannot restore snapshots fails with [`BrokenSnapshot`], so that the caller starts at
+/// power-on instead.
+async fn fetch_restorable(recording: &Recording, build: &QemuBuild, bounds: SpanBounds) -> Result<QemuSpan> {
+    if !bounds.snapshot_root.is_empty() {
+        recording
+            .context
+            .require_check(build, "restore")
+            .map_err(|error| BrokenSnapshot(error.to_string()))?;
+    }
+    fetch(recording, build, bounds).await
+}
+
+/// Fetches a span for the recorded build or its substitute.
 async fn fetch_to_inspect(
     recording: &Recording,
     bounds: SpanBounds,
     control: &Control,
 ) -> Result<(QemuSpan, QemuBuild)> {
     let build = recording.faithful_qemu(control).await?;
-    if !bounds.snapshot_root.is_empty() {
-        recording
-            .context
-            .require_check(&build, "restore")
-            .map_err(|error| BrokenSnapshot(error.to_string()))?;
-    }
-    Ok((fetch(recording, &build, bounds).await?, build))
+    Ok((fetch_restorable(recording, &build, bounds).await?, build))
 }
 
 async fn open_log(recording: &Recording) -> Result<LogReader> {
