@@ -22,6 +22,7 @@ mod recorders;
 mod rows;
 mod rpc;
 mod scope;
+mod serial;
 mod stop;
 mod stored;
 mod stored_notes;

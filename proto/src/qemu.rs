@@ -332,6 +332,15 @@ pub struct QemuSpec {
 }
 
 impl QemuSpec {
+    /// Returns whether this version of QEMU is known to omit the pending timer from a snapshot of a RISC-V guest.
+    pub fn omits_riscv_timer(&self) -> bool {
+        self.version
+            .split('.')
+            .next()
+            .and_then(|major| major.parse().ok())
+            .is_some_and(|major: u32| major <= 10)
+    }
+
     /// Returns all files that the recording refers to.
     pub fn images(&self) -> impl Iterator<Item = &Image> {
         let disks = self.disks.iter().map(|disk| &disk.image);

@@ -4,6 +4,7 @@
 //! node offers a build, it therefore asks that node to look for it.
 
 use super::jobs::Jobs;
+use super::serial::is_serial;
 use super::stored_notes::serial_recordings;
 use super::stored_recordings::{ensure_replayable, read_recording, read_recordings};
 use crate::work::batch::Batch;
@@ -13,9 +14,8 @@ use crate::work::spec::{InvalidSpec, Submission};
 use heddle_coordinator_client::Recording;
 use heddle_link::caller::Caller;
 use heddle_link::clock::unix_ms;
+use heddle_proto::RecordingId;
 use heddle_proto::run::files_key;
-use heddle_proto::v1::RecordingRow;
-use heddle_proto::{Manifest, RecordingId};
 use heddle_store::StoreClient;
 use std::collections::{BTreeSet, HashSet};
 use std::pin::Pin;
@@ -53,7 +53,7 @@ impl Planner {
         ensure_replayable(&row)?;
         let against = if against.is_empty() { manifest.build.clone() } else { against };
         let is_own = against == manifest.build && !submission.spec.has_overrides();
-        let limits = Limits::SINGLE_JOB.serial_if(is_own && self.is_serial(&row, &manifest).await?);
+        let limits = Limits::SINGLE_JOB.serial_if(is_own && is_serial(&self.store, &row, &manifest).await?);
         let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
         self.ensure_offered(&manifest.build, &against).await?;
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
@@ -94,12 +94,6 @@ impl Planner {
         })
         .await?;
         Ok(jobs)
-    }
-
-    /// Returns whether a recording is known to have snapshots that do not replay.
-    pub(super) async fn is_serial(&self, row: &RecordingRow, manifest: &Manifest) -> Result<bool, Status> {
-        let may_be = manifest.qemu().is_some() && !row.snapshots.is_empty();
-        Ok(may_be && serial_recordings(&self.store, &[manifest.id]).await?.contains(&manifest.id))
     }
 
     /// Fails unless at least one node offers both emulator builds: `build` or a substitute, and `against`.

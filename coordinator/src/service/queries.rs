@@ -11,6 +11,7 @@ mod spans;
 use super::jobs::Jobs;
 use super::node_connector::NodeConnector;
 use super::planner::Planner;
+use super::serial::is_serial;
 use super::stop::StopSignal;
 use super::stored_recordings::{ensure_replayable, read_recording};
 use cache_hints::CacheHints;
@@ -211,7 +212,7 @@ impl Queries {
         self.planner.ensure_offered(&manifest.build, &manifest.build).await?;
         let adds_to_index = asked.console_search().is_some();
         Arc::new(RecordingQuery {
-            is_serial: self.planner.is_serial(&row, &manifest).await?,
+            is_serial: is_serial(&self.store, &row, &manifest).await?,
             jobs: self.jobs.clone(),
             node_slots: self.slots.clone(),
             hints: self.hints.clone(),

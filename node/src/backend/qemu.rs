@@ -92,13 +92,7 @@ impl Backend for QemuBackend {
             let span = fetch_restorable(recording, &build, bounds).await?;
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
             // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
-            if build
-                .version
-                .split('.')
-                .next()
-                .and_then(|major| major.parse().ok())
-                .is_some_and(|major: u32| major <= 10)
-            {
+            if is_own && span.spec()?.omits_riscv_timer() {
                 span.ensure_restorable(&build)?;
             }
             let own_control = control.clone();

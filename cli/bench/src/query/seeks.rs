@@ -64,8 +64,7 @@ impl Seeks<'_> {
 
     /// Compares replays in spans with a serial one, for the Linux guest in `dir` on QEMU's riscv64 `virt`.
     pub(super) async fn faulty_snapshots(&self, dir: &Path, rows: &mut Rows) -> Result<()> {
-        let mut first = vec![];
-        let mut later = vec![];
+        let mut pairs = vec![];
         for run in 0..self.runs {
             let name = &format!("riscv-{run}");
             let mut record = heddle(self.cluster);
@@ -87,13 +86,15 @@ impl Seeks<'_> {
             }
             timed(&mut record)?;
             timed(heddle(self.cluster).args(["index", name, "--snapshots", SNAPSHOTS]))?;
-            let noticed = self.seconds(&["replay", name, "--spans", SPANS]).await?;
-            let serial = self.seconds(&["replay", name, "--spans", "1"]).await?;
-            first.push((noticed, serial));
-            later.push((self.seconds(&["replay", name, "--spans", SPANS]).await?, serial));
+            let mut seconds = [0.0; 2];
+            // The order alternates, because the first replay also indexes the console.
+            for side in [run % 2, 1 - run % 2] {
+                seconds[side as usize] =
+                    self.seconds(&["replay", name, "--spans", [SPANS, "1"][side as usize]]).await?;
+            }
+            pairs.push(seconds.into());
         }
-        rows.pairs("riscv64 virt, first replay in spans", &first, "a serial replay", "s", "<= 1.3");
-        rows.pairs("riscv64 virt, later replay in spans", &later, "a serial replay", "s", "<= 1.3");
+        rows.pairs("riscv64 virt, replay in spans", &pairs, "a serial replay", "s", "<= 1.3");
         Ok(())
     }
 

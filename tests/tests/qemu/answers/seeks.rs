@@ -1,6 +1,6 @@
 //! Checks that the shortcuts for seeking and for faulty snapshots do not change an answer.
 
-use super::{AARCH64, BUILTIN, CORTEX_M, Guest, RISCV32, X86_64, number};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, number};
 use heddle_tests::gdb::values;
 use heddle_tests::run;
 
@@ -54,21 +54,44 @@ fn state_at_an_interrupt_is_always_in_its_handler() {
     }
 }
 
-/// QEMU's snapshots of this board omit the timer.
+fn span_count(guest: &Guest) -> usize {
+    guest.heddle("replay guest --spans 10 -o json").expect(0).json()["spans"].as_array().unwrap().len()
+}
+
+#[test]
+fn riscv_guest_with_a_timer_is_not_split() {
+    let Some(guest) = Guest::with_timer(RISCV32) else { return };
+    assert!(guest.index().len() > 5);
+    assert_eq!(span_count(&guest), 1);
+}
+
+/// Only a replay shows that the later snapshots of this guest lack its timer.
 #[test]
 fn faulty_snapshots_are_tried_only_once() {
-    let spans = |guest: &Guest| {
-        let report = guest.heddle("replay guest --spans 10 -o json").expect(0).json();
-        report["spans"].as_array().unwrap().len()
-    };
-    for question in [None, Some("writes level"), Some("writes level --last")] {
-        let Some(guest) = Guest::with_timer(RISCV32) else { return };
+    let source = r#"volatile unsigned level;
+        void on_fault(void) {} void on_tick(void) { acknowledge_timer(); }
+        static void spin(void) { for (volatile unsigned step = 0; step < 20000; step++) {} }
+        void run(void) {
+            for (unsigned round = 1; round <= 40; round++) {
+                if (round == 20) start_timer();
+                // Each byte of output is an event, between which snapshots can be taken.
+                *(volatile char *)0x10000000 = '.';
+                level = round;
+                spin();
+            }
+            finish();
+        }"#;
+    for question in [None, Some("writes level"), Some("writes level --last --limit 30")] {
+        let qemu = "qemu-system-riscv32 -M virt -m 16 -bios none -serial stdio -kernel guest.elf";
+        let Some(guest) = Guest::new(Board { qemu, ..RISCV32 }) else { return };
+        guest.write("main.c", source);
+        guest.record("main.c");
         let serial = question.map(|question| guest.hits(&format!("{question} --spans 1")));
         assert!(guest.index().len() > 5);
         match question {
             Some(question) => assert_eq!(Some(guest.hits(&format!("{question} --spans 10"))), serial),
-            None => assert!(spans(&guest) > 1),
+            None => assert!(span_count(&guest) > 1),
         }
-        assert_eq!(spans(&guest), 1, "{question:?}");
+        assert_eq!(span_count(&guest), 1, "{question:?}");
     }
 }
