@@ -1,6 +1,6 @@
 //! `heddle bench qemu`: measures recording, storing and replaying Debian Linux on QEMU.
 //!
-//! Recording misses its target mostly because of the replicas' Raft heartbeats and the work on the log. A replay of a
+//! Recording misses its target mostly because of the work on the log and the replicas' background traffic. A replay of a
 //! boot misses its target because executing the guest already takes nearly that long. Concurrent replays scale less
 //! than linearly, because each guest then needs more CPU time.
 
