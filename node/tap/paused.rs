@@ -4,17 +4,23 @@
 //! timer that is due fires during the pause. This matters for the timer that adjusts the icount shift under
 //! `shift=auto`. If it fires during a pause, it has no effect in the recording, but it changes the shift in a
 //! replay.
+//!
+//! In a paused replay, the timers of the virtual real-time clock would likewise pass their checkpoints, but skip the clock
+//! reads that follow them in the log. The replay would then stall when it resumes.
 
 use super::exported::{at_stop_and_start, symbol};
 use super::runtime::SetOnce;
-use super::{VCPU, thread};
+use super::{VCPU, is_recording, thread};
 use core::ffi::{c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, Ordering};
 
 /// `QEMU_CLOCK_VIRTUAL`.
 const GUEST_CLOCK: c_int = 1;
-/// `RUN_STATE_PAUSED`.
+/// `QEMU_CLOCK_VIRTUAL_RT`.
+const VIRTUAL_RT_CLOCK: c_int = 3;
+/// `RUN_STATE_DEBUG` and `RUN_STATE_PAUSED`.
+const STOPPED_BY_GDB: c_int = 0;
 const PAUSED: c_int = 4;
 
 struct Qemu {
@@ -25,8 +31,8 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Keeps the virtual clock disabled during every pause. Returns `None` if this QEMU does not export the
-/// functions needed.
+/// Keeps the virtual clock disabled during every pause of a recording, or the virtual real-time clock during those of a
+/// replay. Returns `None` if this QEMU does not export the functions needed.
 pub fn hold_timers() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {
@@ -37,7 +43,14 @@ pub fn hold_timers() -> Option<()> {
         }
     };
     QEMU.set(qemu)?;
-    at_stop_and_start(listen)
+    at_stop_and_start(if is_recording() { listen } else { switch_virtual_rt })
+}
+
+extern "C" fn switch_virtual_rt(_: *mut c_void, is_running: bool, state: c_int) {
+    // A guest that has shut down has stopped in the recording too, and the log has the checkpoints of that time.
+    if let Some(qemu) = QEMU.get().filter(|_| is_running || [STOPPED_BY_GDB, PAUSED].contains(&state)) {
+        (qemu.enable_clock)(VIRTUAL_RT_CLOCK, is_running);
+    }
 }
 
 /// On the first call, creates an empty timer list for the virtual clock. QEMU then calls [`notified`]

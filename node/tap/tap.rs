@@ -359,8 +359,9 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     chardev::register_at_start();
     virtio_serial::finish_loading_at_resume();
     condition::preserve_across_snapshots();
+    let holds_timers = paused::hold_timers().is_some();
     if let Some(header) = header().filter(|_| is_recording()) {
-        header.holds_timers.store(paused::hold_timers().is_some().into(), Ordering::Release);
+        header.holds_timers.store(holds_timers.into(), Ordering::Release);
     }
     if is_recording() {
         budget::watch_shift();
