@@ -61,7 +61,7 @@ pub(crate) struct GdbSocket {
     _dir: Temporary,
 }
 
-/// Tells gdb's user how far a long move has come.
+/// Prints the progress of a long move in gdb.
 pub(crate) struct ProgressNotes {
     shown_at: Instant,
 }

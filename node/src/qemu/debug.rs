@@ -206,7 +206,8 @@ impl Replays {
             return self.replay_to(span, icount - 1, false, is_first);
         }
         stepper.connect_gdb_server()?;
-        let saved_at = (is_first && span.start.is_none() && icount > start).then_some(icount);
+        let has_just_connected = is_first && !stepper.has_trap_at(icount);
+        let saved_at = (has_just_connected && span.start.is_none() && icount > start).then_some(icount);
         Ok(Replay {
             stepper,
             span: span.clone(),

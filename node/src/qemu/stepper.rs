@@ -10,7 +10,7 @@ use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use crate::qemu::stall::StallTimeout;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use heddle_link::socket_path::SocketPath;
 use heddle_proto::{Body, QemuEvent};
 use serde_json::json;
@@ -25,8 +25,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time for which a replay may stay at one icount, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of times that a paused replay is resumed in vain before it must have taken the traps at its icount.
-const SETTLE_ATTEMPTS: usize = 100;
 
 /// Receives the icount that QEMU last reported, and returns whether to interrupt the guest.
 pub(crate) type Interrupts<'a> = &'a mut dyn FnMut(u64) -> Result<bool>;
@@ -95,33 +93,51 @@ impl Stepper {
         self.seek(icount.max(self.icount), &mut |_| Ok(false))
     }
 
-    /// Like [`Stepper::advance`], but also takes the interrupts and exceptions at `icount`. Otherwise QEMU's pause races
-    /// with them.
+    /// Like [`Stepper::advance`], but also calls [`Stepper::take_traps`].
     pub(crate) fn advance_past_traps(&mut self, icount: u64) -> Result<Reached> {
-        let mut reached = self.advance(icount)?;
-        let Some(&end) = self.trap_ends.get(&self.icount) else { return Ok(reached) };
-        let mut vain_attempts = 0;
-        while reached == Reached::Target
-            && let offset = self.started.process.ring.offset()?
-            && offset <= end
-        {
-            if vain_attempts == SETTLE_ATTEMPTS {
-                self.has_stalled = true;
-                return Ok(Reached::Stuck(self.icount));
-            }
-            reached = self.run_to(self.icount, &mut |_| Ok(false))?;
-            vain_attempts = if self.started.process.ring.offset()? == offset { vain_attempts + 1 } else { 0 };
+        // QEMU saves a snapshot when a debugger connects, which it cannot do safely in the middle of an icount's events.
+        if self.has_trap_at(icount) && self.ensure_savable().is_ok() {
+            self.connect_gdb_server()?;
+        }
+        let reached = self.advance(icount)?;
+        if reached == Reached::Target {
+            self.take_traps()?;
         }
         Ok(reached)
+    }
+
+    /// Takes the interrupts and exceptions at the current icount that QEMU has not taken, because its pause races with
+    /// them. A single step ends at the start of the handler.
+    pub(crate) fn take_traps(&mut self) -> Result<()> {
+        let icount = self.icount;
+        let Some(&end) = self.trap_ends.get(&icount) else { return Ok(()) };
+        let mut offset = self.started.process.ring.offset()?;
+        while self.gdb.is_some() && offset <= end {
+            match self.resume(b"s", &mut |_| Ok(false)) {
+                // If the tap cannot hold QEMU's timers, an idle guest may not resume. It then stays before the trap.
+                Err(error) if error.is::<Stalled>() => return self.qmp.command("stop", json!({})).map(drop),
+                result => result?,
+            };
+            let before = std::mem::replace(&mut offset, self.started.process.ring.offset()?);
+            ensure!(
+                self.icount == icount && offset > before,
+                "QEMU cannot pause after the trap at icount {icount}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the guest takes an interrupt or an exception at `icount`.
+    pub(crate) fn has_trap_at(&self, icount: u64) -> bool {
+        self.trap_ends.contains_key(&icount)
     }
 
     /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount. After an
     /// interrupt, the result is [`Reached::Stuck`].
     pub(crate) fn seek(&mut self, icount: u64, interrupts: Interrupts) -> Result<Reached> {
-        if icount == self.icount { Ok(Reached::Target) } else { self.run_to(icount, interrupts) }
-    }
-
-    fn run_to(&mut self, icount: u64, interrupts: Interrupts) -> Result<Reached> {
+        if icount == self.icount {
+            return Ok(Reached::Target);
+        }
         self.try_advance(icount, interrupts).or_else(|error| {
             // The monitor may have failed because QEMU exited.
             match self.started.process.wait_after_monitor_failure()? {
@@ -319,7 +335,7 @@ impl Stepper {
     /// Returns an error if QEMU cannot save this machine's state.
     pub fn ensure_savable(&mut self) -> Result<()> {
         let blocked = self.qmp.blocked_reasons()?;
-        anyhow::ensure!(blocked.is_empty(), "QEMU cannot save this machine's state: {}", blocked.join("; "));
+        ensure!(blocked.is_empty(), "QEMU cannot save this machine's state: {}", blocked.join("; "));
         Ok(())
     }
 

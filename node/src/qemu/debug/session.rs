@@ -296,7 +296,11 @@ impl<'a> Session<'a> {
         }
         let reply = self.search_all_spans()?;
         if has_breakpoints && reply.starts_with(STOPPED) && !self.is_at_breakpoint()? {
-            self.undo_fault()?;
+            // The breakpoint may be on either side of a trap at this icount.
+            self.replay.stepper.take_traps()?;
+            if !self.is_at_breakpoint()? {
+                self.undo_fault()?;
+            }
         }
         Ok(reply)
     }

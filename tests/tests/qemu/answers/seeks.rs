@@ -1,8 +1,7 @@
 //! Checks that the shortcuts for seeking and for faulty snapshots do not change an answer.
 
-use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, number};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, functions, number};
 use heddle_tests::gdb::values;
-use heddle_tests::run;
 
 /// Calls `mark` twice, far from each other and from power-on.
 const TWO_MARKS: &str = r#"volatile unsigned marks;
@@ -38,19 +37,27 @@ fn backward_moves_find_near_and_distant_hits() {
     }
 }
 
+/// An idle guest has events of the main loop just before each interrupt, so QEMU's own pause comes before it.
 #[test]
-fn state_at_an_interrupt_is_always_in_its_handler() {
+fn interrupt_is_taken_before_a_pause_at_its_icount() {
     for board in [CORTEX_M, AARCH64] {
-        let Some(guest) = Guest::with_timer(board) else { return };
-        let mut pcs = vec![];
-        for hit in guest.hits("traps --limit 12") {
-            let mut command = guest.embedded.command();
-            command.args(["state", "guest", "-o", "json", "--at", &hit["icount"].to_string()]);
-            let pc = run(&mut command, b"").expect(0).json()["pc"].clone();
-            assert_ne!(pc, hit["pc"], "{hit}");
-            pcs.push(pc);
+        let Some(guest) = Guest::new(board) else { return };
+        let source = r#"volatile unsigned ticks; void on_fault(void) {} void on_tick(void) { ticks++; acknowledge_timer(); }
+            void run(void) { start_timer(); while (ticks < 20) __asm__ volatile("wfi"); finish(); }"#;
+        guest.write("main.c", source);
+        guest.record("main.c");
+        let icounts = Vec::from_iter(guest.hits("traps --limit 6").iter().map(|hit| number(&hit["icount"])));
+        let states = Vec::from_iter(icounts.iter().map(|icount| guest.state(&format!("--at {icount}"))));
+        let handler = &states[0]["pc"];
+        assert_ne!(functions(&states[0])[0], "run");
+        for (icount, state) in icounts.iter().zip(&states) {
+            assert_eq!((number(&state["icount"]), &state["pc"]), (*icount, handler));
         }
-        assert!(pcs.len() == 12 && pcs.iter().all(|pc| *pc == pcs[0]), "{pcs:?}");
+        let stop_in_handler = format!("break *{}", handler.as_str().unwrap());
+        let commands = ["where", &stop_in_handler, "reverse-continue", "where", "p/x $pc"];
+        let (output, stops) = guest.gdb(icounts[3], &commands);
+        assert_eq!(stops, [icounts[3], icounts[2]], "{output}");
+        assert_eq!(values(&output), [handler.as_str().unwrap()], "{output}");
     }
 }
 
