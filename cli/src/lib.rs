@@ -31,6 +31,9 @@ pub fn main() -> ExitCode {
         heddle_node::user_settings::apply_own();
         return block_on(telemetry::SERVICE, stand_in::recorder::run());
     }
+    if first == stand_in::cover::ENTER {
+        return stand_in::cover::main(arguments).into();
+    }
     if first == stand_in::daemon::ENTER {
         return stand_in::daemon::main().into();
     }

@@ -10,6 +10,7 @@ use crate::container::blocks_of;
 use crate::metrics::METRICS;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::uploaded;
+use crate::qemu::shared_folder::blocks_in_log;
 use anyhow::{Context, Result};
 use heddle_archive::push::push;
 use heddle_archive::quota::QuotaExceeded;
@@ -105,7 +106,9 @@ pub async fn pack_loose_blocks(
     }
     let snapshots = row.snapshots.iter().map(SnapshotPlace::try_from).collect::<Result<Vec<_>, _>>()?;
     let mut source = blocks.reading(id);
-    let hashes = tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, &mut source)).await??;
+    let in_log = blocks_in_log(store, &manifest, row).await?;
+    let hashes =
+        tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, in_log, &mut source)).await??;
     let store = store.reading(id);
     for batch in hashes.chunks(BLOCKS_PER_REQUEST) {
         let blocks = batch.iter().copied().zip(store.get_blocks(batch).await?);

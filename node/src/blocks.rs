@@ -212,6 +212,14 @@ impl BlockCache {
         }
     }
 
+    /// Returns blocks that are needed only once. This call blocks, so it must not run on an async thread.
+    pub(crate) fn read_uncached(&self, wanted: &[Hash]) -> Result<Vec<Bytes>> {
+        if wanted.is_empty() {
+            return Ok(vec![]);
+        }
+        Ok(self.runtime.block_on(self.store.get_blocks(wanted))?)
+    }
+
     /// Caches `fetched` and returns the `wanted` blocks, or `None` if one of them is neither fetched nor
     /// cached.
     fn insert_and_collect(&self, wanted: &[Hash], fetched: HashMap<Hash, Bytes>) -> Option<Vec<Bytes>> {

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Records appear in this order. There is exactly one manifest, summary and end record. The block records
-//! hold each block of the guest's files and snapshots once, and the chunk records hold the whole log.
+//! hold each block of the guest's files, snapshots and 9p replies once, and the chunk records hold the whole log.
 //!
 //! An *attachment* is a file that travels with the recording but is not stored with it. Its parts are consecutive
 //! records with the same name. A file with attachments has version 2, and any other has version 1.
@@ -218,6 +218,7 @@ impl Container {
         let summary: Summary = serde_json::from_slice(&summary).context("cannot parse the file's summary")?;
         let mut blocks = HashMap::new();
         let mut chunks = vec![];
+        let mut in_log = vec![];
         let mut previous: Option<ChunkHeader> = None;
         let mut attached = BTreeMap::<String, Vec<u8>>::new();
         let mut attached_bytes = 0;
@@ -245,7 +246,8 @@ impl Container {
                     );
                     let follows = chunk.check_follows(previous.as_ref(), summary.anchor);
                     follows.with_context(|| format!("invalid chunk at byte {at}"))?;
-                    chunk.events().with_context(|| format!("invalid chunk at byte {at}"))?;
+                    let events = chunk.events().with_context(|| format!("invalid chunk at byte {at}"))?;
+                    in_log.extend(crate::qemu::shared_folder::blocks_in(&events));
                     previous = Some(chunk.header);
                     chunks.push((at, bytes));
                 }
@@ -279,7 +281,7 @@ impl Container {
         let attachments = attached.into_iter().map(|(name, contents)| (name, contents.into())).collect();
         let mut container =
             Container { file, manifest, id: decoded.id, summary, hash, attachments, blocks, chunks };
-        let referenced = blocks_of(&decoded, &container.summary.snapshots.clone(), &mut container)?;
+        let referenced = blocks_of(&decoded, &container.summary.snapshots.clone(), in_log, &mut container)?;
         let missing = referenced.iter().find(|hash| !container.blocks.contains_key(hash));
         ensure!(missing.is_none(), "the file lacks a block that the recording refers to");
         ensure!(
@@ -337,11 +339,12 @@ impl BlockSource for Container {
     }
 }
 
-/// Returns the hashes of all blocks that a recording's files, symbol files and `snapshots` consist of, without
-/// duplicates.
+/// Returns the hashes of all blocks that a recording's files, symbol files and `snapshots` consist of, together with
+/// `in_log`, the blocks that its log refers to. The result has no duplicates.
 pub fn blocks_of(
     manifest: &Manifest,
     snapshots: &[SnapshotPlace],
+    in_log: Vec<Hash>,
     source: &mut dyn BlockSource,
 ) -> Result<Vec<Hash>> {
     let list_blocks: ListBlocks = match manifest.emulator {
@@ -353,6 +356,7 @@ pub fn blocks_of(
     let may_have_block =
         |error: &StoreError| !matches!(error, StoreError::NotFound(_) | StoreError::Corrupt(_));
     let mut seen: HashSet<Hash> = blocks.iter().copied().collect();
+    blocks.extend(in_log.into_iter().filter(|hash| seen.insert(*hash)));
     for file in SymbolFile::from_labels(&manifest.labels) {
         match image_blocks(&file.image, source) {
             Ok(hashes) => blocks.extend(hashes.into_iter().filter(|hash| seen.insert(*hash))),

@@ -8,6 +8,7 @@ use crate::blocks::{BlockCache, put_missing};
 use crate::container::{Attachments, Container, Summary, Writer, blocks_of};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
+use crate::qemu::shared_folder::blocks_in_log;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -58,7 +59,9 @@ pub async fn export(
     let store = &store.reading(id);
     let mut cache = BlockCache::new(store.clone());
     let entries = summary.snapshots.clone();
-    let hashes = tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, &mut cache)).await??;
+    let in_log = blocks_in_log(store, &manifest, &row).await?;
+    let hashes =
+        tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, in_log, &mut cache)).await??;
     for part in hashes.chunks(BLOCKS_PER_REQUEST) {
         for (hash, block) in part.iter().zip(store.get_blocks(part).await?) {
             writer.block(*hash, &block)?;

@@ -4,6 +4,7 @@
 //! not record when that happens, so the recording would not replay. This module makes the vCPU thread wait
 //! instead.
 
+use super::internals::IoVec;
 use super::runtime::errno;
 use super::{VCPU, is_recording, thread, usleep};
 use core::ffi::{c_int, c_void};
@@ -19,13 +20,6 @@ const WAIT_MAX_MS: u32 = 3000;
 
 /// How many milliseconds each file descriptor has been full, indexed by the descriptor's lowest byte.
 static WAITED: [AtomicU32; 256] = [const { AtomicU32::new(0) }; 256];
-
-/// `struct iovec`.
-#[repr(C)]
-pub struct IoVec {
-    from: *const c_void,
-    bytes: usize,
-}
 
 /// The first fields of `struct msghdr`.
 #[repr(C)]

@@ -80,5 +80,6 @@ pub unsafe extern "C" fn g_main_context_acquire(context: *mut c_void) -> c_int {
     if USER.load(Ordering::Relaxed) >= 0 && thread() == IOTHREAD {
         enter();
     }
+    super::virtio_input::resume();
     next!(c"g_main_context_acquire", fn(*mut c_void) -> c_int, context)
 }

@@ -4,7 +4,20 @@
 use super::{dlsym, symbol_table};
 use core::ffi::{CStr, c_int, c_void};
 use core::mem::transmute_copy;
+use core::ops::Range;
 use core::ptr::null_mut;
+
+unsafe extern "C" {
+    fn dladdr1(
+        at: *const c_void,
+        info: *mut [usize; 4],
+        extra: *mut *const [usize; 3],
+        flags: c_int,
+    ) -> c_int;
+}
+
+/// Makes `dladdr1` return the `Elf64_Sym`, whose last word is the size.
+const RTLD_DL_SYMENT: c_int = 1;
 
 /// QEMU's `VMChangeStateHandler`. Its arguments are an unused pointer, whether the guest is running, and the
 /// run state.
@@ -23,6 +36,27 @@ pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
 pub unsafe fn any_symbol<T>(name: &CStr) -> Option<T> {
     // SAFETY: the caller guarantees the type.
     unsafe { symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name)?))) }
+}
+
+/// Returns the addresses that the code of an exported function occupies.
+pub fn function_bytes(name: &CStr) -> Option<Range<usize>> {
+    let mut entry = core::ptr::null();
+    // SAFETY: `dladdr1` writes a `Dl_info`, and a pointer into the symbol table if it finds the symbol.
+    unsafe {
+        let start: *const c_void = symbol(name)?;
+        dladdr1(start, &mut [0; 4], &raw mut entry, RTLD_DL_SYMENT);
+        Some(start as usize..start as usize + entry.as_ref()?[2])
+    }
+}
+
+/// Returns the address of the first pointer that equals `wanted`, among the `words` readable ones from `start` on.
+pub unsafe fn find_word(
+    start: *mut *mut c_void,
+    words: usize,
+    wanted: *mut c_void,
+) -> Option<*mut *mut c_void> {
+    // SAFETY: the caller guarantees that the words are readable.
+    unsafe { (0..words).map(|word| start.add(word)).find(|word| **word == wanted) }
 }
 
 /// Registers `handler`. QEMU's main thread calls it whenever the guest stops or resumes, while the vCPU is

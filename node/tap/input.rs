@@ -7,18 +7,17 @@
 //! The main loop also needs the replay lock to read a byte, and a busy guest without timers holds that lock for
 //! seconds. The tap therefore kicks the vCPU whenever the main loop wakes up while input is flowing.
 //!
-//! Input arrives on standard input, and on the node's pipes, which are named `portN.in`.
+//! Input arrives on standard input, and on the node's pipes, which are named `portN.in`. The pipe of a virtio port is
+//! named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
 
-use super::{budget, chardev, deadlock, header, readlink, syscall};
-use core::ffi::{c_int, c_long, c_short};
+use super::layout::VIRTIO_STDIN;
+use super::runtime::unread;
+use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
+use core::ffi::{CStr, c_int, c_short};
 use core::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
-#[cfg(target_arch = "x86_64")]
-const SYS_IOCTL: c_long = 16;
-#[cfg(not(target_arch = "x86_64"))]
-const SYS_IOCTL: c_long = 29;
-const FIONREAD: c_long = 0x541b;
 const STDIN: c_int = 0;
+const POLLHUP: c_short = 0x10;
 /// The number of wake-ups after the last byte that still kick the vCPU, because the next byte may be about to arrive.
 const KICKS_AFTER_INPUT: u32 = 16;
 
@@ -36,6 +35,10 @@ const NOT_INPUT: u8 = 1;
 const INPUT: u8 = 2;
 /// The state of an input whose waiting byte has been hidden already.
 const HIDDEN: u8 = 3;
+/// The state of an input that `virtio_input.rs` reads.
+const VIRTIO: u8 = 4;
+/// The pause that keeps the main loop from spinning while it waits for the vCPU thread to deliver such input.
+const DELIVERY_MICROSECONDS: u32 = 10;
 
 /// The state of each descriptor. QEMU opens its inputs before it first polls, and never closes them.
 static STATES: [AtomicU8; 1024] = [const { AtomicU8::new(UNKNOWN) }; 1024];
@@ -48,15 +51,23 @@ pub fn polled(fds: &mut [PollFd]) {
     for polled in fds {
         let Some(state) = STATES.get(polled.fd as usize) else { continue };
         if state.load(Ordering::Relaxed) == UNKNOWN {
-            let is_input = polled.fd == STDIN || is_port(polled.fd);
-            state.store(if is_input { INPUT } else { NOT_INPUT }, Ordering::Relaxed);
-            if is_input {
+            state.store(classify(polled.fd), Ordering::Relaxed);
+            if state.load(Ordering::Relaxed) >= INPUT {
                 INPUTS_END.fetch_max(polled.fd as u32 + 1, Ordering::Relaxed);
                 // A guest that starts paused can get input before it runs.
                 chardev::register();
             }
         }
-        if state.load(Ordering::Relaxed) >= INPUT && polled.revents != 0 && has_unread(polled.fd) {
+        if state.load(Ordering::Relaxed) == VIRTIO && polled.revents != 0 {
+            // QEMU still has to see the end of the input.
+            if has_unread(polled.fd) || polled.revents & POLLHUP == 0 {
+                polled.revents = 0;
+            }
+            if deadlock::has_queued_events() {
+                // SAFETY: `usleep` takes no pointers.
+                unsafe { usleep(DELIVERY_MICROSECONDS) };
+            }
+        } else if state.load(Ordering::Relaxed) >= INPUT && polled.revents != 0 && has_unread(polled.fd) {
             let was_hidden = state.load(Ordering::Relaxed) == HIDDEN && !must_wait_for_delivery(polled.fd);
             state.store(if was_hidden { INPUT } else { HIDDEN }, Ordering::Relaxed);
             if !was_hidden {
@@ -86,16 +97,12 @@ fn has_unread(fd: c_int) -> bool {
     unread(fd) > 0
 }
 
-/// Returns the number of bytes that are waiting in the pipe `fd`.
-pub fn unread(fd: c_int) -> c_int {
-    let mut unread: c_int = 0;
-    // SAFETY: `FIONREAD` writes one `int`.
-    unsafe { syscall(SYS_IOCTL, c_long::from(fd), FIONREAD, &raw mut unread) };
-    unread
-}
-
-/// Returns whether `fd`, which has at most four digits, is one of the node's input pipes.
-fn is_port(fd: c_int) -> bool {
+/// Returns the first state of `fd`, which has at most four digits.
+fn classify(fd: c_int) -> u8 {
+    let as_virtio = |id| virtio_input::add(fd, id).map_or(INPUT, |()| VIRTIO);
+    if fd == STDIN {
+        return if has_device(VIRTIO_STDIN) { as_virtio(None) } else { INPUT };
+    }
     let mut link = *b"/proc/self/fd/\0\0\0\0\0";
     let digits = [1000, 100, 10, 1].into_iter().filter(|place| fd >= *place);
     for (byte, place) in link.iter_mut().filter(|byte| **byte == 0).zip(digits) {
@@ -104,6 +111,12 @@ fn is_port(fd: c_int) -> bool {
     let mut path = [0u8; 4096];
     // SAFETY: `link` is NUL-terminated, and `readlink` writes at most `path.len()` bytes.
     let len = unsafe { readlink(link.as_ptr().cast(), path.as_mut_ptr().cast(), path.len()) };
-    let name = path.get(..len as usize).and_then(|path| path.rsplit(|byte| *byte == b'/').next());
-    matches!(name, Some([b'p', b'o', b'r', b't', .., b'.', b'i', b'n']))
+    let Some([stem @ .., dot @ b'.', b'i', b'n']) = path.get_mut(..len as usize) else { return NOT_INPUT };
+    *dot = 0;
+    let name_at = stem.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    match path[name_at..].strip_prefix(b"virtio-") {
+        Some(id) => CStr::from_bytes_until_nul(id).map_or(NOT_INPUT, |id| as_virtio(Some(id))),
+        None if path[name_at..].starts_with(b"port") => INPUT,
+        None => NOT_INPUT,
+    }
 }

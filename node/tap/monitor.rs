@@ -1,12 +1,12 @@
 //! Intercepts the monitor commands that matter to a recording, by replacing their handlers in QEMU's tables.
 //!
 //! `quit` would end QEMU before the node has saved the final state, so a running guest's `quit` only asks the node to end
-//! the recording. The other commands change the guest without an event in the log, and are noted so that the node can
-//! warn about them. Bit N of the header's `monitor_commands` is set once command N has been used. The node sets
-//! `allows_quit` before it sends its own `quit`.
+//! the recording. The other commands change the guest without an event in the log. The tap logs some of them itself, and
+//! notes the rest so that the node can warn: bit N of the header's `monitor_commands` is set once command N has been used
+//! without being logged. The node sets `allows_quit` before it sends its own `quit`.
 
 use super::exported::any_symbol;
-use super::header;
+use super::{header, logged_commands};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering};
@@ -29,6 +29,9 @@ const COMMANDS: [Command; 8] = [
     Command(c"snapshot-load", [c"qmp_marshal_snapshot_load", c"hmp_loadvm"]),
 ];
 const QUIT: usize = 0;
+/// The commands that follow `quit` in the table.
+const LOGGED: [logged_commands::Command; 2] =
+    [logged_commands::Command::Reset, logged_commands::Command::PowerDown];
 const QMP: usize = 0;
 const HMP: usize = 1;
 /// An upper bound on the size of the HMP table, which has about 120 entries of 10 words.
@@ -89,14 +92,22 @@ extern "C" fn handle<const COMMAND: usize, const MONITOR: usize>(
     let is_ending = header().is_none_or(|header| header.allows_quit.load(Ordering::Acquire) != 0);
     // After a pause that the user made, a replay may not reach the same state, so a final snapshot would do harm.
     let is_deferred = COMMAND == QUIT && !is_ending && is_guest_running();
-    if let Some(header) = header().filter(|_| COMMAND != QUIT || is_deferred) {
-        header.monitor_commands.fetch_or(1 << COMMAND, Ordering::Release);
+    let note = || header().map(|header| header.monitor_commands.fetch_or(1 << COMMAND, Ordering::Release));
+    let logged = COMMAND.checked_sub(1).and_then(|at| LOGGED.get(at));
+    if logged.is_none() && (COMMAND != QUIT || is_deferred) {
+        note();
     }
     if !is_deferred {
         // SAFETY: `intercept` stored the handler before it installed this function.
         let original =
             unsafe { transmute::<usize, Handler>(ORIGINALS[COMMAND][MONITOR].load(Ordering::Relaxed)) };
         original(a, b, c);
+        // SAFETY: the last argument of a QMP handler points to the place for its error.
+        let has_succeeded =
+            || MONITOR == HMP || unsafe { c.cast::<usize>().as_ref() }.is_none_or(|error| *error == 0);
+        if logged.is_some_and(|command| has_succeeded() && logged_commands::write(*command).is_none()) {
+            note();
+        }
     } else if MONITOR == HMP
         // SAFETY: this is the type that QEMU declares, and an HMP handler's first argument is its monitor.
         && let Some(suspend) = unsafe { any_symbol::<extern "C" fn(*mut c_void) -> c_int>(c"monitor_suspend") }

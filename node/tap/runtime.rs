@@ -1,11 +1,19 @@
 //! Replacements for the few parts of the standard library that the tap needs.
 
+use super::syscall;
 use core::cell::{Cell, UnsafeCell};
-use core::ffi::c_int;
+use core::ffi::{c_int, c_long};
 use core::sync::atomic::{AtomicBool, Ordering};
+
+#[cfg(target_arch = "x86_64")]
+const SYS_IOCTL: c_long = 16;
+#[cfg(not(target_arch = "x86_64"))]
+const SYS_IOCTL: c_long = 29;
+const FIONREAD: c_long = 0x541b;
 
 unsafe extern "C" {
     fn abort() -> !;
+    fn dprintf(fd: c_int, format: *const core::ffi::c_char, ...) -> c_int;
     fn __errno_location() -> *mut c_int;
     fn heddle_thread_state() -> *const ThreadState;
 }
@@ -38,6 +46,15 @@ pub fn errno() -> c_int {
 pub fn set_errno(error: c_int) {
     // SAFETY: the C library returns a valid pointer for every thread.
     unsafe { *__errno_location() = error };
+}
+
+/// Prints `message` to standard error and ends QEMU, as QEMU does when its log lacks an event.
+pub fn fail(message: &str) -> ! {
+    // SAFETY: the format limits the text to its length.
+    unsafe {
+        dprintf(2, c"%.*s\n".as_ptr(), message.len() as c_int, message.as_ptr());
+        crate::_exit(1)
+    }
 }
 
 /// A value that is set once and then read by any thread.
@@ -80,4 +97,12 @@ impl<T> SetOnce<T> {
 fn panic(_: &core::panic::PanicInfo) -> ! {
     // SAFETY: `abort` has no preconditions.
     unsafe { abort() }
+}
+
+/// Returns the number of bytes that are waiting in the pipe `fd`.
+pub fn unread(fd: c_int) -> c_int {
+    let mut unread: c_int = 0;
+    // SAFETY: `FIONREAD` writes one `int`.
+    unsafe { syscall(SYS_IOCTL, c_long::from(fd), FIONREAD, &raw mut unread) };
+    unread
 }

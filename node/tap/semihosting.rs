@@ -9,10 +9,10 @@ mod handles;
 pub mod records;
 mod stdin;
 
-use super::exported::symbol;
+use super::exported::{function_bytes, symbol};
 use super::layout::Semihosting;
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
-use super::{_exit, File, Timespec, VCPU, budget, directory, header, is_recording, libc, usleep};
+use super::{File, Timespec, VCPU, budget, directory, header, is_recording, libc, usleep};
 use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ops::Range;
 use core::ptr::null_mut;
@@ -21,7 +21,6 @@ use records::Call;
 
 unsafe extern "C" {
     fn fileno(file: *mut File) -> c_int;
-    fn dladdr1(at: usize, info: *mut [usize; 4], extra: *mut *const [usize; 3], kind: c_int) -> c_int;
 }
 
 /// The value of the header's semihosting field if the guest may use the host's files and commands.
@@ -36,7 +35,6 @@ const STDERR: c_int = 2;
 const EPERM: c_int = 1;
 const EINTR: c_int = 4;
 const EAGAIN: c_int = 11;
-const RTLD_DL_SYMENT: c_int = 1;
 /// The offset of `st_size` in `struct stat`, in 64-bit words.
 const STAT_SIZE: usize = 6;
 /// The number of log bytes after which the vCPU's time slice ends.
@@ -52,15 +50,8 @@ pub fn start() -> Option<()> {
         return None;
     }
     handles::start();
-    let mut info = [0; 4];
-    let mut entry = core::ptr::null();
-    // SAFETY: `clock_start` is an `int64_t`. `info` has the size of `Dl_info`, and the last word of an ELF symbol is
-    // its size.
-    unsafe {
-        let code: usize = symbol(c"do_common_semihosting")?;
-        dladdr1(code, &raw mut info, &raw mut entry, RTLD_DL_SYMENT);
-        ELAPSED.set((code..code + entry.as_ref()?[2], symbol(c"clock_start")?))
-    }
+    // SAFETY: `clock_start` is an `int64_t`.
+    ELAPSED.set((function_bytes(c"do_common_semihosting")?, unsafe { symbol(c"clock_start")? }))
 }
 
 fn access() -> u64 {
@@ -134,10 +125,7 @@ fn on_fd(call: Call, fd: c_int, perform: impl FnOnce(c_int) -> i64) -> i64 {
 
 /// Ends a replay whose guest makes a call that is not in the log, as QEMU does for other missing events.
 fn diverge() -> ! {
-    let message = b"Missing semihosting call in the replay log\n";
-    write_all(STDERR, message.as_ptr().cast(), message.len());
-    // SAFETY: `_exit` has no preconditions.
-    unsafe { _exit(1) }
+    crate::runtime::fail("Missing semihosting call in the replay log")
 }
 
 /// Writes all bytes, even if QEMU has made `fd` non-blocking. Returns their number, or -1.

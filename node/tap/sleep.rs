@@ -11,20 +11,15 @@
 
 use super::libc::{self, close, lseek64, open64};
 use super::runtime::thread_state;
+use super::wake::{FUTEX_WAIT_PRIVATE, SLEEPER, SYS_FUTEX, WAKE_AT};
 use super::{
     AT, IOTHREAD, MAP, MAP_BYTES, MAP_SHARED, MONITOR, PROT_READ, Timespec, VCPU, deadlock, getenv, header,
     is_following, mmap64, prctl, syscall, thread, usleep,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicI64, AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, Ordering};
 
-#[cfg(target_arch = "x86_64")]
-const SYS_FUTEX: c_long = 202;
-#[cfg(not(target_arch = "x86_64"))]
-const SYS_FUTEX: c_long = 98;
-const FUTEX_WAIT_PRIVATE: c_int = 128;
-const FUTEX_WAKE_PRIVATE: c_int = 129;
 /// The maximum time for which the main loop is kept asleep while the log does not advance. The main loop then
 /// runs, so that it can answer monitor commands.
 static HOLD: Timespec = Timespec { seconds: 0, nanoseconds: 20_000_000 };
@@ -54,10 +49,6 @@ static HOLDS: AtomicPtr<u64> = AtomicPtr::new(null_mut());
 static HOLD_COUNT: AtomicU64 = AtomicU64::new(0);
 /// The index of the first range that the replay has not passed yet.
 static HOLD_NEXT: AtomicU64 = AtomicU64::new(0);
-/// The log offset at which to wake the main loop.
-static WAKE_AT: AtomicU64 = AtomicU64::new(u64::MAX);
-/// The futex on which the main loop sleeps.
-static SLEEPER: AtomicU32 = AtomicU32::new(0);
 /// One bit for each eventfd that the vCPU thread has signalled since the main loop was last put to sleep.
 static SIGNALLED: AtomicU64 = AtomicU64::new(0);
 /// The log offset at which the main loop's sleep last timed out. A timeout means that the guest is either
@@ -80,16 +71,6 @@ struct HoldRange {
     end: u64,
     /// Whether the range leads up to a shutdown event (see [`STRICT`]).
     is_strict: bool,
-}
-
-/// Wakes the main loop if it is waiting for the log to pass offset `at`.
-pub fn log_advanced(at: u64) {
-    if at > WAKE_AT.load(Ordering::SeqCst) {
-        WAKE_AT.store(u64::MAX, Ordering::SeqCst);
-        SLEEPER.store(0, Ordering::SeqCst);
-        // SAFETY: the futex word lives as long as the process.
-        unsafe { syscall(SYS_FUTEX, SLEEPER.as_ptr(), FUTEX_WAKE_PRIVATE, 1) };
-    }
 }
 
 /// Makes the main loop search all ranges again, because QEMU has loaded a snapshot and may have gone back in the log.
@@ -192,6 +173,7 @@ pub unsafe extern "C" fn ppoll(
     let nap;
     let mut time = time;
     if !MAP.load(Ordering::Relaxed).is_null() && thread() == IOTHREAD {
+        super::logged_commands::schedule_if_due();
         nap = next_nap();
         // SAFETY: `time` is null or points to a `timespec`.
         let wanted = unsafe { time.cast::<Timespec>().as_ref() };

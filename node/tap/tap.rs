@@ -171,30 +171,39 @@ macro_rules! next {
     }};
 }
 
+mod after_event;
 mod budget;
 mod chardev;
 mod condition;
 mod console;
 mod deadlock;
+mod debugger;
+mod devices;
 mod directory;
 mod exported;
 mod heap;
 mod input;
+mod internals;
 // Only the node uses some of the variants.
 #[allow(dead_code)]
 #[path = "../src/qemu/process/ring/layout.rs"]
 mod layout;
 mod libc;
+mod logged_commands;
 mod monitor;
 mod overlays;
+mod own_records;
 mod paused;
+mod reset;
 mod runtime;
 mod semihosting;
 mod sleep;
 mod symbol_table;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
+mod virtio_input;
 mod virtio_serial;
+mod wake;
 /// The tick counter can be trapped only on x86-64 hosts.
 #[cfg(not(target_arch = "x86_64"))]
 mod ticks {
@@ -216,6 +225,11 @@ fn is_recording() -> bool {
 
 fn is_following() -> bool {
     header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Follow as u32)
+}
+
+/// Returns whether the node has reported one of `devices`, which are bits of the header's field of that name.
+fn has_device(devices: u64) -> bool {
+    header().is_some_and(|header| header.devices.load(Ordering::Relaxed) & devices != 0)
 }
 
 /// Maps the shared file when the library is loaded, and writes the path of the executable into it. If QEMU is
@@ -358,6 +372,9 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     directory::prepare();
     chardev::register_at_start();
     virtio_serial::finish_loading_at_resume();
+    devices::take_over_at_start();
+    logged_commands::prepare();
+    reset::mark_resets();
     condition::preserve_across_snapshots();
     let holds_timers = paused::hold_timers().is_some();
     if let Some(header) = header().filter(|_| is_recording()) {
@@ -366,6 +383,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if is_recording() {
         budget::watch_shift();
         monitor::intercept();
+        debugger::watch();
     }
     LOG.store(stream, Ordering::Release);
     // QEMU's child processes must not load the tap.
@@ -440,7 +458,7 @@ fn read_byte() -> c_int {
     if let Some(header) = header() {
         header.log_offset.store(at + 1, Ordering::Release);
     }
-    sleep::log_advanced(at + 1);
+    wake::log_advanced(at + 1);
     c_int::from(byte)
 }
 

@@ -5,6 +5,7 @@
 //! vCPU from running. This module runs the timer when the guest resumes. The guest cannot observe the timer's effect.
 
 use super::exported::{any_symbol, at_stop_and_start};
+use super::internals::{Callback, Timer};
 use super::runtime::SetOnce;
 use super::{getenv, is_recording};
 use core::ffi::{c_int, c_void};
@@ -16,22 +17,8 @@ const GUEST_CLOCK: c_int = 1;
 /// The time for which the device sets its timer.
 const DUE_AT: i64 = 1;
 
-type Callback = Option<extern "C" fn(*mut c_void)>;
-
-/// `QEMUTimer`.
-#[repr(C)]
-struct Timer {
-    expire_time: i64,
-    list: *mut c_void,
-    callback: Callback,
-    opaque: *mut c_void,
-    next: *mut Timer,
-    attributes: c_int,
-    scale: c_int,
-}
-
 struct Qemu {
-    init: extern "C" fn(*mut Timer, *mut c_void, c_int, c_int, c_int, Callback, *mut c_void),
+    init: extern "C" fn(*mut Timer, *mut c_void, c_int, c_int, c_int, Option<Callback>, *mut c_void),
     set: extern "C" fn(*mut Timer, i64),
     delete: extern "C" fn(*mut Timer),
     icount: extern "C" fn() -> u64,

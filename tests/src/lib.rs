@@ -333,7 +333,7 @@ pub async fn copy(
     let reads = RecordingId::from_slice(&row.recording).unwrap();
     let mut cache = BlockCache::new(store.reading(reads));
     let named = manifest.clone();
-    let named = tokio::task::spawn_blocking(move || blocks_of(&named, &places, &mut cache).unwrap());
+    let named = tokio::task::spawn_blocking(move || blocks_of(&named, &places, vec![], &mut cache).unwrap());
     let named = named.await.unwrap();
     let blocks = store.reading(reads).get_blocks(&named).await.unwrap();
     store.put_blocks(id, named.into_iter().zip(blocks)).await.unwrap();

@@ -263,8 +263,13 @@ pub struct BenchVerify {
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchExec {
     /// Number of pairs of runs. The median is reported.
+    ///
+    /// The Linux guest runs in at most five pairs.
     #[arg(long, default_value_t = 11, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
+    /// Directory of the Linux guest that `tests/foreign-guests devices` creates.
+    #[arg(long, value_name = "DIR", default_value = "target/guests")]
+    pub guests: PathBuf,
 }
 
 /// The arguments of `heddle bench query`.

@@ -39,6 +39,12 @@ pub struct Exec {
     /// The exit code is 6 or 8 if a replay is inconclusive, and 4 if the command started no guest through a stand-in.
     #[arg(long)]
     pub verify: bool,
+    /// Also record the guests that the command starts with this QEMU program by its path (repeatable).
+    ///
+    /// The command then runs in a private mount namespace, where a stand-in takes the program's place. Unless you are
+    /// root, that needs a user namespace, in which sudo does not work and other users' files belong to nobody.
+    #[arg(long, value_name = "FILE")]
+    pub qemu: Vec<PathBuf>,
     /// Command to run, and its arguments.
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,

@@ -181,7 +181,7 @@ pub struct RecordQemu {
     /// By default, Heddle replaces KVM, multiple CPUs, `-cpu host` and `sleep=off` with settings that it can record,
     /// and prints a note.
     ///
-    /// This option also rejects `-no-shutdown`, and devices that do not replay, such as nvme.
+    /// This option also rejects `-no-shutdown`, and devices that do not replay, such as usb-ehci.
     #[arg(long)]
     pub strict: bool,
     /// Copy the guest's disk and flash writes to the image files when the guest ends.
@@ -194,6 +194,11 @@ pub struct RecordQemu {
     /// cannot be copied, Heddle exits with 1 unless the guest itself failed.
     #[arg(long, conflicts_with_all = ["on_cluster", "repeat"])]
     pub write_back: bool,
+    /// Let the runs of `--repeat` write to the guest's shared folders, which are otherwise read-only in those runs.
+    ///
+    /// All runs write to the same directories, so add `--jobs 1` unless they can do that at the same time.
+    #[arg(long)]
+    pub write_shared: bool,
     /// QEMU program and its options.
     #[arg(last = true, required = true, value_name = "QEMU_COMMAND")]
     pub command: Vec<String>,

@@ -2,7 +2,7 @@
 
 use super::channel::{Message, encode_arguments};
 use super::script::Script;
-use super::{exit_like, recorder, report};
+use super::{cover, exit_like, recorder, report};
 use crate::exit::UNEXPECTED;
 use crate::output::eprint_line;
 use crate::process::signals::Signals;
@@ -51,6 +51,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> u8 {
 
 fn run(path: &Path, arguments: &[OsString]) -> Result<u8> {
     let script = Script::load(path)?;
+    let path = &cover::uncover(&script, path)?;
     // If the real QEMU is a wrapper that searches the `PATH`, it must not find a stand-in again.
     let search_path = std::env::var_os("PATH").and_then(|dirs| {
         let is_ours = |dir: &Path| {

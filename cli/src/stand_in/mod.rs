@@ -10,6 +10,7 @@
 //! killed the front. With `-daemonize`, the front exits early, and a *daemon* has the process id instead.
 
 mod channel;
+pub mod cover;
 pub mod daemon;
 pub mod front;
 mod link;

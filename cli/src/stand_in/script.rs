@@ -42,6 +42,9 @@ pub struct Settings {
     pub is_strict: bool,
     /// The variables that the recorder needs, even if the harness changes or clears the environment.
     pub environment: BTreeMap<String, String>,
+    /// The QEMU programs at whose paths the harness finds stand-ins.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub covered: Vec<PathBuf>,
 }
 
 impl Settings {
@@ -59,8 +62,13 @@ impl Settings {
             tls: tls.map(absolute).transpose()?,
             labels: parse_labels(&options.labels)?,
             is_strict: options.strict,
-            environment: BTreeMap::new(),
+            ..Settings::default()
         })
+    }
+
+    /// Reads the settings that `heddle exec` has saved.
+    pub fn load(run_dir: &Path) -> Option<Settings> {
+        serde_json::from_slice(&std::fs::read(run_dir.join(SETTINGS_FILE)).ok()?).ok()
     }
 
     /// Saves the settings for all stand-ins of one `heddle exec`.
@@ -111,8 +119,7 @@ impl Script {
         let mut script: Script = serde_json::from_str(json)
             .with_context(|| format!("{} is damaged; write it again with `heddle shim`", path.display()))?;
         let run_dir = script.run_dir.take().or_else(|| std::env::var_os(RUN_VARIABLE).map(PathBuf::from));
-        let saved = run_dir.as_ref().and_then(|dir| std::fs::read(dir.join(SETTINGS_FILE)).ok());
-        if let Some(run) = saved.and_then(|json| serde_json::from_slice(&json).ok()) {
+        if let Some(run) = run_dir.as_deref().and_then(Settings::load) {
             let own = std::mem::replace(&mut script.settings, run);
             script.settings.is_strict |= own.is_strict;
             for (key, value) in own.labels {

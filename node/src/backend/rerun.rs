@@ -7,14 +7,16 @@ use crate::chaos;
 use crate::disk_image::DiskImage;
 use crate::input_script::SharedScript;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::record::{Caller, Planned, QemuRequest, SourceLocks};
+use crate::qemu::record::{Caller, EarlySockets, NO_SHARED_FOLDERS, Planned, QemuRequest, SourceLocks};
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Manifest;
 use heddle_proto::manifest::{Device, HOLD, Image};
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::query::SymbolFile;
 use heddle_proto::run::{GuestPlan, RunFailure, RunOptions, RunOutcome, TEMPLATE, slot_of};
-use heddle_qemu::command::{CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, is_console_on_stdio};
+use heddle_qemu::command::{
+    CONSOLE_FILE, Disk, HostArgument, Plan, StateSource, has_shared_folders, is_console_on_stdio,
+};
 use heddle_qemu::{allowlist, semihosting};
 use heddle_replay_engine::Build;
 use heddle_replay_engine::io::RecordControls;
@@ -181,6 +183,7 @@ pub(super) async fn qemu(
     // The manifest is untrusted input, so check its QEMU arguments against the allowlist.
     allowlist::check(&spec.arguments)?;
     allowlist::check_icount(&spec.icount)?;
+    ensure!(!has_shared_folders(&spec.arguments), NO_SHARED_FOLDERS);
     let blocks = &blocks.reading(manifest.id);
     let path_for = |slot: &str, image: &Image| -> Result<PathBuf> {
         let dir = rerun.dir.join(slot);
@@ -241,7 +244,13 @@ pub(super) async fn qemu(
     let request = QemuRequest {
         name: rerun.name(manifest),
         labels: rerun.labels(manifest),
-        planned: Planned { build, plan, temp_dir: None, locks: SourceLocks::default() },
+        planned: Planned {
+            build,
+            plan,
+            temp_dir: None,
+            locks: SourceLocks::default(),
+            early_sockets: EarlySockets::default(),
+        },
         snapshot_every,
         last_snapshot: true,
         keep_last: None,

@@ -3,6 +3,7 @@
 
 use crate::blocks::BlockCache;
 use crate::control::Control;
+use crate::disk_image::DiskImage;
 use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::event_reader::EventReader;
@@ -15,10 +16,10 @@ use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::QemuSpan;
 use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use heddle_proto::manifest::MANIFEST_VERSION;
-use heddle_proto::qemu::QemuSpec;
+use heddle_proto::manifest::{Image, MANIFEST_VERSION};
+use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::verdict::TaskResult;
-use heddle_proto::{EmulatorSpec, Event, Hash, Manifest, Position, RecordingId};
+use heddle_proto::{Body, EmulatorSpec, Event, Hash, Manifest, Position, QemuEvent, RecordingId};
 use heddle_qemu::command::{PlanMode, Target, plan};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use heddle_store::StoreClient;
@@ -34,10 +35,13 @@ const POLL: Duration = Duration::from_millis(4);
 /// The stall timeout of the self-test, which is shorter than that of a real replay.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The devices that the tap drives. Each has a check of the same name.
+pub const DEVICES: [&str; 2] = ["9p", "nvme"];
+
 /// The result of one check.
 #[derive(Clone, Debug)]
 pub struct Check {
-    /// The name of the check: `record` (which includes saving snapshots), `replay` or `restore`.
+    /// The name of the check: `record` (which includes saving snapshots), `replay`, `restore`, or one of [`DEVICES`].
     pub name: &'static str,
     /// The duration of the check, or the reason why it failed.
     pub result: Result<Duration, String>,
@@ -110,7 +114,7 @@ struct TestRecording {
     from_snapshot: Result<QemuSpan, String>,
 }
 
-/// Runs the checks on a build in order and returns their results. Stops at the first failure.
+/// Runs the checks on a build in order and returns their results. Stops if the build cannot record or replay.
 pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
     let mut checks = vec![];
     let mut run = |name: &'static str, step: &mut dyn FnMut() -> Result<()>| -> bool {
@@ -124,7 +128,11 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
     };
     let mut recorded = None;
     let is_recorded = run("record", &mut || {
-        recorded = Some(record(build)?);
+        let guest = SelfTest::for_arch(&build.arch);
+        recorded = Some(record(
+            build,
+            guest.with_context(|| format!("there is no self-test guest for {}", build.arch))?,
+        )?);
         Ok(())
     });
     let Some(recorded) = recorded.filter(|_| is_recorded) else { return checks };
@@ -147,39 +155,43 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
                     .map_err(|reason| anyhow!("QEMU cannot save snapshots: {reason}"))?,
             )
         });
+        for device in DEVICES {
+            let Some(guest) = SelfTest::for_device(&build.arch, device, &std::env::temp_dir()) else { break };
+            run(device, &mut || verify(&record(build, guest.clone())?.span));
+        }
     }
     checks
 }
 
-fn record(build: &QemuBuild) -> Result<TestRecording> {
-    let SelfTest { image, arguments: line, snapshot_icounts: places } = SelfTest::for_arch(&build.arch)
-        .with_context(|| format!("there is no self-test guest for {}", build.arch))?;
-    let line: Vec<String> =
-        line.split(' ').chain(["-nographic", "-nic", "none"]).map(ToString::to_string).collect();
+fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording> {
+    let SelfTest { image, arguments, snapshot_icounts: places, ends_with_output } = guest;
+    let line = [arguments, vec!["-nic".into(), "none".into()]].concat();
     let plan = plan(&line, Target { arch: &build.arch, dialect: build.dialect()?, mode: PlanMode::Strict })?;
+    let file =
+        Image { hash: Hash::of(&image), bytes: image.len() as u64, index: Hash::ZERO, name: "guest".into() };
+    let disk = QemuDisk { image: file.clone(), format: "raw".into(), guest_bytes: file.bytes };
     let spec = QemuSpec {
         version: build.version.clone(),
         program: build.binary_name.clone(),
         machine_type: String::new(),
-        arguments: plan.arguments,
-        files: vec![heddle_proto::manifest::Image {
-            hash: Hash::of(&image),
-            bytes: image.len() as u64,
-            index: Hash::ZERO,
-            name: "guest".into(),
-        }],
+        arguments: plan.arguments.clone(),
+        files: vec![file],
         firmware: vec![],
-        disks: vec![],
+        disks: vec![disk; plan.disks.len()],
         state: None,
         icount: with_zeroed_slack(&plan.icount),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };
-    let contents = Contents { files: vec![image], ..Contents::default() };
+    let disks = vec![DiskImage::from(image.clone()); plan.disks.len()];
+    let contents = Contents { files: vec![image], disks, ..Contents::default() };
+    // A shared folder needs its live form, but that of a disk would need a commit layer.
+    let arguments = if plan.disks.is_empty() { plan.live_arguments() } else { plan.arguments };
+    let live = QemuSpec { arguments, ..spec.clone() };
     let scratch = Scratch::for_replay(&spec, &contents, None)?;
     let dialect = build.dialect()?;
     let mut process =
-        Process::start(Launch { stdin: Stdio::piped(), ..build.launch_for_recording(&spec, &scratch)? })?;
+        Process::start(Launch { stdin: Stdio::piped(), ..build.launch_for_recording(&live, &scratch)? })?;
     let mut qmp = process.qmp()?;
     let blocked = qmp.blocked_reasons()?.join("; ");
     let mut reader = EventReader::new(
@@ -194,9 +206,12 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
     while saved.len() < places.len() {
         process.tail()?;
         events.extend(reader.take(&mut process.ring)?);
-        if reader.position().icount > places[saved.len()] {
+        let is_output = |event: &Event| matches!(event.body, Body::Qemu(QemuEvent::CharWrite { .. }));
+        if reader.position().icount > places[saved.len()]
+            && (!ends_with_output || events.iter().any(is_output))
+        {
             let name = ["middle", "end"][saved.len()];
-            process.stop_guest(&mut qmp)?;
+            process.stopper()?.stop_guest(&mut qmp)?;
             if !blocked.is_empty() || qmp.try_save(name)? {
                 saved.push(name);
             }
@@ -247,8 +262,8 @@ fn record(build: &QemuBuild) -> Result<TestRecording> {
             from_snapshot: Err(blocked),
         });
     }
-    let mut middle = capture(&mut Tracker::default(), "middle", &scratch.vm_state(), &[])?;
-    let end = capture(&mut Tracker::default(), "end", &scratch.vm_state(), &[])?;
+    let mut middle = capture(&mut Tracker::default(), "middle", &scratch.vm_state(), &scratch.overlays)?;
+    let end = capture(&mut Tracker::default(), "end", &scratch.vm_state(), &scratch.overlays)?;
     let _ = qmp.command("quit", serde_json::json!({}));
     let end_event = reader.event_at(end.root.log_offset);
     let end = end.finish(end_event);

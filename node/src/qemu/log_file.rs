@@ -9,10 +9,11 @@ use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, EmulatorSpec, Event, Position, QemuEvent, RecordingId, Role};
-use heddle_qemu::command::{CONSOLE_FILE, chardevs_to_register};
+use heddle_qemu::command::{CONSOLE_FILE, chardevs_to_register, has_shared_folders};
 use heddle_qemu::feed::header;
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::infer_role;
+use heddle_qemu::tap_record::TapRecord;
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -99,6 +100,8 @@ fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
 
 /// Encodes events in QEMU's log file format.
 pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
+    let is_reset = |event: &Event| matches!(TapRecord::from_event(&event.body), Some((TapRecord::Reset, _)));
+    let events = &Vec::from_iter(events.iter().filter(|event| !is_reset(event)).cloned());
     ensure!(
         spec.state.is_none(),
         "the recording starts from a saved state, which a QEMU log cannot hold; run `heddle export` without --qemu-log"
@@ -110,6 +113,11 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     ensure!(
         !heddle_qemu::semihosting::is_enabled(&spec.arguments),
         "the recording uses semihosting, so plain QEMU would repeat the guest's file writes and commands on this host; run `heddle export` without --qemu-log"
+    );
+    ensure!(
+        !has_shared_folders(&spec.arguments)
+            && events.iter().all(|event| TapRecord::from_event(&event.body).is_none()),
+        "the recording has a shared folder, NVMe or a monitor command, which plain QEMU cannot replay; run `heddle export` without --qemu-log"
     );
     let dialect = dialect_for_version(&spec.version)?;
     let mut log = header(dialect).to_vec();

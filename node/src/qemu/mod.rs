@@ -19,6 +19,7 @@ pub mod record;
 pub(crate) mod registers;
 pub mod replay;
 pub mod self_test;
+pub mod shared_folder;
 pub mod snapshot;
 pub mod span;
 pub(crate) mod stall;

@@ -10,6 +10,7 @@ pub mod qmp;
 pub mod ring;
 pub mod sandbox;
 pub mod scratch;
+pub mod stopper;
 pub mod stopwatch;
 
 use crate::error::Inconclusive;
@@ -17,6 +18,7 @@ use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::{Ring, Stage, TapMode, write_tap};
 use crate::qemu::process::sandbox::{SandboxPolicy, Starter};
 use crate::qemu::process::scratch::socket_value;
+use crate::qemu::process::stopper::Stopper;
 use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
@@ -26,8 +28,6 @@ use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-use rustix::time::{ClockId, clock_gettime};
-use serde_json::json;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -55,9 +55,6 @@ const STDERR_BYTES_MAX: u64 = 64 << 10;
 const DISK_IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The additional wait that lets QEMU's main loop handle the completed requests.
 const COMPLETION_DELAY: Duration = Duration::from_millis(5);
-/// The maximum wait for QEMU's clock to freeze, which can take long on an overloaded host.
-const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
-const FREEZE_POLL: Duration = Duration::from_micros(200);
 /// The number of the futex system call, as it appears at the start of `/proc/PID/task/TID/syscall`.
 const FUTEX: &str = if cfg!(target_arch = "x86_64") { "202 " } else { "98 " };
 /// The number of bytes that are read from a log file at a time.
@@ -190,6 +187,7 @@ impl Process {
         let stderr = File::open(stderr).context("cannot open the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
         host_access::configure(&launch, &ring, &mut command)?;
+        device_log::configure(&launch.arguments, launch.is_tapped, &ring)?;
         let chardevs = if launch.logs_devices { chardevs_to_register(&launch.arguments) } else { vec![] };
         if launch.is_tapped {
             command
@@ -259,7 +257,9 @@ impl Process {
             _core: None,
             _starter: starter,
         };
-        process.limit(launch.memory_bytes, launch.mode);
+        // The tap maps the log of a replay, which has all the data that the guest read from shared folders.
+        let log_bytes = launch.log.metadata().map_or(0, |log| log.len());
+        process.limit(launch.memory_bytes.saturating_mul(2).saturating_add(log_bytes), launch.mode);
         if launch.is_pinned {
             process._core = process.pin();
         }
@@ -312,8 +312,8 @@ impl Process {
         Pid::from_child(&self.child)
     }
 
-    fn limit(&self, memory_bytes: u64, mode: TapMode) {
-        let memory = memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
+    fn limit(&self, mapped_bytes: u64, mode: TapMode) {
+        let memory = mapped_bytes.saturating_add(OVERHEAD_BYTES);
         // Only replays of finished logs have a CPU limit, because a user may record for any length of time.
         let cpu = (mode == TapMode::Replay).then_some(CPU_SECONDS_MAX);
         for (resource, limit) in
@@ -449,47 +449,9 @@ impl Process {
         Some(read_stat(Path::new(&format!("/proc/{}", self.child.id())))?.cpu.as_secs_f64())
     }
 
-    /// Pauses a guest that is being recorded, in a way that keeps the log replayable.
-    ///
-    /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. One of them
-    /// ends a clock warp, in which QEMU advances the virtual clock of an idle guest. If that timer fires
-    /// during the pause, it discards the time that the guest was idle. A replay does not pause there and adds
-    /// that time, so it would diverge.
-    ///
-    /// No timer may therefore become due between QEMU's last run of its timers and the pause. To ensure this,
-    /// the preloaded tap library freezes QEMU's clock, and QEMU runs the timers that are already due before
-    /// it pauses.
-    pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<()> {
-        self.ring.freeze_clock(true)?;
-        let stopped = self.stop_with_frozen_clock(qmp);
-        self.ring.freeze_clock(false)?;
-        stopped
-    }
-
-    fn stop_with_frozen_clock(&self, qmp: &mut Qmp) -> Result<()> {
-        // QEMU's main loop runs its timers after answering a command and before reading the next one.
-        qmp.status()?;
-        let start_time = Instant::now();
-        // Wait for the clock to freeze. Only the preloaded tap library can freeze it, so skip the wait for a
-        // QEMU without the tap.
-        while self.tail.is_none() && start_time.elapsed() < FREEZE_TIMEOUT {
-            let now = clock_gettime(ClockId::Monotonic);
-            let now = Duration::new(now.tv_sec as u64, now.tv_nsec as u32).as_nanos() as u64;
-            match self.ring.frozen_at()? {
-                Some(limit) if limit <= now => break,
-                Some(_) => std::thread::sleep(FREEZE_POLL),
-                None => {
-                    // A second status query ensures that QEMU has run its timers once more. If QEMU has not
-                    // read the clock by then, it has no timers that could fire.
-                    qmp.status()?;
-                    if self.ring.frozen_at()?.is_none() {
-                        break;
-                    }
-                }
-            }
-        }
-        qmp.status()?;
-        qmp.command("stop", json!({})).map(drop)
+    /// Returns the handle with which any thread can pause the guest while it is being recorded.
+    pub fn stopper(&self) -> Result<Stopper> {
+        Ok(Stopper::new(self.ring.try_clone()?, self.tail.is_none()))
     }
 
     /// Waits until QEMU's disk requests appear to have completed. The guest must be paused, so that it issues

@@ -10,18 +10,22 @@ mod initial_state;
 mod input;
 mod lock;
 mod manifest;
+mod outcome;
 mod planned;
+mod replies;
 mod run;
 mod run_state;
+mod session;
 mod source_locks;
 mod trap_loop;
 mod user_snapshots;
 mod write_back;
 
 pub use caller::{Caller, QemuExit};
+pub use chardev::EarlySockets;
 pub use image_format::format_warnings;
 pub(super) use manifest::prepare;
-pub use manifest::store_guest;
+pub use manifest::{NO_SHARED_FOLDERS, store_guest};
 pub use planned::{MissingFile, Planned, RejectedByQemu, plan};
 pub use source_locks::SourceLocks;
 pub use trap_loop::TrapLoopDetector;
@@ -32,16 +36,18 @@ use crate::delivery::Recorded;
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
 use crate::qemu::record::chardev::Chardevs;
-use crate::qemu::record::driver::{Driver, NO_STOP, StartError};
+use crate::qemu::record::driver::{Driver, NO_STOP};
 use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::manifest::prepare_request;
+use crate::qemu::record::outcome::StartError;
+use crate::qemu::record::replies::ReplyUploader;
 use crate::qemu::record::run::PreparedRun;
 use crate::qemu::record::run_state::ExitRules;
 use crate::qemu::span::PROLOGUE_EVENTS;
-use crate::user_settings::with_user_umask;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
 use heddle_proto::Position;
+use heddle_qemu::command::has_shared_folders;
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -100,7 +106,7 @@ pub async fn record(
     let manifest = prepare_request(store, &request).await?;
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
     // Open the user's connections last, because a caller may run plain QEMU instead after an earlier error.
-    let chardevs = open_chardevs(&request).await?;
+    let chardevs = open_chardevs(&mut request).await?;
     let id = manifest.id;
     let name = manifest.name.clone();
     let mut series =
@@ -116,8 +122,14 @@ pub async fn record(
     }
     let Console { input, output, stop: stop_requests } = console;
     let (input, _input_task) = forward_requests(input, stop_requests, stop.clone());
+    let has_shared_folders = has_shared_folders(&request.planned.plan.arguments);
+    // With `--keep-last`, two recordings would have to own each block, so the replies stay in their logs.
+    let stores_replies = has_shared_folders && request.keep_last.is_none();
+    let replies = stores_replies.then(|| ReplyUploader::start(store.clone(), id, series.writer()));
     let driver = Driver {
         out: series.writer(),
+        replies: replies.transpose()?,
+        has_shared_folders,
         watermarks: watermarks.clone(),
         stop: stop.clone(),
         snapshot_every: request.snapshot_every,
@@ -187,9 +199,10 @@ pub async fn record(
 }
 
 /// Opens the host's side of the guest's character devices, and prints QEMU's notices about them.
-async fn open_chardevs(request: &QemuRequest) -> Result<Chardevs> {
+async fn open_chardevs(request: &mut QemuRequest) -> Result<Chardevs> {
     let plan = request.planned.plan.clone();
-    let chardevs = tokio::task::spawn_blocking(move || with_user_umask(|| Chardevs::open(&plan))).await??;
+    let early = std::mem::take(&mut request.planned.early_sockets);
+    let chardevs = tokio::task::spawn_blocking(move || Chardevs::open(&plan, early)).await??;
     if let Some(mut stderr) = request.caller.stderr.as_ref() {
         for notice in chardevs.notices() {
             let _ = writeln!(stderr, "{}: {notice}", request.planned.build.binary_name);

@@ -1,16 +1,21 @@
 //! The guests with which `heddle doctor` tests a QEMU, one for each target architecture.
 
+mod devices;
+
 use bytes::Bytes;
 use heddle_replay_engine::guest::{TICK_ARM_ELF, TICK_ARM64_ELF, TICK_ELF, TICK_RISCV_ELF};
 
 /// A self-test guest.
+#[derive(Clone)]
 pub struct SelfTest {
     /// The contents of the guest's image file.
     pub image: Bytes,
     /// The QEMU arguments that select the board and load the image from a file named `guest`.
-    pub arguments: &'static str,
+    pub arguments: Vec<String>,
     /// The icounts after which the test saves snapshots: one in the middle of the run and one near its end.
     pub snapshot_icounts: [u64; 2],
+    /// Whether the guest prints a character when it has done its work. The snapshots wait for that.
+    pub ends_with_output: bool,
 }
 
 const MIPS: &str = "24420001 1000fffe 00000000";
@@ -81,6 +86,7 @@ impl SelfTest {
                 (Bytes::from(image), *line, [2_000_000, 150_000_000])
             }
         };
-        Some(SelfTest { image, arguments: line, snapshot_icounts: places })
+        let arguments = line.split(' ').chain(["-nographic"]).map(String::from).collect();
+        Some(SelfTest { image, arguments, snapshot_icounts: places, ends_with_output: false })
     }
 }

@@ -10,6 +10,7 @@ use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
+use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::difference::{Difference, difference};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
 use crate::qemu::target::is_cortex_m;
@@ -375,7 +376,14 @@ impl QemuSpan {
         file.write_all_at(&header(dialect), 0).with_context(context)?;
         let before = feed.offset().saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
         file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
-        file.write_all_at(feed.bytes(), feed.offset()).with_context(context)
+        let mut pieces = feed.pieces().into();
+        let mut offset = feed.offset();
+        while offset < feed.next_offset() {
+            let bytes = join_next(&mut pieces, &self.blocks)?;
+            file.write_all_at(&bytes, offset).with_context(context)?;
+            offset += bytes.len() as u64;
+        }
+        Ok(())
     }
 
     /// Writes the span's files to a scratch directory and starts QEMU there. This call blocks, so it must not

@@ -335,7 +335,11 @@ impl Stepper {
     /// Returns an error if QEMU cannot save this machine's state.
     pub fn ensure_savable(&mut self) -> Result<()> {
         let blocked = self.qmp.blocked_reasons()?;
-        ensure!(blocked.is_empty(), "QEMU cannot save this machine's state: {}", blocked.join("; "));
+        ensure!(
+            blocked.is_empty(),
+            "QEMU cannot save this machine's state: {}; gdb and snapshots need that, but queries and `heddle state` do not",
+            blocked.join("; ")
+        );
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::{Body, Event, Manifest, Role};
+use heddle_qemu::shared_folder::StoredReply;
 use heddle_store::StoreClient;
 use heddle_store::log::LogReader;
 use serde::{Serialize, Serializer};
@@ -138,7 +139,13 @@ impl Buffer {
         };
         self.events_read = first + events.len() as u64;
         let is_compared = |event: &Event| with_digests || !matches!(event.body, Body::Digest { .. });
-        self.events.extend((first..).zip(events).filter(|(_, event)| is_compared(event)));
+        // The same 9p reply can have its data in one log, and in blocks for the other.
+        let stored = |event: Event| match StoredReply::split(&event.body) {
+            Some((reply, _)) => Event { body: reply.to_event(), ..event },
+            None => event,
+        };
+        self.events
+            .extend((first..).zip(events.into_iter().map(stored)).filter(|(_, event)| is_compared(event)));
     }
 
     fn has_lookahead(&self) -> bool {

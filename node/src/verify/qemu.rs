@@ -12,13 +12,14 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::replay::tracer::Tracer;
 use crate::qemu::replay::watch::Watch;
 use crate::qemu::replay::{CONSOLE_BYTES_MAX, conclude};
+use crate::qemu::shared_folder::join_next;
 use crate::qemu::span::{QemuSpan, RunningReplay, ensure_decoded};
 use crate::verify::live_log::LiveLog;
 use anyhow::{Context, Result};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, Position, Role};
 use heddle_qemu::feed::growing::{FeedPart, GrowingFeed};
-use heddle_qemu::feed::header;
+use heddle_qemu::feed::{Piece, header};
 use std::collections::VecDeque;
 use tokio::task::spawn_blocking;
 
@@ -88,6 +89,8 @@ struct Feeder {
     feed: GrowingFeed,
     /// The bytes that did not fit into the tap's ring yet.
     unsent: VecDeque<u8>,
+    /// The pieces that follow `unsent`.
+    pieces: VecDeque<Piece>,
     /// The number of snapshots that were known when the events at their positions were fed.
     known_snapshots: usize,
     /// The number of stored snapshots at the last attempt to take a part of the feed.
@@ -104,6 +107,7 @@ impl Feeder {
             waits_for_snapshots,
             feed: GrowingFeed::default(),
             unsent: VecDeque::new(),
+            pieces: VecDeque::new(),
             known_snapshots: 0,
             stored_snapshots: 0,
             is_finished: false,
@@ -115,18 +119,22 @@ impl Feeder {
         self.log.refresh()?;
         if !self.is_finished
             && self.unsent.is_empty()
+            && self.pieces.is_empty()
             && tracer.backlog() < BACKLOG_EVENTS_MAX
             && let Some(FeedPart { first_event, events, feed }) = self.next_part()?
         {
             self.log.take_slot()?;
             limit_console(started)?;
             started.add_holds(&feed)?;
-            self.unsent.extend(feed.bytes());
+            self.pieces = feed.pieces().into();
             if self.is_finished {
                 tracer.add_last(first_event, events.into(), feed, self.span.to);
             } else {
                 tracer.add(first_event, events.into(), feed);
             }
+        }
+        if self.unsent.is_empty() {
+            self.unsent = join_next(&mut self.pieces, self.span.blocks())?.into();
         }
         if !self.unsent.is_empty() {
             let sent = started.process.ring.feed(self.unsent.as_slices().0)?;

@@ -5,8 +5,8 @@
 //! to read it. The tap therefore tells the node when the guest first reads, and waits for the input to arrive.
 
 use super::STDIN;
-use crate::input::unread;
 use crate::libc::poll;
+use crate::runtime::unread;
 use crate::{header, usleep};
 use core::ffi::c_int;
 use core::sync::atomic::{AtomicU32, Ordering};

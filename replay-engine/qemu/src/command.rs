@@ -17,15 +17,20 @@ mod machine;
 mod network;
 mod plan;
 mod semihosting;
+mod shared_folders;
+mod spelling;
 mod tables;
 pub mod validity;
 
 pub use channel::{Address, Backend, Channel, OutputFile, Port, PortKind, Socket, StdinUse};
 pub use console::{
     CONSOLE_FILE, GATE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
+    is_virtio_on_stdio,
 };
+pub use devices::has_nvme;
 pub use lifecycle::Lifecycle;
 pub use plan::{Disk, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
+pub use shared_folders::has_shared_folders;
 
 use super::log::Dialect;
 use super::options::{
@@ -153,6 +158,9 @@ pub(super) fn join(pairs: &[(String, String)]) -> String {
 /// Parses the user's QEMU arguments, which exclude the program name. On failure, returns all rejected options
 /// at once.
 pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
+    let json_device =
+        arguments.windows(2).find(|pair| pair[0].ends_with("-device") && pair[1].starts_with('{'));
+    let arguments = &spelling::normalize(arguments, is_known);
     let mut refused = validity::refusals(arguments, target.mode);
     let arguments = &disks::with_drives(arguments);
     let state_options = ["-loadvm", "-incoming", "--loadvm", "--incoming"];
@@ -221,6 +229,11 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     refused.extend(planner.connect_chardevs());
     refused.extend(planner.join_legacy_networks().err());
     refused.extend(planner.check_default_usb().err());
+    // QEMU would create that device after the disk, and the order determines their bus addresses.
+    if let Some(option) = json_device.filter(|_| !planner.virtio_disks.is_empty()) {
+        let reason = "JSON cannot be combined with a drive that has the virtio interface; use NAME,key=value";
+        refused.extend(refuse::<()>(option.join(" "), reason).err());
+    }
     match planner.finish() {
         Ok(plan) => {
             // Check the allowlist now, although the worker node checks it too, so that the user sees a
@@ -238,10 +251,10 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
 const UNKNOWN: &str = "heddle does not know this option and cannot tell whether it replays correctly";
 
 /// The options that [`Planner::option`] handles in addition to those in the tables of [`crate::options`].
-const KNOWN: [&str; 28] = [
+const KNOWN: [&str; 30] = [
     "M", "machine", "accel", "m", "smp", "icount", "rtc", "display", "serial", "parallel", "monitor",
     "chardev", "drive", "cdrom", "device", "netdev", "nic", "net", "object", "fw_cfg", "pflash", "fda",
-    "fdb", "sd", "mtdblock", "loadvm", "incoming", "action",
+    "fdb", "sd", "mtdblock", "loadvm", "incoming", "action", "fsdev", "virtfs",
 ];
 
 fn is_known(name: &str) -> bool {
@@ -385,6 +398,11 @@ impl<'a> Planner<'a> {
             "global" if value.contains('/') => {
                 refuse(option_text(), "a host file named in a property cannot be stored with the recording")
             }
+            "global"
+                if value.contains("nvme") && devices::NVME_REFUSED.iter().any(|key| value.contains(key)) =>
+            {
+                refuse(option_text(), devices::NVME_REASON)
+            }
             "audiodev" if !value.starts_with("none") => {
                 refuse(option_text(), "only -audiodev none is known to replay correctly")
             }
@@ -455,6 +473,8 @@ impl<'a> Planner<'a> {
             "mtdblock" => self.shorthand_drive(value, "mtd", None),
             "pflash" => self.shorthand_drive(value, "pflash", None),
             "device" => self.device(value),
+            "fsdev" => self.file_system(value),
+            "virtfs" => self.shared_folder(value),
             "netdev" => self.netdev(value),
             "nic" | "net" => self.nic(name, value),
             "object" => self.object(value),

@@ -8,6 +8,7 @@
 //!   instructions executed before it, so a replay would shut down too early.
 //! - Events that the vCPU thread logged between a reset request and the reset are moved before the request,
 //!   because the main loop would not wait for them in a replay.
+//! - A stored 9p reply is expanded. The feed only names its blocks, and the caller inserts their contents.
 //!
 //! Each event keeps its original index, so that an offset in the feed can be mapped to a position in the
 //! recording.
@@ -15,6 +16,8 @@
 pub mod growing;
 
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
+use crate::shared_folder::{BlockPart, StoredReply};
+use crate::tap_record::TapRecord;
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
 /// The byte range of an event in the feed (the log file that QEMU replays).
@@ -33,7 +36,7 @@ pub struct EventRange {
 ///
 /// # Invariants
 ///
-/// - The bytes are whole records. They end with END, except in the parts of a [`growing::GrowingFeed`] before the last
+/// - The bytes and the blocks between them are whole records. They end with END, except in the parts of a [`growing::GrowingFeed`] before the last
 ///   one, and in the default feed, which is empty.
 /// - Each event that was not skipped has exactly one range within those bytes. The ranges ascend and do not overlap,
 ///   but the events' indexes need not ascend, because some events are moved.
@@ -43,11 +46,24 @@ pub struct EventRange {
 pub struct Feed {
     offset: u64,
     bytes: Vec<u8>,
+    /// The blocks of each stored reply, with the index in `bytes` before which they belong.
+    blocks: Vec<(usize, Vec<BlockPart>)>,
+    /// The total length of `blocks`.
+    block_bytes: u64,
     event_ranges: Vec<EventRange>,
     /// The size in bytes of the clock-read events that follow the last event. QEMU consumes them when it
     /// saves the final state.
     reads_bytes: u64,
     vcpu_only: Vec<VcpuOnly>,
+}
+
+/// A part of a feed's contents.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Piece {
+    /// These bytes.
+    Bytes(Vec<u8>),
+    /// The contents of a block.
+    Block(BlockPart),
 }
 
 /// A range of feed offsets whose events are all handled by the vCPU thread.
@@ -182,9 +198,16 @@ fn encode(
     let mut icount = bounds.icount;
     let mut deferred_shutdowns: Vec<(u64, &Body)> = vec![];
     let put = |feed: &mut Feed, event: u64, body: &Body| {
-        let start = bounds.offset + feed.bytes.len() as u64;
-        encode_body(&mut feed.bytes, body)?;
-        feed.event_ranges.push(EventRange { event, start, end: bounds.offset + feed.bytes.len() as u64 });
+        let start = feed.next_offset();
+        match StoredReply::from_event(body) {
+            Some(reply) => {
+                reply.encode_head(&mut feed.bytes);
+                feed.block_bytes += u64::from(reply.data_bytes());
+                feed.blocks.push((feed.bytes.len(), reply.blocks));
+            }
+            None => encode_body(&mut feed.bytes, body)?,
+        }
+        feed.event_ranges.push(EventRange { event, start, end: feed.next_offset() });
         Ok(())
     };
     for (at, event) in feed_order(events) {
@@ -222,7 +245,7 @@ fn encode(
 /// can log events during that time, so they come before the random numbers that the reset uses. In a replay,
 /// the main loop tries to read those random numbers right after the request, and would find the vCPU's events
 /// instead. The feed therefore moves the vCPU's events before the request, so that they have been handled by
-/// then.
+/// then. The tap's record for the start of a reset counts as such a random number.
 fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
     let mut order: Vec<usize> = (0..events.len()).collect();
     let requests = events
@@ -233,11 +256,18 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
         let interleaved = events[at + 1..].iter().take_while(|event| {
             event.role == Role::Vcpu
                 && event.icount == request.icount
-                && matches!(event.body, Body::Checkpoint(_) | Body::Clock { .. })
+                && (matches!(event.body, Body::Checkpoint(_) | Body::Clock { .. }) || event.body.is_async())
         });
         let count = interleaved.count();
-        let next = events.get(at + 1 + count);
-        if next.is_some_and(|next| matches!(next.body, Body::Qemu(QemuEvent::Random { .. }))) {
+        let rest = &events[at + 1 + count..];
+        // In QEMU 10, some devices read the clock before the tap learns of the reset.
+        let is_read =
+            |event: &&Event| event.role == Role::Iothread && matches!(event.body, Body::Clock { .. });
+        let after_reads =
+            rest.iter().find(|event| !is_read(event)).and_then(|event| TapRecord::from_event(&event.body));
+        if matches!(after_reads, Some((TapRecord::Reset, _)))
+            || rest.first().is_some_and(|next| matches!(next.body, Body::Qemu(QemuEvent::Random { .. })))
+        {
             order[at..=at + count].rotate_left(1);
         }
     }
@@ -249,8 +279,8 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
 /// input, because the main loop delivers them.
 fn is_vcpu_only_event(event: &Event) -> bool {
     use heddle_proto::CheckpointKind::{ClockVirtual, ClockWarpAccount};
-    if crate::semihosting::HostCall::from_event(&event.body).is_some() {
-        return true;
+    if let Some((kind, _)) = TapRecord::from_event(&event.body) {
+        return !matches!(kind, TapRecord::MonitorCommand | TapRecord::Reset);
     }
     event.role == Role::Vcpu
         && matches!(
@@ -315,14 +345,27 @@ fn range<'e>(
 }
 
 impl Feed {
-    /// Returns the offset in the log file at which [`Feed::bytes`] must be written.
+    /// Returns the offset in the log file at which [`Feed::pieces`] must be written.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
+    /// Returns the offset just past the last record.
+    pub fn next_offset(&self) -> u64 {
+        self.offset + self.bytes.len() as u64 + self.block_bytes
+    }
+
     /// Returns the encoded records.
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
+    pub fn pieces(&self) -> Vec<Piece> {
+        let mut pieces = vec![];
+        let mut done = 0;
+        for (at, blocks) in &self.blocks {
+            pieces.push(Piece::Bytes(self.bytes[done..*at].to_vec()));
+            pieces.extend(blocks.iter().copied().map(Piece::Block));
+            done = *at;
+        }
+        pieces.push(Piece::Bytes(self.bytes[done..].to_vec()));
+        pieces
     }
 
     /// Returns the ranges of offsets in which QEMU's main loop has no events to handle.
@@ -343,7 +386,7 @@ impl Feed {
     /// Returns the offset after the last event and its trailing instructions. Once QEMU reads there, it has
     /// replayed the whole feed. The feed must end with END.
     pub fn end_offset(&self) -> u64 {
-        self.offset + self.bytes.len() as u64 - 1 - self.reads_bytes
+        self.next_offset() - 1 - self.reads_bytes
     }
 
     /// Returns the number of events that QEMU has handled when its read position is `offset`.
@@ -442,6 +485,10 @@ mod tests {
                 .collect()
         };
         assert_eq!(places(&events), [101, 102, 100, 103]);
+        let read = event(Role::Iothread, Body::Clock { clock: ClockKind::Host, value: 7 });
+        let marked =
+            [&events[..3], &[read, event(Role::Iothread, TapRecord::Reset.to_event(vec![]))]].concat();
+        assert_eq!(places(&marked), [101, 102, 100, 103, 104]);
         assert_eq!(
             places(&events[..3]),
             [100, 101, 102],

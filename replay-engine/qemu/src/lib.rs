@@ -11,6 +11,8 @@ pub mod recorded;
 pub mod roles;
 pub mod saved_state;
 pub mod semihosting;
+pub mod shared_folder;
+pub mod tap_record;
 pub mod vmstate;
 
 pub use command::allowlist;

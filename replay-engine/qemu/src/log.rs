@@ -27,6 +27,8 @@ use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, QemuEvent
 const NO_POSITION: u64 = u64::MAX;
 /// The size of the header, which is also the offset of the first record.
 pub const HEADER_BYTES: u64 = 12;
+/// The kind byte of a record with random bytes.
+pub(crate) const RANDOM: u8 = 0x1B;
 /// The kind byte of the record that ends the log.
 pub const END: u8 = 0x27;
 /// The maximum length of an array in a record, in bytes. It exceeds any packet, pasted text or entropy
@@ -243,11 +245,6 @@ impl Decoder {
     fn advance(&mut self, len: usize) {
         self.at += len;
         self.offset += len as u64;
-        // Discard decoded bytes in large batches, to avoid shifting the buffer after every record.
-        if self.at >= 1 << 20 {
-            self.buffer.drain(..self.at);
-            self.at = 0;
-        }
     }
 }
 
@@ -328,7 +325,7 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
             },
             _ => Some(Parsed::Unknown),
         },
-        0x1B => {
+        RANDOM => {
             let result = u32_at(bytes, 1)?;
             let (data, len) = array!(5);
             qemu(QemuEvent::Random { result, data }, len)
@@ -444,7 +441,7 @@ pub fn encode_body(out: &mut Vec<u8>, body: &Body) -> Result<(), EncodeError> {
                 }
             }
             QemuEvent::Random { result, data } => {
-                out.push(0x1B);
+                out.push(RANDOM);
                 out.extend_from_slice(&result.to_be_bytes());
                 put_array(out, data);
             }

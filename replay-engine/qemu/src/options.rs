@@ -56,14 +56,10 @@ pub(super) const HOST_ONLY: [&str; 10] =
 pub(super) const NO_MONITOR: &str =
     "nothing could start the guest; remove this option, or add -qmp unix:FILE,server,nowait";
 /// Options that cannot be recorded, each as its name, whether it takes a value, and advice for the user.
-pub(super) const REFUSED: [(&str, bool, &str); 13] = [
+pub(super) const REFUSED: [(&str, bool, &str); 9] = [
     ("daemonize", false, "heddle manages the QEMU process; remove this option, or use `heddle exec`"),
     ("S", false, NO_MONITOR),
-    ("s", false, "use heddle debug to attach a debugger to a replay"),
-    ("gdb", true, "use heddle debug to attach a debugger to a replay"),
     ("blockdev", true, "specify the disk with -drive file=FILE,if=none,id=ID"),
-    ("virtfs", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
-    ("fsdev", true, "QEMU cannot replay 9p file sharing; put the files on a disk: -drive file=fat:DIR"),
     ("spice", true, "use -vnc to see the guest's display while recording"),
     (
         "usbdevice",
@@ -77,6 +73,7 @@ pub(super) const REFUSED: [(&str, bool, &str); 13] = [
 ];
 /// Devices that cannot be recorded, each as a name prefix and the reason shown to the user.
 pub(super) const REFUSED_DEVICES: [(&str, &str); 12] = [
+    ("vhost-user-fs", "virtiofs runs outside QEMU; share the folder with -virtfs local instead"),
     ("vfio", "QEMU cannot replay devices passed through from the host"),
     ("vhost", "vhost runs outside QEMU; use the virtio device without vhost"),
     ("usb-host", "QEMU cannot replay host USB devices"),
@@ -85,7 +82,6 @@ pub(super) const REFUSED_DEVICES: [(&str, &str); 12] = [
     ("u2f-", "QEMU cannot replay the host's security keys"),
     ("ccid-card", "QEMU cannot replay smart cards that use the host's certificates"),
     ("virtio-input-host", "QEMU cannot replay the host's input devices"),
-    ("virtio-9p", "QEMU cannot replay 9p file sharing; put the files on a disk"),
     ("pvpanic-host", "the device is not known to replay correctly"),
     ("virtio-gpu-gl", "QEMU cannot replay 3D rendering; use virtio-gpu"),
     ("ivshmem", "QEMU cannot replay memory that is shared with the host"),
@@ -97,20 +93,13 @@ pub(super) fn refused_device(name: &str) -> Option<&'static str> {
 }
 
 /// Devices that QEMU accepts but cannot replay, each as a name prefix, the problem and a replacement.
-const UNREPLAYABLE_DEVICES: [(&str, &str, &str); 3] = [
-    ("nvme", STALLS, "virtio-blk-pci"),
-    ("usb-ehci", STALLS, "qemu-xhci"),
-    ("ich9-usb-ehci", STALLS, "qemu-xhci"),
-];
+const UNREPLAYABLE_DEVICES: [(&str, &str, &str); 2] =
+    [("usb-ehci", STALLS, "qemu-xhci"), ("ich9-usb-ehci", STALLS, "qemu-xhci")];
 /// The problem of devices that do their work in QEMU's main loop, at a moment that the log does not record.
 const STALLS: &str = "QEMU cannot replay this controller, so the recording will be unreplayable once the guest or its firmware uses it";
 
 /// Returns the problem and a replacement if the device `name` is known not to replay.
 pub(super) fn unreplayable_device(name: &str) -> Option<String> {
-    // These devices belong to an NVMe controller, which has its own warning.
-    if ["nvme-ns", "nvme-subsys"].contains(&name) {
-        return None;
-    }
     let (_, problem, replacement) =
         UNREPLAYABLE_DEVICES.iter().find(|(device, ..)| name.starts_with(device))?;
     Some(format!("{problem}; use -device {replacement} instead"))

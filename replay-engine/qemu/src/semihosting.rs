@@ -3,10 +3,9 @@
 //! The tap logs the result of each host call in the form of QEMU's event for random bytes.
 //! `node/tap/semihosting/records.rs` describes the format.
 
-use heddle_proto::{Body, QemuEvent};
+use crate::tap_record::TapRecord;
+use heddle_proto::Body;
 
-/// The value that takes the place of the event's result, and that QEMU itself never logs.
-const MAGIC: u32 = u32::from_be_bytes(*b"HDLS");
 /// The tap's number for a write to standard output or standard error.
 const PRINT: u8 = 2;
 /// The tap's number for a read from standard input.
@@ -44,7 +43,7 @@ pub enum HostCall {
 impl HostCall {
     /// Returns the call that the event records, or `None` if the event is QEMU's own.
     pub fn from_event(body: &Body) -> Option<HostCall> {
-        let Body::Qemu(QemuEvent::Random { result: MAGIC, data }) = body else { return None };
+        let (TapRecord::HostCall, data) = TapRecord::from_event(body)? else { return None };
         let Some([call, _error, result @ ..]) = data.first_chunk::<10>() else {
             return Some(HostCall::Other);
         };
@@ -61,7 +60,7 @@ impl HostCall {
 
 /// Returns the bytes that the guest read, if the event records a read from standard input.
 pub fn input_bytes(body: &Body) -> Option<&[u8]> {
-    let Body::Qemu(QemuEvent::Random { result: MAGIC, data }) = body else { return None };
+    let (TapRecord::HostCall, data) = TapRecord::from_event(body)? else { return None };
     let (&[call, .., handles], rest) = data.split_first_chunk::<11>()?;
     rest.get(usize::from(handles)..).filter(|_| call == INPUT)
 }

@@ -26,6 +26,7 @@ pub use assemble::{WithoutRam, assemble};
 use description::{Description, description, page_size};
 use heddle_proto::Hash;
 use serde_json::Value;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use undescribed::Table;
@@ -72,11 +73,14 @@ const CLOCKS: [u64; 2] = [0x1c, 0x1d];
 const END: u8 = 0x7e;
 /// The value of the `halted` field for a running vCPU.
 const AWAKE: [u8; 8] = [0; 8];
+/// `CPU_INTERRUPT_POLL`.
+const POLL_APIC: u8 = 0x10;
 
 /// Describes the state that a digest covers. This text is stored in verdicts.
 pub const COVERAGE: &str = "ram by page, all fields of all devices and vcpus in the VM state but: \
      replay look-ahead and cached clocks, host time offsets, run state, ide migration_retry, the \
-     host's side of user networking and of a pl110 display, an Arm CPU's scratch copy of a syndrome";
+     host's side of user networking and of a pl110 display, an Arm CPU's scratch copy of a syndrome, \
+     an x86 CPU's request to poll its APIC";
 
 /// An error from parsing or assembling a VM state.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -498,7 +502,11 @@ impl<'a> VmState<'a> {
     /// A halted vCPU with a pending interrupt is reported as running, so that a recording and its replay have
     /// the same digest. While recording, the guest may be paused before the vCPU has noticed the interrupt.
     /// In a replay, the vCPU always wakes up first, and then waits for the interrupt event in the log.
-    pub fn covered(&self) -> impl Iterator<Item = (&str, &[u8])> {
+    ///
+    /// An x86 CPU's request to poll its APIC is left out, because a recording handles it at once, but a replay only at
+    /// the next interrupt. Each reset makes such a request.
+    pub fn covered(&self) -> impl Iterator<Item = (&str, Cow<'_, [u8]>)> {
+        let has_apic = self.fields.keys().any(|path| path.starts_with("apic."));
         let is_woken = |path: &str| {
             let cpu = path.strip_suffix("#halted").filter(|device| device.starts_with("cpu_common."));
             cpu.and_then(|cpu| self.number(&format!("{cpu}#interrupt_request")))
@@ -507,7 +515,11 @@ impl<'a> VmState<'a> {
         let covered = self.fields.iter().filter(|(path, _)| !is_excluded(path));
         covered.map(move |(path, range)| {
             let awake = is_woken(path).then(|| AWAKE.get(..range.len())).flatten();
-            (path.as_str(), awake.unwrap_or(self.slice(range)))
+            let mut bytes = Cow::from(awake.unwrap_or(self.slice(range)));
+            if has_apic && path.ends_with("#interrupt_request") {
+                bytes.to_mut().last_mut().into_iter().for_each(|lowest| *lowest &= !POLL_APIC);
+            }
+            (path.as_str(), bytes)
         })
     }
 
@@ -520,7 +532,7 @@ impl<'a> VmState<'a> {
             hasher.update(&(path.len() as u64).to_le_bytes());
             hasher.update(path.as_bytes());
             hasher.update(&(bytes.len() as u64).to_le_bytes());
-            hasher.update(bytes);
+            hasher.update(&bytes);
         }
         let hash = |hasher: &blake3::Hasher| Hash(*hasher.finalize().as_bytes());
         hashers.iter().map(|(device, hasher)| (device.to_string(), hash(hasher))).collect()

@@ -26,7 +26,7 @@ const TRIES: usize = 5;
 const DEVICES: [(&str, &str, Replays, bool); 31] = [
     ("ide-hd", "-device ide-hd,drive=d", InSpans, false),
     ("ahci", "-device ahci,id=a -device ide-hd,drive=d,bus=a.0", InSpans, true),
-    ("nvme", "-device nvme,serial=1,drive=d", No, false),
+    ("nvme", "-device nvme,serial=1,drive=d", Whole, false),
     ("virtio-blk-pci", "-device virtio-blk-pci,drive=d", InSpans, false),
     ("virtio-scsi-pci", "-device virtio-scsi-pci -device scsi-hd,drive=d", InSpans, false),
     ("lsi53c895a", "-device lsi53c895a -device scsi-hd,drive=d", InSpans, false),

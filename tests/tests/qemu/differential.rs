@@ -4,6 +4,7 @@
 
 mod case;
 mod harness;
+mod scripted;
 
 use case::Case;
 use heddle_tests::{Embedded, count, run, seed};
@@ -14,7 +15,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const BUILD: &str = "gcc -m32 -O1 -ffreestanding -fno-pic -fno-stack-protector -fno-toplevel-reorder -mgeneral-regs-only \
-                     -c guest.c && ld -m elf_i386 -Ttext 0x100000 -z max-page-size=0x1000 guest.o -o guest.elf \
+                     -c guest.c && ld -N -m elf_i386 -Ttext 0x100000 -z max-page-size=0x1000 guest.o -o guest.elf \
                      && cp /usr/share/seabios/bios-256k.bin firmware";
 
 /// Runs a shell script that must succeed, and returns its output.
@@ -102,11 +103,17 @@ fn check(case: &Case, guest: &Path) {
     assert!(!file_names(&dir.join("tmp")).iter().any(|name| name.starts_with("heddle-overlay")));
 }
 
+/// Returns a new directory with `guest.elf`.
+fn build_guest() -> TempDir {
+    let dir = TempDir::new().unwrap();
+    std::fs::write(dir.path().join("guest.c"), include_str!("differential/guest.c")).unwrap();
+    shell(dir.path(), BUILD);
+    dir
+}
+
 /// Checks every second case.
 fn check_cases(first: u64) {
-    let guest = TempDir::new().unwrap();
-    std::fs::write(guest.path().join("guest.c"), include_str!("differential/guest.c")).unwrap();
-    shell(guest.path(), BUILD);
+    let guest = build_guest();
     let start = seed();
     for seed in (first..count(24, 500)).step_by(2).map(|number| start.wrapping_add(number)) {
         let case = Case::generate(seed);

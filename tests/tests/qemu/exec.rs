@@ -1,6 +1,6 @@
 //! Tests `heddle exec` and `heddle shim` with small shell scripts that use QEMU as test harnesses do.
 
-use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run, until};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run, skip, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -127,11 +127,55 @@ fn mistakes_in_replaced_options_get_the_answers_of_qemu() {
 #[test]
 fn unrecordable_guest_runs_on_plain_qemu_unless_strict() {
     let suite = Suite::new();
-    let script = "$QEMU -serial stdio -kernel exits.elf -gdb none; echo $?";
+    let script = "$QEMU -serial stdio -kernel exits.elf -gdb null; echo $?";
     let output = suite.exec("", script).expect(0);
     assert_eq!(output.out, "ready\n33\n");
     assert!(output.err.contains("exits: not recorded, and left to plain QEMU: -gdb"), "{}", output.err);
     assert_eq!(suite.exec("--strict", script).expect(6).out, "1\n");
+}
+
+#[test]
+fn every_spelling_of_an_option_is_recorded() {
+    let script = r#"for options in '-chardev id=c,backend=stdio,mux=on, -serial chardev:c -mon c,' \
+        '-serial stdio --netdev id=n,restrict=off,type=user,restrict, -device {"driver":"rtl8139","netdev":"n"}' \
+        '-serial stdio -m size=16, -smp 1, -M pc, -name a, -cpu max, -accel tcg, -rtc clock=rt,clock=host, -boot c,'
+        do $QEMU -kernel exits.elf $options; echo $?; done"#;
+    let output = Suite::new().exec("--strict", script).expect(0);
+    assert_eq!(output.out, "ready\n33\n".repeat(3));
+}
+
+#[test]
+fn harness_with_a_fixed_path_is_recorded_with_qemu_option() {
+    if run(Command::new("unshare").args(["-Urm", "true"]), b"").code != 0 {
+        return skip("this host allows no user namespaces");
+    }
+    let suite = Suite::new();
+    let path = "/usr/bin/qemu-system-x86_64";
+    let script = "env -i /usr/bin/$QEMU -serial stdio -kernel exits.elf; $QEMU -kernel exits.elf; echo $?
+                  /usr/bin/$QEMU --version | head -c 4";
+    let output = suite.exec(&format!("--strict --verify --qemu {path}"), script).expect(0);
+    assert_eq!(output.out, "ready\n33\nQEMU");
+    assert_eq!(suite.recordings(), ["exits sealed", "exits-2 sealed"]);
+    assert!(std::fs::read(path).unwrap().starts_with(b"\x7fELF"));
+    suite.exec("--qemu /bin/true", "true").expect(2);
+    run(&mut suite.heddle(&format!("exec --qemu {path} -- no-such-program")), b"").expect(127);
+}
+
+#[test]
+fn sockets_listen_while_a_slow_disk_is_prepared() {
+    // The conversion of the disk ends only after a client has connected.
+    let script = r#"qemu-img create -q -f qcow2 base 1M; qemu-img create -q -f qcow2 -F qcow2 -b base top
+        mkdir bin; printf '#!/bin/sh\nuntil [ -e connected ]; do sleep 0.1; done\nexec %s "$@"' $(command -v qemu-img) >bin/qemu-img
+        chmod +x bin/qemu-img
+        PATH=$PWD/bin:$PATH $QEMU -kernel exits.elf -drive file=top,if=virtio -serial unix:serial,server,nowait"#;
+    let suite = Suite::new();
+    let mut harness = Child::spawn(&mut suite.harness("--strict", script));
+    let connecting = until("the socket", async || UnixStream::connect(suite.dir.path().join("serial")).ok());
+    let mut serial = tokio::runtime::Runtime::new().unwrap().block_on(connecting);
+    std::fs::write(suite.dir.path().join("connected"), "").unwrap();
+    let mut printed = String::new();
+    serial.read_to_string(&mut printed).unwrap();
+    assert_eq!((&*printed, harness.wait().code()), ("ready\n", Some(33)));
 }
 
 #[test]

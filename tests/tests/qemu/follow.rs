@@ -244,8 +244,9 @@ impl Original {
         let places: Vec<SnapshotPlace> =
             recording.row.snapshots.iter().map(|row| row.try_into().unwrap()).collect();
         let mut cache = recording.context.blocks.reading(id);
-        let hashes =
-            tokio::task::block_in_place(|| blocks_of(&recording.manifest, &places, &mut cache).unwrap());
+        let hashes = tokio::task::block_in_place(|| {
+            blocks_of(&recording.manifest, &places, vec![], &mut cache).unwrap()
+        });
         let blocks = processes.client.store.reading(id).get_blocks(&hashes).await.unwrap();
         Original { processes, recording, events, blocks: hashes.into_iter().zip(blocks).collect() }
     }

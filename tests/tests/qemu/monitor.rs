@@ -45,6 +45,22 @@ fn commands_that_wait_for_disk_requests_work() {
     assert!(summary.contains("do not use it") && !summary.contains("rebase"), "{summary}");
 }
 
+/// The firmware is idle at each reset, so the vCPU thread often advances the clock between the request and the reset.
+/// The recording ends before the first interrupt after the last reset.
+#[test]
+fn resets_of_an_idle_guest_replay() {
+    let script = r#"for n in $(seq 12); do
+        until [ "$(grep -sc 'No bootable device' log)" = $n ]; do sleep 0.02; done; echo system_reset
+    done | { cat; echo quit; } | ${QEMU% -S*} -monitor stdio -debugcon file:log -global isa-debugcon.iobase=0x402"#;
+    let dir = TempDir::new().unwrap();
+    let embedded = Embedded::default();
+    let mut exec = embedded.command();
+    exec.current_dir(&dir).env("QEMU", QEMU).args(["exec", "--strict", "--verify", "--", "sh", "-c", script]);
+    run(&mut exec, b"").expect(0);
+    let events = embedded.heddle(&["events", "guest"]).expect(0).out;
+    assert!(events.matches("ResetRequested").count() >= 12);
+}
+
 #[test]
 fn snapshot_from_savevm_is_kept_and_loads() {
     let dir = TempDir::new().unwrap();

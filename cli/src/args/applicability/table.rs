@@ -227,7 +227,7 @@ pub(super) const TABLE: &[Entry] = &[
     // Record
     Entry {
         commands: "exec",
-        effective: "--label --strict --keep --verify",
+        effective: "--label --strict --keep --verify --qemu",
         rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
     Entry {
@@ -262,7 +262,11 @@ pub(super) const TABLE: &[Entry] = &[
     Entry {
         commands: "record qemu",
         effective: "--no-last-snapshot --roles --keep-if --strict --write-back",
-        rules: &[],
+        rules: &[refuse(
+            "--write-shared",
+            mode("without --repeat", "!--repeat"),
+            "a single run always writes",
+        )],
     },
     Entry {
         commands: "rerun",
@@ -606,9 +610,8 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--part --boots --jobs --load --seed --guests --failures --expect",
         rules: &[],
     },
-    Entry { commands: "bench exec", effective: "--runs", rules: &[] },
-    Entry { commands: "bench verify", effective: "--part --guests --runs", rules: &[] },
-    Entry { commands: "bench query", effective: "--part --guests --runs", rules: &[] },
+    Entry { commands: "bench exec", effective: "--guests --runs", rules: &[] },
+    Entry { commands: "bench verify, bench query", effective: "--part --guests --runs", rules: &[] },
     Entry {
         commands: "bench archive",
         effective: "--kernel --initrd --boots --url",

@@ -9,9 +9,9 @@ use crate::cluster::Cluster;
 use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
 use crate::process::signals::shutdown_signal;
 use crate::process::signals::unless_ignored;
-use crate::stand_in;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::{RUN_VARIABLE, Script, Settings};
+use crate::stand_in::{self, cover};
 use crate::work::series::{self, RunVerification};
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
@@ -22,7 +22,6 @@ use heddle_node::{recovery, user_settings};
 use heddle_proto::run::EXEC;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -49,6 +48,7 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
         "cannot put {} on the PATH, because it contains a colon; set TMPDIR to another directory",
         dir.path().display()
     );
+    cover::prepare(&command.qemu, &mut settings, dir.path())?;
     settings.save(dir.path())?;
     let child = with_stand_ins(&command, dir.path())?;
     let cluster = Cluster::open(settings.cluster.as_deref()).await?;
@@ -147,7 +147,11 @@ fn with_stand_ins(command: &Exec, run_dir: &Path) -> Result<Command> {
     }
     let others = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     let search_path = [run_dir.join("bin").as_os_str(), &others].join(std::ffi::OsStr::new(":"));
-    let mut child = Command::new(program);
+    let mut child = Command::new(&program);
+    if !command.qemu.is_empty() {
+        child = Command::new("/proc/self/exe");
+        child.arg(cover::ENTER).arg(run_dir).arg(program);
+    }
     child.args(&command.command[1..]).env("PATH", search_path).env(RUN_VARIABLE, run_dir);
     Ok(child)
 }
@@ -158,9 +162,7 @@ async fn run_to_end(mut command: Command) -> Result<(ExitStatus, Option<Signal>)
     // Install the handlers first, so that no signal leaves the command running alone.
     let handlers = signals.map(unless_ignored);
     let mut child = user_settings::spawn(&mut command).map_err(|error| {
-        // Shells use the same exit codes.
-        let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
-        coded(code, format!("cannot run {}: {error}", command.get_program().display()))
+        coded(cover::exit_code(&error), format!("cannot run {}: {error}", command.get_program().display()))
     })?;
     let pid = Pid::from_child(&child);
     let mut forwarding = tokio::task::JoinSet::new();

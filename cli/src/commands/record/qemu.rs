@@ -8,10 +8,10 @@ use crate::{output, stand_in};
 use anyhow::Result;
 use heddle_node::delivery::DiskWrites;
 use heddle_node::qemu::install::discovery;
-use heddle_node::qemu::record::{Caller, QemuRequest, store_guest};
+use heddle_node::qemu::record::{Caller, NO_SHARED_FOLDERS, QemuRequest, store_guest};
 use heddle_node::user_settings;
 use heddle_proto::RecordingId;
-use heddle_qemu::command::{PlanMode, is_console_on_stdio};
+use heddle_qemu::command::{PlanMode, has_shared_folders, is_console_on_stdio};
 use heddle_qemu::query::is_query;
 use heddle_qemu::semihosting;
 use std::os::fd::AsFd;
@@ -47,7 +47,18 @@ pub(super) async fn request(
     let by_rule = command.roles == "by-rule";
     let manner = if command.strict { PlanMode::Strict } else { PlanMode::Adaptive };
     let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner);
-    let planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
+    let mut planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
+    if command.common.on_cluster && has_shared_folders(&planned.plan.arguments) {
+        return Err(coded(USAGE, NO_SHARED_FOLDERS));
+    }
+    if command.common.repeat.repeat.is_some() && !command.write_shared {
+        for dir in planned.plan.protect_shared_folders() {
+            let warning = format!(
+                "{dir} is read-only in the runs of --repeat; pass --write-shared to let them write to it"
+            );
+            planned.plan.warnings.push(warning);
+        }
+    }
     let has_e1000 = planned.plan.arguments.iter().any(|argument| argument.contains("e1000"));
     if prints_notes && command.snapshot_every > 0 && has_e1000 {
         eprintln!(

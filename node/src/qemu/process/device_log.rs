@@ -1,17 +1,46 @@
-//! Keeps a recording and its replays in agreement on whether the log has the events of devices with `chardev=`.
+//! Tells the tap which devices it must handle, and keeps a recording and its replays in agreement on that.
 //!
-//! QEMU logs these events only if the tap registers the devices (see `tap/chardev.rs`), which is not possible in every
+//! Shared folders and NVMe always need the tap. QEMU logs the events of devices with `chardev=` only if the tap registers the devices (see `tap/chardev.rs`), which is not possible in every
 //! build. A recording without the events carries a mark, and no replay of it registers the devices. The mark is a
 //! redundant `-icount` option, for the reasons given in [`super::heap`].
 
 use crate::error::Unsupported;
+use crate::qemu::process::ring::{NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN};
+use anyhow::Result;
 use elf::ElfStream;
 use elf::endian::AnyEndian;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
+use heddle_qemu::command::{has_nvme, has_shared_folders, is_virtio_on_stdio};
 use std::fs::File;
 use std::path::Path;
 
 const MARK: &str = "align=off,align=off,";
+
+/// Returns the names of the devices in `arguments` that the tap drives, which are also the names of the doctor's checks.
+pub(crate) fn driven_devices(arguments: &[String]) -> impl Iterator<Item = &'static str> {
+    [has_shared_folders(arguments).then_some("9p"), has_nvme(arguments).then_some("nvme")]
+        .into_iter()
+        .flatten()
+}
+
+/// Returns the error for a QEMU in which the tap cannot drive `device`.
+pub(crate) fn cannot_drive(device: &str) -> Unsupported {
+    Unsupported(format!(
+        "cannot record or replay {device} with this QEMU, because Heddle's tap library cannot call its functions; use a \
+         dynamically linked QEMU that is built with --enable-modules, or put the files on a virtio-blk-pci disk"
+    ))
+}
+
+/// Names the devices in `arguments` to the tap.
+pub(super) fn configure(arguments: &[String], is_tapped: bool, ring: &Ring) -> Result<()> {
+    if let Some(device) = driven_devices(arguments).next().filter(|_| !is_tapped) {
+        return Err(cannot_drive(device).into());
+    }
+    let bit = |has_device: fn(&[String]) -> bool, bit: u64| if has_device(arguments) { bit } else { 0 };
+    ring.set_devices(
+        bit(has_shared_folders, SHARED_FOLDERS) | bit(has_nvme, NVME) | bit(is_virtio_on_stdio, VIRTIO_STDIN),
+    )
+}
 
 /// Returns whether the log of the recording `spec` has the events of its devices with `chardev=`, if there are any.
 pub(crate) fn logs_devices(spec: &QemuSpec) -> bool {
@@ -23,8 +52,13 @@ pub(crate) fn logs_devices(spec: &QemuSpec) -> bool {
 /// The devices are logged only if `binary` exports its functions. A symbol table would be enough for the tap, but the tap
 /// cannot read it if a wrapper starts QEMU through the dynamic loader.
 pub(crate) fn with_mark_for(binary: &Path, icount: &str) -> String {
-    let mark = if exports(binary, "qemu_chr_new") == Some(true) { "" } else { MARK };
+    let mark = if exports_functions(binary) { "" } else { MARK };
     format!("{mark}{}", icount.trim_start_matches(MARK))
+}
+
+/// Returns whether the QEMU executable `binary` exports its functions.
+pub(crate) fn exports_functions(binary: &Path) -> bool {
+    exports(binary, "qemu_chr_new") == Some(true)
 }
 
 fn exports(binary: &Path, function: &str) -> Option<bool> {

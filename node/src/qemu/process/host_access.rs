@@ -26,6 +26,9 @@ pub(super) fn configure(launch: &Launch, ring: &Ring, command: &mut Command) -> 
     } else {
         command.env_remove("HEDDLE_TAP_DIRECTORY");
     }
+    // QEMU calls the socket `gdb`, unless the option names an existing one.
+    let debugger = launch.arguments.windows(2).rfind(|pair| pair[0] == "-gdb");
+    command.envs(debugger.map(|pair| ("HEDDLE_TAP_GDB", pair[1].strip_prefix("chardev:").unwrap_or("gdb"))));
     if semihosting::is_enabled(&launch.arguments) {
         ring.enable_semihosting(if is_own { Semihosting::WithHostAccess } else { Semihosting::Confined })?;
     }

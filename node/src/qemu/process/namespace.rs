@@ -5,9 +5,12 @@
 //! system and executes the emulator.
 
 use anyhow::{Context, Result, ensure};
+use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{StatVfsMountFlags, statvfs};
-use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
-use rustix::process::{chdir, pivot_root};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount, unmount,
+};
+use rustix::process::{chdir, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set, set_no_new_privs};
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -103,6 +106,26 @@ pub fn enter(arguments: &[OsString]) -> Result<Infallible> {
         command.env("LD_PRELOAD", tap);
     }
     Err(command.exec()).with_context(|| format!("cannot start {}", Path::new(program).display()))
+}
+
+/// Moves this process, which must have only one thread, into a new mount namespace. Then mounts the first file of each
+/// pair over the second. A process without the privilege for that also gets a user namespace, with its own ids.
+pub fn mount_privately<'a>(mounts: impl IntoIterator<Item = (&'a Path, &'a Path)>) -> Result<()> {
+    const REFUSED: &str = "this host does not allow a private mount namespace";
+    if unshare(CloneFlags::CLONE_NEWNS).is_err() {
+        let user = format!("{0} {0} 1", geteuid().as_raw());
+        let group = format!("{0} {0} 1", getegid().as_raw());
+        unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS).context(REFUSED)?;
+        for (file, text) in [("setgroups", "deny"), ("uid_map", &user), ("gid_map", &group)] {
+            fs::write(Path::new("/proc/self").join(file), text).context(REFUSED)?;
+        }
+    }
+    // Without this, the mounts could spread to the whole host.
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).context(REFUSED)?;
+    mounts.into_iter().try_for_each(|(source, target)| {
+        mount_bind(source, target)
+            .with_context(|| format!("cannot mount {} at {}", source.display(), target.display()))
+    })
 }
 
 /// Bind-mounts the entries of the directory `source` read-only into `target`.

@@ -240,6 +240,11 @@ impl Qmp {
         Ok(None)
     }
 
+    /// Starts the timeout of a pending query again, because it is Heddle that has kept QEMU from answering.
+    pub(crate) fn restart_timeout(&mut self) {
+        self.stopwatch.restart();
+    }
+
     /// Returns whether a query from [`Qmp::poll_status`] is still pending.
     pub fn has_pending_poll(&self) -> bool {
         self.is_polling

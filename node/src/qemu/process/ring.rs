@@ -7,6 +7,7 @@
 
 mod layout;
 
+pub(super) use layout::{NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 pub use layout::{Semihosting, Stage, TapMode};
 
 use anyhow::{Context, Result, ensure};
@@ -132,6 +133,13 @@ impl Ring {
         Ok(ring)
     }
 
+    /// Returns a second handle, which must not be used to read or feed the log.
+    pub(super) fn try_clone(&self) -> Result<Ring> {
+        let file =
+            self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
+        Ok(Ring { file, path: self.path.clone(), ..*self })
+    }
+
     /// Returns the path of the ring file.
     pub fn path(&self) -> &Path {
         &self.path
@@ -178,6 +186,11 @@ impl Ring {
     /// Returns the log offset up to which QEMU has written (when recording) or read (when replaying).
     pub fn offset(&self) -> Result<u64> {
         self.read_u64(at!(log_offset))
+    }
+
+    /// Returns whether a recording QEMU is about to block, or has blocked, for lack of space in the ring.
+    pub(crate) fn is_nearly_full(&self) -> Result<bool> {
+        Ok(self.offset()?.saturating_sub(self.consumed) > BYTES - (64 << 10))
     }
 
     /// Returns the log offset up to which the node has consumed the bytes.
@@ -278,17 +291,23 @@ impl Ring {
     /// Returns a function that reports whether the guest has used semihosting to read the standard input that it
     /// shares with a port. Any thread may call it.
     pub(crate) fn watch_stdin_reads(&self) -> Result<Box<dyn Fn() -> bool + Send + Sync>> {
-        let file =
-            self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
-        Ok(Box::new(move || {
-            let mut flag = [0; 8];
-            file.read_exact_at(&mut flag, at!(has_read_stdin)).is_ok() && flag != [0; 8]
-        }))
+        let ring = self.try_clone()?;
+        Ok(Box::new(move || ring.read_u64(at!(has_read_stdin)).is_ok_and(|flag| flag != 0)))
     }
 
     /// Returns whether QEMU has stopped logging disk requests and input, because a monitor command had deadlocked.
     pub(crate) fn has_unlogged_events(&self) -> Result<bool> {
         Ok(self.read_u64(at!(has_unlogged_events))? != 0)
+    }
+
+    /// Returns whether a debugger has attached to the recording QEMU.
+    pub(crate) fn has_had_debugger(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(has_had_debugger))? != 0)
+    }
+
+    /// Tells the tap which devices the guest has.
+    pub(super) fn set_devices(&self, bits: u64) -> Result<()> {
+        self.set(at!(devices), bits)
     }
 
     /// Returns the monitor commands that the tap has intercepted.

@@ -9,13 +9,17 @@
 //! The guest's ports on one channel share their output pipe, which keeps their output in order. One port of the
 //! channel on `stdio` uses QEMU's own standard input and output instead of named pipes.
 
+mod early;
 mod ending;
 mod host;
 mod mux;
 
+pub use early::EarlySockets;
+
 use crate::qemu::process::Process;
 use crate::qemu::record::driver::NO_STOP;
 use crate::qemu::record::input::{InputProgress, Pacer};
+use crate::user_settings::with_user_umask;
 use anyhow::{Context, Result};
 use ending::Ending;
 use heddle_qemu::command::{
@@ -59,20 +63,28 @@ pub(super) struct Chardevs {
 
 impl Chardevs {
     /// Opens the user's files, pipes, sockets and pseudo-terminals. Relative paths start at the current directory.
-    pub(super) fn open(plan: &Plan) -> Result<Chardevs> {
+    pub(super) fn open(plan: &Plan, mut early: EarlySockets) -> Result<Chardevs> {
+        let mut early = early.take().into_iter();
         let has_stdio = plan.channels.iter().any(|channel| channel.backend == Backend::Stdio);
         let stdio = (!has_stdio).then(|| Channel::stdio(&plan.arguments));
         let mut channels = vec![];
         for channel in plan.channels.iter().cloned().chain(stdio) {
             let context = || format!("cannot connect {}", channel.option);
-            let log = channel.log.as_ref().map(host::create).transpose().with_context(context)?;
-            let host = Host::open(&channel.backend).with_context(context)?;
+            let log = with_user_umask(|| channel.log.as_ref().map(host::create).transpose())
+                .with_context(context)?;
+            let host = match early.next().flatten() {
+                Some(host) => host,
+                None => with_user_umask(|| Host::open(&channel.backend)).with_context(context)?,
+            };
             channels.push((channel, host, log));
         }
         // Only semihosting has a use for the end of the input. A virtio console would show it to the guest as a
         // disconnection, which QEMU does not log.
         let is_virtio_on_stdio = has_virtio_serial(&plan.arguments)
-            && Channel::stdio(&plan.arguments).ports.iter().any(|port| port.kind == PortKind::Device);
+            && Channel::stdio(&plan.arguments)
+                .ports
+                .iter()
+                .any(|port| matches!(port.kind, PortKind::Device | PortKind::Virtio));
         let closes_stdin = semihosting::is_enabled(&plan.arguments) && !is_virtio_on_stdio;
         Ok(Chardevs { channels, closes_stdin })
     }
@@ -260,14 +272,16 @@ impl Drop for Relay {
 impl Shared {
     /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`. Returns at the first `None`.
     fn feed(&self, port: &Port, queue: &Receiver<Option<Vec<u8>>>, pipe: &Arc<File>, queued: &AtomicUsize) {
-        let is_refused = port.kind == PortKind::Device && !self.logs_devices.wait();
-        let mut paced =
-            (port.kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone(), port.pipe.is_none()));
+        let is_refused =
+            matches!(port.kind, PortKind::Device | PortKind::Virtio) && !self.logs_devices.wait();
+        let mut paced = (port.kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone(), port));
         for (number, bytes) in queue.iter().map_while(std::convert::identity).enumerate() {
             if self.ending.has_ended() {
                 return;
             }
             let rest = paced.as_mut().map_or(&bytes[..], |paced| paced.send(&bytes));
+            // A client that has closed its end must stay connected until the guest has taken its input.
+            paced.iter().for_each(|paced| paced.wait_until_read(|| queued.load(Ordering::Relaxed) > 1));
             paced.take_if(|paced| !paced.is_paced());
             if !is_refused {
                 self.ending.write(pipe, rest);

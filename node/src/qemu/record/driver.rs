@@ -15,12 +15,15 @@ use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::caller::QemuExit;
 use crate::qemu::record::ending::EndWatch;
 use crate::qemu::record::input::InputProgress;
+use crate::qemu::record::outcome::{Finished, StartError};
+use crate::qemu::record::replies::ReplyUploader;
 use crate::qemu::record::run_state::{ExitRules, Progress};
+use crate::qemu::record::session::{Capturing, Session};
 use crate::qemu::record::trap_loop::TrapLoopDetector;
-use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
+use crate::qemu::snapshot::{Tracker, capture, discard};
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::qemu::RoleSource;
-use heddle_proto::{Body, CheckpointKind, Event, Hash, Position};
+use heddle_proto::{Body, CheckpointKind, Event, Position};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -45,21 +48,13 @@ const TRAP_LOOP: &str = "the guest traps for ever, because its trap handler itse
 /// The value of the stop code while no stop has been requested.
 pub(super) const NO_STOP: u16 = u16::MAX;
 
-/// The result of a finished recording.
-pub(super) struct Finished {
-    pub(super) end: Position,
-    pub(super) digest: Option<Hash>,
-    pub(super) exit_code: u16,
-    pub(super) is_truncated: bool,
-    pub(super) guest_end: GuestEnd,
-    pub(super) cutoff: Option<Cutoff>,
-    pub(super) snapshots: u64,
-    pub(super) cpu_seconds: f64,
-}
-
 /// The settings and outputs of the recording loop.
 pub(super) struct Driver {
     pub(super) out: SeriesWriter,
+    /// The stage through which the events pass on their way to `out`, if there is one.
+    pub(super) replies: Option<ReplyUploader>,
+    /// Whether the guest has shared folders, through which it can fill the ring within milliseconds.
+    pub(super) has_shared_folders: bool,
     pub(super) watermarks: Watermarks,
     pub(super) stop: Arc<AtomicU16>,
     pub(super) snapshot_every: u64,
@@ -76,57 +71,6 @@ pub(super) struct Driver {
     pub(super) exit_rules: ExitRules,
 }
 
-/// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
-/// released, because the buffered events are needed to determine the snapshot's event index.
-struct Capturing {
-    thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
-}
-
-/// The reasons why a recording can fail before the guest has run.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum StartError {
-    #[error("cannot start QEMU")]
-    Launch,
-    #[error("QEMU exited before starting the guest ({0}){separator}{1}", separator = if .1.is_empty() { "" } else { ": " })]
-    Ended(ExitStatus, String),
-    /// An option needs snapshots while the guest runs, but QEMU cannot save this machine's state.
-    #[error("cannot use {option} because QEMU cannot save this machine's state: {reasons}")]
-    CannotSave { option: &'static str, reasons: String },
-}
-
-/// The mutable state of a recording in progress.
-pub(super) struct Session {
-    reader: EventReader,
-    /// The page tracker, or `None` while the capture thread owns it.
-    tracker: Option<Tracker>,
-    capturing: Option<Capturing>,
-    next_snapshot: u64,
-    is_paused: bool,
-    is_ending: bool,
-    stop_code: Option<u16>,
-    saved: u32,
-    digest: Option<Hash>,
-    snapshots: u64,
-    cpu_seconds: f64,
-    /// The time of the last query of QEMU's run state.
-    status_checked_at: Instant,
-    /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
-    is_unsavable: bool,
-    /// Whether the monitor command `commit` has moved writes out of an overlay, so that a snapshot would be incomplete.
-    has_committed_writes: bool,
-    /// The meaning of the latest run state.
-    progress: Progress,
-}
-
-impl Session {
-    /// Waits until the last snapshot has been read from QEMU's files.
-    pub(super) fn wait_for_capture(&self) {
-        while self.capturing.as_ref().is_some_and(|capturing| !capturing.thread.is_finished()) {
-            std::thread::sleep(READ_INTERVAL);
-        }
-    }
-}
-
 impl Driver {
     /// Records until QEMU has exited. Calls `on_ready` when QEMU's monitor first answers.
     pub(super) fn run(
@@ -136,23 +80,8 @@ impl Driver {
         on_ready: impl FnOnce(),
     ) -> Result<(Session, ExitStatus)> {
         let decoder = Decoder::new(process.ring.dialect()?, HEADER_BYTES, 0);
-        let mut session = Session {
-            reader: EventReader::new(decoder, HEADER_BYTES, Position::default(), self.roles),
-            tracker: Some(Tracker::default()),
-            capturing: None,
-            next_snapshot: self.snapshot_after(0),
-            is_paused: false,
-            is_ending: false,
-            stop_code: None,
-            saved: 0,
-            digest: None,
-            snapshots: 0,
-            cpu_seconds: 0.0,
-            status_checked_at: Instant::now(),
-            is_unsavable: false,
-            has_committed_writes: false,
-            progress: Progress::Continues,
-        };
+        let reader = EventReader::new(decoder, HEADER_BYTES, Position::default(), self.roles);
+        let mut session = Session::new(reader, self.snapshot_after(0));
         let status = match self.connect(&mut session, process)? {
             Ok(mut qmp) => {
                 on_ready();
@@ -293,7 +222,7 @@ impl Driver {
     ) -> Result<ExitStatus> {
         let stop = self.stop.clone();
         qmp.set_stop_check(Box::new(move || stop.load(Ordering::Relaxed) != NO_STOP));
-        match qmp.blocked_reasons() {
+        match self.while_reading(session, process, || qmp.blocked_reasons()) {
             Err(_) if self.stop.load(Ordering::Relaxed) != NO_STOP => return self.kill(session, process),
             // If a busy guest kept QEMU from answering, assume that QEMU can save snapshots. If it cannot,
             // saving the first snapshot reports the error.
@@ -359,7 +288,7 @@ impl Driver {
         let has_stopped = should_poll && {
             // Do not block here, because the log must be read even while the guest keeps QEMU from
             // responding.
-            let status = qmp.poll_status()?;
+            let status = self.while_reading(session, process, || qmp.poll_status())?;
             session.status_checked_at = Instant::now();
             self.take_qmp_events(qmp);
             status.iter().for_each(|status| self.end_watch.lock().push_state(status));
@@ -369,9 +298,10 @@ impl Driver {
         let wants_final =
             has_stopped || requested_code != NO_STOP || process.ring.monitor_commands()?.wants_quit();
         let wants_periodic = session.reader.icount >= session.next_snapshot || self.out.wants_snapshot();
-        // Do not stop the guest for a periodic snapshot that `save` would skip.
-        let is_skipped =
-            self.input_progress.is_unlogged.load(Ordering::Relaxed) || session.has_committed_writes;
+        // Do not stop the guest for a periodic snapshot that `save` would skip, or while a debugger may control it.
+        let is_skipped = self.input_progress.is_unlogged.load(Ordering::Relaxed)
+            || session.has_committed_writes
+            || process.ring.has_had_debugger()?;
         let is_due = wants_final || (wants_periodic && !is_skipped);
         if is_due
             && session.capturing.is_none()
@@ -393,10 +323,16 @@ impl Driver {
     ) -> Result<()> {
         // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
         // request is queued.
-        process.stop_guest(qmp)?;
+        let stopper = process.stopper()?;
+        self.while_reading(session, process, || stopper.stop_guest(qmp))?;
         // Saving the final state must not count towards the guest's time limits.
         self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
+        // Saving logs clock reads, for which the ring must have room.
+        while self.has_shared_folders && process.ring.is_nearly_full()? && process.try_wait()?.is_none() {
+            self.read_events(&mut session.reader, process, false)?;
+            std::thread::sleep(READ_INTERVAL);
+        }
         // No replay reaches a state that follows unlogged events, and QEMU would also save it in the user's new drives.
         // Check only now, because stopping the guest may have waited for the monitor command that is the cause.
         session.has_committed_writes = scratch.has_committed_writes();
@@ -473,7 +409,7 @@ impl Driver {
 
     /// Stores the remaining events and the final snapshot after QEMU has exited.
     pub(super) fn finish(
-        &self,
+        mut self,
         mut session: Session,
         process: &mut Process,
         status: ExitStatus,
@@ -486,6 +422,7 @@ impl Driver {
                 session.digest = None;
             }
         }
+        self.replies.take().map(ReplyUploader::finish).transpose()?;
         self.out.events(session.reader.finish());
         let end = session.reader.position();
         self.watermarks.icount.store(end.icount, Ordering::Relaxed);
@@ -513,6 +450,26 @@ impl Driver {
             std::thread::sleep(READ_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Calls `ask`, which waits for QEMU's monitor. Reads the log meanwhile if the guest could fill the ring.
+    fn while_reading<T: Send>(
+        &self,
+        session: &mut Session,
+        process: &mut Process,
+        ask: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
+        if !self.has_shared_folders {
+            return ask();
+        }
+        std::thread::scope(|scope| {
+            let asking = scope.spawn(ask);
+            while !asking.is_finished() {
+                self.read_events(&mut session.reader, process, session.capturing.is_some())?;
+                std::thread::sleep(READ_INTERVAL);
+            }
+            asking.join().map_err(|_| anyhow!("the thread that waits for QEMU's monitor panicked"))?
+        })
     }
 
     fn read_events(
@@ -543,7 +500,10 @@ impl Driver {
             if events.iter().any(|event| trap_loop.push(event)) {
                 let _ = self.stop.compare_exchange(NO_STOP, 1, Ordering::Relaxed, Ordering::Relaxed);
             }
-            self.out.events(events);
+            match &self.replies {
+                Some(replies) => replies.push(events),
+                None => self.out.events(events),
+            }
         }
         if !keep_positions && let Some((offset, position)) = reader.release(self.out.written()) {
             process.ring.release(offset, position)?;
@@ -552,12 +512,17 @@ impl Driver {
     }
 
     fn pause_if_full(&self, process: &Process, qmp: &mut Qmp, is_paused: &mut bool) -> Result<()> {
-        let is_full = self.out.is_full();
+        // QEMU does not answer once the ring is full, and the full ring holds such a guest just as well as a pause.
+        let is_held = self.has_shared_folders && process.ring.is_nearly_full()?;
+        if is_held {
+            qmp.restart_timeout();
+        }
+        let is_full = is_held || self.out.is_full();
         if is_full != *is_paused {
-            if is_full {
-                process.stop_guest(qmp)?;
-            } else {
-                qmp.command("cont", serde_json::json!({}))?;
+            match is_full {
+                _ if self.has_shared_folders => {}
+                true => process.stopper()?.stop_guest(qmp)?,
+                false => drop(qmp.command("cont", serde_json::json!({}))?),
             }
             *is_paused = is_full;
             self.watermarks.paused.store(is_full, Ordering::Relaxed);

@@ -4,8 +4,12 @@
 //! checkpoint. It therefore reads more bytes than fit, and the UART drops them; a polled UART holds a single byte. The
 //! writer avoids this by sending one byte at a time, and waiting until that byte appears in the log. The tap
 //! (`node/tap/input.rs`) then makes QEMU check the UART's free space again.
+//!
+//! A virtio port takes a whole buffer at a time. The tap paces that input, and the writer only counts it.
 
+use heddle_qemu::command::{Port, PortKind};
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::File;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -75,10 +79,16 @@ impl Pacer {
         Pacer { progress, pipes: Mutex::default() }
     }
 
-    /// Adds the pipe from which QEMU reads a port's input. `is_stdin` is true for QEMU's standard input.
-    pub(super) fn add(&self, pipe: Arc<File>, is_stdin: bool) -> PacedPipe<'_> {
+    /// Adds the pipe from which QEMU reads a port's input.
+    pub(super) fn add(&self, pipe: Arc<File>, port: &Port) -> PacedPipe<'_> {
         self.pipes.lock().all.push(pipe.clone());
-        PacedPipe { pacer: self, pipe, is_stdin, bypassed_at: None }
+        PacedPipe {
+            pacer: self,
+            pipe,
+            is_stdin: port.pipe.is_none(),
+            is_virtio: port.kind == PortKind::Virtio,
+            bypassed_at: None,
+        }
     }
 
     /// Ends all waits, because QEMU has exited.
@@ -108,19 +118,28 @@ pub(super) struct PacedPipe<'a> {
     pacer: &'a Pacer,
     pipe: Arc<File>,
     is_stdin: bool,
+    is_virtio: bool,
     /// The number of logged bytes when a byte last bypassed the log. Waiting is useless while that number stays.
     bypassed_at: Option<u64>,
 }
 
 impl PacedPipe<'_> {
-    /// Sends `bytes`, and returns when they are in the log or QEMU has exited. If pacing ends meanwhile, returns the
-    /// bytes that the caller must write itself.
+    /// Sends `bytes`, and returns when they are in the log, or in the pipe of a virtio port, or when QEMU has exited.
+    /// If pacing ends meanwhile, returns the bytes that the caller must write itself.
     pub(super) fn send<'b>(&mut self, mut bytes: &'b [u8]) -> &'b [u8] {
-        while let Some((byte, rest)) = bytes.split_first().filter(|_| self.is_paced()) {
-            bytes = if self.send_byte(*byte).is_some() { rest } else { &[] };
+        while !bytes.is_empty() && self.is_paced() {
+            let sent =
+                if self.is_virtio { self.send_buffer(bytes) } else { self.send_byte(bytes[0]).map(|()| 1) };
+            bytes = sent.map_or(&[], |sent| &bytes[sent..]);
         }
         self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
         bytes
+    }
+
+    /// Waits until QEMU has read all input of a virtio port, or until `has_more` returns true.
+    pub(super) fn wait_until_read(&self, has_more: impl Fn() -> bool) {
+        self.pacer.wait(u64::MAX, || !self.is_virtio || has_more() || unread(&self.pipe) == 0);
+        self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the bytes that QEMU reads from the pipe still appear in the log as a port's input.
@@ -131,16 +150,29 @@ impl PacedPipe<'_> {
         !is_shared && !progress.is_unlogged.load(Ordering::Relaxed)
     }
 
+    /// Writes bytes for which the pipe has room. Returns `None` if QEMU has exited.
+    fn write(&self, bytes: &[u8]) -> Option<()> {
+        let logged = self.pacer.logged();
+        let mut pipes = self.pacer.pipes.lock();
+        // The log also counts the input of connections that QEMU reads itself.
+        pipes.expected = pipes.expected.max(logged + pipes.unread()) + bytes.len() as u64;
+        (&*self.pipe).write_all(bytes).ok()
+    }
+
+    /// Sends the first of `bytes` once the pipe has room, and returns their number. Returns `None` if QEMU has exited.
+    fn send_buffer(&self, bytes: &[u8]) -> Option<usize> {
+        let timeout = Timespec::try_from(SLOW_POLL).ok()?;
+        while poll(&mut [PollFd::new(&*self.pipe, PollFlags::OUT)], Some(&timeout)) != Ok(1) {
+            (!self.pacer.progress.has_ended.load(Ordering::Relaxed)).then_some(())?;
+        }
+        let count = bytes.len().min(libc::PIPE_BUF);
+        self.write(&bytes[..count]).map(|()| count)
+    }
+
     /// Sends one byte. Returns `None` if QEMU has exited.
     fn send_byte(&mut self, byte: u8) -> Option<()> {
         let pacer = self.pacer;
-        {
-            let logged = pacer.logged();
-            let mut pipes = pacer.pipes.lock();
-            // The log also counts the input of connections that QEMU reads itself.
-            pipes.expected = pipes.expected.max(logged + pipes.unread()) + 1;
-            (&*self.pipe).write_all(&[byte]).ok()?;
-        }
+        self.write(&[byte])?;
         // The byte stays in the pipe for as long as the UART is full.
         pacer.wait(u64::MAX, || unread(&self.pipe) == 0 || !self.is_paced()).then_some(())?;
         let target = pacer.pipes.lock().read_so_far();

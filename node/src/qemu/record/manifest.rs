@@ -24,6 +24,10 @@ use heddle_store::StoreClient;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+/// The error for a guest with a shared folder that a worker node is asked to run.
+pub const NO_SHARED_FOLDERS: &str = "a worker node cannot run a guest that has a shared folder, because the folder is not \
+                                     stored; run the guest again with `heddle record qemu --repeat N` or `heddle exec`";
+
 /// Uploads the files that the command line refers to, and returns the recording's manifest.
 pub(crate) async fn prepare(
     store: &StoreClient,

@@ -5,7 +5,9 @@ use crate::qemu::doctor::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::install::topology;
+use crate::qemu::process::device_log::{cannot_drive, driven_devices, exports_functions};
 use crate::qemu::process::host_access::check_semihosting;
+use crate::qemu::record::chardev::EarlySockets;
 use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::image_format::ensure_raw_or_qcow2;
 use crate::qemu::record::initial_state;
@@ -26,9 +28,11 @@ pub struct Planned {
     pub temp_dir: Option<Temporary>,
     /// The locks on the images and backing files from which disks were flattened.
     pub locks: SourceLocks,
+    /// The sockets on which a stand-in listens if the preparation of the recording takes long.
+    pub early_sockets: EarlySockets,
 }
 
-/// The error for a file or disk image on the command line that does not exist.
+/// The error for a file, disk image or shared folder on the command line that does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {}: {reason}", path.display())]
 pub struct MissingFile {
@@ -57,6 +61,15 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
     let mut plan = command::plan(arguments, target)?;
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
+    for device in driven_devices(&plan.arguments) {
+        ensure!(build.is_tapped && exports_functions(&build.binary), cannot_drive(device));
+        ensure_supported(&build.name, device)?;
+    }
+    for dir in plan.shared_directories() {
+        if let Err(reason) = std::fs::read_dir(&dir) {
+            return Err(MissingFile { path: dir.into(), reason }.into());
+        }
+    }
     if matches!(build.arch.as_str(), "x86_64" | "i386") {
         plan.split_modules(Path::exists);
     }
@@ -76,6 +89,8 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
     if plan_mode == PlanMode::StandIn {
         check_omitted_options(&build, &plan, arguments)?;
     }
+    let early_sockets =
+        EarlySockets::start(if plan_mode == PlanMode::StandIn { &plan.channels } else { &[] });
     let state = initial_state::load(&plan, plan_mode)?;
     let snapshot = plan.start_state.as_ref().and_then(|begin| match begin {
         StateSource::Snapshot(name) => Some(name.clone()),
@@ -94,7 +109,7 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
         std::fs::write(&path, state).with_context(|| format!("cannot write {}", path.display()))?;
         plan.start_state = Some(StateSource::File(path));
     }
-    Ok(Planned { build, plan, temp_dir: made, locks })
+    Ok(Planned { build, plan, temp_dir: made, locks, early_sockets })
 }
 
 /// Fails if plain QEMU would reject an option that the recording QEMU does not get. The planner has already checked

@@ -6,8 +6,9 @@ use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{ExitedEarly, Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
-use crate::qemu::record::driver::{Driver, Finished, StartError};
+use crate::qemu::record::driver::Driver;
 use crate::qemu::record::manifest::create_scratch;
+use crate::qemu::record::outcome::{Finished, StartError};
 use crate::qemu::record::write_back::{WriteBack, unapplied_writes};
 use crate::qemu::record::{Caller, Planned, QemuExit, user_snapshots};
 use crate::qemu::snapshot::qcow2::Qcow2;
@@ -24,6 +25,7 @@ use std::sync::mpsc::Receiver;
 const CONSOLE_BYTES: usize = 16 << 10;
 const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk request, so QEMU stopped logging disk \
                                requests and input, and the recording may not replay past that point";
+const DEBUGGED: &str = "a debugger was attached to the guest, so the recording may not replay past that point; use `heddle debug` to debug a replay instead";
 const RESIZED: &str =
     "block_resize changed the size of a disk, so the recording may not replay past that command";
 const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
@@ -52,7 +54,7 @@ pub(super) struct PreparedRun {
 impl PreparedRun {
     /// Records the guest. Also returns the end of QEMU's standard error, and the disk writes that are not in the images.
     pub(super) fn run(self) -> Result<(Finished, String, DiskWrites)> {
-        let Planned { build, plan, mut locks, temp_dir: _temp_dir } = self.planned;
+        let Planned { build, plan, mut locks, temp_dir: _temp_dir, .. } = self.planned;
         let plan = &plan;
         let driver = self.driver;
         let caller = self.caller;
@@ -140,6 +142,9 @@ impl PreparedRun {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"
             ));
+        }
+        if process.ring.has_had_debugger().unwrap_or(false) {
+            disk_writes.warnings.push(DEBUGGED.into());
         }
         if process.ring.has_unlogged_events().unwrap_or(false) {
             let is_written = writes_back && disk_writes.failures.is_empty();

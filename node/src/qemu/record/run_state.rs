@@ -46,7 +46,7 @@ impl ExitRules {
     /// Interprets a result of `query-status`.
     pub(super) fn progress(&self, state: &str) -> Progress {
         match state {
-            "prelaunch" | "running" | "paused" | "suspended" => Progress::Continues,
+            "prelaunch" | "running" | "paused" | "debug" | "suspended" => Progress::Continues,
             "io-error" | "internal-error" => Progress::HostError,
             _ if self.outlives_guest => Progress::Continues,
             "guest-panicked" if !self.pauses_on_panic => Progress::Ended,

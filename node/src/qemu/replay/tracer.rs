@@ -82,7 +82,7 @@ impl<'a> Tracer<'a> {
     /// Adds a part of the feed, which encodes `events`. The first of them has the index `first_event`.
     pub(crate) fn add(&mut self, first_event: u64, events: Cow<'a, [Event]>, feed: Feed) {
         self.first_offset.get_or_insert(feed.offset());
-        self.fed_offset = feed.offset() + feed.bytes().len() as u64;
+        self.fed_offset = feed.next_offset();
         let ranges = feed.into_event_ranges();
         self.fed += ranges.len() as u64;
         if !ranges.is_empty() {

@@ -219,6 +219,7 @@ fn is_allowed(name: &str, value: &str) -> bool {
             matches!(rest, [(id, _), (netdev, network)] if id == "id" && netdev == "netdev" && is_word(network))
                 && is_word(&rest[0].1)
         }
+        "fsdev" => is_kind("synth") && matches!(rest, [(key, id)] if key == "id" && is_word(id)),
         "fw_cfg" => has_only_keys(&properties, FIRMWARE_CONFIGURATION) && has_one_file(&properties),
         "drive" => is_drive(&properties),
         "device" => {
@@ -313,6 +314,7 @@ fn is_property(key: &str, value: &str) -> bool {
     let is_valid = match key {
         // An empty value means "no file".
         "file" | "romfile" => value.is_empty() || is_file(value),
+        "mount_tag" => is_text(value),
         _ if TEXT_PROPERTIES.contains(&key) => is_text(value) && !value.starts_with('/'),
         _ => is_word_or_empty(value),
     };

@@ -65,6 +65,8 @@ pub enum PortKind {
     Board,
     /// A device with `chardev=`, whose input QEMU logs only if the tap has registered it.
     Device,
+    /// Such a device on a virtio serial bus. The tap paces its input, which it takes a buffer at a time.
+    Virtio,
     /// The guest's semihosting reads of standard input. They lose nothing, so the input needs no pacing.
     Semihosting,
     /// The human monitor.
@@ -76,7 +78,7 @@ pub enum PortKind {
 impl PortKind {
     /// Returns whether the port belongs to the guest.
     pub fn is_guest(self) -> bool {
-        matches!(self, PortKind::Board | PortKind::Device)
+        matches!(self, PortKind::Board | PortKind::Device | PortKind::Virtio)
     }
 }
 

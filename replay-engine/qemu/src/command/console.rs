@@ -14,6 +14,7 @@ pub(super) use backend::with_absolute_paths;
 pub(super) use stored::check_device;
 pub use stored::{
     CONSOLE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
+    is_virtio_on_stdio,
 };
 pub(super) use stored::{is_stored_chardev, is_stored_port, is_stored_reference};
 
@@ -34,7 +35,9 @@ impl Channel {
     /// Returns the channel that connects the user directly to the standard input and output of a QEMU that runs
     /// with the recorded `arguments`.
     pub fn stdio(arguments: &[String]) -> Channel {
-        let kind = if stored::is_device_on_stdio(arguments) {
+        let kind = if is_virtio_on_stdio(arguments) {
+            PortKind::Virtio
+        } else if stored::is_device_on_stdio(arguments) {
             PortKind::Device
         } else if crate::semihosting::is_enabled(arguments) && !is_console_on_stdio(arguments) {
             PortKind::Semihosting
@@ -85,7 +88,10 @@ impl Planner<'_> {
             let checked = self.check(chardev, &mut stdio_user);
             checked.map_err(|refusal| refused.push(refusal)).is_ok()
         });
-        refused.extend(self.check_paused_start(chardevs.iter().any(takes_commands)).err());
+        let is_debugger =
+            |live: &_| matches!(live, HostArgument::Append(name, port) if name == "gdb" && port != "none");
+        let can_be_started = chardevs.iter().any(takes_commands) || self.plan.live.iter().any(is_debugger);
+        refused.extend(self.check_paused_start(can_be_started).err());
         // A daemon has no standard input. A character device on `stdio` overrides this use below.
         if self.target.mode == PlanMode::StandIn
             && !self.plan.lifecycle.is_daemon
@@ -275,15 +281,22 @@ impl Planner<'_> {
         let focus = ports.len() + main;
         let mut ids = (0..).map(|n| if n == 0 { label.clone() } else { format!("heddle-{label}-{n}") });
         for (index, guest) in guests.iter().enumerate() {
+            let kind = match guest {
+                Guest::Device { at, .. } if stored::is_virtio_port(&self.plan.arguments[*at]) => {
+                    PortKind::Virtio
+                }
+                Guest::Device { .. } => PortKind::Device,
+                _ => PortKind::Board,
+            };
             let pipe = (!is_stdio || index != main).then(|| pipe_name(&ports));
             let output = match (is_console, index == main) {
                 (true, true) => Output::Stdio,
                 (true, false) => Output::Console,
                 (false, _) => Output::File,
             };
-            self.connect(guest, label, &mut ids, output, pipe.as_deref());
-            let kind = if matches!(guest, Guest::Device { .. }) { PortKind::Device } else { PortKind::Board };
-            ports.push(Port { kind, pipe });
+            let mut port = Port { kind, pipe };
+            self.connect(guest, label, &mut ids, output, &mut port);
+            ports.push(port);
         }
         self.plan.channels.push(Channel {
             label: label.clone(),
@@ -296,7 +309,7 @@ impl Planner<'_> {
         });
     }
 
-    /// Connects a port of the guest to `output` in a replay, and to `pipe` or standard output while recording. If the
+    /// Connects a port of the guest to `output` in a replay, and to its pipe or standard output while recording. If the
     /// port needs a `-chardev`, the next of `ids` replaces `label` as its id.
     fn connect(
         &mut self,
@@ -304,7 +317,7 @@ impl Planner<'_> {
         label: &str,
         ids: &mut impl Iterator<Item = String>,
         output: Output,
-        pipe: Option<&str>,
+        port: &mut Port,
     ) {
         let id = match *guest {
             Guest::Implied => return,
@@ -317,7 +330,8 @@ impl Planner<'_> {
             Guest::Port { at, option, number } => {
                 let file = format!("file:{{scratch}}/{option}{number}");
                 let stored = if output == Output::Stdio { "stdio".into() } else { file };
-                return self.set_port(at, stored, pipe.map_or("stdio".into(), |pipe| format!("pipe:{pipe}")));
+                let live = port.pipe.as_ref().map_or("stdio".into(), |pipe| format!("pipe:{pipe}"));
+                return self.set_port(at, stored, live);
             }
             Guest::Device { at, ref key, .. } => {
                 let id = ids.next().unwrap_or_default();
@@ -332,7 +346,11 @@ impl Planner<'_> {
             Output::Console => format!("file,id={id},path={{scratch}}/{CONSOLE_FILE},append=on"),
             Output::File => self.scratch_chardev(&id),
         };
-        match pipe {
+        // The name of a virtio port's pipe tells the tap to which character device it belongs.
+        if port.kind == PortKind::Virtio && port.pipe.is_some() {
+            port.pipe = Some(format!("virtio-{id}"));
+        }
+        match &port.pipe {
             Some(pipe) => self.push_live("chardev", stored, format!("pipe,id={id},path={pipe}")),
             None => self.push("chardev", stored),
         }

@@ -10,6 +10,21 @@ const MEMORY_DIRECTORIES: [&str; 4] = ["/dev/shm", "/dev/hugepages", "/mnt/huge"
 /// The properties of a memory backend that affect the guest or its saved state.
 const MEMORY_PROPERTIES: [&str; 3] = ["id", "size", "x-use-canonical-path-for-ramblock-id"];
 
+/// The option that marks a recording in which the tap drives the NVMe controllers. It sets a property to its default.
+/// Recordings of earlier releases lack it, and must replay without the tap's help.
+const NVME_MARK: [&str; 2] = ["-global", "nvme.aerl=3"];
+
+/// The prefixes of the NVMe properties that the tap cannot support. An atomic write spins until another completes, and
+/// virtual functions appear after the tap has looked for controllers.
+pub(super) const NVME_REFUSED: [&str; 2] = ["atomic.", "sriov_"];
+pub(super) const NVME_REASON: &str =
+    "heddle cannot record NVMe's atomic writes or SR-IOV; remove these properties";
+
+/// Returns whether a recorded command line has NVMe controllers that the tap must drive.
+pub fn has_nvme(arguments: &[String]) -> bool {
+    arguments.windows(2).any(|pair| pair == NVME_MARK)
+}
+
 impl Planner<'_> {
     pub(super) fn object(&mut self, value: &str) -> Result<(), Refused> {
         let option_text = || format!("-object {value}");
@@ -67,7 +82,7 @@ impl Planner<'_> {
 
     pub(super) fn device(&mut self, value: &str) -> Result<(), Refused> {
         if value.starts_with('{') {
-            return refuse(format!("-device {value}"), "JSON syntax is not supported; use NAME,key=value");
+            return refuse(format!("-device {value}"), "heddle cannot convert this JSON; use NAME,key=value");
         }
         let mut properties = pairs(value);
         if let Some(driver) = take(&mut properties, "driver") {
@@ -95,13 +110,23 @@ impl Planner<'_> {
                 None => {}
             }
         }
-        if let Some((key, _)) = properties.iter().find(|(_, value)| value.starts_with('/')) {
+        if let Some((key, _)) =
+            properties.iter().find(|(key, value)| value.starts_with('/') && key != "mount_tag")
+        {
             return refuse(
                 format!("-device {value}"),
                 format!("the host file named by {key} cannot be stored with the recording"),
             );
         }
         self.check_replayable(&name, format!("-device {name}"))?;
+        if name == "nvme" {
+            if properties.iter().any(|(key, _)| NVME_REFUSED.iter().any(|refused| key.starts_with(refused))) {
+                return refuse(format!("-device {value}"), NVME_REASON);
+            }
+            // The main loop would handle the doorbells. The guest cannot observe this property.
+            properties.retain(|(key, value)| key != "ioeventfd" || !is_on(value));
+            self.mark_nvme();
+        }
         if name.starts_with("virtio-net")
             && !properties.iter().any(|(key, _)| key == "tx")
             && self.wants_tx_timer()
@@ -113,10 +138,23 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Warns if `device`, which `option` adds, is known not to replay. Rejects the option in strict mode.
+    fn mark_nvme(&mut self) {
+        if self.target.mode == PlanMode::ExistingLog {
+            let problem =
+                "QEMU's own log does not replay once the guest or its firmware uses this controller";
+            self.plan.warnings.push(format!("-device nvme: {problem}; record the guest with heddle"));
+        } else if !has_nvme(&self.plan.arguments) {
+            self.plan.arguments.extend(NVME_MARK.map(String::from));
+        }
+    }
+
+    /// Warns if `device`, which `option` adds, is known not to replay. Rejects the option in strict mode, and for a
+    /// stand-in of a PC, whose firmware always uses the device.
     pub(super) fn check_replayable(&mut self, device: &str, option: String) -> Result<(), Refused> {
         let Some(reason) = unreplayable_device(device) else { return Ok(()) };
-        if self.target.mode == PlanMode::Strict {
+        if self.target.mode == PlanMode::Strict
+            || (self.target.mode == PlanMode::StandIn && self.target.is_x86())
+        {
             return refuse(option, reason);
         }
         let warning = format!("{option}: {reason}");

@@ -1,24 +1,29 @@
 //! Converts the options that test harnesses commonly pass, and that have a replayable equivalent or do not affect the
 //! guest.
 
+use super::console::with_absolute_paths;
 use super::tables::parts;
 use super::{HostArgument, Planner, Refused, TCG, UNKNOWN, absolute, join, pairs, refuse, take};
 
 /// Flags that only tune the host's side of QEMU, and are omitted without a note.
 const IGNORED_FLAGS: [&str; 3] = ["mem-prealloc", "full-screen", "enable-sync-profile"];
 
+/// The forms of `-gdb` on which the tap can notice a debugger. The port exists only while recording.
+const GDB_PORTS: [&str; 4] = ["tcp:", "unix:", "chardev:", "none"];
+
 /// The options that [`Planner::everyday_option`] handles.
-pub(super) const OPTIONS: [&str; 6] =
-    ["semihosting-config", "smbios", "acpitable", "trace", "overcommit", "mem-path"];
+pub(super) const OPTIONS: [&str; 7] =
+    ["semihosting-config", "smbios", "acpitable", "trace", "overcommit", "mem-path", "gdb"];
 
 impl Planner<'_> {
     /// Handles the flag `name`. Returns false if this module does not know it.
     pub(super) fn everyday_flag(&mut self, name: &str) -> bool {
-        if name == "semihosting" {
-            self.enable_semihosting();
-            return true;
+        match name {
+            "semihosting" => self.enable_semihosting(),
+            "s" => self.plan.live.push(HostArgument::Append("gdb".into(), "tcp::1234".into())),
+            _ => return IGNORED_FLAGS.contains(&name),
         }
-        IGNORED_FLAGS.contains(&name)
+        true
     }
 
     /// Handles one of [`OPTIONS`], and rejects any other option.
@@ -27,6 +32,15 @@ impl Planner<'_> {
             "semihosting-config" => self.configure_semihosting(value)?,
             "smbios" | "acpitable" => self.firmware_table(name, value),
             "trace" => self.append_with_paths(name, value, &["events", "file"]),
+            "gdb" if GDB_PORTS.iter().any(|kind| value.starts_with(kind)) => {
+                self.plan.live.push(HostArgument::Append(name.into(), with_absolute_paths(value)));
+            }
+            "gdb" => {
+                return refuse(
+                    format!("-gdb {value}"),
+                    "use a socket, as in -gdb tcp::1234, or debug a replay with heddle debug",
+                );
+            }
             // These options decide only how the host backs the guest's memory.
             "overcommit" | "mem-path" => {}
             _ => return refuse(format!("-{name} {value}"), UNKNOWN),

@@ -51,9 +51,10 @@ impl Planner<'_> {
         true
     }
 
-    /// Rejects `-S` unless a monitor can start the guest. A stand-in waits for ever in that case, as QEMU does.
-    pub(super) fn check_paused_start(&self, has_monitor: bool) -> Result<(), Refused> {
-        if self.plan.lifecycle.starts_paused && !has_monitor && self.target.mode != PlanMode::StandIn {
+    /// Rejects `-S` unless a monitor or a debugger can start the guest. A stand-in waits for ever in that case, as
+    /// QEMU does.
+    pub(super) fn check_paused_start(&self, can_be_started: bool) -> Result<(), Refused> {
+        if self.plan.lifecycle.starts_paused && !can_be_started && self.target.mode != PlanMode::StandIn {
             return refuse("-S", NO_MONITOR);
         }
         Ok(())

@@ -75,15 +75,18 @@ fn rejects_unreplayable_options_by_name() {
 #[test]
 fn reports_all_rejected_options_at_once() {
     let refused =
-        plan_x86("-no-such-flag -kernel k -nor-this 3 -incoming tcp:0:1 -s -m 64 -gdb tcp::1 -append")
+        plan_x86("-no-such-flag -kernel k -nor-this 3 -incoming tcp:0:1 -daemonize -m 64 -gdb stdio -append")
             .unwrap_err();
     let options: Vec<&str> = refused.0.iter().map(|one| one.option.as_str()).collect();
-    assert_eq!(options, ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-s", "-gdb", "-append"]);
+    assert_eq!(
+        options,
+        ["-no-such-flag", "-nor-this 3", "-incoming tcp:0:1", "-daemonize", "-gdb stdio", "-append"]
+    );
     assert_eq!(refused.to_string().lines().count(), 6);
     // These errors are detected only after the whole command line has been read.
-    let late = plan_x86("-s -net nic -net nic -boot splash=f -k ../k").unwrap_err();
+    let late = plan_x86("-daemonize -net nic -net nic -boot splash=f -k ../k").unwrap_err();
     assert!(
-        late.0.iter().map(|one| one.option.as_str()).eq(["-s", "-net", "-boot splash=f", "-k ../k"]),
+        late.0.iter().map(|one| one.option.as_str()).eq(["-daemonize", "-net", "-boot splash=f", "-k ../k"]),
         "{late}"
     );
 }
@@ -270,8 +273,6 @@ fn warns_about_devices_that_stop_replay() {
         plan(&words, Target { mode: PlanMode::Strict, ..X86 })
     };
     for (line, named, replacement) in [
-        ("-device nvme,serial=1 -device nvme-ns,drive=d -device virtio-rng-pci", "nvme", "virtio-blk-pci"),
-        ("-device serial=1,driver=nvme", "nvme", "virtio-blk-pci"),
         ("-device usb-ehci", "usb-ehci", "qemu-xhci"),
         ("-device ich9-usb-ehci2", "ich9-usb-ehci2", "qemu-xhci"),
         ("-usb -M q35", "-usb", "qemu-xhci"),
@@ -282,8 +283,18 @@ fn warns_about_devices_that_stop_replay() {
         let warnings = plan_x86(line).unwrap().warnings;
         assert!(matches!(&warnings[..], [warning] if is_clear(warning)), "{line}: {warnings:?}");
         assert!(is_clear(&strict(line).unwrap_err().to_string()), "{line}");
+        let words: Vec<String> = line.split(' ').map(String::from).collect();
+        let stand_in = plan(&words, Target { mode: PlanMode::StandIn, ..X86 });
+        assert!(is_clear(&stand_in.unwrap_err().to_string()), "{line}");
     }
-    for line in ["-M pc -usb", "-M q35", "-M q35 -usb -M usb=off", "-device qemu-xhci", "-fda boot.img"] {
+    for line in [
+        "-M pc -usb",
+        "-M q35",
+        "-M q35 -usb -M usb=off",
+        "-device qemu-xhci",
+        "-fda boot.img",
+        "-device nvme,serial=1",
+    ] {
         assert_eq!(strict(line).unwrap().warnings, Vec::<String>::new(), "{line}");
     }
 }

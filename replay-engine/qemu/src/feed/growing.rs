@@ -69,7 +69,7 @@ impl GrowingFeed {
         let to_icount = self.events[self.context + count - 1].icount;
         let mut part = self.encode(count, to_icount, snapshots, None)?;
         part.feed.bytes.pop();
-        self.offset += part.feed.bytes.len() as u64;
+        self.offset = part.feed.next_offset();
         self.fed = Position { icount: to_icount, event: self.fed.event + count as u64 };
         let fed = self.context + count;
         self.context = fed.min(HOST_TIMER_WINDOW);

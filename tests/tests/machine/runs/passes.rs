@@ -73,7 +73,7 @@ const CASES: &[Case] = &[
     ("", "builtin many-stack-faults", 0, ""),
     ("", "builtin probes-memory", 0, ""),
     // Monitor commands or SIGKILL limit what a replay can check.
-    ("", "harness 'monitor \"$(qmp system_reset quit)\" -qmp five'", 0, "does not log the monitor command system_reset"),
+    ("", "harness 'monitor \"$(qmp system_reset quit)\" -qmp five' --verify", 0, "verified 1 recording by replay"),
     ("", "harness 'monitor \"$(printf \"nmi\\nquit\")\" -monitor five'", 0, "does not log the monitor command nmi"),
     ("harness 'monitor \"$(qmp quit)\" -qmp five'", "heddle replay g -o json | grep '\"digest\": *\"'", 0, "digest"),
     ("harness 'monitor quit -monitor five'", "heddle replay g -o json | grep '\"digest\": *\"'", 0, "digest"),
@@ -82,7 +82,7 @@ const CASES: &[Case] = &[
     ("", "harness true", 0, "started no guest"),
     ("", "harness true --verify", 4, "need a guest"),
     ("", "harness true --strict", 4, "need a guest"),
-    ("", "harness '$Q ok -gdb none' --verify", 0, "recorded 0 of 1"),
+    ("", "harness '$Q ok -gdb null' --verify", 0, "recorded 0 of 1"),
     ("", "stop TERM heddle exec --keep fail -- $Q five", 143, "heddle debug"),
     ("", "builtin ok --repeat 0", 2, "at least 1"),
     ("empty", "heddle replay $id --console --junit r.xml", 4, "has no events"),

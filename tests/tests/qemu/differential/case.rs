@@ -16,6 +16,9 @@ pub enum Bus {
     Ide,
     Sd,
     Flash,
+    Nvme,
+    Folder,
+    Port,
 }
 
 /// An image's format and state.
@@ -88,6 +91,15 @@ pub enum Step {
     Monitor(Value),
 }
 
+impl Step {
+    /// Returns the bytes that ask the guest to carry out this step. A monitor command has none.
+    pub fn request(&self) -> Vec<u8> {
+        let Step::Guest { operation, bus, sector, count, pattern } = self else { return vec![] };
+        [&[*operation as u8, *bus as u8], &sector.to_le_bytes()[..3], &count.to_le_bytes()[..2], &[*pattern]]
+            .concat()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Ending {
     /// The guest calls `exit` (X), powers off (P) or resets (R).
@@ -120,7 +132,7 @@ impl Case {
             rng,
             &[&endings[..], &[Ending::Quit, Ending::Terminate, Ending::Kill, Ending::Kill]].concat(),
         );
-        let first = pick(rng, &[Bus::Virtio, Bus::Virtio, Bus::Ide]);
+        let first = pick(rng, &[Bus::Virtio, Bus::Virtio, Bus::Ide, Bus::Nvme]);
         let second = pick(rng, &[Bus::Virtio, Bus::Ide, Bus::Sd, Bus::Flash]);
         let mut disks = vec![Disk::generate(rng, "disk0", first)];
         disks.extend((second != first).then(|| Disk::generate(rng, "disk1", second)));
@@ -148,6 +160,9 @@ impl Case {
                 _ => case.steps.push(disks[at].request(rng)),
             }
         }
+        if rng.gen_bool(0.5) {
+            case.share_folder(rng);
+        }
         for disk in disks.iter().filter(|disk| is_abrupt && disk.has_cache()) {
             case.steps.push(Step::Guest { operation: 'f', bus: disk.bus, sector: 0, count: 0, pattern: 0 });
         }
@@ -164,9 +179,35 @@ impl Case {
         })
     }
 
+    /// Shares the directory of the images, and mixes requests for its files with the other steps.
+    fn share_folder(&mut self, rng: &mut impl Rng) {
+        let model = pick(rng, &["none", "passthrough", "mapped-file", "none,readonly=on"]);
+        let folder = format!("local,id=folder,path=DIR.,security_model={model}");
+        self.options.push(match rng.gen_bool(0.5) {
+            true => format!("-virtfs {folder},mount_tag=folder"),
+            false => format!("-fsdev {folder} -device virtio-9p-pci,fsdev=folder,mount_tag=folder"),
+        });
+        self.setup.push("seq 100000 > shared".into());
+        for _ in 0..rng.gen_range(1..10) {
+            let operation = pick(rng, &['r', 'r', 'w', 'w', 'c', 'u']);
+            let sector = rng.gen_range(0..if matches!(operation, 'c' | 'u') { 2 } else { 1500 });
+            let step = Step::Guest {
+                operation,
+                bus: Bus::Folder,
+                sector,
+                count: rng.gen_range(1..=300),
+                pattern: rng.gen_range(1..=255),
+            };
+            // A paused guest would not answer.
+            let is_paused = |at: &usize| matches!(self.steps.get(*at), Some(Step::Monitor(next)) if next["execute"] == "cont");
+            let at = Some(rng.gen_range(0..=self.steps.len())).filter(|at| !is_paused(at)).unwrap_or(0);
+            self.steps.insert(at, step);
+        }
+    }
+
     fn resize(&mut self, rng: &mut impl Rng, disk: &mut Disk) {
-        // The monitor does not know the node names of `-blockdev` under Heddle.
-        if !disk.has_cache() || disk.mode == Mode::ReadOnly || disk.is_blockdev {
+        // The monitor does not know the node names of `-blockdev` under Heddle, and QEMU cannot resize an NVMe disk.
+        if !disk.has_cache() || disk.mode == Mode::ReadOnly || disk.is_blockdev || disk.bus == Bus::Nvme {
             return;
         }
         let old_sectors = std::mem::replace(&mut disk.sectors, rng.gen_range(1..=6) * MIB);
@@ -217,7 +258,7 @@ impl Disk {
 
     /// Returns whether the guest can flush the disk.
     fn has_cache(&self) -> bool {
-        matches!(self.bus, Bus::Virtio | Bus::Ide)
+        matches!(self.bus, Bus::Virtio | Bus::Ide | Bus::Nvme)
     }
 
     fn format(&self) -> &'static str {
@@ -289,6 +330,11 @@ impl Disk {
             (Bus::Virtio, false) => format!("{drive},if=none -device virtio-blk-pci,drive={name}"),
             (Bus::Ide, true) => drive,
             (Bus::Ide, false) => format!("{drive},if=none -device ide-hd,drive={name},bus=ide.0"),
+            (Bus::Nvme, true) => format!("{drive},if=none -device nvme,serial=1,drive={name}"),
+            (Bus::Nvme, false) => {
+                format!("{drive},if=none -device nvme,serial=1 -device nvme-ns,drive={name}")
+            }
+            (Bus::Folder | Bus::Port, _) => unreachable!("not a disk"),
             (Bus::Sd, _) => format!("{drive},if=none -device sdhci-pci -device sd-card,drive={name}"),
             (Bus::Flash, _) => {
                 format!(

@@ -87,12 +87,8 @@ impl Machine {
     fn carry_out(&mut self, step: &Step) -> String {
         match step {
             Step::Monitor(command) => self.monitor(command),
-            Step::Guest { operation, bus, sector, count, pattern } => {
-                let sector = sector.to_le_bytes();
-                let count = count.to_le_bytes();
-                let request =
-                    [&[*operation as u8, *bus as u8], &sector[..3], &count[..2], &[*pattern]].concat();
-                self.serial.write_all(&request).unwrap();
+            Step::Guest { .. } => {
+                self.serial.write_all(&step.request()).unwrap();
                 self.guest_answer()
             }
         }

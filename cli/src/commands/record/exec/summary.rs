@@ -75,8 +75,8 @@ impl Summary {
     fn recordings(&self) -> String {
         let count = self.recorded().count();
         if self.guests.is_empty() {
-            return "heddle: the command started no guest through a stand-in; if it starts QEMU by its path, see \
-                    `heddle shim --help`"
+            return "heddle: the command started no guest through a stand-in; if it starts QEMU by its path, name that path \
+                    with --qemu"
                 .into();
         }
         let headline = format!("heddle: recorded {count} of {}", counted(self.guests.len(), "guest"));

@@ -91,7 +91,18 @@ pub struct Header {
     pub semihosting: AtomicU64,
     /// Tap: the path of QEMU's executable, terminated by a NUL.
     pub program: UnsafeCell<[u8; PROGRAM_BYTES]>,
+    /// Node: the bits [`SHARED_FOLDERS`], [`NVME`] and [`VIRTIO_STDIN`].
+    pub devices: AtomicU64,
+    /// Tap: whether a debugger has attached to the recording QEMU.
+    pub has_had_debugger: AtomicU64,
 }
+
+/// The guest has 9p devices.
+pub const SHARED_FOLDERS: u64 = 1;
+/// The guest has NVMe controllers that the tap must drive.
+pub const NVME: u64 = 2;
+/// Standard input belongs to a virtio serial port.
+pub const VIRTIO_STDIN: u64 = 4;
 
 // The offsets must not change, because a node recovers the ring files that earlier releases have left behind.
 const _: () = {

@@ -142,6 +142,22 @@ pub(super) fn is_device_on_stdio(arguments: &[String]) -> bool {
     unregistered(arguments).iter().any(|(kind, _)| kind == "stdio")
 }
 
+/// Returns whether the value of a `-device` option is a port on a virtio serial bus.
+pub(super) fn is_virtio_port(device: &str) -> bool {
+    matches!(device.split(',').next(), Some("virtconsole" | "virtserialport"))
+}
+
+/// Returns whether standard input belongs to a virtio serial port.
+pub fn is_virtio_on_stdio(arguments: &[String]) -> bool {
+    let ports = options(arguments)
+        .into_iter()
+        .filter(|option| option.name == "device" && is_virtio_port(option.value));
+    let used: Vec<_> = ports.flat_map(|port| references(port.name, port.value)).collect();
+    unregistered(arguments)
+        .iter()
+        .any(|(kind, id)| kind == "stdio" && used.iter().any(|(_, used)| used == id))
+}
+
 /// Returns whether the guest has a virtio-serial device, whose snapshots load only with the tap's help.
 pub fn has_virtio_serial(arguments: &[String]) -> bool {
     options(arguments)

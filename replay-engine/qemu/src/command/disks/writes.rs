@@ -74,11 +74,15 @@ impl Planner<'_> {
             }
             let is_shared = device.iter().any(|(key, value)| key == "share-rw" && is_on(value));
             if self.target.mode == PlanMode::StandIn && !is_temporary && (is_directory || is_shared) {
-                let what =
-                    if is_directory { "a directory" } else { "an image that is shared with share-rw=on" };
+                let what = match is_directory {
+                    true => {
+                        "a fat:rw: directory; share it with -virtfs local, use a disk image, or add snapshot=on"
+                    }
+                    false => "an image that is shared with share-rw=on; make the drive read-only",
+                };
                 return refuse(
                     format!("the drive {path}"),
-                    format!("heddle cannot copy the guest's writes to {what}; make the drive read-only"),
+                    format!("heddle cannot copy the guest's writes to {what}"),
                 );
             }
             plan.live_disks.committable.extend(is_temporary.then_some(number));

@@ -1,0 +1,70 @@
+//! The state that the recording loop keeps between its iterations.
+
+use crate::qemu::process::event_reader::EventReader;
+use crate::qemu::record::run_state::Progress;
+use crate::qemu::snapshot::{Captured, Tracker};
+use anyhow::Result;
+use heddle_proto::Hash;
+use std::time::{Duration, Instant};
+
+const CAPTURE_POLL: Duration = Duration::from_millis(4);
+
+/// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
+/// released, because the buffered events are needed to determine the snapshot's event index.
+pub(super) struct Capturing {
+    pub(super) thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
+}
+
+/// The mutable state of a recording in progress.
+pub(super) struct Session {
+    pub(super) reader: EventReader,
+    /// The page tracker, or `None` while the capture thread owns it.
+    pub(super) tracker: Option<Tracker>,
+    pub(super) capturing: Option<Capturing>,
+    pub(super) next_snapshot: u64,
+    pub(super) is_paused: bool,
+    pub(super) is_ending: bool,
+    pub(super) stop_code: Option<u16>,
+    pub(super) saved: u32,
+    pub(super) digest: Option<Hash>,
+    pub(super) snapshots: u64,
+    pub(super) cpu_seconds: f64,
+    /// The time of the last query of QEMU's run state.
+    pub(super) status_checked_at: Instant,
+    /// Whether snapshots are impossible, because QEMU cannot save the state of one of the machine's devices.
+    pub(super) is_unsavable: bool,
+    /// Whether the monitor command `commit` has moved writes out of an overlay, so that a snapshot would be incomplete.
+    pub(super) has_committed_writes: bool,
+    /// The meaning of the latest run state.
+    pub(super) progress: Progress,
+}
+
+impl Session {
+    /// Returns the state of a guest that has not run yet. Its first periodic snapshot is due at icount `next_snapshot`.
+    pub(super) fn new(reader: EventReader, next_snapshot: u64) -> Session {
+        Session {
+            reader,
+            tracker: Some(Tracker::default()),
+            capturing: None,
+            next_snapshot,
+            is_paused: false,
+            is_ending: false,
+            stop_code: None,
+            saved: 0,
+            digest: None,
+            snapshots: 0,
+            cpu_seconds: 0.0,
+            status_checked_at: Instant::now(),
+            is_unsavable: false,
+            has_committed_writes: false,
+            progress: Progress::Continues,
+        }
+    }
+
+    /// Waits until the last snapshot has been read from QEMU's files.
+    pub(super) fn wait_for_capture(&self) {
+        while self.capturing.as_ref().is_some_and(|capturing| !capturing.thread.is_finished()) {
+            std::thread::sleep(CAPTURE_POLL);
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The table of QEMU's functions and structures through which the tap drives devices and adds its own records.
+//!
+//! Everything here is the same in QEMU 7.2, 10.0 and 11.1 on 64-bit hosts. QEMU promises none of it, so the tap checks
+//! each layout that it can before the guest starts, and `heddle doctor` runs each device on each build.
+
+use super::exported::symbol;
+use super::runtime::SetOnce;
+use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
+
+/// A pointer to a structure whose layout the tap does not know.
+pub type Opaque = *mut c_void;
+/// `QEMUBHFunc` and `QEMUTimerCB`.
+pub type Callback = unsafe extern "C" fn(Opaque);
+
+/// Defines a struct for each group of exported functions. Its `get` returns `None` if QEMU lacks one of them.
+macro_rules! functions {
+    ($($(#[$doc:meta])* $group:ident { $($name:ident($($argument:ty),*) $(-> $out:ty)?;)* })*) => {$(
+        $(#[$doc])*
+        pub struct $group {
+            $(pub $name: unsafe extern "C" fn($($argument),*) $(-> $out)?,)*
+        }
+
+        impl $group {
+            /// The first call must come from QEMU's main thread, before another thread needs the functions.
+            pub fn get() -> Option<&'static $group> {
+                static FOUND: SetOnce<Option<$group>> = SetOnce::new();
+                // SAFETY: the names end with their only NUL, and the table has the types that QEMU declares.
+                let find = || unsafe {
+                    Some($group {$(
+                        $name: symbol(CStr::from_bytes_with_nul_unchecked(concat!(stringify!($name), "\0").as_bytes()))?,
+                    )*})
+                };
+                if FOUND.get().is_none() {
+                    FOUND.set(find());
+                }
+                FOUND.get()?.as_ref()
+            }
+        }
+    )*};
+}
+
+functions! {
+    /// The record/replay log. The caller holds the replay lock.
+    Log {
+        replay_save_instructions();
+        replay_account_executed_instructions();
+        replay_next_event_is(c_int) -> bool;
+        replay_finish_event();
+        replay_async_events();
+    }
+    /// The machine and its objects.
+    Machine {
+        qemu_add_machine_init_done_notifier(*mut Notifier);
+        object_get_root() -> Opaque;
+        object_child_foreach_recursive(Opaque, unsafe extern "C" fn(Opaque, Opaque) -> c_int, Opaque) -> c_int;
+        object_dynamic_cast(Opaque, *const c_char) -> Opaque;
+        object_resolve_path_component(Opaque, *const c_char) -> Opaque;
+        object_property_get_bool(Opaque, *const c_char, Opaque) -> bool;
+        qemu_chr_find(*const c_char) -> Opaque;
+        runstate_is_running() -> bool;
+    }
+    /// The monitor commands that a replay repeats, and the state on which that depends. Errors may be null.
+    Commands {
+        qmp_system_reset(Opaque);
+        qmp_system_powerdown(Opaque);
+        replay_get_current_icount() -> u64;
+        runstate_check(c_int) -> bool;
+        qapi_enum_parse(Opaque, *const c_char, c_int, Opaque) -> c_int;
+    }
+    /// Resets of the machine.
+    Resets {
+        qemu_register_reset(Callback, Opaque);
+        replay_get_current_icount() -> u64;
+    }
+    /// The main loop's deferred work. QEMU 7.2 ignores the last argument of `qemu_bh_new_full`.
+    BottomHalves {
+        qemu_bh_new_full(Callback, Opaque, *const c_char, Opaque) -> *mut BottomHalf;
+        qemu_bh_schedule(*mut BottomHalf);
+        qemu_bh_cancel(*mut BottomHalf);
+        qemu_bh_delete(*mut BottomHalf);
+        aio_bh_call(*mut BottomHalf);
+        aio_bh_schedule_oneshot_full(Opaque, Callback, Opaque, *const c_char);
+        aio_poll(Opaque, bool) -> bool;
+        qemu_get_aio_context() -> Opaque;
+    }
+    /// The input of character devices.
+    Chardevs {
+        object_resolve_path_type(*const c_char, *const c_char, Opaque) -> Opaque;
+        qemu_chr_be_can_write(Opaque) -> c_int;
+        qemu_chr_be_write(Opaque, *const u8, c_int);
+        replay_has_events() -> bool;
+    }
+    /// The queues of virtio devices.
+    Virtio {
+        virtio_get_queue(Opaque, c_int) -> Opaque;
+        virtio_notify(Opaque, Opaque);
+        virtqueue_pop(Opaque, usize) -> *mut Element;
+        virtqueue_unpop(Opaque, *mut Element, c_uint);
+        virtqueue_push(Opaque, *mut Element, c_uint);
+        iov_size(*const IoVec, c_uint) -> usize;
+        iov_to_buf_full(*const IoVec, c_uint, usize, *mut u8, usize) -> usize;
+        iov_from_buf_full(*const IoVec, c_uint, usize, *const u8, usize) -> usize;
+        g_free(Opaque);
+    }
+    /// The 9p server.
+    Server {
+        pdu_alloc(Opaque) -> *mut Pdu;
+        pdu_free(*mut Pdu);
+        pdu_submit(*mut Pdu, *const u8);
+        co_run_in_worker_bh(Opaque);
+        qemu_coroutine_enter(Opaque);
+    }
+}
+
+/// The variable with the icount at which a replay pauses next.
+pub const BREAK_ICOUNT: &CStr = c"replay_break_icount";
+/// The table of the run states' names.
+pub const RUN_STATES: &CStr = c"RunState_lookup";
+
+/// `Notifier`.
+#[repr(C)]
+pub struct Notifier {
+    pub notify: unsafe extern "C" fn(*mut Notifier, Opaque),
+    pub links: [Opaque; 2],
+}
+
+/// `QEMUTimer`.
+#[repr(C)]
+pub struct Timer {
+    pub expire_time: i64,
+    list: Opaque,
+    pub callback: Option<Callback>,
+    pub opaque: Opaque,
+    pub next: *mut Timer,
+    attributes: c_int,
+    scale: c_int,
+}
+
+/// The start of `QEMUBH`.
+#[repr(C)]
+pub struct BottomHalf {
+    pub context: Opaque,
+    pub name: *const c_char,
+    pub callback: usize,
+    pub argument: Opaque,
+    pub next: *mut BottomHalf,
+    pub flags: c_uint,
+}
+
+pub const BH_SCHEDULED: c_uint = 2;
+pub const BH_DELETED: c_uint = 4;
+/// The number of words of an `AioContext` among which the head of its list of bottom halves lies.
+pub const CONTEXT_WORDS: usize = 64;
+
+/// `struct iovec`.
+#[repr(C)]
+pub struct IoVec {
+    pub from: *const c_void,
+    pub bytes: usize,
+}
+
+/// `VirtQueueElement`.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct Element {
+    head: [c_uint; 3],
+    pub request_buffers: c_uint,
+    pub reply_buffers: c_uint,
+    addresses: [Opaque; 2],
+    pub reply: *const IoVec,
+    pub request: *const IoVec,
+}
+
+/// The number of words of a `VirtQueue` among which its device lies. Its handler is the word before.
+pub const QUEUE_WORDS: usize = 20;
+/// The greatest distance in words to each of the two pointers that a 9p device has to its queue. After the second come
+/// a size, the element of each PDU, and the server.
+pub const DEVICE_WORDS: usize = 128;
+/// The number of PDUs of a 9p server. Its pointer to the transport follows the last.
+pub const PDUS: usize = 128;
+/// The size in words of `V9fsTransport`, which has five callbacks before QEMU 11.1, and seven since.
+pub const TRANSPORT_WORDS: usize = 8;
+/// The index of `push_and_notify` among those callbacks.
+pub const PUSH_AND_NOTIFY: usize = 4;
+
+/// `V9fsPDU`, a request that the 9p server is working on.
+#[repr(C)]
+pub struct Pdu {
+    pub reply_bytes: u32,
+    waiters: [Opaque; 2],
+    pub server: Opaque,
+    links: [Opaque; 2],
+    pub index: u32,
+}
+
+/// The words of a `MemoryRegion` among which its owner's pointer `opaque` lies. Its operations are the word before.
+pub const REGION_WORDS: core::ops::Range<usize> = 6..20;
+/// The size in words of `MemoryRegionOps`.
+pub const OPERATIONS_WORDS: usize = 10;
+/// The index of `write` among those operations.
+pub const WRITE: usize = 1;
+
+/// The name of the memory region with an NVMe controller's registers.
+pub const NVME_REGION: &CStr = c"nvme[0]";
+/// The bottom halves of an NVMe controller, each with the offset of the queue's number in its argument.
+pub const NVME_WORK: [(&CStr, usize); 2] = [(c"nvme_process_sq", 8), (c"nvme_post_cqes", 10)];
+/// The functions that free each asynchronous event directly after running it, in a recording and in a replay.
+pub const EVENT_LOOPS: [&CStr; 2] = [c"replay_save_events", c"replay_read_events"];
