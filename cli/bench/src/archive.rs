@@ -141,7 +141,8 @@ async fn write_blocks(client: &Cluster, to: &Path) -> Result<u64> {
         let cache = BlockCache::new(client.store.clone());
         let mut source = cache.reading(id);
         let named =
-            tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, &mut source)).await??;
+            tokio::task::spawn_blocking(move || blocks_of(&manifest, &snapshots, vec![], &mut source))
+                .await??;
         let new: Vec<Hash> = named.into_iter().filter(|hash| seen.insert(*hash)).collect();
         let store = client.store.reading(id);
         for part in new.chunks(BLOCKS) {

@@ -25,6 +25,9 @@ pub struct Board {
     files: [&'static str; 2],
     /// The command that creates the files.
     script: &'static str,
+    /// The options of the device that the guest tests, where `DIR` is the directory of guests, and the guest's commands
+    /// for that device.
+    device: Option<(&'static str, &'static str)>,
 }
 
 pub const PC: Board = Board {
@@ -34,6 +37,7 @@ pub const PC: Board = Board {
     console: "ttyS0",
     files: ["vmlinuz", "initrd"],
     script: "tests/linux-guest",
+    device: None,
 };
 pub const Q35: Board = Board { name: "q35", options: "-M q35 -m 128 -vga none", ..PC };
 pub const ARM_VIRT: Board = Board {
@@ -43,7 +47,33 @@ pub const ARM_VIRT: Board = Board {
     console: "ttyAMA0",
     files: ["arm64/kernel", "arm64/initrd"],
     script: "tests/foreign-guests arm64",
+    device: None,
 };
+pub const SHARED_FOLDER: Board = Board {
+    name: "pc with 9p",
+    options: "-M pc -m 192 -vga none",
+    files: ["devices/kernel", "devices/initrd"],
+    script: "tests/foreign-guests devices",
+    device: Some((
+        "-virtfs local,path=DIR/devices,mount_tag=files,security_model=none,readonly=on",
+        "mount -t 9p -o trans=virtio files /mnt; md5sum /mnt/initrd & cat /mnt/* | wc -c; wait",
+    )),
+    ..PC
+};
+pub const NVME: Board = Board {
+    name: "q35 with NVMe",
+    options: "-M q35 -m 192 -vga none",
+    device: Some((
+        "-drive file=DIR/devices/initrd,format=raw,if=none,id=d -device nvme,drive=d,serial=1",
+        "until [ -b /dev/nvme0n1 ]; do sleep 0.1; done; \
+         for n in 1 2 3; do dd if=/bin/busybox of=/dev/nvme0n1 bs=64k count=9 seek=${n}0 oflag=direct & done; \
+         md5sum /dev/nvme0n1; wait",
+    )),
+    ..SHARED_FOLDER
+};
+/// The commands with which a guest prepares to use a device.
+const LOAD_MODULES: &str = "/bin/busybox --install -s /bin; mount -t devtmpfs dev /dev; mkdir /mnt; \
+    for module in $(cat /modules/order); do insmod /modules/$module.ko; done";
 
 impl Board {
     /// Checks that the board's QEMU is installed, and that its guest is in the directory `guests`.
@@ -60,14 +90,24 @@ impl Board {
     /// Returns the command line of a QEMU whose guest boots, hashes a file, sleeps for `idle_seconds` and
     /// powers off.
     pub fn command_line(&self, guests: &Path, shift: &str, idle_seconds: u32) -> Vec<String> {
+        let (options, work) = self.device.unwrap_or(("", "/bin/busybox md5sum /bin/busybox"));
+        let script = format!(
+            "echo {BOOTED}; {work}; echo {DONE}; /bin/busybox sleep {idle_seconds}; /bin/busybox poweroff -f"
+        );
+        let mut line = self.with_script(guests, shift, &script);
+        let dir = guests.to_string_lossy().replace(',', ",,");
+        line.extend(options.split_whitespace().map(|word| word.replace("DIR", &dir)));
+        line
+    }
+
+    /// Returns the command line of a QEMU whose guest boots and runs `script`. It lacks the board's device.
+    pub fn with_script(&self, guests: &Path, shift: &str, script: &str) -> Vec<String> {
         let fixed = format!("{} {} -nographic -no-reboot -nic none", self.program, self.options);
         let mut line: Vec<String> = fixed.split(' ').map(String::from).collect();
         let [kernel, initrd] = self.files.map(|file| guests.join(file).display().to_string());
-        let script = format!(
-            "echo {BOOTED}; /bin/busybox md5sum /bin/busybox; echo {DONE}; \
-             /bin/busybox sleep {idle_seconds}; /bin/busybox poweroff -f"
-        );
-        let append = format!("console={} {FAST} rdinit=/bin/busybox -- sh -c \"{script}\"", self.console);
+        let setup = self.device.map_or(String::new(), |_| format!("{LOAD_MODULES}; "));
+        let append =
+            format!("console={} {FAST} rdinit=/bin/busybox -- sh -c \"{setup}{script}\"", self.console);
         line.extend(["-kernel".into(), kernel, "-initrd".into(), initrd, "-append".into(), append]);
         line.extend(["-icount".into(), format!("shift={shift}")]);
         line

@@ -1,6 +1,10 @@
-//! `heddle bench exec`: measures the time that a stand-in adds to a short run of QEMU, and to a query.
+//! `heddle bench exec`: measures the time that a stand-in adds to a short run of QEMU, to a query, and to a
+//! guest's transfers.
+
+mod devices;
 
 use crate::Rows;
+use crate::boot::SHARED_FOLDER;
 use crate::cost::timed;
 use anyhow::{Context, Result, ensure};
 use heddle_cli::args::{BenchExec, Format};
@@ -28,7 +32,7 @@ pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
     // The command prints the path of its stand-in, and keeps `heddle exec` running until its input is closed.
     let mut exec = Command::new(crate::heddle())
         .args(["exec", "--strict", "--keep", "fail", "--", "sh", "-c", &format!("command -v {QEMU} && cat")])
-        .envs([("XDG_DATA_HOME", dir.path()), ("XDG_CACHE_HOME", dir.path())])
+        .envs([("XDG_DATA_HOME", dir.path()), ("XDG_CACHE_HOME", &dir.path().join("cache"))])
         .env_remove("HEDDLE_CLUSTER")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -62,6 +66,10 @@ pub fn exec(command: &BenchExec, format: Format) -> Result<u8> {
             pairs.push((milliseconds(&stand_in, line)?, theirs));
         }
         rows.pairs(name, &pairs, peer, "ms", target);
+    }
+    match SHARED_FOLDER.check(&command.guests) {
+        Ok(()) => devices::measure(&mut rows, &stand_in, dir.path(), &command.guests, command.runs)?,
+        Err(error) => eprintln!("leaving out shared folders and virtio serial ports: {error:#}"),
     }
     ensure!(exec.wait()?.success(), "heddle exec could not record every guest");
     rows.print("exec", format)?;

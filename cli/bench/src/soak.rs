@@ -6,7 +6,7 @@ mod driver;
 mod load;
 mod variant;
 
-use crate::boot::{ARM_VIRT, Board, PC, Q35};
+use crate::boot::{ARM_VIRT, Board, NVME, PC, Q35, SHARED_FOLDER};
 use crate::{Rows, cluster_config};
 use anyhow::{Context, Result};
 use driver::{Driver, INCONCLUSIVE, MATCH};
@@ -52,9 +52,11 @@ pub async fn soak(command: BenchSoak, format: Format) -> Result<u8> {
 /// Records and replays the boots, `--jobs` at a time, and adds a row for each possible outcome.
 async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Result<()> {
     let mut boards: Vec<&'static Board> = vec![&PC, &Q35];
-    match ARM_VIRT.check(&command.guests) {
-        Ok(()) => boards.push(&ARM_VIRT),
-        Err(error) => eprintln!("leaving out the board {}: {error:#}", ARM_VIRT.name),
+    for board in [&ARM_VIRT, &SHARED_FOLDER, &NVME] {
+        match board.check(&command.guests) {
+            Ok(()) => boards.push(board),
+            Err(error) => eprintln!("leaving out the board {}: {error:#}", board.name),
+        }
     }
     let seed = command.seed.unwrap_or_else(|| rand::random::<u32>().into());
     eprintln!("seed {seed}, boots: {}, busy loops: {}", command.boots, command.load);

@@ -1,6 +1,6 @@
 //! Chooses the board, shift, snapshots and ending of a boot from a seed.
 
-use crate::boot::Board;
+use crate::boot::{Board, NVME};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fmt;
@@ -65,14 +65,19 @@ impl Variant {
             values[random.gen_range(0..values.len())]
         }
         let random = &mut StdRng::seed_from_u64(seed);
-        Variant {
+        let mut variant = Variant {
             seed,
             shift: choose(random, &SHIFTS),
             snapshots: choose(random, &[Snapshots::None, Snapshots::Last, Snapshots::Periodic]),
             ending: choose(random, &[Ending::PowerOff, Ending::Until, Ending::Terminate, Ending::Interrupt]),
             signal_delay: Duration::from_millis(random.gen_range(0..=SIGNAL_DELAY_MAX_MS)),
             board: choose(random, boards),
+        };
+        // Most versions of QEMU cannot save an NVMe controller.
+        if *variant.board == NVME && variant.snapshots == Snapshots::Periodic {
+            variant.snapshots = Snapshots::Last;
         }
+        variant
     }
 }
 
