@@ -83,8 +83,8 @@ fn stores_no_host_connection() {
         ("-debugcon file:/l", "-debugcon file:{scratch}/debugcon0", "-debugcon file:/l"),
         ("-parallel unix:s,server", "-parallel file:{scratch}/parallel0", "file,id=heddle-gate"),
         ("-chardev testdev,id=t -device virtconsole,chardev=t", "-chardev testdev,id=t", "testdev,id=t"),
-        ("-chardev id=n,backend=null -device virtconsole,chardev=n", "-chardev null,id=n", "backend=null"),
-        ("-chardev pty,id=c -device virtconsole,chardev=c", "-chardev stdio,id=c", "pipe,id=c,path=port0"),
+        ("-chardev id=n,backend=null -device virtconsole,chardev=n", "-chardev null,id=n", "null,id=n"),
+        ("-chardev pty,id=c -device virtconsole,chardev=c", "-chardev stdio,id=c", "pipe,id=c,path=virtio-c"),
         (
             "-chardev file,id=d,path=/l -device isa-debugcon,chardev=d",
             "-chardev file,id=d,path={scratch}/chardev0",
