@@ -107,9 +107,10 @@ pub unsafe extern "C" fn io_uring_submit_and_wait(ring: *mut c_int, count: c_uin
     }
 }
 
-/// Returns whether QEMU has queued events that the vCPU thread has not delivered yet.
-pub fn has_queued_events() -> bool {
-    qemu().is_some_and(|qemu| (qemu.has_events)())
+/// Returns whether QEMU has queued events that the vCPU thread has not delivered yet, or `None` if this QEMU lacks
+/// the symbols.
+pub fn has_queued_events() -> Option<bool> {
+    qemu().map(|qemu| (qemu.has_events)())
 }
 
 extern "C" fn release(_: *mut c_void) {

@@ -2,15 +2,16 @@
 //!
 //! The main loop asks the UART for its free space before it polls, but the vCPU thread delivers the previous byte
 //! during that poll. The answer is then out of date, and the next byte would overwrite an unread one. The tap
-//! therefore hides each byte from the main loop once, which makes it ask again.
+//! therefore hides input from the main loop until the previous bytes are delivered, and then once more, which makes it
+//! ask again.
 //!
 //! The main loop also needs the replay lock to read a byte, and a busy guest without timers holds that lock for
 //! seconds. The tap therefore kicks the vCPU whenever the main loop wakes up while input is flowing.
 //!
-//! Input arrives on standard input, and on the node's pipes, which are named `portN.in`. The pipe of a virtio port is
-//! named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
+//! Input arrives on standard input, and on the node's pipes, which are named `portN.in` or `monitorN.in`. The pipe of a
+//! virtio port is named `virtio-ID.in`. The tap always hides that input, and `virtio_input.rs` reads it instead.
 
-use super::layout::VIRTIO_STDIN;
+use super::layout::{MONITOR_STDIN, VIRTIO_STDIN};
 use super::runtime::unread;
 use super::{budget, chardev, deadlock, has_device, header, readlink, usleep, virtio_input};
 use core::ffi::{CStr, c_int, c_short};
@@ -33,12 +34,16 @@ pub struct PollFd {
 const UNKNOWN: u8 = 0;
 const NOT_INPUT: u8 = 1;
 const INPUT: u8 = 2;
-/// The state of an input whose waiting byte has been hidden already.
+/// The state of an input that was hidden after all earlier bytes had been delivered, so that QEMU may now read it.
 const HIDDEN: u8 = 3;
 /// The state of an input that `virtio_input.rs` reads.
 const VIRTIO: u8 = 4;
-/// The pause that keeps the main loop from spinning while it waits for the vCPU thread to deliver such input.
-const DELIVERY_MICROSECONDS: u32 = 10;
+/// The state of a monitor's input. It is never hidden, because a paused guest's events stay queued until `cont`.
+const MONITOR: u8 = 5;
+/// The pauses of a main loop that waits for input to be delivered. Many in a row mean that the guest is stopped.
+const SHORT_PAUSE_MICROSECONDS: u32 = 10;
+const SHORT_PAUSES: u32 = 1000;
+const LONG_PAUSE_MICROSECONDS: u32 = 2000;
 
 /// The state of each descriptor. QEMU opens its inputs before it first polls, and never closes them.
 static STATES: [AtomicU8; 1024] = [const { AtomicU8::new(UNKNOWN) }; 1024];
@@ -58,21 +63,25 @@ pub fn polled(fds: &mut [PollFd]) {
                 chardev::register();
             }
         }
-        if state.load(Ordering::Relaxed) == VIRTIO && polled.revents != 0 {
-            // QEMU still has to see the end of the input.
-            if has_unread(polled.fd) || polled.revents & POLLHUP == 0 {
+        if polled.revents == 0 {
+            continue;
+        }
+        match state.load(Ordering::Relaxed) {
+            VIRTIO => {
+                // QEMU still has to see the end of the input.
+                if has_unread(polled.fd) || polled.revents & POLLHUP == 0 {
+                    polled.revents = 0;
+                }
+                await_delivery();
+            }
+            INPUT if has_unread(polled.fd) => {
                 polled.revents = 0;
+                if await_delivery() {
+                    state.store(HIDDEN, Ordering::Relaxed);
+                }
             }
-            if deadlock::has_queued_events() {
-                // SAFETY: `usleep` takes no pointers.
-                unsafe { usleep(DELIVERY_MICROSECONDS) };
-            }
-        } else if state.load(Ordering::Relaxed) >= INPUT && polled.revents != 0 && has_unread(polled.fd) {
-            let was_hidden = state.load(Ordering::Relaxed) == HIDDEN && !must_wait_for_delivery(polled.fd);
-            state.store(if was_hidden { INPUT } else { HIDDEN }, Ordering::Relaxed);
-            if !was_hidden {
-                polled.revents = 0;
-            }
+            HIDDEN => state.store(INPUT, Ordering::Relaxed),
+            _ => {}
         }
     }
     let mut states = STATES.iter().take(INPUTS_END.load(Ordering::Relaxed) as usize).zip(0..);
@@ -85,12 +94,25 @@ pub fn polled(fds: &mut [PollFd]) {
     }
 }
 
-/// Returns whether the UART's free space is out of date because an earlier byte is still queued. That happens only once
-/// a semihosting guest has read standard input, because the node then sends that input all at once.
-fn must_wait_for_delivery(fd: c_int) -> bool {
-    fd == STDIN
-        && header().is_some_and(|header| header.has_read_stdin.load(Ordering::Acquire) != 0)
-        && deadlock::has_queued_events()
+/// Pauses briefly if QEMU has queued events, so that the main loop does not spin while the vCPU thread delivers them.
+/// Returns false if some are still queued.
+fn await_delivery() -> bool {
+    static WAITS: AtomicU32 = AtomicU32::new(0);
+    let Some(was_queued) = deadlock::has_queued_events() else { return true };
+    if let Some(header) = header() {
+        header.paces_input.store(1, Ordering::Release);
+    }
+    let waits = WAITS.load(Ordering::Relaxed);
+    if was_queued {
+        // SAFETY: `usleep` takes no pointers.
+        unsafe {
+            usleep(if waits < SHORT_PAUSES { SHORT_PAUSE_MICROSECONDS } else { LONG_PAUSE_MICROSECONDS })
+        };
+    }
+    // Only this second look can find the queue empty if another device adds to it in every iteration of the main loop.
+    let is_queued = was_queued && deadlock::has_queued_events() == Some(true);
+    WAITS.store(if is_queued { waits.saturating_add(1) } else { 0 }, Ordering::Relaxed);
+    !is_queued
 }
 
 fn has_unread(fd: c_int) -> bool {
@@ -100,6 +122,9 @@ fn has_unread(fd: c_int) -> bool {
 /// Returns the first state of `fd`, which has at most four digits.
 fn classify(fd: c_int) -> u8 {
     let as_virtio = |id| virtio_input::add(fd, id).map_or(INPUT, |()| VIRTIO);
+    if fd == STDIN && has_device(MONITOR_STDIN) {
+        return MONITOR;
+    }
     if fd == STDIN {
         return if has_device(VIRTIO_STDIN) { as_virtio(None) } else { INPUT };
     }
@@ -117,6 +142,7 @@ fn classify(fd: c_int) -> u8 {
     match path[name_at..].strip_prefix(b"virtio-") {
         Some(id) => CStr::from_bytes_until_nul(id).map_or(NOT_INPUT, |id| as_virtio(Some(id))),
         None if path[name_at..].starts_with(b"port") => INPUT,
+        None if path[name_at..].starts_with(b"monitor") => MONITOR,
         None => NOT_INPUT,
     }
 }

@@ -302,6 +302,7 @@ impl Recorder {
             caller: Caller {
                 stderr: Some(OwnedFd::from(stderr).into()),
                 is_stderr_console: false,
+                has_fast_input: true,
                 signal: self.signal.clone(),
                 on_ready: Some(Box::new(on_ready)),
                 on_exit: Some(Box::new(on_exit)),

@@ -110,6 +110,8 @@ pub struct Launch<'a> {
     pub is_tapped: bool,
     /// Whether the log has the events of devices with `chardev=`. QEMU fails to start if it cannot handle them.
     pub logs_devices: bool,
+    /// Whether standard input belongs to a monitor.
+    pub is_monitor_on_stdin: bool,
 }
 
 /// The error for a QEMU that exited before it opened its log.
@@ -187,7 +189,7 @@ impl Process {
         let stderr = File::open(stderr).context("cannot open the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
         host_access::configure(&launch, &ring, &mut command)?;
-        device_log::configure(&launch.arguments, launch.is_tapped, &ring)?;
+        device_log::configure(&launch, &ring)?;
         let chardevs = if launch.logs_devices { chardevs_to_register(&launch.arguments) } else { vec![] };
         if launch.is_tapped {
             command

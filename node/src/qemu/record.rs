@@ -137,7 +137,7 @@ pub async fn record(
         keeps_last: request.keep_last.is_some(),
         has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
         roles: request.planned.build.roles(),
-        input_progress: InputProgress::default(),
+        input_progress: InputProgress::new(request.caller.has_fast_input),
         trap_loop: Mutex::default(),
         end_watch: Mutex::default(),
         signal: request.caller.signal.clone(),

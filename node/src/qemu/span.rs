@@ -456,6 +456,7 @@ impl QemuSpan {
             }),
             is_tapped: build.is_tapped,
             logs_devices: logs_devices(spec),
+            is_monitor_on_stdin: false,
         })?;
         Ok(RunningReplay { process, scratch, feed, console, holds, holds_listed: 0 })
     }

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -175,6 +175,48 @@ fn sockets_wait_for_a_client_and_lose_no_input() {
     read_until(&mut client, "QEMU: Terminated\n\r");
     assert!(recorder.wait().success());
     guest.replay("telnet");
+}
+
+#[test]
+fn stand_in_loses_no_input_of_a_uart_with_or_without_a_fifo() {
+    let numbers: String = (0..1000).map(|number| format!("{number} ")).collect();
+    for fifo_control in [0, 0xc1] {
+        let echo = SERIAL_ECHO.replace("$20000", "$200");
+        let guest = Guest::new(&format!("mov $0x3fa,%dx; mov ${fifo_control},%al; out %al,%dx{echo}"));
+        let mut exec = guest.command(&format!("exec --strict -- {QEMU} -name uart -kernel k.elf"));
+        exec.args(["-display", "none", "-serial", "stdio"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut harness = Child::spawn(&mut exec);
+        // Turning the FIFO on clears it, so the input must wait for the prompt.
+        harness.stdout().read_exact(&mut [0]).unwrap();
+        harness.write_input(format!("{numbers}.").as_bytes()).unwrap();
+        assert_eq!(String::from_utf8_lossy(&harness.wait_with_output().stdout), format!("{numbers}."));
+        assert!(guest.replay("uart").starts_with(&format!(">{numbers}.")));
+    }
+}
+
+#[test]
+fn monitor_of_a_paused_guest_works_while_input_waits() {
+    let guest = Guest::new(SERIAL_ECHO);
+    for (options, switch) in
+        [("-serial mon:unix:serial", &b"\x01c"[..]), ("-serial unix:serial -monitor stdio", b"")]
+    {
+        let listener = UnixListener::bind(guest.path("serial")).unwrap();
+        let mut exec =
+            guest.command(&format!("exec --strict -- {QEMU} -kernel k.elf -display none -S {options}"));
+        let mut harness = Child::spawn(exec.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let mut serial = listener.accept().unwrap().0;
+        serial.set_read_timeout(Some(TIMEOUT)).unwrap();
+        serial.write_all(&[BURST.as_bytes(), switch].concat()).unwrap();
+        // The monitor reads one byte in each iteration of the main loop, so the guest's input is queued long before `cont`.
+        let commands = format!("{}cont\n", "info status\n".repeat(20));
+        match switch {
+            b"" => harness.write_input(commands.as_bytes()).unwrap(),
+            _ => serial.write_all(commands.as_bytes()).unwrap(),
+        }
+        read_until(&mut serial, "lazy dog.");
+        assert!(harness.wait().success(), "{options}");
+        std::fs::remove_file(guest.path("serial")).unwrap();
+    }
 }
 
 #[test]

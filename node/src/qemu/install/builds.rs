@@ -102,6 +102,7 @@ impl QemuBuild {
             sandbox: None,
             is_tapped: self.is_tapped,
             logs_devices: logs_devices(spec),
+            is_monitor_on_stdin: false,
         })
     }
 

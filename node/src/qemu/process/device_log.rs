@@ -1,11 +1,13 @@
 //! Tells the tap which devices it must handle, and keeps a recording and its replays in agreement on that.
 //!
-//! Shared folders and NVMe always need the tap. QEMU logs the events of devices with `chardev=` only if the tap registers the devices (see `tap/chardev.rs`), which is not possible in every
-//! build. A recording without the events carries a mark, and no replay of it registers the devices. The mark is a
-//! redundant `-icount` option, for the reasons given in [`super::heap`].
+//! Shared folders and NVMe always need the tap. QEMU logs the events of devices with `chardev=` only if the tap
+//! registers the devices (see `tap/chardev.rs`), which is not possible in every build. A recording without the events
+//! carries a mark, and no replay of it registers the devices. The mark is a redundant `-icount` option, for the
+//! reasons given in [`super::heap`].
 
 use crate::error::Unsupported;
-use crate::qemu::process::ring::{NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN};
+use crate::qemu::process::Launch;
+use crate::qemu::process::ring::{MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN};
 use anyhow::Result;
 use elf::ElfStream;
 use elf::endian::AnyEndian;
@@ -31,14 +33,18 @@ pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     ))
 }
 
-/// Names the devices in `arguments` to the tap.
-pub(super) fn configure(arguments: &[String], is_tapped: bool, ring: &Ring) -> Result<()> {
-    if let Some(device) = driven_devices(arguments).next().filter(|_| !is_tapped) {
+/// Names the devices of `launch` to the tap.
+pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
+    let arguments = &launch.arguments;
+    if let Some(device) = driven_devices(arguments).next().filter(|_| !launch.is_tapped) {
         return Err(cannot_drive(device).into());
     }
-    let bit = |has_device: fn(&[String]) -> bool, bit: u64| if has_device(arguments) { bit } else { 0 };
+    let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
     ring.set_devices(
-        bit(has_shared_folders, SHARED_FOLDERS) | bit(has_nvme, NVME) | bit(is_virtio_on_stdio, VIRTIO_STDIN),
+        bit(has_shared_folders(arguments), SHARED_FOLDERS)
+            | bit(has_nvme(arguments), NVME)
+            | bit(is_virtio_on_stdio(arguments), VIRTIO_STDIN)
+            | bit(launch.is_monitor_on_stdin, MONITOR_STDIN),
     )
 }
 

@@ -7,7 +7,7 @@
 
 mod layout;
 
-pub(super) use layout::{NVME, SHARED_FOLDERS, VIRTIO_STDIN};
+pub(super) use layout::{MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 pub use layout::{Semihosting, Stage, TapMode};
 
 use anyhow::{Context, Result, ensure};
@@ -134,7 +134,7 @@ impl Ring {
     }
 
     /// Returns a second handle, which must not be used to read or feed the log.
-    pub(super) fn try_clone(&self) -> Result<Ring> {
+    pub(crate) fn try_clone(&self) -> Result<Ring> {
         let file =
             self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
         Ok(Ring { file, path: self.path.clone(), ..*self })
@@ -288,11 +288,15 @@ impl Ring {
         Ok(self.read_u64(at!(registers_chardevs))? != 0)
     }
 
-    /// Returns a function that reports whether the guest has used semihosting to read the standard input that it
-    /// shares with a port. Any thread may call it.
-    pub(crate) fn watch_stdin_reads(&self) -> Result<Box<dyn Fn() -> bool + Send + Sync>> {
-        let ring = self.try_clone()?;
-        Ok(Box::new(move || ring.read_u64(at!(has_read_stdin)).is_ok_and(|flag| flag != 0)))
+    /// Returns whether the guest has used semihosting to read the standard input that it shares with a port.
+    pub(crate) fn has_read_stdin(&self) -> bool {
+        self.read_u64(at!(has_read_stdin)).is_ok_and(|flag| flag != 0)
+    }
+
+    /// Returns whether the tap keeps a UART from losing input that arrives in a burst. This is known after the first
+    /// byte.
+    pub(crate) fn paces_input(&self) -> bool {
+        self.read_u64(at!(paces_input)).is_ok_and(|flag| flag != 0)
     }
 
     /// Returns whether QEMU has stopped logging disk requests and input, because a monitor command had deadlocked.

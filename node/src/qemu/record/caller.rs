@@ -12,6 +12,8 @@ pub struct Caller {
     pub stderr: Option<File>,
     /// Whether QEMU's standard error goes to the console instead, because the guest prints there.
     pub is_stderr_console: bool,
+    /// Whether UARTs get their input as fast as from plain QEMU, and not one byte at a time.
+    pub has_fast_input: bool,
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
     /// Called when QEMU has created the machine and its sockets.

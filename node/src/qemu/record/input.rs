@@ -5,8 +5,11 @@
 //! writer avoids this by sending one byte at a time, and waiting until that byte appears in the log. The tap
 //! (`node/tap/input.rs`) then makes QEMU check the UART's free space again.
 //!
-//! A virtio port takes a whole buffer at a time. The tap paces that input, and the writer only counts it.
+//! A virtio port takes a whole buffer at a time. The tap paces that input, and the writer only counts it. A stand-in
+//! treats a UART in the same way if the tap can, because a harness expects the speed of plain QEMU. Other recordings
+//! keep the slow pace, which also protects a guest whose own input buffer is small.
 
+use crate::qemu::process::ring::Ring;
 use heddle_qemu::command::{Port, PortKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -32,15 +35,21 @@ pub(crate) struct InputProgress {
     pub(crate) bytes: Arc<AtomicU64>,
     /// Set when QEMU has exited.
     pub(crate) has_ended: Arc<AtomicBool>,
-    /// Reports whether the guest has read standard input through semihosting, which bypasses the ports. The driver
-    /// cannot pass this on, because it may be waiting for QEMU's monitor, which the guest's read blocks.
-    pub(super) has_guest_read_stdin: Arc<OnceLock<Box<dyn Fn() -> bool + Send + Sync>>>,
+    /// The ring, once QEMU has started. The driver cannot pass on what the tap reports there about input, because it
+    /// may be waiting for QEMU's monitor, which a semihosting guest's read blocks.
+    pub(super) ring: Arc<OnceLock<Ring>>,
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
+    /// Whether the tap may pace the input of UARTs.
+    is_fast: bool,
 }
 
 impl InputProgress {
+    pub(super) fn new(is_fast: bool) -> InputProgress {
+        InputProgress { is_fast, ..InputProgress::default() }
+    }
+
     /// Returns whether the writer expects a byte to appear in the log at any moment.
     pub(crate) fn is_typing(&self) -> bool {
         self.is_typing.load(Ordering::Relaxed)
@@ -124,30 +133,39 @@ pub(super) struct PacedPipe<'a> {
 }
 
 impl PacedPipe<'_> {
-    /// Sends `bytes`, and returns when they are in the log, or in the pipe of a virtio port, or when QEMU has exited.
+    /// Sends `bytes`, and returns when they are in the log, or in a pipe that the tap paces, or when QEMU has exited.
     /// If pacing ends meanwhile, returns the bytes that the caller must write itself.
     pub(super) fn send<'b>(&mut self, mut bytes: &'b [u8]) -> &'b [u8] {
         while !bytes.is_empty() && self.is_paced() {
-            let sent =
-                if self.is_virtio { self.send_buffer(bytes) } else { self.send_byte(bytes[0]).map(|()| 1) };
+            let sent = if self.is_paced_by_tap() {
+                self.send_buffer(bytes)
+            } else {
+                self.send_byte(bytes[0]).map(|()| 1)
+            };
             bytes = sent.map_or(&[], |sent| &bytes[sent..]);
         }
         self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
         bytes
     }
 
-    /// Waits until QEMU has read all input of a virtio port, or until `has_more` returns true.
+    /// Waits until QEMU has read all input that the tap paces, or until `has_more` returns true.
     pub(super) fn wait_until_read(&self, has_more: impl Fn() -> bool) {
-        self.pacer.wait(u64::MAX, || !self.is_virtio || has_more() || unread(&self.pipe) == 0);
+        let is_waiting =
+            || self.is_paced_by_tap() && self.is_paced() && !has_more() && unread(&self.pipe) > 0;
+        self.pacer.wait(u64::MAX, || !is_waiting());
         self.pacer.progress.is_typing.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the bytes that QEMU reads from the pipe still appear in the log as a port's input.
     pub(super) fn is_paced(&self) -> bool {
         let progress = &self.pacer.progress;
-        let is_shared =
-            self.is_stdin && progress.has_guest_read_stdin.get().is_some_and(|has_read| has_read());
+        let is_shared = self.is_stdin && progress.ring.get().is_some_and(Ring::has_read_stdin);
         !is_shared && !progress.is_unlogged.load(Ordering::Relaxed)
+    }
+
+    fn is_paced_by_tap(&self) -> bool {
+        let progress = &self.pacer.progress;
+        self.is_virtio || (progress.is_fast && progress.ring.get().is_some_and(Ring::paces_input))
     }
 
     /// Writes bytes for which the pipe has room. Returns `None` if QEMU has exited.

@@ -15,6 +15,7 @@ use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
+use heddle_qemu::command::Port;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -87,6 +88,11 @@ impl PreparedRun {
             stdout: stdout.into(),
             stderr,
             is_stopped: plan.lifecycle.starts_paused,
+            is_monitor_on_stdin: plan
+                .channels
+                .iter()
+                .flat_map(|channel| &channel.ports)
+                .any(Port::is_monitor_on_stdin),
             ..build.launch_for_recording(&live, &scratch)?
         };
         let mut process = Process::start(launch).context(StartError::Launch).map_err(|mut error| {
@@ -105,7 +111,7 @@ impl PreparedRun {
             // through do not, so the indexes would not match. The file stays usable while it is open.
             let _ = std::fs::remove_file(&self.ring);
         }
-        let _ = driver.input_progress.has_guest_read_stdin.set(process.ring.watch_stdin_reads()?);
+        let _ = driver.input_progress.ring.set(process.ring.try_clone()?);
         let mut output = relay.attach(&process)?;
         let printer = std::thread::spawn(move || {
             let mut buffer = vec![0; CONSOLE_BYTES];

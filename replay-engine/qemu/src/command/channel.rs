@@ -58,6 +58,13 @@ pub struct Port {
     pub pipe: Option<String>,
 }
 
+impl Port {
+    /// Returns whether this is a monitor that reads QEMU's standard input.
+    pub fn is_monitor_on_stdin(&self) -> bool {
+        self.pipe.is_none() && matches!(self.kind, PortKind::Hmp | PortKind::Qmp)
+    }
+}
+
 /// The kind of a [`Port`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {

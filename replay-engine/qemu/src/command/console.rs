@@ -264,14 +264,15 @@ impl Planner<'_> {
         // `heddle record` has its own keys on the terminal.
         let has_keys = spec.is_mux && (!is_stdio || self.target.mode == PlanMode::StandIn);
         let first_pipe = self.plan.channels.iter().map(|channel| channel.ports.len()).sum::<usize>();
-        let pipe_name = |ports: &[Port]| format!("port{}", first_pipe + ports.len());
+        // The tap tells the pipe of a monitor from that of a guest's port by its prefix.
+        let pipe_name = |prefix: &str, ports: &[Port]| format!("{prefix}{}", first_pipe + ports.len());
         let mut ports = vec![];
         for monitor in monitors {
             if !has_keys {
                 self.plan.notes.push(format!("{option}: the monitor is omitted, because {RESERVED}"));
                 break;
             }
-            let pipe = pipe_name(&ports);
+            let pipe = pipe_name("monitor", &ports);
             self.plan.live.push(HostArgument::Append(monitor.option.into(), format!("pipe:{pipe}")));
             let kind = if monitor.option == "monitor" { PortKind::Hmp } else { PortKind::Qmp };
             ports.push(Port { kind, pipe: Some(pipe) });
@@ -288,7 +289,7 @@ impl Planner<'_> {
                 Guest::Device { .. } => PortKind::Device,
                 _ => PortKind::Board,
             };
-            let pipe = (!is_stdio || index != main).then(|| pipe_name(&ports));
+            let pipe = (!is_stdio || index != main).then(|| pipe_name("port", &ports));
             let output = match (is_console, index == main) {
                 (true, true) => Output::Stdio,
                 (true, false) => Output::Console,

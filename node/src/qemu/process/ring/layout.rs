@@ -91,10 +91,12 @@ pub struct Header {
     pub semihosting: AtomicU64,
     /// Tap: the path of QEMU's executable, terminated by a NUL.
     pub program: UnsafeCell<[u8; PROGRAM_BYTES]>,
-    /// Node: the bits [`SHARED_FOLDERS`], [`NVME`] and [`VIRTIO_STDIN`].
+    /// Node: the bits [`SHARED_FOLDERS`], [`NVME`], [`VIRTIO_STDIN`] and [`MONITOR_STDIN`].
     pub devices: AtomicU64,
     /// Tap: whether a debugger has attached to the recording QEMU.
     pub has_had_debugger: AtomicU64,
+    /// Tap: whether it has seen input, and keeps QEMU from reading more of it than a port has room for.
+    pub paces_input: AtomicU64,
 }
 
 /// The guest has 9p devices.
@@ -103,6 +105,8 @@ pub const SHARED_FOLDERS: u64 = 1;
 pub const NVME: u64 = 2;
 /// Standard input belongs to a virtio serial port.
 pub const VIRTIO_STDIN: u64 = 4;
+/// Standard input belongs to a monitor.
+pub const MONITOR_STDIN: u64 = 8;
 
 // The offsets must not change, because a node recovers the ring files that earlier releases have left behind.
 const _: () = {
