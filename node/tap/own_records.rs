@@ -85,7 +85,7 @@ pub fn read(mut buffer: &mut [u8]) {
 }
 
 /// Like [`append`], but copies many bytes at a time.
-fn append_all(mut bytes: &[u8]) {
+pub fn append_all(mut bytes: &[u8]) {
     let Some(header) = header() else { return };
     let capacity = header.byte_capacity.load(Ordering::Relaxed);
     while !bytes.is_empty() {

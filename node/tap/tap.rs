@@ -489,9 +489,12 @@ pub unsafe extern "C" fn fwrite(data: *const c_void, size: usize, count: usize, 
             file
         );
     }
-    for at in 0..size.saturating_mul(count) {
+    let bytes = size.saturating_mul(count);
+    if bytes > 0 {
+        // QEMU writes only the data of an event in this way, such as input or a packet, and never its header.
+        records::end_request();
         // SAFETY: `data` holds `size * count` bytes.
-        write(unsafe { *data.cast::<u8>().add(at) });
+        own_records::append_all(unsafe { core::slice::from_raw_parts(data.cast(), bytes) });
     }
     count
 }
