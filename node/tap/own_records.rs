@@ -13,8 +13,7 @@ use super::internals::Log;
 use super::runtime::fail;
 use super::semihosting::records::end_request;
 use super::{
-    AT, END, MAP, MAP_BYTES, MARKED_NEXT, PAGE, RING, append, header, is_following, mark, peek, thread,
-    usleep, wait_for_byte, wake,
+    AT, MAP, MAP_BYTES, advance, append, append_all, header, is_following, peek, thread, wait_for_byte, wake,
 };
 use core::sync::atomic::Ordering;
 
@@ -82,40 +81,4 @@ pub fn read(mut buffer: &mut [u8]) {
         wake::log_advanced(advance(at, part.len()));
         buffer = rest;
     }
-}
-
-/// Like [`append`], but copies many bytes at a time.
-pub fn append_all(mut bytes: &[u8]) {
-    let Some(header) = header() else { return };
-    let capacity = header.byte_capacity.load(Ordering::Relaxed);
-    while !bytes.is_empty() {
-        let at = AT.load(Ordering::Relaxed);
-        let free = (capacity - (at - header.consumed.load(Ordering::Acquire))).min(capacity - at % capacity);
-        if free == 0 {
-            // SAFETY: `usleep` takes no pointers.
-            unsafe { usleep(200) };
-            continue;
-        }
-        let (part, rest) = bytes.split_at(bytes.len().min(free as usize));
-        // SAFETY: the byte ring has `free` unused bytes from this offset on.
-        unsafe {
-            RING.load(Ordering::Relaxed)
-                .add(PAGE + (at % capacity) as usize)
-                .copy_from(part.as_ptr(), part.len())
-        };
-        END.store(advance(at, part.len()), Ordering::Relaxed);
-        bytes = rest;
-    }
-}
-
-/// Tells the node that this thread has accessed `bytes` bytes from offset `at` on. Returns the new offset.
-fn advance(at: u64, bytes: usize) -> u64 {
-    let end = at + bytes as u64;
-    mark(at, thread());
-    MARKED_NEXT.store(end, Ordering::Relaxed);
-    AT.store(end, Ordering::SeqCst);
-    if let Some(header) = header() {
-        header.log_offset.store(end, Ordering::Release);
-    }
-    end
 }
