@@ -189,6 +189,7 @@ mod internals;
 #[path = "../src/qemu/process/ring/layout.rs"]
 mod layout;
 mod libc;
+mod loaded_timers;
 mod logged_commands;
 mod monitor;
 mod overlays;
@@ -203,7 +204,6 @@ mod symbol_table;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
 mod virtio_input;
-mod virtio_serial;
 mod wake;
 /// The tick counter can be trapped only on x86-64 hosts.
 #[cfg(not(target_arch = "x86_64"))]
@@ -372,7 +372,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     semihosting::start();
     directory::prepare();
     chardev::register_at_start();
-    virtio_serial::finish_loading_at_resume();
+    loaded_timers::remove_at_resume();
     devices::take_over_at_start();
     logged_commands::prepare();
     reset::mark_resets();

@@ -19,6 +19,7 @@ mod heap;
 mod hunt;
 mod keep_last;
 mod late_timers;
+mod loaded_timers;
 mod monitor;
 mod queries;
 mod record_replay;

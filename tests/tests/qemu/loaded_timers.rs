@@ -1,0 +1,91 @@
+//! Tests the timer that virtio-net starts when QEMU loads a state, in order to make the guest announce its address.
+
+use heddle_tests::{CommandOutput, Embedded, multiboot, run};
+use std::process::Command;
+use tempfile::TempDir;
+
+const QEMU: &str = "qemu-system-x86_64 -M pc,hpet=off -m 16 -nodefaults -display none -no-reboot -kernel k.elf \
+                    -global apic-common.vapic=off -netdev user,id=n -object filter-replay,id=f,netdev=n \
+                    -device virtio-net-pci,netdev=n,addr=5,tx=timer,ioeventfd=off,romfile=";
+const SHIFT: &str = "-icount shift=5";
+
+/// A driver for the legacy virtio-net device in PCI slot 5 that accepts requests to announce. Its control queue is at
+/// 0x200000. It prints ">", and runs `WAIT`. For the next 1.3 seconds, it prints an "A" for each request, and
+/// acknowledges it. Finally it resets the device and the machine.
+const GUEST: &str = "
+.long 0x1badb002,0,-0x1badb002
+.globl _start
+_start:
+    mov $0x80002804,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; mov $7,%ax; out %ax,%dx
+    mov $0x80002810,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; in %dx,%eax; and $0xfffc,%eax; mov %eax,%ebp
+    lea 4(%ebp),%edx; mov $0x230000,%eax; out %eax,%dx
+    lea 14(%ebp),%edx; mov $2,%eax; out %ax,%dx; lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
+    lea 18(%ebp),%edx; mov $7,%al; out %al,%dx
+    movl $0x220000,0x200000; movl $2,0x200008; movl $0x10001,0x20000c; movw $3,0x220000
+    movl $0x220002,0x200010; movl $1,0x200018; movl $2,0x20001c
+    mov $0x3f8,%dx; mov $'>',%al; out %al,%dx
+    WAIT
+    mov $4000,%edi
+2:  mov $10000,%ecx; loop .
+    lea 26(%ebp),%edx; in %dx,%al; test $2,%al; jz 3f
+    incw 0x200402; lea 16(%ebp),%edx; mov $2,%eax; out %ax,%dx
+    mov $0x3f8,%dx; mov $'A',%al; out %al,%dx
+3:  dec %edi; jnz 2b
+    lea 18(%ebp),%edx; mov $0,%al; out %al,%dx
+    mov $0xfe,%al; out %al,$0x64
+4:  hlt; jmp 4b
+";
+const WAIT_FOR_REQUEST: &str =
+    "1: mov $10000,%ecx; loop .; lea 26(%ebp),%edx; in %dx,%al; test $2,%al; jz 1b";
+
+struct Site {
+    embedded: Embedded,
+    dir: TempDir,
+}
+
+impl Site {
+    fn new(wait: &str) -> Site {
+        let dir = TempDir::new().unwrap();
+        multiboot(dir.path(), &GUEST.replace("WAIT", wait));
+        Site { embedded: Embedded::default(), dir }
+    }
+
+    fn heddle(&self, line: &str) -> CommandOutput {
+        run(self.embedded.command().current_dir(&self.dir).args(line.split_whitespace()), b"").expect(0)
+    }
+
+    fn shell(&self, script: &str) -> String {
+        run(Command::new("sh").current_dir(&self.dir).args(["-ec", script]), b"").expect(0).out
+    }
+}
+
+#[test]
+fn guest_with_a_virtio_net_driver_replays_from_snapshots() {
+    let site = Site::new("");
+    let recorded =
+        site.heddle(&format!("record qemu --name net --snapshot-every 15M -- {QEMU} {SHIFT} -serial stdio"));
+    assert_eq!(recorded.out, ">");
+    let report = site.heddle("replay net --spans 3 -o json").json();
+    let spans = report["spans"].as_array().unwrap();
+    assert!(spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0), "{report}");
+}
+
+#[test]
+fn recording_that_starts_from_a_saved_state_keeps_the_timer() {
+    let site = Site::new(WAIT_FOR_REQUEST);
+    let qemu = format!("{QEMU} -drive file=state.qcow2,if=none {SHIFT}");
+    site.shell(&format!(
+        "qemu-img create -q -f qcow2 state.qcow2 1M
+        {{ until [ -s log ]; do sleep 0.02; done; echo savevm ready; echo quit; }} | {qemu} -serial file:log -monitor stdio"
+    ));
+    let plain = site.shell(&format!("{qemu} -serial stdio -loadvm ready"));
+    assert_eq!(plain, "AAAAA");
+    assert_eq!(
+        site.heddle(&format!("record qemu --name net -- {qemu} -serial stdio -loadvm ready")).out,
+        plain
+    );
+    // Indexing pauses and resumes the replay between the requests, and ends early if the replay then stalls.
+    let indexed = site.heddle("index net --snapshots 4 -o json").json();
+    assert_eq!(indexed["snapshots"].as_array().map(Vec::len), Some(4), "{indexed}");
+    assert!(site.heddle("replay net --console").out.starts_with(&plain));
+}
