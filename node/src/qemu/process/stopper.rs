@@ -22,7 +22,7 @@ impl Stopper {
         Stopper { ring, is_tapped }
     }
 
-    /// Pauses the guest in a way that keeps the log replayable.
+    /// Pauses the guest in a way that keeps the log replayable. Returns false if it was already paused.
     ///
     /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. One of them
     /// ends a clock warp, in which QEMU advances the virtual clock of an idle guest. If that timer fires
@@ -32,14 +32,14 @@ impl Stopper {
     /// No timer may therefore become due between QEMU's last run of its timers and the pause. To ensure this,
     /// the preloaded tap library freezes QEMU's clock, and QEMU runs the timers that are already due before
     /// it pauses.
-    pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<()> {
+    pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<bool> {
         self.ring.freeze_clock(true)?;
         let stopped = self.stop_with_frozen_clock(qmp);
         self.ring.freeze_clock(false)?;
         stopped
     }
 
-    fn stop_with_frozen_clock(&self, qmp: &mut Qmp) -> Result<()> {
+    fn stop_with_frozen_clock(&self, qmp: &mut Qmp) -> Result<bool> {
         // QEMU's main loop runs its timers after answering a command and before reading the next one.
         qmp.status()?;
         let start_time = Instant::now();
@@ -61,7 +61,10 @@ impl Stopper {
                 }
             }
         }
-        qmp.status()?;
-        qmp.command("stop", json!({})).map(drop)
+        if qmp.status()? == "paused" {
+            return Ok(false);
+        }
+        qmp.command("stop", json!({}))?;
+        Ok(true)
     }
 }

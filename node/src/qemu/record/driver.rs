@@ -278,7 +278,7 @@ impl Driver {
             return Ok(None);
         }
         session.cpu_seconds = process.cpu_seconds().unwrap_or(session.cpu_seconds);
-        self.pause_if_full(process, qmp, &mut session.is_paused)?;
+        self.pause_if_full(session, qmp, process)?;
         let requested_code = self.stop.load(Ordering::Relaxed);
         session.stop_code = (requested_code != NO_STOP).then_some(requested_code);
         // Poll QEMU's run state periodically, not only after a shutdown event. Some ways of stopping log no
@@ -291,6 +291,7 @@ impl Driver {
             let status = self.while_reading(session, process, || qmp.poll_status())?;
             session.status_checked_at = Instant::now();
             self.take_qmp_events(qmp);
+            session.is_stopped_by_user &= status.as_ref().is_none_or(|status| status == "paused");
             status.iter().for_each(|status| self.end_watch.lock().push_state(status));
             session.progress = status.map_or(session.progress, |status| self.exit_rules.progress(&status));
             session.progress != Progress::Continues
@@ -301,6 +302,7 @@ impl Driver {
         // Do not stop the guest for a periodic snapshot that `save` would skip, or while a debugger may control it.
         let is_skipped = self.input_progress.is_unlogged.load(Ordering::Relaxed)
             || session.has_committed_writes
+            || session.is_stopped_by_user
             || process.ring.has_had_debugger()?;
         let is_due = wants_final || (wants_periodic && !is_skipped);
         if is_due
@@ -323,8 +325,10 @@ impl Driver {
     ) -> Result<()> {
         // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
         // request is queued.
-        let stopper = process.stopper()?;
-        self.while_reading(session, process, || stopper.stop_guest(qmp))?;
+        self.stop_guest(session, qmp, process)?;
+        if session.is_stopped_by_user && !is_final {
+            return Ok(());
+        }
         // Saving the final state must not count towards the guest's time limits.
         self.watermarks.is_running.store(!is_final, Ordering::Relaxed);
         process.wait_for_disk_io();
@@ -338,11 +342,7 @@ impl Driver {
         session.has_committed_writes = scratch.has_committed_writes();
         let is_skipped = process.ring.has_unlogged_events()? || session.has_committed_writes;
         if is_skipped && !is_final {
-            // QEMU refuses `cont` if the guest has powered off meanwhile.
-            if !is_guest_off(&qmp.status()?) {
-                qmp.command("cont", serde_json::json!({}))?;
-            }
-            return Ok(());
+            return resume(session, qmp);
         }
         let name = format!("heddle-{}", session.saved);
         let mut is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable && !is_skipped;
@@ -358,16 +358,16 @@ impl Driver {
         self.read_events(&mut session.reader, process, true)?;
         let state = qmp.status()?;
         self.end_watch.lock().push_state(&state);
-        let is_off = is_guest_off(&state);
-        if !is_wanted || (!is_saved && is_off) {
-            // End without a final snapshot. Either none is wanted, or the guest powered off with async events
-            // queued that will never be processed.
+        let stays_stopped = is_guest_off(&state) || session.is_stopped_by_user;
+        if !is_wanted || (!is_saved && stays_stopped) {
+            // End without a final snapshot. Either none is wanted, or the guest has async events queued that it will
+            // never process.
             session.is_ending = true;
             session.digest = None;
             return self.quit(qmp, process);
         }
-        if !is_off && (!is_final || !is_saved) {
-            qmp.command("cont", serde_json::json!({}))?;
+        if !is_final || !is_saved {
+            resume(session, qmp)?;
         }
         if !is_saved {
             return Ok(());
@@ -397,6 +397,14 @@ impl Driver {
             // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.
             self.quit(qmp, process)?;
         }
+        Ok(())
+    }
+
+    /// Stops the guest, and notes whether the user had already stopped it.
+    fn stop_guest(&self, session: &mut Session, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
+        let stopper = process.stopper()?;
+        session.may_resume |= self.while_reading(session, process, || stopper.stop_guest(qmp))?;
+        session.is_stopped_by_user = !session.may_resume;
         Ok(())
     }
 
@@ -511,20 +519,20 @@ impl Driver {
         Ok(())
     }
 
-    fn pause_if_full(&self, process: &Process, qmp: &mut Qmp, is_paused: &mut bool) -> Result<()> {
+    fn pause_if_full(&self, session: &mut Session, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
         // QEMU does not answer once the ring is full, and the full ring holds such a guest just as well as a pause.
         let is_held = self.has_shared_folders && process.ring.is_nearly_full()?;
         if is_held {
             qmp.restart_timeout();
         }
         let is_full = is_held || self.out.is_full();
-        if is_full != *is_paused {
+        if is_full != session.is_paused {
             match is_full {
                 _ if self.has_shared_folders => {}
-                true => process.stopper()?.stop_guest(qmp)?,
-                false => drop(qmp.command("cont", serde_json::json!({}))?),
+                true => self.stop_guest(session, qmp, process)?,
+                false => resume(session, qmp)?,
             }
-            *is_paused = is_full;
+            session.is_paused = is_full;
             self.watermarks.paused.store(is_full, Ordering::Relaxed);
             METRICS.set_paused(is_full);
         }
@@ -544,6 +552,14 @@ impl Driver {
         session.snapshots += 1;
         Ok(())
     }
+}
+
+/// Resumes the guest if Heddle has stopped it. QEMU refuses that if the guest has powered off meanwhile.
+fn resume(session: &mut Session, qmp: &mut Qmp) -> Result<()> {
+    if std::mem::take(&mut session.may_resume) && !is_guest_off(&qmp.status()?) {
+        qmp.command("cont", serde_json::json!({}))?;
+    }
+    Ok(())
 }
 
 /// Returns whether the guest is in a state from which `cont` cannot resume it.

@@ -22,7 +22,12 @@ pub(super) struct Session {
     pub(super) tracker: Option<Tracker>,
     pub(super) capturing: Option<Capturing>,
     pub(super) next_snapshot: u64,
+    /// Whether the guest is held because the outbox is full.
     pub(super) is_paused: bool,
+    /// Whether Heddle has stopped the guest, and may therefore resume it.
+    pub(super) may_resume: bool,
+    /// Whether the user has stopped the guest through a monitor, as far as Heddle has noticed.
+    pub(super) is_stopped_by_user: bool,
     pub(super) is_ending: bool,
     pub(super) stop_code: Option<u16>,
     pub(super) saved: u32,
@@ -48,6 +53,8 @@ impl Session {
             capturing: None,
             next_snapshot,
             is_paused: false,
+            may_resume: false,
+            is_stopped_by_user: false,
             is_ending: false,
             stop_code: None,
             saved: 0,
