@@ -220,6 +220,27 @@ fn monitor_of_a_paused_guest_works_while_input_waits() {
 }
 
 #[test]
+fn multiplexer_prints_what_qemu_does_and_quits_without_resuming() {
+    let guest = Guest::new(SERIAL_ECHO);
+    let line = format!("{QEMU} -name mux -kernel k.elf -display none -serial mon:stdio");
+    let (program, arguments) = line.split_once(' ').unwrap();
+    let mut plain = Command::new(program);
+    plain.current_dir(&guest.dir).args(arguments.split(' '));
+    let [expected, found] = [plain, guest.command(&format!("exec --strict -- {line}"))].map(|mut command| {
+        let mut harness = Child::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        harness.stdout().read_exact(&mut [0]).unwrap();
+        // The guest would echo the `z` if it ran again.
+        harness.write_input(b"\x01cstop\n\x01cz\x01cinfo status\n\x01c\x01x").unwrap();
+        let ended = harness.wait_with_output();
+        assert!(ended.status.success());
+        String::from_utf8(ended.stdout).unwrap()
+    });
+    assert!(expected.contains("VM status: paused") && !expected.contains('z'), "{expected:?}");
+    assert_eq!(found, expected);
+    assert_eq!(guest.replay("mux"), ">");
+}
+
+#[test]
 fn virtio_console_records_input_from_a_pty_and_from_stdio() {
     let guest = Guest::new(VIRTIO_ECHO);
     let device = "-device virtio-serial-pci,addr=5 -device virtconsole,chardev=c";

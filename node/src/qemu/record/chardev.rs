@@ -48,6 +48,8 @@ const QUEUED_READS_MAX: usize = 1024;
 /// The time that the guest gets to take the input of a client that has closed its end, before the client is
 /// disconnected. The input stays queued after that.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a multiplexer's next command waits for the monitor to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 /// The path at which QEMU can open its own standard output.
 const QEMU_STDOUT: &str = "/proc/self/fd/1";
@@ -316,15 +318,16 @@ struct Line {
 impl Line {
     fn read_host(&self) {
         let Some(host) = &self.host else { return };
-        let ending = &self.shared.ending;
-        let drain = || {
-            let deadline = Instant::now() + DRAIN_TIMEOUT;
-            while self.queued.load(Ordering::Relaxed) > 0 && Instant::now() < deadline && !ending.has_ended()
-            {
-                ending.wait([], PollFlags::IN, Some(POLL));
-            }
-        };
-        host.read_all(ending, |keys| self.receive(keys), drain);
+        let drain = || self.wait_while(DRAIN_TIMEOUT, || self.queued.load(Ordering::Relaxed) > 0);
+        host.read_all(&self.shared.ending, |keys| self.receive(keys), drain);
+    }
+
+    /// Waits until `is_busy` returns false, QEMU has exited, or the time is up.
+    fn wait_while(&self, timeout: Duration, is_busy: impl Fn() -> bool) {
+        let deadline = Instant::now() + timeout;
+        while is_busy() && Instant::now() < deadline && !self.shared.ending.has_ended() {
+            self.shared.ending.wait([], PollFlags::IN, Some(POLL));
+        }
     }
 
     /// Copies the output of a port to the host until QEMU has exited and the pipe is empty.
@@ -344,16 +347,26 @@ impl Line {
     }
 
     /// Handles input from the host.
-    fn receive(&self, keys: &[u8]) {
+    fn receive(&self, mut keys: &[u8]) {
         let Some(mux) = &self.mux else { return self.enqueue(self.focus, keys.to_vec()) };
-        let mut mux = mux.lock();
-        let pressed = mux.press(keys);
-        self.write(&pressed.printed);
-        drop(mux);
-        if pressed.quits {
-            let _ = self.shared.stop.compare_exchange(NO_STOP, 0, Ordering::Relaxed, Ordering::Relaxed);
+        loop {
+            let mut locked = mux.lock();
+            let pressed = locked.press(&mut keys);
+            self.write(&pressed.printed);
+            drop(locked);
+            if pressed.quits {
+                let _ = self.shared.stop.compare_exchange(NO_STOP, 0, Ordering::Relaxed, Ordering::Relaxed);
+            }
+            pressed.sent.into_iter().for_each(|(port, bytes)| self.enqueue(port, bytes));
+            if keys.is_empty() {
+                return;
+            }
+            self.wait_while(ANSWER_TIMEOUT, || mux.lock().awaits_monitor());
+            if self.shared.ending.has_ended() {
+                return;
+            }
+            mux.lock().stop_waiting();
         }
-        pressed.sent.into_iter().for_each(|(port, bytes)| self.enqueue(port, bytes));
     }
 
     fn enqueue(&self, port: usize, bytes: Vec<u8>) {
