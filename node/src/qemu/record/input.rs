@@ -35,8 +35,8 @@ pub(crate) struct InputProgress {
     pub(crate) bytes: Arc<AtomicU64>,
     /// Set when QEMU has exited.
     pub(crate) has_ended: Arc<AtomicBool>,
-    /// The ring, once QEMU has started. The driver cannot pass on what the tap reports there about input, because it
-    /// may be waiting for QEMU's monitor, which a semihosting guest's read blocks.
+    /// The ring, once QEMU has started. The writer reads the tap's flags about input from it directly, because the driver
+    /// can be stuck waiting for QEMU's monitor while a semihosting guest waits for input.
     pub(super) ring: Arc<OnceLock<Ring>>,
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,

@@ -95,7 +95,7 @@ pub struct Header {
     pub devices: AtomicU64,
     /// Tap: whether a debugger has attached to the recording QEMU.
     pub has_had_debugger: AtomicU64,
-    /// Tap: whether it has seen input, and keeps QEMU from reading more of it than a port has room for.
+    /// Tap: whether the tap keeps QEMU from reading more input than a port has room for. The first input sets this.
     pub paces_input: AtomicU64,
 }
 
