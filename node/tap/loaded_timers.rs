@@ -1,7 +1,7 @@
 //! Removes the timers that devices start when QEMU loads a snapshot.
 //!
-//! The recording had no such timers, so the log has no checkpoint at which they may fire, and an overdue timer keeps the
-//! vCPU from running. This module deals with them when the guest resumes:
+//! The recording loaded nothing at that point, so the log has no checkpoint at which they may fire, and an overdue
+//! timer keeps the vCPU from running. This module deals with them when the guest resumes:
 //!
 //! - virtio-serial finishes loading in a timer that is due at nanosecond 1 of the guest's clock. The guest cannot observe
 //!   its effect, so the tap runs it.
@@ -72,6 +72,7 @@ extern "C" fn on_state_change(_: Opaque, is_running: bool, _state: c_int) {
     let Some(qemu) = QEMU.get().filter(|_| is_running) else { return };
     let was_reset = WAS_RESET.swap(false, Ordering::Relaxed);
     let icount = (qemu.icount)();
+    // Only the first resume sets this. A replay from a snapshot cannot see the start, and assumes the usual one.
     START.set(if qemu.snapshot.load(Ordering::Relaxed).is_null() { icount } else { 0 });
     // A recording that starts from a saved state has the timers too, and its log says when they fired.
     if START.get() == Some(&icount) {

@@ -22,7 +22,8 @@ impl Stopper {
         Stopper { ring, is_tapped }
     }
 
-    /// Pauses the guest in a way that keeps the log replayable. Returns false if it was already paused.
+    /// Pauses the guest in a way that keeps the log replayable. Returns whether this call has paused it, which is
+    /// not so if it had not started, had ended, or was already stopped.
     ///
     /// QEMU's host-clock timers keep firing while the guest is paused, but behave differently. One of them
     /// ends a clock warp, in which QEMU advances the virtual clock of an idle guest. If that timer fires
@@ -65,6 +66,6 @@ impl Stopper {
             return Ok(false);
         }
         qmp.command("stop", json!({}))?;
-        Ok(true)
+        Ok(qmp.status()? == "paused")
     }
 }

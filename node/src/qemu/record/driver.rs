@@ -18,7 +18,7 @@ use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::outcome::{Finished, StartError};
 use crate::qemu::record::replies::ReplyUploader;
 use crate::qemu::record::run_state::{ExitRules, Progress};
-use crate::qemu::record::session::{Capturing, Session};
+use crate::qemu::record::session::{Capturing, RunControl, Session};
 use crate::qemu::record::trap_loop::TrapLoopDetector;
 use crate::qemu::snapshot::{Tracker, capture, discard};
 use anyhow::{Context, Result, anyhow};
@@ -291,7 +291,9 @@ impl Driver {
             let status = self.while_reading(session, process, || qmp.poll_status())?;
             session.status_checked_at = Instant::now();
             self.take_qmp_events(qmp);
-            session.is_stopped_by_user &= status.as_ref().is_none_or(|status| status == "paused");
+            if status.as_deref() == Some("running") {
+                session.run_control = RunControl::Running;
+            }
             status.iter().for_each(|status| self.end_watch.lock().push_state(status));
             session.progress = status.map_or(session.progress, |status| self.exit_rules.progress(&status));
             session.progress != Progress::Continues
@@ -302,7 +304,7 @@ impl Driver {
         // Do not stop the guest for a periodic snapshot that `save` would skip, or while a debugger may control it.
         let is_skipped = self.input_progress.is_unlogged.load(Ordering::Relaxed)
             || session.has_committed_writes
-            || session.is_stopped_by_user
+            || session.run_control == RunControl::StoppedByOthers
             || process.ring.has_had_debugger()?;
         let is_due = wants_final || (wants_periodic && !is_skipped);
         if is_due
@@ -326,7 +328,7 @@ impl Driver {
         // Pause the guest first and let its disk requests complete, because QEMU refuses to save while a
         // request is queued.
         self.stop_guest(session, qmp, process)?;
-        if session.is_stopped_by_user && !is_final {
+        if session.run_control == RunControl::StoppedByOthers && !is_final {
             return Ok(());
         }
         // Saving the final state must not count towards the guest's time limits.
@@ -358,7 +360,7 @@ impl Driver {
         self.read_events(&mut session.reader, process, true)?;
         let state = qmp.status()?;
         self.end_watch.lock().push_state(&state);
-        let stays_stopped = is_guest_off(&state) || session.is_stopped_by_user;
+        let stays_stopped = is_guest_off(&state) || session.run_control == RunControl::StoppedByOthers;
         if !is_wanted || (!is_saved && stays_stopped) {
             // End without a final snapshot. Either none is wanted, or the guest has async events queued that it will
             // never process.
@@ -400,11 +402,14 @@ impl Driver {
         Ok(())
     }
 
-    /// Stops the guest, and notes whether the user had already stopped it.
+    /// Stops the guest, and notes who has stopped it.
     fn stop_guest(&self, session: &mut Session, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
         let stopper = process.stopper()?;
-        session.may_resume |= self.while_reading(session, process, || stopper.stop_guest(qmp))?;
-        session.is_stopped_by_user = !session.may_resume;
+        if self.while_reading(session, process, || stopper.stop_guest(qmp))? {
+            session.run_control = RunControl::StoppedByHeddle;
+        } else if session.run_control == RunControl::Running {
+            session.run_control = RunControl::StoppedByOthers;
+        }
         Ok(())
     }
 
@@ -556,13 +561,14 @@ impl Driver {
 
 /// Resumes the guest if Heddle has stopped it. QEMU refuses that if the guest has powered off meanwhile.
 fn resume(session: &mut Session, qmp: &mut Qmp) -> Result<()> {
-    if std::mem::take(&mut session.may_resume) && !is_guest_off(&qmp.status()?) {
+    if session.run_control == RunControl::StoppedByHeddle && !is_guest_off(&qmp.status()?) {
         qmp.command("cont", serde_json::json!({}))?;
+        session.run_control = RunControl::Running;
     }
     Ok(())
 }
 
-/// Returns whether the guest is in a state from which `cont` cannot resume it.
+/// Returns whether the guest has ended, or waits for something other than Heddle, such as a debugger.
 fn is_guest_off(state: &str) -> bool {
     !matches!(state, "running" | "paused")
 }

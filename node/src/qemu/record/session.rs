@@ -15,6 +15,15 @@ pub(super) struct Capturing {
     pub(super) thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
 }
 
+/// Who has stopped the guest, as far as Heddle has noticed. Heddle resumes only a guest that it has stopped itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RunControl {
+    Running,
+    StoppedByHeddle,
+    /// The user or a debugger has stopped the guest, or the guest has ended or not started yet.
+    StoppedByOthers,
+}
+
 /// The mutable state of a recording in progress.
 pub(super) struct Session {
     pub(super) reader: EventReader,
@@ -24,10 +33,7 @@ pub(super) struct Session {
     pub(super) next_snapshot: u64,
     /// Whether the guest is held because the outbox is full.
     pub(super) is_paused: bool,
-    /// Whether Heddle has stopped the guest, and may therefore resume it.
-    pub(super) may_resume: bool,
-    /// Whether the user has stopped the guest through a monitor, as far as Heddle has noticed.
-    pub(super) is_stopped_by_user: bool,
+    pub(super) run_control: RunControl,
     pub(super) is_ending: bool,
     pub(super) stop_code: Option<u16>,
     pub(super) saved: u32,
@@ -53,8 +59,7 @@ impl Session {
             capturing: None,
             next_snapshot,
             is_paused: false,
-            may_resume: false,
-            is_stopped_by_user: false,
+            run_control: RunControl::Running,
             is_ending: false,
             stop_code: None,
             saved: 0,
