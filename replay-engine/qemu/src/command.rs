@@ -519,6 +519,7 @@ impl<'a> Planner<'a> {
             }
         }
         self.disable_default_usb();
+        self.postpone_rng_timer();
         self.find_writable_images()?;
         self.keep_writable();
         self.remove_layers_of_synchronous_devices();

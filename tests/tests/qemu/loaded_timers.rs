@@ -1,23 +1,36 @@
-//! Tests the timer that virtio-net starts when QEMU loads a state, in order to make the guest announce its address.
+//! Tests devices whose timers are not the same after QEMU has saved and loaded their state.
 
 use heddle_tests::{CommandOutput, Embedded, multiboot, run};
 use std::process::Command;
 use tempfile::TempDir;
 
 const QEMU: &str = "qemu-system-x86_64 -M pc,hpet=off -m 16 -nodefaults -display none -no-reboot -kernel k.elf \
-                    -global apic-common.vapic=off -netdev user,id=n -object filter-replay,id=f,netdev=n \
-                    -device virtio-net-pci,netdev=n,addr=5,tx=timer,ioeventfd=off,romfile=";
-const SHIFT: &str = "-icount shift=5";
+                    -global apic-common.vapic=off";
+const NET: &str = "-icount shift=5 -netdev user,id=n -device virtio-net-pci,netdev=n,addr=5,tx=timer,ioeventfd=off,romfile=";
 
-/// A driver for the legacy virtio-net device in PCI slot 5 that accepts requests to announce. Its control queue is at
-/// 0x200000. It prints ">", and runs `WAIT`. For the next 1.3 seconds, it prints an "A" for each request, and
-/// acknowledges it. Finally it resets the device and the machine.
+/// A guest that puts the first port of the legacy virtio device in PCI slot 5 in `%ebp`, and runs `DRIVER`. It then resets
+/// the device and the machine.
 const GUEST: &str = "
 .long 0x1badb002,0,-0x1badb002
 .globl _start
 _start:
     mov $0x80002804,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; mov $7,%ax; out %ax,%dx
     mov $0x80002810,%eax; mov $0xcf8,%dx; out %eax,%dx; mov $0xcfc,%dx; in %dx,%eax; and $0xfffc,%eax; mov %eax,%ebp
+    DRIVER
+    lea 18(%ebp),%edx; mov $0,%al; out %al,%dx
+    mov $0xfe,%al; out %al,$0x64
+9:  hlt; jmp 9b
+";
+
+/// A driver that starts virtio-rng, and waits for 100 million instructions.
+const RNG_DRIVER: &str = "
+    lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
+    lea 18(%ebp),%edx; mov $7,%al; out %al,%dx
+    mov $100000000,%ecx; loop .";
+
+/// A driver for virtio-net that accepts requests to announce its address. Its control queue is at 0x200000. It prints
+/// ">", and runs `WAIT`. For the next 1.3 seconds, it prints an "A" for each request, and acknowledges it.
+const NET_DRIVER: &str = "
     lea 4(%ebp),%edx; mov $0x230000,%eax; out %eax,%dx
     lea 14(%ebp),%edx; mov $2,%eax; out %ax,%dx; lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
     lea 18(%ebp),%edx; mov $7,%al; out %al,%dx
@@ -30,11 +43,7 @@ _start:
     lea 26(%ebp),%edx; in %dx,%al; test $2,%al; jz 3f
     incw 0x200402; lea 16(%ebp),%edx; mov $2,%eax; out %ax,%dx
     mov $0x3f8,%dx; mov $'A',%al; out %al,%dx
-3:  dec %edi; jnz 2b
-    lea 18(%ebp),%edx; mov $0,%al; out %al,%dx
-    mov $0xfe,%al; out %al,$0x64
-4:  hlt; jmp 4b
-";
+3:  dec %edi; jnz 2b";
 const WAIT_FOR_REQUEST: &str =
     "1: mov $10000,%ecx; loop .; lea 26(%ebp),%edx; in %dx,%al; test $2,%al; jz 1b";
 
@@ -44,9 +53,9 @@ struct Site {
 }
 
 impl Site {
-    fn new(wait: &str) -> Site {
+    fn new(driver: &str) -> Site {
         let dir = TempDir::new().unwrap();
-        multiboot(dir.path(), &GUEST.replace("WAIT", wait));
+        multiboot(dir.path(), &GUEST.replace("DRIVER", driver));
         Site { embedded: Embedded::default(), dir }
     }
 
@@ -59,21 +68,29 @@ impl Site {
     }
 }
 
-#[test]
-fn guest_with_a_virtio_net_driver_replays_from_snapshots() {
-    let site = Site::new("");
-    let recorded =
-        site.heddle(&format!("record qemu --name net --snapshot-every 15M -- {QEMU} {SHIFT} -serial stdio"));
-    assert_eq!(recorded.out, ">");
-    let report = site.heddle("replay net --spans 3 -o json").json();
+fn assert_replays_from_snapshots(driver: &str, options: &str) {
+    let site = Site::new(driver);
+    site.heddle(&format!("record qemu --name guest --snapshot-every 15M -- {QEMU} {options} -serial stdio"));
+    let report = site.heddle("replay guest --spans 3 -o json").json();
     let spans = report["spans"].as_array().unwrap();
     assert!(spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0), "{report}");
 }
 
 #[test]
-fn recording_that_starts_from_a_saved_state_keeps_the_timer() {
-    let site = Site::new(WAIT_FOR_REQUEST);
-    let qemu = format!("{QEMU} -drive file=state.qcow2,if=none {SHIFT}");
+fn virtio_net_with_a_driver_replays_from_snapshots() {
+    assert_replays_from_snapshots(&NET_DRIVER.replace("WAIT", ""), NET);
+}
+
+/// The guest runs for 100 seconds, and so for longer than the default period of the device's rate limit.
+#[test]
+fn virtio_rng_with_a_driver_replays_from_snapshots() {
+    assert_replays_from_snapshots(RNG_DRIVER, "-icount shift=10 -device virtio-rng-pci,addr=5");
+}
+
+#[test]
+fn recording_that_starts_from_a_saved_state_keeps_the_announcements() {
+    let site = Site::new(&NET_DRIVER.replace("WAIT", WAIT_FOR_REQUEST));
+    let qemu = format!("{QEMU} -drive file=state.qcow2,if=none {NET}");
     site.shell(&format!(
         "qemu-img create -q -f qcow2 state.qcow2 1M
         {{ until [ -s log ]; do sleep 0.02; done; echo savevm ready; echo quit; }} | {qemu} -serial file:log -monitor stdio"

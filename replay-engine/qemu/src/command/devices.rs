@@ -148,6 +148,18 @@ impl Planner<'_> {
         }
     }
 
+    /// Gives virtio-rng the longest period for its rate limit, 49 days, because a snapshot omits the timer that ends a
+    /// period. The guest cannot observe this unless the user has set a limit.
+    pub(super) fn postpone_rng_timer(&mut self) {
+        let arguments = &self.plan.arguments;
+        let has_rng =
+            arguments.windows(2).any(|pair| pair[0] == "-device" && pair[1].starts_with("virtio-rng"));
+        let has_limit = arguments.iter().any(|argument| argument.contains("max-bytes"));
+        if has_rng && !has_limit && self.target.mode != PlanMode::ExistingLog {
+            self.push("global", format!("virtio-rng-device.period={}", u32::MAX));
+        }
+    }
+
     /// Warns if `device`, which `option` adds, is known not to replay. Rejects the option in strict mode, and for a
     /// stand-in of a PC, whose firmware always uses the device.
     pub(super) fn check_replayable(&mut self, device: &str, option: String) -> Result<(), Refused> {

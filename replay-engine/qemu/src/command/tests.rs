@@ -93,6 +93,16 @@ fn reports_all_rejected_options_at_once() {
 
 /// The guest must see the same device addresses and network interface names as under plain QEMU.
 #[test]
+fn keeps_the_period_of_a_rate_limit() {
+    let has_period =
+        |line: &str| plan_x86(line).unwrap().arguments.iter().any(|word| word.contains(".period="));
+    assert!(has_period("-device virtio-rng"));
+    assert!(!has_period("-device virtio-rng,max-bytes=64"));
+    assert!(!has_period("-device virtio-rng-pci -global virtio-rng-device.max-bytes=64"));
+    assert!(!has_period("-device virtio-balloon"));
+}
+
+#[test]
 fn creates_devices_in_qemu_order() {
     let devices = |line: &str| -> Vec<String> {
         let planned = plan_x86(line).unwrap().arguments;
