@@ -7,6 +7,8 @@
 //!   its effect, so the tap runs it.
 //! - virtio-net asks the guest to announce its address, as if it had moved to another host. The tap cancels that timer.
 //!   The migration parameter `announce-rounds=0` would prevent it, but QEMU then crashes at the device's next reset.
+//!
+//! QEMU 11.1 fires overdue timers by itself, before the guest resumes. Its recordings therefore turn announcements off.
 
 use super::exported::{any_symbol, at_stop_and_start};
 use super::internals::{Callback, Machine, Opaque, Resets, Timer};
@@ -18,6 +20,8 @@ use core::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, Ordering};
 
 /// `QEMU_CLOCK_VIRTUAL`.
 const GUEST_CLOCK: c_int = 1;
+/// `QEMU_TIMER_ATTR_EXTERNAL`. QEMU 11.1 keeps an overdue timer in its list only if it has this attribute.
+const EXTERNAL: c_int = 1;
 /// The time for which virtio-serial sets its timer.
 const SERIAL_DUE_AT: i64 = 1;
 
@@ -135,7 +139,7 @@ unsafe fn first_timer(qemu: &Qemu) -> *mut Timer {
     unsafe {
         let mut probe: Timer = core::mem::zeroed();
         let probe = &raw mut probe;
-        (qemu.init)(probe, null_mut(), GUEST_CLOCK, 1, 0, None, null_mut());
+        (qemu.init)(probe, null_mut(), GUEST_CLOCK, 1, EXTERNAL, None, null_mut());
         // QEMU sorts its timers, so those that follow a timer at time 0 are the earliest. With icount enabled,
         // setting a timer would read a checkpoint from the log.
         let mode = qemu.uses_icount.swap(0, Ordering::Relaxed);

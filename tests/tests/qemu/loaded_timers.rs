@@ -1,6 +1,7 @@
 //! Tests devices whose timers are not the same after QEMU has saved and loaded their state.
 
-use heddle_tests::{CommandOutput, Embedded, multiboot, run};
+use heddle_tests::{CommandOutput, Embedded, multiboot, root, run};
+use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -22,8 +23,8 @@ _start:
 9:  hlt; jmp 9b
 ";
 
-/// A driver that starts virtio-rng, and waits for 100 million instructions.
-const RNG_DRIVER: &str = "
+/// A driver that starts the device, and waits for 100 million instructions.
+const IDLE_DRIVER: &str = "
     lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
     lea 18(%ebp),%edx; mov $7,%al; out %al,%dx
     mov $100000000,%ecx; loop .";
@@ -50,17 +51,22 @@ const WAIT_FOR_REQUEST: &str =
 struct Site {
     embedded: Embedded,
     dir: TempDir,
+    qemu: PathBuf,
 }
 
 impl Site {
     fn new(driver: &str) -> Site {
         let dir = TempDir::new().unwrap();
         multiboot(dir.path(), &GUEST.replace("DRIVER", driver));
-        Site { embedded: Embedded::default(), dir }
+        Site { embedded: Embedded::default(), dir, qemu: "qemu-system-x86_64".into() }
     }
 
     fn heddle(&self, line: &str) -> CommandOutput {
-        run(self.embedded.command().current_dir(&self.dir).args(line.split_whitespace()), b"").expect(0)
+        run(
+            self.embedded.command_with_qemu(&self.qemu).current_dir(&self.dir).args(line.split_whitespace()),
+            b"",
+        )
+        .expect(0)
     }
 
     fn shell(&self, script: &str) -> String {
@@ -68,12 +74,33 @@ impl Site {
     }
 }
 
+/// Checks the installed QEMU, and with `--full` also the later versions, which handle overdue timers differently.
 fn assert_replays_from_snapshots(driver: &str, options: &str) {
-    let site = Site::new(driver);
-    site.heddle(&format!("record qemu --name guest --snapshot-every 15M -- {QEMU} {options} -serial stdio"));
-    let report = site.heddle("replay guest --spans 3 -o json").json();
-    let spans = report["spans"].as_array().unwrap();
-    assert!(spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0), "{report}");
+    let mut programs = vec![PathBuf::from("qemu-system-x86_64")];
+    if std::env::var_os("HEDDLE_FULL").is_some() {
+        programs.extend(
+            ["qemu10", "qemu11"].map(|name| root().join(format!("target/{name}/qemu-system-x86_64"))),
+        );
+    }
+    for qemu in programs {
+        let site = Site { qemu, ..Site::new(driver) };
+        site.heddle(&format!(
+            "record qemu --name guest --snapshot-every 15M -- {QEMU} {options} -serial stdio"
+        ));
+        let report = site.heddle("replay guest --spans 3 -o json").json();
+        let spans = report["spans"].as_array().unwrap();
+        assert!(
+            spans.len() > 1 && spans[1..].iter().all(|span| span["from"] != 0),
+            "{:?}: {report}",
+            site.qemu
+        );
+    }
+}
+
+#[test]
+fn virtio_serial_with_a_driver_replays_from_snapshots() {
+    let device = "-device virtio-serial-pci,addr=5 -chardev null,id=c -device virtconsole,chardev=c";
+    assert_replays_from_snapshots(IDLE_DRIVER, &format!("-icount shift=5 {device}"));
 }
 
 #[test]
@@ -84,7 +111,7 @@ fn virtio_net_with_a_driver_replays_from_snapshots() {
 /// The guest runs for 100 seconds, and so for longer than the default period of the device's rate limit.
 #[test]
 fn virtio_rng_with_a_driver_replays_from_snapshots() {
-    assert_replays_from_snapshots(RNG_DRIVER, "-icount shift=10 -device virtio-rng-pci,addr=5");
+    assert_replays_from_snapshots(IDLE_DRIVER, "-icount shift=10 -device virtio-rng-pci,addr=5");
 }
 
 #[test]

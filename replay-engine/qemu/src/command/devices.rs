@@ -127,11 +127,8 @@ impl Planner<'_> {
             properties.retain(|(key, value)| key != "ioeventfd" || !is_on(value));
             self.mark_nvme();
         }
-        if name.starts_with("virtio-net")
-            && !properties.iter().any(|(key, _)| key == "tx")
-            && self.wants_tx_timer()
-        {
-            properties.push(("tx".into(), "timer".into()));
+        if name.starts_with("virtio-net") {
+            self.adapt_virtio_net(&mut properties);
         }
         self.has_net |= properties.iter().any(|(key, _)| key == "netdev");
         self.push("device", join(&properties));

@@ -175,8 +175,24 @@ impl Planner<'_> {
         }
     }
 
+    /// Adds the properties that a virtio-net device needs in order to replay, unless the user has set them.
+    pub(super) fn adapt_virtio_net(&mut self, properties: &mut Vec<(String, String)>) {
+        let lacks = |wanted: &str| !properties.iter().any(|(key, _)| key == wanted);
+        let lacks_tx = lacks("tx");
+        let lacks_announce = lacks("guest_announce");
+        if lacks_tx && self.wants_tx_timer() {
+            properties.push(("tx".into(), "timer".into()));
+        }
+        // In earlier versions, the tap can cancel the announcement.
+        if lacks_announce && self.target.dialect >= Dialect::Qemu11 && !self.is_machine_fixed() {
+            properties.push(("guest_announce".into(), "off".into()));
+            let note = "added guest_announce=off to virtio-net, because QEMU 11 would interrupt the guest after loading a snapshot";
+            self.plan.notes.push(note.into());
+        }
+    }
+
     /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
-    pub(super) fn wants_tx_timer(&mut self) -> bool {
+    fn wants_tx_timer(&mut self) -> bool {
         let wants = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
         if wants {
             self.plan

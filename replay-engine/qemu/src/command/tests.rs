@@ -93,6 +93,19 @@ fn reports_all_rejected_options_at_once() {
 
 /// The guest must see the same device addresses and network interface names as under plain QEMU.
 #[test]
+fn turns_announcements_off_only_for_a_new_machine_on_qemu_11() {
+    let is_off = |options: &str, dialect| {
+        let line = format!("-nic user,model=virtio -drive file=d,if=virtio {options}");
+        let words: Vec<String> = line.split_whitespace().map(String::from).collect();
+        let planned = plan(&words, Target { dialect, ..X86 }).unwrap();
+        planned.arguments.iter().any(|word| word.contains("guest_announce=off"))
+    };
+    assert!(is_off("", Dialect::Qemu11Linux));
+    assert!(!is_off("", Dialect::Qemu10));
+    assert!(!is_off("-loadvm booted", Dialect::Qemu11Linux));
+}
+
+#[test]
 fn keeps_the_period_of_a_rate_limit() {
     let has_period =
         |line: &str| plan_x86(line).unwrap().arguments.iter().any(|word| word.contains(".period="));
