@@ -527,6 +527,7 @@ impl<'a> Planner<'a> {
         if !self.has_net && !has(&self.plan, "-nodefaults") {
             self.default_network()?;
         }
+        self.shorten_tx_timer();
         // Unless a display option is given, QEMU opens a window or a VNC port.
         if !has(&self.plan, "-nographic") && !has(&self.plan, "-display") {
             self.push("display", "none");

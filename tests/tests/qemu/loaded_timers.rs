@@ -1,4 +1,4 @@
-//! Tests devices whose timers are not the same after QEMU has saved and loaded their state.
+//! Tests devices whose timers are not the same after QEMU has paused the guest or loaded its state.
 
 use heddle_tests::{CommandOutput, Embedded, multiboot, root, run};
 use std::path::PathBuf;
@@ -45,6 +45,16 @@ const NET_DRIVER: &str = "
     incw 0x200402; lea 16(%ebp),%edx; mov $2,%eax; out %ax,%dx
     mov $0x3f8,%dx; mov $'A',%al; out %al,%dx
 3:  dec %edi; jnz 2b";
+
+/// A driver for virtio-net that sends 10,000 empty packets from the queue at 0x200000, and waits for each to leave.
+const SENDING_DRIVER: &str = "
+    lea 14(%ebp),%edx; mov $1,%eax; out %ax,%dx; lea 8(%ebp),%edx; mov $0x200,%eax; out %eax,%dx
+    lea 18(%ebp),%edx; mov $7,%al; out %al,%dx
+    movl $0x220000,0x200000; movl $70,0x200008
+1:  mov $4000,%ecx; incw 0x201002; lea 16(%ebp),%edx; mov $1,%eax; out %ax,%dx; loop .; mov 0x201002,%ax
+2:  cmp 0x202002,%ax; jne 2b
+    cmp $10000,%ax; jne 1b";
+
 const WAIT_FOR_REQUEST: &str =
     "1: mov $10000,%ecx; loop .; lea 26(%ebp),%edx; in %dx,%al; test $2,%al; jz 1b";
 
@@ -67,6 +77,12 @@ impl Site {
             b"",
         )
         .expect(0)
+    }
+
+    /// Indexing pauses the guest at moments at which the recording did not, and ends early if the replay then stalls.
+    fn assert_indexes(&self, name: &str) {
+        let indexed = self.heddle(&format!("index {name} --snapshots 4 -o json")).json();
+        assert_eq!(indexed["snapshots"].as_array().map(Vec::len), Some(4), "{indexed}");
     }
 
     fn shell(&self, script: &str) -> String {
@@ -115,6 +131,14 @@ fn virtio_rng_with_a_driver_replays_from_snapshots() {
 }
 
 #[test]
+fn virtio_net_replays_after_pauses_while_it_sends() {
+    let site = Site::new(SENDING_DRIVER);
+    let net = NET.replace("tx=timer,", "");
+    site.heddle(&format!("record qemu --name net -- {QEMU} {net}"));
+    site.assert_indexes("net");
+}
+
+#[test]
 fn recording_that_starts_from_a_saved_state_keeps_the_announcements() {
     let site = Site::new(&NET_DRIVER.replace("WAIT", WAIT_FOR_REQUEST));
     let qemu = format!("{QEMU} -drive file=state.qcow2,if=none {NET}");
@@ -128,8 +152,6 @@ fn recording_that_starts_from_a_saved_state_keeps_the_announcements() {
         site.heddle(&format!("record qemu --name net -- {qemu} -serial stdio -loadvm ready")).out,
         plain
     );
-    // Indexing pauses and resumes the replay between the requests, and ends early if the replay then stalls.
-    let indexed = site.heddle("index net --snapshots 4 -o json").json();
-    assert_eq!(indexed["snapshots"].as_array().map(Vec::len), Some(4), "{indexed}");
+    site.assert_indexes("net");
     assert!(site.heddle("replay net --console").out.starts_with(&plain));
 }

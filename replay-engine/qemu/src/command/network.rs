@@ -191,6 +191,18 @@ impl Planner<'_> {
         }
     }
 
+    /// Makes virtio-net's `tx=timer` fire at once in QEMU 7. The device restarts that timer when the guest resumes, so with
+    /// a delay, a pause would move the moment at which a packet leaves.
+    pub(super) fn shorten_tx_timer(&mut self) {
+        let has = |text: &str| {
+            self.plan.arguments.iter().chain(&self.cards).any(|argument| argument.contains(text))
+        };
+        let is_adapted = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
+        if is_adapted && has("tx=timer") && !has("x-txtimer") {
+            self.push("global", "virtio-net-device.x-txtimer=0");
+        }
+    }
+
     /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
     fn wants_tx_timer(&mut self) -> bool {
         let wants = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
