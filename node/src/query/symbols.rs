@@ -8,9 +8,9 @@ use crate::guest_symbols::{GuestSymbols, UsedFile};
 use crate::symbol_files::{self, LocalSymbolFile};
 use anyhow::Result;
 use heddle_link::boxed;
-use heddle_proto::Hash;
 use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile};
 use heddle_proto::run::slots;
+use heddle_proto::{Body, CheckpointKind, Hash};
 use heddle_store::StoreError;
 use heddle_symbols::{ElfError, ElfFile, Kallsyms, LookupError, SymbolKind, Symbols};
 use std::sync::Arc;
@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering;
 
 /// The number of instructions that may be replayed to get memory in which to search for a kernel's symbols.
 const KERNEL_SEARCH_INSTRUCTIONS: u64 = 2_000_000_000;
+const REBOOT_NOTE: &str = "the guest was reset, and Linux's symbols come from one of its boots; KASLR moves the kernel in \
+                           every boot, so answers may miss the other boots unless you record with nokaslr";
 
 /// Returns the symbols of a recording. A source that cannot be read becomes a note, not an error.
 #[boxed]
@@ -106,6 +108,11 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
         }
     }
 
+    let arguments = manifest.qemu().map_or(&[][..], |spec| &spec.arguments);
+    if kernel.is_some() && may_have_moved(&recording.row.counts, arguments) {
+        notes.push(REBOOT_NOTE.into());
+    }
+
     let mut elf_files = vec![];
     let mut sources = vec![];
     for (elf, file, role) in parsed {
@@ -147,6 +154,14 @@ async fn kernel_symbols(
         entry.put(found.as_ref().map(Kallsyms::encode).unwrap_or_default(), control).await;
     }
     Ok(found)
+}
+
+/// Returns whether Linux may have run at several addresses, given the numbers of events by kind and QEMU's arguments.
+fn may_have_moved(counts: &[u32], arguments: &[String]) -> bool {
+    let resets = counts.get(usize::from(Body::Checkpoint(CheckpointKind::ResetRequested).code()));
+    let is_fixed =
+        arguments.iter().flat_map(|argument| argument.split_whitespace()).any(|word| word == "nokaslr");
+    resets.is_some_and(|resets| *resets > 0) && !is_fixed
 }
 
 /// Returns whether an ELF file evidently cannot run on the emulator with this name.
@@ -214,5 +229,23 @@ impl GuestSymbols {
 
     fn explain(&self, error: &LookupError) -> QueryError {
         QueryError::Invalid(self.notes.iter().fold(error.to_string(), |text, note| format!("{text}; {note}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_moves_only_after_a_reset_with_kaslr() {
+        let counts = |kind| {
+            let mut counts = vec![0; heddle_proto::event::KINDS];
+            counts[usize::from(Body::Checkpoint(kind).code())] = 1;
+            counts
+        };
+        assert!(may_have_moved(&counts(CheckpointKind::ResetRequested), &["console=ttyS0".into()]));
+        assert!(!may_have_moved(&counts(CheckpointKind::ResetRequested), &["console=ttyS0 nokaslr".into()]));
+        // Every recording has a reset at power-on, which nobody has requested.
+        assert!(!may_have_moved(&counts(CheckpointKind::Reset), &[]));
     }
 }
