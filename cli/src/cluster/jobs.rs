@@ -49,10 +49,15 @@ impl Cluster {
         if let Ok(result) = tokio::time::timeout(Duration::from_secs(seconds), job).await {
             return Ok(result?);
         }
-        let hint = match self.is_embedded() {
-            true => "it continues whenever a heddle command is running on this machine",
-            false => "it is still running on the cluster",
-        };
-        Err(coded(TIMEOUT, format!("job {id} did not finish within {seconds} s; {hint}")))
+        let state = self.describe_unfinished_work();
+        Err(coded(TIMEOUT, format!("job {id} did not finish within {seconds} s; it {state}")))
+    }
+
+    /// Describes what happens to an unfinished job or batch after this command exits. The caller adds the subject.
+    pub fn describe_unfinished_work(&self) -> &'static str {
+        match self.is_embedded() {
+            true => "continues whenever a heddle command is running on this machine",
+            false => "is still running on the cluster",
+        }
     }
 }

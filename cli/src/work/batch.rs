@@ -163,7 +163,8 @@ pub async fn follow(
     tokio::select! {
         code = report_results(cluster, id, recordings, options, format) => code,
         () = shutdown_signal() => {
-            eprintln!("heddle: {id} is still running; follow it with `heddle wait {id}`, or stop it with `heddle cancel {id}`");
+            let state = cluster.describe_unfinished_work();
+            eprintln!("heddle: {id} {state}; follow it with `heddle wait {id}`, or stop it with `heddle cancel {id}`");
             Ok(INTERRUPTED)
         }
     }
@@ -232,8 +233,10 @@ async fn report_results(
     // findings are then missing.
     let has_timed_out = has_timed_out && !is_hunting(&batch);
     if has_timed_out {
-        let consequence =
-            if options.cancels_on_timeout { "cancelling the batch" } else { "the batch is still running" };
+        let consequence = match options.cancels_on_timeout {
+            true => "cancelling the batch".into(),
+            false => format!("the batch {}", cluster.describe_unfinished_work()),
+        };
         eprintln!(
             "heddle: timed out waiting for {id} after {} of {}; {consequence}",
             results.len(),

@@ -115,6 +115,26 @@ async fn interrupted_run_is_repeated_up_to_the_same_output() {
     }
 }
 
+#[tokio::test]
+async fn unfinished_embedded_batch_is_not_said_to_be_running() {
+    let bench = Bench::new();
+    bench.guest("old.elf", r#"print("end\n")"#);
+    bench.guest("spins.elf", "for (;;)");
+    bench.record(Emulator::Builtin, "old.elf", "--name g").expect(0);
+    let mut rerun = bench.embedded.command();
+    rerun
+        .current_dir(bench.dir.path())
+        .args("rerun g --with kernel=spins.elf --max-instructions 900G".split(' '));
+    let mut child = Child::spawn(rerun.stdin(Stdio::null()));
+    let first_batch =
+        || bench.heddle("get batches -o name").expect(0).out.split_whitespace().next().map(String::from);
+    let batch = until("the batch", async || first_batch()).await;
+    child.kill();
+    let message = bench.heddle(&format!("wait {batch} --timeout 1s")).err;
+    assert!(message.contains("the batch continues whenever a heddle command is running"), "{message}");
+    bench.heddle(&format!("cancel {batch}")).expect(0);
+}
+
 #[test]
 fn debug_exit_code_of_the_original_run_counts_as_success() {
     let bench = Bench::new();
