@@ -197,15 +197,19 @@ impl Planner<'_> {
         let has = |text: &str| {
             self.plan.arguments.iter().chain(&self.cards).any(|argument| argument.contains(text))
         };
-        let is_adapted = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
-        if is_adapted && has("tx=timer") && !has("x-txtimer") {
+        if self.needs_tx_timer() && has("tx=timer") && !has("x-txtimer") {
             self.push("global", "virtio-net-device.x-txtimer=0");
         }
     }
 
+    /// Returns whether this is a new recording on a QEMU whose virtio-net replays only with `tx=timer`.
+    fn needs_tx_timer(&self) -> bool {
+        self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog
+    }
+
     /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
     fn wants_tx_timer(&mut self) -> bool {
-        let wants = self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog;
+        let wants = self.needs_tx_timer();
         if wants {
             self.plan
                 .notes
