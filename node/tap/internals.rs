@@ -136,6 +136,13 @@ pub struct Timer {
     scale: c_int,
 }
 
+/// `QEMU_CLOCK_VIRTUAL`.
+pub const GUEST_CLOCK: c_int = 1;
+/// `QEMU_TIMER_ATTR_EXTERNAL`. QEMU 11.1 keeps an overdue timer in its list only if it has this attribute.
+pub const EXTERNAL: c_int = 1;
+/// The time for which virtio-serial sets its timer after loading a snapshot.
+pub const SERIAL_DUE_AT: i64 = 1;
+
 /// The start of `QEMUBH`.
 #[repr(C)]
 pub struct BottomHalf {

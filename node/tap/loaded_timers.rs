@@ -11,19 +11,12 @@
 //! QEMU 11.1 fires overdue timers by itself, before the guest resumes. Its recordings therefore turn announcements off.
 
 use super::exported::{any_symbol, at_stop_and_start};
-use super::internals::{Callback, Machine, Opaque, Resets, Timer};
+use super::internals::{Callback, EXTERNAL, GUEST_CLOCK, Machine, Opaque, Resets, SERIAL_DUE_AT, Timer};
 use super::runtime::SetOnce;
 use super::{getenv, is_recording};
 use core::ffi::{c_char, c_int};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, Ordering};
-
-/// `QEMU_CLOCK_VIRTUAL`.
-const GUEST_CLOCK: c_int = 1;
-/// `QEMU_TIMER_ATTR_EXTERNAL`. QEMU 11.1 keeps an overdue timer in its list only if it has this attribute.
-const EXTERNAL: c_int = 1;
-/// The time for which virtio-serial sets its timer.
-const SERIAL_DUE_AT: i64 = 1;
 
 struct Qemu {
     init: extern "C" fn(*mut Timer, Opaque, c_int, c_int, c_int, Option<Callback>, Opaque),
@@ -78,7 +71,7 @@ extern "C" fn on_state_change(_: Opaque, is_running: bool, _state: c_int) {
     let icount = (qemu.icount)();
     // Only the first resume sets this. A replay from a snapshot cannot see the start, and assumes the usual one.
     START.set(if qemu.snapshot.load(Ordering::Relaxed).is_null() { icount } else { 0 });
-    // A recording that starts from a saved state has the timers too, and its log says when they fired.
+    // A recording that starts from a saved state has these timers in its log, so they must fire as usual.
     if START.get() == Some(&icount) {
         return;
     }
