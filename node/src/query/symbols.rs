@@ -245,7 +245,7 @@ mod tests {
         };
         assert!(may_have_moved(&counts(CheckpointKind::ResetRequested), &["console=ttyS0".into()]));
         assert!(!may_have_moved(&counts(CheckpointKind::ResetRequested), &["console=ttyS0 nokaslr".into()]));
-        // Every recording has a reset at power-on, which nobody has requested.
+        // Every recording has a `Reset` at power-on, but only a reboot has a `ResetRequested`.
         assert!(!may_have_moved(&counts(CheckpointKind::Reset), &[]));
     }
 }

@@ -402,7 +402,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Stops the guest, and notes who has stopped it.
+    /// Stops the guest if it is running, and updates `session.run_control`.
     fn stop_guest(&self, session: &mut Session, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
         let stopper = process.stopper()?;
         if self.while_reading(session, process, || stopper.stop_guest(qmp))? {

@@ -264,7 +264,7 @@ impl Planner<'_> {
         // `heddle record` has its own keys on the terminal.
         let has_keys = spec.is_mux && (!is_stdio || self.target.mode == PlanMode::StandIn);
         let first_pipe = self.plan.channels.iter().map(|channel| channel.ports.len()).sum::<usize>();
-        // The tap tells the pipe of a monitor from that of a guest's port by its prefix.
+        // The tap uses the name's prefix to distinguish the pipes of monitors from those of the guest's ports.
         let pipe_name = |prefix: &str, ports: &[Port]| format!("{prefix}{}", first_pipe + ports.len());
         let mut ports = vec![];
         for monitor in monitors {

@@ -91,7 +91,6 @@ fn reports_all_rejected_options_at_once() {
     );
 }
 
-/// The guest must see the same device addresses and network interface names as under plain QEMU.
 #[test]
 fn turns_announcements_off_only_for_a_new_machine_on_qemu_11() {
     let is_off = |options: &str, dialect| {
@@ -115,6 +114,7 @@ fn keeps_the_period_of_a_rate_limit() {
     assert!(!has_period("-device virtio-balloon"));
 }
 
+/// The guest must see the same device addresses and network interface names as under plain QEMU.
 #[test]
 fn creates_devices_in_qemu_order() {
     let devices = |line: &str| -> Vec<String> {
