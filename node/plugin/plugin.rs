@@ -11,6 +11,8 @@
 //! observer-counts  the profile, which is empty for a search         written last, and only if all went well
 //! ```
 //!
+//! A recording with a chaos seed has no job. The node then sets `HEDDLE_PLUGIN_API`, and the plugin only serves the tap.
+//!
 //! Like the tap, the plugin has no standard library, so that it loads with any glibc. QEMU has one CPU, and calls the
 //! plugin only on that CPU's thread, or while the CPU is paused.
 
@@ -21,6 +23,7 @@ extern crate alloc;
 mod accesses;
 mod blocks;
 mod changes;
+mod chaos;
 mod qemu;
 mod runtime;
 mod summarizer;
@@ -55,6 +58,9 @@ use summarizer::Summarizer;
 
 type Hits = HitLog<fn(&[u8])>;
 
+/// The variable with the version of the plugin API in a recording.
+const CHAOS_API: &CStr = c"HEDDLE_PLUGIN_API";
+
 /// The version of the plugin API. QEMU reads it after the library's constructor has set it.
 #[unsafe(export_name = "qemu_plugin_version")]
 static mut API_VERSION: c_int = 1;
@@ -64,7 +70,8 @@ static mut API_VERSION: c_int = 1;
 static LOAD: extern "C" fn() = load;
 
 extern "C" fn load() {
-    if let Some(version) = runtime::read(c"observer-job").and_then(|job| to_words(job.get(..8)?).pop()) {
+    let from_job = || to_words(runtime::read(c"observer-job")?.get(..8)?).pop();
+    if let Some(version) = runtime::variable(CHAOS_API).or_else(from_job) {
         // SAFETY: no other thread knows the library yet.
         unsafe { API_VERSION = version as c_int };
     }
@@ -94,11 +101,24 @@ pub unsafe extern "C" fn qemu_plugin_install(
 }
 
 fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
+    let api_version = match runtime::variable(CHAOS_API) {
+        Some(version) => chaos::start().map(|()| version)?,
+        None => start_job(id, info)?,
+    };
+    let translated =
+        if api_version >= 7 { translated as *const c_void } else { translated_with_id as *const c_void };
+    // SAFETY: the callback has the signature of this API version. Earlier versions ignore the last argument.
+    unsafe { qemu::qemu_plugin_register_vcpu_tb_trans_cb(id, translated, null_mut()) };
+    Ok(())
+}
+
+/// Starts the observers of the node's job. Returns the version of the plugin API.
+fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     let (job, span) = runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
     let qemu = Qemu::find(info)?;
     runtime::create_output(c"observer-hits");
     let hits: Hits = HitLog::new(job.window, runtime::write_output);
-    let is_new_api = span.api_version >= 7;
+    let api_version = span.api_version;
     if let Some(variables) = &job.summarized {
         summarizer::start(Box::leak(Box::new(Summarizer::new(Qemu::find(info)?, variables, &span))));
     }
@@ -118,14 +138,9 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     } else {
         blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
     }
-    let translated =
-        if is_new_api { translated as *const c_void } else { translated_with_id as *const c_void };
-    // SAFETY: the callbacks have the signatures of this API version. Earlier versions ignore the last argument.
-    unsafe {
-        qemu::qemu_plugin_register_vcpu_tb_trans_cb(id, translated, null_mut());
-        qemu::qemu_plugin_register_atexit_cb(id, finish, null_mut());
-    }
-    Ok(())
+    // SAFETY: the callback ignores its arguments, which differ between versions.
+    unsafe { qemu::qemu_plugin_register_atexit_cb(id, finish, null_mut()) };
+    Ok(api_version)
 }
 
 extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
@@ -133,6 +148,7 @@ extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
 }
 
 extern "C" fn translated(block: *mut c_void) {
+    chaos::instrument(block);
     if let Some(blocks) = blocks::state() {
         blocks.instrument(block);
     }

@@ -63,6 +63,7 @@ unsafe extern "C" {
     pub safe fn qemu_plugin_mem_is_store(access: u32) -> bool;
     pub safe fn qemu_plugin_mem_is_big_endian(access: u32) -> bool;
     pub safe fn qemu_plugin_mem_size_shift(access: u32) -> c_uint;
+    pub fn qemu_plugin_tb_vaddr(block: Handle) -> u64;
     fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
     fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
     fn qemu_plugin_insn_vaddr(instruction: Handle) -> u64;
@@ -73,7 +74,7 @@ unsafe extern "C" {
 }
 
 /// Returns the address of an exported symbol as a `T`, or the name if there is no such symbol.
-unsafe fn symbol<T>(name: &'static CStr) -> Result<T, &'static CStr> {
+pub unsafe fn symbol<T>(name: &'static CStr) -> Result<T, &'static CStr> {
     // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
     unsafe {
         let found = dlsym(null_mut(), name.as_ptr());

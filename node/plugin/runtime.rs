@@ -18,6 +18,7 @@ mod libc {
         pub fn read(file: c_int, buffer: *mut u8, bytes: usize) -> isize;
         pub fn write(file: c_int, buffer: *const u8, bytes: usize) -> isize;
         pub safe fn ftruncate64(file: c_int, bytes: i64) -> c_int;
+        pub fn getenv(name: *const c_char) -> *const c_char;
         pub fn close(file: c_int) -> c_int;
     }
 }
@@ -56,6 +57,12 @@ unsafe impl GlobalAlloc for Malloc {
 fn panic(_: &core::panic::PanicInfo) -> ! {
     print_error(b"Heddle's plugin has run out of memory, or has a bug\n");
     libc::abort()
+}
+
+/// Returns the value of an environment variable that holds a number.
+pub fn variable(name: &CStr) -> Option<u64> {
+    // SAFETY: the name and the value are NUL-terminated.
+    unsafe { CStr::from_ptr(libc::getenv(name.as_ptr()).as_ref()?) }.to_str().ok()?.parse().ok()
 }
 
 /// Returns the contents of a file.

@@ -1,7 +1,8 @@
 //! Derives the timing of a run's input, and the speed of a QEMU guest, from the seed of chaos scheduling. The built-in
-//! machine schedules its own harts, interrupts and I/O.
+//! machine schedules its own harts, interrupts and I/O, and the tap varies QEMU's interrupts.
 
 use crate::input_script::Script;
+use crate::qemu::install::builds::QemuBuild;
 use heddle_qemu::command::Plan;
 
 /// The longest delay of an input is 2 to this power, in instructions.
@@ -39,14 +40,16 @@ pub fn vary_shift(shift: u32, seed: u64) -> u32 {
 
 /// Changes the speed of a QEMU guest. A guest that starts from a saved state keeps its speed, because the state's
 /// clock depends on it.
-pub fn vary_qemu_speed(plan: &mut Plan, seed: u64) {
+pub fn vary_qemu_speed(plan: &mut Plan, build: &QemuBuild, seed: u64) {
     if plan.start_state.is_none() {
-        plan.icount = vary_icount_options(&plan.icount, seed);
+        plan.icount = vary_icount_options(&plan.icount, seed, build.is_tapped);
     }
 }
 
-fn vary_icount_options(options: &str, seed: u64) -> String {
+/// With `has_jumps`, a fixed shift never rises, because the tap's jumps of the clock may already halve the speed.
+fn vary_icount_options(options: &str, seed: u64, has_jumps: bool) -> String {
     let vary = |option: &str| match option.strip_prefix("shift=").map(str::parse) {
+        Some(Ok(shift)) if has_jumps => format!("shift={}", vary_shift(shift, seed).min(shift)),
         Some(Ok(shift)) => format!("shift={}", vary_shift(shift, seed)),
         Some(Err(_)) => format!("shift={}", AUTO_SHIFTS[(seed % AUTO_SHIFTS.len() as u64) as usize]),
         None => option.into(),
@@ -62,12 +65,17 @@ mod tests {
 
     #[test]
     fn consecutive_seeds_cycle_through_the_speeds() {
-        let varied = |options| [0, 1, 2].map(|seed| vary_icount_options(options, seed));
+        let varied = |options| [0, 1, 2].map(|seed| vary_icount_options(options, seed, false));
         assert_eq!(
             varied("shift=10,sleep=on"),
             ["shift=10,sleep=on", "shift=10,sleep=on", "shift=9,sleep=on"]
         );
         assert_eq!(varied("shift=auto"), ["shift=auto", "shift=3", "shift=4"]);
+        assert_eq!(varied("shift=5"), ["shift=5", "shift=6", "shift=4"]);
+        assert_eq!(
+            [0, 1, 2].map(|seed| vary_icount_options("shift=5", seed, true)),
+            ["shift=5", "shift=5", "shift=4"]
+        );
     }
 
     #[test]

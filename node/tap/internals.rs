@@ -72,6 +72,22 @@ functions! {
         qemu_register_reset(Callback, Opaque);
         replay_get_current_icount() -> u64;
     }
+    /// The guest's clock and its timers.
+    Timers {
+        timerlist_new(c_int, unsafe extern "C" fn(Opaque, c_int), Opaque) -> Opaque;
+        timer_init_full(*mut Timer, Opaque, c_int, c_int, c_int, Option<Callback>, Opaque);
+        timer_mod_ns(*mut Timer, i64);
+        qemu_clock_deadline_ns_all(c_int, c_int) -> i64;
+        cpu_get_clock() -> i64;
+        icount_get() -> i64;
+        icount_get_raw() -> i64;
+        icount_to_ns(i64) -> i64;
+        all_cpu_threads_idle() -> bool;
+        qemu_in_vcpu_thread() -> bool;
+        replay_mutex_locked() -> bool;
+        replay_checkpoint(c_int) -> bool;
+        replay_save_clock(c_int, i64, i64) -> i64;
+    }
     /// The main loop's deferred work. QEMU 7.2 ignores the last argument of `qemu_bh_new_full`.
     BottomHalves {
         qemu_bh_new_full(Callback, Opaque, *const c_char, Opaque) -> *mut BottomHalf;
@@ -142,6 +158,20 @@ pub const GUEST_CLOCK: c_int = 1;
 pub const EXTERNAL: c_int = 1;
 /// The time for which virtio-serial sets its timer after loading a snapshot.
 pub const SERIAL_DUE_AT: i64 = 1;
+
+/// The variable with the state of the clocks, and the indexes of two of its 64-bit words.
+pub const TIMERS_STATE: &CStr = c"timers_state";
+/// `qemu_icount_bias`, the part of the guest's time that instructions do not account for.
+pub const CLOCK_BIAS: usize = 5;
+/// `vm_clock_warp_start`, which is -1 outside an idle period.
+pub const PENDING_WARP: usize = 6;
+/// The variable with the mode of icount, and its value for `shift=auto`.
+pub const USE_ICOUNT: &CStr = c"use_icount";
+pub const ADAPTIVE_ICOUNT: c_int = 2;
+/// The checkpoints at the start and at the end of an idle period, and the clock whose time follows each in the log.
+pub const WARP_START: c_int = 0;
+pub const WARP_ACCOUNT: c_int = 1;
+pub const LOGGED_VIRTUAL_RT: c_int = 1;
 
 /// The start of `QEMUBH`.
 #[repr(C)]

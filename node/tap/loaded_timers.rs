@@ -11,7 +11,9 @@
 //! QEMU 11.1 fires overdue timers by itself, before the guest resumes. Its recordings therefore turn announcements off.
 
 use super::exported::{any_symbol, at_stop_and_start};
-use super::internals::{Callback, EXTERNAL, GUEST_CLOCK, Machine, Opaque, Resets, SERIAL_DUE_AT, Timer};
+use super::internals::{
+    Callback, EXTERNAL, GUEST_CLOCK, Machine, Opaque, Resets, SERIAL_DUE_AT, Timer, USE_ICOUNT,
+};
 use super::runtime::SetOnce;
 use super::{getenv, is_recording};
 use core::ffi::{c_char, c_int};
@@ -52,7 +54,7 @@ pub fn remove_at_resume() -> Option<()> {
             set: any_symbol(c"timer_mod_ns")?,
             delete: any_symbol(c"timer_del")?,
             icount: any_symbol(c"replay_get_current_icount")?,
-            uses_icount: any_symbol(c"use_icount")?,
+            uses_icount: any_symbol(USE_ICOUNT)?,
             snapshot: any_symbol(c"replay_snapshot")?,
             has_virtio_serial: !getenv(c"HEDDLE_TAP_VIRTIO_SERIAL".as_ptr()).is_null(),
         }

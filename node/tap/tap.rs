@@ -124,6 +124,15 @@ fn thread() -> u8 {
     found
 }
 
+/// Attributes the events that `write` logs to another thread, because that thread handles them in a replay.
+fn on_behalf_of<T>(other: u8, write: impl FnOnce() -> T) -> T {
+    let own = thread();
+    runtime::thread_state().kind.set(other);
+    let result = write();
+    runtime::thread_state().kind.set(own);
+    result
+}
+
 /// Records that `thread` accesses the log at `offset`, unless it also accessed the previous byte.
 fn mark(offset: u64, thread: u8) {
     let thread = u64::from(thread);
@@ -173,6 +182,7 @@ macro_rules! next {
 
 mod after_event;
 mod budget;
+mod chaos;
 mod chardev;
 mod condition;
 mod console;
@@ -383,6 +393,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     }
     if is_recording() {
         budget::watch_shift();
+        chaos::start();
         monitor::intercept();
         debugger::watch();
     }

@@ -201,6 +201,7 @@ pub(super) async fn qemu(
     let mut plan = Plan {
         arguments: spec.arguments.clone(),
         icount: spec.icount.clone(),
+        chaos_seed: rerun.options.chaos_seed,
         machine: spec.machine_type.clone(),
         memory_bytes: spec.memory_bytes,
         ..Plan::default()
@@ -238,7 +239,7 @@ pub(super) async fn qemu(
         plan.live.push(HostArgument::Replace(at, format!("file:{{scratch}}/{CONSOLE_FILE}")));
     }
     if let Some(seed) = rerun.speed_seed() {
-        chaos::vary_qemu_speed(&mut plan, seed);
+        chaos::vary_qemu_speed(&mut plan, &build, seed);
     }
     let snapshot_every = rerun.plan.snapshot_every.filter(|_| build.is_tapped).unwrap_or(0);
     let request = QemuRequest {

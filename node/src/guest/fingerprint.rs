@@ -26,12 +26,19 @@ pub async fn fingerprint(
         run.instructions = run.icounts.last().copied().unwrap_or(0);
     }
     run.inputs.retain(|(icount, _)| *icount <= run.instructions);
+    run.interrupts.retain(|icount| *icount <= run.instructions);
     // The final state shows differences that change neither the output nor the icounts. With several harts, such
     // differences are so likely that the seed does not matter.
     let has_comparable_state = run.end == End::ByGuest
         && manifest.builtin().is_some_and(|(machine, _)| machine.seed.is_none() || machine.harts > 1);
     let digest = recorded.digest.filter(|_| has_comparable_state);
-    let facts =
-        serde_json::to_vec(&(run.instructions, &run.inputs, &run.icounts, Hash::of(&run.console), digest))?;
+    let facts = serde_json::to_vec(&(
+        run.instructions,
+        &run.inputs,
+        &run.interrupts,
+        &run.icounts,
+        Hash::of(&run.console),
+        digest,
+    ))?;
     Ok(Hash::of(&facts).to_string()[..16].into())
 }

@@ -8,7 +8,7 @@ use crate::observe::job::{Goal, SpanFacts};
 use crate::observe::summary::Summary;
 use crate::observe::{Job, Observed};
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::plugin::Plugin;
+use crate::qemu::plugin::{Plugin, api_version};
 use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
@@ -134,14 +134,4 @@ fn quit(replay: &mut RunningReplay, is_at_end: bool) -> Result<()> {
         replay.process.read_stderr()
     );
     Ok(())
-}
-
-/// Returns a version of the plugin API that this version of QEMU accepts.
-fn api_version(version: &str) -> u64 {
-    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-    match numbers[..] {
-        [..9, ..] => 1,
-        [9 | 10, ..] | [11, 0, ..] => 2,
-        _ => 7,
-    }
 }

@@ -1,5 +1,7 @@
 //! Loads a plugin into QEMU: Heddle's own (`node/plugin`), or a user's.
 
+use super::install::builds::QemuBuild;
+use super::process::Launch;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use std::path::Path;
@@ -45,5 +47,27 @@ impl Plugin {
             .chain(log)
             .map(|word| word.to_string())
             .collect())
+    }
+}
+
+/// Makes a recording QEMU vary the arrival of interrupts by `seed`. The tap does that alone if QEMU has no plugins.
+pub(crate) fn add_chaos(launch: &mut Launch, build: &QemuBuild, seed: u64) -> Result<()> {
+    launch.environment.push(("HEDDLE_TAP_CHAOS", seed.to_string()));
+    let has_plugins = |binary: Vec<u8>| memchr::memmem::find(&binary, b"qemu_plugin_tb_vaddr\0").is_some();
+    if build.is_tapped && !build.is_uploaded && std::fs::read(&build.binary).is_ok_and(has_plugins) {
+        std::fs::write(launch.scratch.join("plugin.so"), OBSERVER).context("cannot write the plugin")?;
+        launch.arguments.extend(["-plugin".into(), "./plugin.so".into()]);
+        launch.environment.push(("HEDDLE_PLUGIN_API", api_version(&build.version).to_string()));
+    }
+    Ok(())
+}
+
+/// Returns a version of the plugin API that this version of QEMU accepts.
+pub(super) fn api_version(version: &str) -> u64 {
+    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+    match numbers[..] {
+        [..9, ..] => 1,
+        [9 | 10, ..] | [11, 0, ..] => 2,
+        _ => 7,
     }
 }

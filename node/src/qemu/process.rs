@@ -68,6 +68,8 @@ pub struct Launch<'a> {
     pub program: &'a Path,
     /// The recording's arguments. [`Process::start`] adds Heddle's own.
     pub arguments: Vec<String>,
+    /// Further environment variables for the tap and the plugin.
+    pub environment: Vec<(&'static str, String)>,
     /// The options of `-icount`, except `rr`, `rrfile` and `rrsnapshot`.
     pub icount: &'a str,
     /// Whether QEMU records or replays.
@@ -198,6 +200,7 @@ impl Process {
                 .env("LD_PRELOAD", with_inherited("LD_PRELOAD", tap.as_os_str(), is_own))
                 .env("HEDDLE_TAP_RING", &launch.ring)
                 .env("HEDDLE_TAP_LOG", &launch.log)
+                .envs(launch.environment)
                 .envs(launch.holds.map(|holds| ("HEDDLE_TAP_HOLDS", holds)));
         }
         command

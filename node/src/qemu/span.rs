@@ -432,6 +432,7 @@ impl QemuSpan {
         let process = Process::start(Launch {
             program: &build.program,
             arguments: [recorded::isolated(scratch.arguments(spec)?), plugin.unwrap_or_default()].concat(),
+            environment: vec![],
             icount: &spec.icount,
             mode,
             log,

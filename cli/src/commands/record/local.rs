@@ -123,8 +123,9 @@ impl LocalRun {
                     qemu::request(command, self.outbox_dir.clone(), self.number == 0, self.format).await?;
                 request.name = name;
                 request.labels = labels;
+                request.planned.plan.chaos_seed = self.options.chaos_seed;
                 if let Some(seed) = self.options.chaos_seed {
-                    chaos::vary_qemu_speed(&mut request.planned.plan, seed);
+                    chaos::vary_qemu_speed(&mut request.planned.plan, &request.planned.build, seed);
                 }
                 Prepared::Qemu(Box::new(request))
             }

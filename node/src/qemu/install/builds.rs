@@ -83,6 +83,7 @@ impl QemuBuild {
         Ok(Launch {
             program: &self.program,
             arguments: scratch.arguments(spec)?,
+            environment: vec![],
             icount: &spec.icount,
             mode: TapMode::Record,
             log: scratch.path().join("log"),

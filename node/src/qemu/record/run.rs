@@ -1,6 +1,7 @@
 //! Runs the QEMU process of a recording from its start to its exit, on a blocking thread.
 
 use crate::delivery::DiskWrites;
+use crate::qemu::plugin::add_chaos;
 use crate::qemu::process::ring::MonitorCommands;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
@@ -81,7 +82,7 @@ impl PreparedRun {
             true => Some(stdout.try_clone().context("cannot duplicate a pipe")?.into()),
             false => caller.stderr.map(Stdio::from),
         };
-        let launch = Launch {
+        let mut launch = Launch {
             ring: self.ring.clone(),
             sandbox,
             stdin,
@@ -95,6 +96,9 @@ impl PreparedRun {
                 .any(Port::is_monitor_on_stdin),
             ..build.launch_for_recording(&live, &scratch)?
         };
+        if let Some(seed) = plan.chaos_seed {
+            add_chaos(&mut launch, &build, seed)?;
+        }
         let mut process = Process::start(launch).context(StartError::Launch).map_err(|mut error| {
             if let Some(ExitedEarly { stderr, .. }) =
                 error.downcast_mut().filter(|_| caller.is_stderr_console)

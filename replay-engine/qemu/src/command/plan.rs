@@ -68,6 +68,8 @@ pub struct Plan {
     pub lifecycle: Lifecycle,
     /// The options of `-icount`, without `rr`, `rrfile` and `rrsnapshot`.
     pub icount: String,
+    /// The seed that varies the arrival of interrupts while recording.
+    pub chaos_seed: Option<u64>,
     /// The machine type as given, or an empty string for QEMU's default.
     pub machine: String,
     /// The size of guest RAM in bytes.
