@@ -8,6 +8,8 @@ pub mod call_tree;
 pub mod hits;
 pub mod instructions;
 pub mod job;
+pub mod operands;
+pub mod races;
 pub mod ranges;
 pub mod shadow;
 pub mod summary;

@@ -11,6 +11,7 @@ pub mod network;
 pub(crate) mod observe;
 pub(crate) mod paused;
 mod profiler;
+mod races;
 pub mod range;
 pub mod record;
 pub mod replay;

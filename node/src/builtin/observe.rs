@@ -4,6 +4,7 @@ use super::accesses::AccessFinder;
 use super::execution::{Attempt, replay_confirmed};
 use super::hits::{Hits, hit_at};
 use super::profiler::Profiler;
+use super::races::RaceFinder;
 use super::range::run_to;
 use super::replay::{INCONSISTENT, Span};
 use super::summarizer::Summarizer;
@@ -13,9 +14,9 @@ use crate::observe::hits::{HitLog, Kind, RawHit, Window};
 use crate::observe::job::Goal;
 use crate::observe::{Job, Observed};
 use anyhow::{Context, Result, anyhow, ensure};
-use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
+use heddle_replay_engine::machine::{Execution, Machine};
 use heddle_replay_engine::{Build, Emulator};
 use parking_lot::Mutex;
 use std::io::Write;
@@ -78,6 +79,11 @@ fn run(
             lists_call: vec![true; machine.all_harts().count()],
         }),
         Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job.clone(), machine, hits)),
+        Goal::Races => {
+            // Native code would return to the interpreter for every access.
+            machine.set_execution(Execution::Interpreter);
+            machine.attach(RaceFinder::new(machine, hits));
+        }
     }
     let mut clocks_at = |icount: u64| {
         run_to(&mut emulator, icount, control).map_err(|error| anyhow!(error))?;
@@ -102,6 +108,7 @@ fn run(
     if let Some(mut hits) = hits.or(machine.detach::<TrapFinder>().map(|finder| finder.hits)) {
         hits.flush();
     }
+    machine.update_observer(|finder: &mut RaceFinder, _| finder.finish());
     let mut profiler = machine.detach::<Profiler>();
     let mut counts = profiler.as_mut().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
     let shift = span.manifest().builtin().map_or(0, |(spec, _)| spec.shift);

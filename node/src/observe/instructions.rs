@@ -114,6 +114,8 @@ fn arm(bits: u32) -> Exit {
         () if is(0x0fff_ffff, 0x012f_ff1e) || is(0x0fff_8000, 0x08bd_8000) => Exit::Return,
         () if bits == 0xe1a0_f00e || bits == 0xe49d_f004 => Exit::Return,
         () if bits == 0xe1b0_f00e || is(0xffff_ff00, 0xe25e_f000) => Exit::TrapReturn,
+        // A32: ldm from sp with pc and ^; rfe. With other registers, that ldm would look like Thumb's blx.
+        () if is(0xfe5f_8000, 0xe85d_8000) || is(0xfe50_ffff, 0xf810_0a00) => Exit::TrapReturn,
         () if bits == 0xe320_f003 => Exit::Halt,
         () => Exit::Jump,
     }

@@ -24,6 +24,8 @@ pub enum Goal {
     Handlers,
     /// The instructions of each call stack and each basic block.
     Profile,
+    /// The [races and interruptions](super::races).
+    Races,
 }
 
 /// An observation of one span.
@@ -124,6 +126,7 @@ impl Job {
             Goal::Profile => words.push(3),
             Goal::Exceptions => words.push(4),
             Goal::Handlers => words.push(5),
+            Goal::Races => words.push(6),
         }
         to_bytes(&words)
     }
@@ -154,6 +157,7 @@ impl Job {
             [3] => Goal::Profile,
             [4] => Goal::Exceptions,
             [5] => Goal::Handlers,
+            [6] => Goal::Races,
             _ => return None,
         };
         let window = Window { from, before, limit, keeps_last: keeps_last != 0 };

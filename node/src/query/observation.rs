@@ -24,7 +24,7 @@ const LISTED_BYTES_MAX: u64 = 64;
 pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
     let functions = match goal {
         Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
-        Goal::Calls(_) | Goal::Profile => functions(symbols),
+        Goal::Calls(_) | Goal::Profile | Goal::Races => functions(symbols),
     };
     Job { goal, window, functions, doubts: vec![], summarized: None }
 }

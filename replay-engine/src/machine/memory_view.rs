@@ -35,6 +35,16 @@ impl Machine {
         self.view().instruction(pc)
     }
 
+    /// Returns the encoding of the instruction at the current hart's pc. The upper half of a compressed one is undefined.
+    #[inline]
+    pub fn current_instruction(&self) -> Option<u32> {
+        let pc = self.hart.pc;
+        let page = self.hart.fetch_page.filter(|(vpn, _)| *vpn == pc >> 12 && pc % 4096 <= 4092);
+        let in_ram =
+            page.and_then(|(_, ppn)| self.ram.load::<4>((ppn << 12 | pc & 4095).wrapping_sub(RAM_BASE)));
+        in_ram.map(|bits| bits as u32).or_else(|| self.view().instruction_bits(pc))
+    }
+
     /// Reads the current hart's virtual memory into `out`, without side effects. Returns the number of bytes
     /// read.
     pub fn peek(&self, va: u64, out: &mut [u8]) -> usize {
