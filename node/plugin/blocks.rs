@@ -4,15 +4,16 @@
 //! icount in every block would be slow. The plugin therefore adds up the blocks' lengths, and asks only if the next
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
-use crate::Hits;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
+use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
 use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
 use crate::runtime::GrowingFile;
+use crate::{HitWriter, Hits};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -24,6 +25,8 @@ use core::ptr::{self, null_mut};
 /// The addresses of a Cortex-M's fault status registers.
 const CFSR: u64 = 0xe000_ed28;
 const HFSR: u64 = 0xe000_ed2c;
+/// The distance within which a branch that has never been taken is assumed to stay.
+const BRANCH_BYTES: u64 = 256;
 
 static mut STATE: *mut Blocks = null_mut();
 
@@ -36,6 +39,8 @@ struct Segment {
     count: Cell<u64>,
     first_icount: Cell<u64>,
     exit: Exit,
+    /// The address to which the last instruction has last jumped.
+    target: Cell<u64>,
     /// The size of each instruction.
     sizes: Box<[u8]>,
     /// The number of instructions from the start of the segment to the end of the block, without a doubtful last one.
@@ -47,6 +52,16 @@ struct Segment {
 impl Segment {
     fn left(&self) -> u64 {
         self.left + u64::from(self.doubtful.is_some_and(|last| last.count.get() > 0))
+    }
+
+    /// Returns the places at which the guest may continue if an interrupt follows the first `count` instructions. QEMU does not say
+    /// where the last instruction has jumped to.
+    fn continuation(&self, count: usize) -> Continuation {
+        if count < self.sizes.len() {
+            return Continuation::at([self.address_after(count); 2]);
+        }
+        let reach = if matches!(self.exit, Exit::Call | Exit::Return) { u64::MAX } else { BRANCH_BYTES };
+        Continuation { addresses: [self.end, self.target.get()], reach, may_call: self.exit == Exit::Call }
     }
 
     /// Returns the address after the first `count` instructions.
@@ -80,9 +95,13 @@ pub struct Blocks {
     trap_log: Option<GrowingFile>,
     /// Whether the job lists the next call, because it is the first after a trap or a return from one.
     lists_call: bool,
+    /// Whether a handler has returned since the last block started, in a search for races.
+    has_returned: bool,
     hits: Hits,
     /// The calls, if the job asks for a summary.
     pub calls: Option<CallList>,
+    /// The detector, if the job asks for races. It then has the log of hits.
+    pub races: Option<RaceDetector<HitWriter>>,
     segments: Vec<&'static Segment>,
     /// The count and first icount of the segments' parts that ran before QEMU left them early.
     partial: BTreeMap<(u64, u64), (u64, u64)>,
@@ -105,7 +124,9 @@ pub fn state() -> Option<&'static mut Blocks> {
 }
 
 impl Blocks {
-    pub fn new(qemu: Qemu, job: Job, span: SpanFacts, hits: Hits) -> Blocks {
+    pub fn new(qemu: Qemu, job: Job, span: SpanFacts, mut hits: Hits) -> Blocks {
+        let take_hits = || core::mem::replace(&mut hits, Hits::new(job.window, |_| {}));
+        let races = (job.goal == Goal::Races).then(take_hits).map(RaceDetector::new);
         Blocks {
             current: segment(&[], 0, Exit::Halt, 0, None),
             icount: span.from,
@@ -116,10 +137,12 @@ impl Blocks {
             next_trap: 0,
             trap_log: GrowingFile::open(c"observer-traps"),
             lists_call: job.goal == Goal::Handlers,
+            has_returned: false,
             calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
             span,
             hits,
+            races,
             segments: Vec::new(),
             partial: BTreeMap::new(),
             clock: None,
@@ -167,6 +190,7 @@ impl Blocks {
         // Count a call that the span's last instruction has made, because the next span cannot see it.
         self.enter(pc, self.job.function_at(pc).function);
         self.hits.flush();
+        self.races.iter_mut().for_each(RaceDetector::finish);
         if self.job.goal != Goal::Profile {
             return SpanCounts::default();
         }
@@ -188,6 +212,15 @@ impl Blocks {
         }
     }
 
+    /// Returns the icount of the running instruction, which has this index in the block at address `block`.
+    #[inline(always)]
+    pub fn icount_at(&self, pc: u64, block: u64, index: u64) -> u64 {
+        // QEMU does not announce the block in which it repeats an access to a device.
+        let is_before = |count: &usize| self.current.address_after(*count) < pc;
+        let search = || (0..self.current.sizes.len()).take_while(is_before).count() as u64;
+        self.icount + if block == self.current.pc { index } else { search() }
+    }
+
     #[inline(always)]
     fn execute(&mut self, next: &'static Segment) {
         let current = self.current;
@@ -195,7 +228,15 @@ impl Blocks {
         {
             self.synchronize(next);
         } else {
+            if next.pc != current.end {
+                current.target.set(next.pc);
+            }
             self.leave(next.pc);
+        }
+        if core::mem::take(&mut self.has_returned)
+            && let Some(races) = &mut self.races
+        {
+            races.leave_handler(next.pc, next.pc == next.function, self.icount);
         }
         if !self.cursor.continues_in(next.function) {
             self.enter(next.pc, next.function);
@@ -215,13 +256,19 @@ impl Blocks {
         let current = self.current;
         self.tree.add(&self.cursor, self.icount, self.icount + current.sizes.len() as u64);
         self.icount += current.sizes.len() as u64;
-        // A conditional call or return that was not taken continues with the next instruction.
+        // A conditional call or return that was not taken continues with the next instruction. A handler may return there.
         if next_pc != current.end
+            || current.exit == Exit::TrapReturn
             || current.exit == Exit::Call && self.job.function_at(next_pc).function == next_pc
         {
             self.cursor.exit = current.exit;
             if current.exit != Exit::Jump && self.job.goal == Goal::Handlers {
                 self.list_exit(next_pc);
+            }
+            self.has_returned = current.exit == Exit::TrapReturn;
+            if current.exit == Exit::Trap {
+                let continuation = Continuation::at([current.end; 2]);
+                self.enter_handler(RawHit::new(Kind::Exception, self.icount, 0, current.pc), continuation);
             }
         }
     }
@@ -322,23 +369,41 @@ impl Blocks {
             let position = logged.iter().position(|trap| trap.is_interrupt == (is_interrupt != 0));
             pending.push((hit, position.map(|position| logged.remove(position))));
         }
-        pending.into_iter().for_each(|(hit, logged)| self.trap(hit, logged, next_pc));
+        let mut continuation = current.continuation(executed.max(0) as usize);
+        for (hit, logged) in pending {
+            if let Some(hit) = self.trap(hit, logged, next_pc) {
+                // The handler of an exception repeats or skips the instruction.
+                let exact = Continuation::at([hit.pc, current.address_after(executed.max(0) as usize + 1)]);
+                self.enter_handler(hit, if hit.kind == Kind::Exception { exact } else { continuation });
+                // A further trap interrupts the handler before its first instruction, whose address is unknown.
+                continuation = Continuation { addresses: [0; 2], reach: u64::MAX, may_call: true };
+            }
+        }
     }
 
-    /// Handles a trap of the replay log, after which the guest continues at `next_pc`.
-    fn trap(&mut self, mut hit: RawHit, logged: Option<Logged>, next_pc: u64) {
+    /// Tells the race detector about a trap.
+    fn enter_handler(&mut self, trap: RawHit, continuation: Continuation) {
+        match &mut self.races {
+            Some(races) if core::mem::take(&mut self.has_returned) => races.chain_handler(self.icount),
+            Some(races) => races.enter_handler(trap, self.icount, continuation),
+            None => {}
+        }
+    }
+
+    /// Handles a trap of the replay log, after which the guest continues at `next_pc`. Returns the trap if it has entered
+    /// one of the guest's handlers.
+    fn trap(&mut self, mut hit: RawHit, logged: Option<Logged>, next_pc: u64) -> Option<RawHit> {
         // On x86, the log also has an interrupt whenever QEMU only looks at the interrupt controller.
         let is_unlogged = logged.is_none() && self.trap_log.is_some();
         if hit.kind == Kind::Interrupt && is_unlogged && self.qemu.instruction_set == InstructionSet::X86 {
-            return;
+            return None;
         }
         let Logged { is_return, is_answered, cause, detail, address, .. } = logged.unwrap_or_default();
         // QEMU implements the return from a Cortex-M handler as an exception, which may enter the next handler at once.
         if is_return {
             self.cursor.exit = Exit::TrapReturn;
-            if cause.is_none() {
-                return;
-            }
+            self.has_returned = true;
+            cause?;
         }
         hit.value = cause;
         hit.bytes = detail;
@@ -371,6 +436,7 @@ impl Blocks {
             self.lists_call = true;
             self.hits.push(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit });
         }
+        (!is_handled).then_some(hit)
     }
 }
 
@@ -388,6 +454,7 @@ fn segment(
         count: Cell::new(0),
         first_icount: Cell::new(0),
         exit,
+        target: Cell::new(0),
         sizes: instructions.iter().map(|instruction| instruction.bytes as u8).collect(),
         left,
         doubtful,

@@ -25,6 +25,7 @@ mod blocks;
 mod changes;
 mod chaos;
 mod qemu;
+mod races;
 mod runtime;
 mod summarizer;
 
@@ -36,6 +37,8 @@ mod observe {
     pub mod hits;
     pub mod instructions;
     pub mod job;
+    pub mod operands;
+    pub mod races;
     pub mod ranges;
     pub mod shadow;
     pub mod summary;
@@ -54,9 +57,11 @@ use observe::hits::HitLog;
 use observe::job::{Goal, Job};
 use observe::words::to_words;
 use qemu::{Info, Qemu};
+use races::Races;
 use summarizer::Summarizer;
 
-type Hits = HitLog<fn(&[u8])>;
+type HitWriter = fn(&[u8]);
+type Hits = HitLog<HitWriter>;
 
 /// The variable with the version of the plugin API in a recording.
 const CHAOS_API: &CStr = c"HEDDLE_PLUGIN_API";
@@ -102,7 +107,11 @@ pub unsafe extern "C" fn qemu_plugin_install(
 
 fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     let api_version = match runtime::variable(CHAOS_API) {
-        Some(version) => chaos::start().map(|()| version)?,
+        // The tap can do without the plugin, so a QEMU that lacks a function must still record.
+        Some(version) => {
+            chaos::start(info).ok();
+            version
+        }
         None => start_job(id, info)?,
     };
     let translated =
@@ -136,6 +145,12 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
         let changes = Changes::new(filter, job, span);
         accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, changes, hits))));
     } else {
+        if job.goal == Goal::Races {
+            races::start(Box::leak(Box::new(Races {
+                qemu: Qemu::find(info)?,
+                is_cortex_m: span.is_cortex_m,
+            })));
+        }
         blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
     }
     // SAFETY: the callback ignores its arguments, which differ between versions.
@@ -154,6 +169,9 @@ extern "C" fn translated(block: *mut c_void) {
     }
     if let Some(accesses) = accesses::state() {
         accesses.instrument(block);
+    }
+    if let Some(races) = races::state() {
+        races.instrument(block);
     }
     if let Some(summarizer) = summarizer::state() {
         summarizer.instrument(block);

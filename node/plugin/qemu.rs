@@ -2,6 +2,8 @@
 
 use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
+use crate::observe::operands::{ArmState, Operand, operand};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
@@ -63,7 +65,6 @@ unsafe extern "C" {
     pub safe fn qemu_plugin_mem_is_store(access: u32) -> bool;
     pub safe fn qemu_plugin_mem_is_big_endian(access: u32) -> bool;
     pub safe fn qemu_plugin_mem_size_shift(access: u32) -> c_uint;
-    pub fn qemu_plugin_tb_vaddr(block: Handle) -> u64;
     fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
     fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
     fn qemu_plugin_insn_vaddr(instruction: Handle) -> u64;
@@ -90,9 +91,19 @@ pub struct Instruction {
     pub bytes: usize,
 }
 
+/// The memory of an access.
+pub struct Identity {
+    /// A number that is the same for all virtual addresses of this RAM.
+    pub location: u64,
+    /// The value, if that is cheap to get.
+    pub value: Option<u64>,
+    pub is_device: bool,
+}
+
 /// The functions that differ between versions of QEMU, or that only some builds export.
 pub struct Qemu {
     pub instruction_set: InstructionSet,
+    has_a64: bool,
     api_version: c_int,
     /// The tap's offset in the log. It changes whenever QEMU has handled an event.
     log_offset: &'static AtomicU64,
@@ -105,10 +116,13 @@ pub struct Qemu {
     physical_page: Option<unsafe extern "C" fn(Handle, u64) -> u64>,
     physical_address: Option<unsafe extern "C" fn(u64, *mut u64) -> bool>,
     find_ram: unsafe extern "C" fn(*mut Handle, u64, u64, Handle) -> *const u8,
+    offset_in_ram: Option<extern "C" fn(*const u8) -> u64>,
     release_region: unsafe extern "C" fn(Handle),
     cpu: extern "C" fn(c_int) -> Handle,
     /// The amount by which QEMU 7.2 has last misreported a physical address.
     shift: Cell<u64>,
+    /// The pages in which an MPU or PMP region ends. QEMU prints an error whenever it is asked where one of them is.
+    split_pages: BTreeSet<u64>,
     pub on_run_state: extern "C" fn(RunStateCallback, *mut c_void) -> Handle,
     update_icount: unsafe extern "C" fn(Handle),
     icount: unsafe extern "C" fn() -> u64,
@@ -124,6 +138,7 @@ impl Qemu {
             symbol::<Handle>(c"current_cpu")?;
             Ok(Qemu {
                 instruction_set: InstructionSet::of_target(CStr::from_ptr(info.target).to_bytes()),
+                has_a64: CStr::from_ptr(info.target) == c"aarch64",
                 api_version: info.current_api,
                 log_offset: symbol(c"heddle_tap_log_offset")?,
                 current_cpu: null_mut(),
@@ -133,8 +148,10 @@ impl Qemu {
                 physical_page: symbol(c"cpu_get_phys_page_debug").ok(),
                 physical_address: symbol(c"qemu_plugin_translate_vaddr").ok(),
                 find_ram: symbol(c"gpa2hva")?,
+                offset_in_ram: symbol(c"qemu_ram_addr_from_host").ok(),
                 release_region: symbol(c"memory_region_unref")?,
                 shift: Cell::new(0),
+                split_pages: BTreeSet::new(),
                 cpu: symbol(c"qemu_get_cpu")?,
                 on_run_state: symbol(c"qemu_add_vm_change_state_handler")?,
                 update_icount: symbol(c"icount_update")?,
@@ -173,6 +190,15 @@ impl Qemu {
             && instructions.last().is_some_and(is_near_boundary)
     }
 
+    /// Returns whether this is a `cmpxchg8b` or `cmpxchg16b` of an old QEMU. QEMU 7.2 fills the flags register with garbage if it
+    /// stops shortly before such an instruction, and again directly after it.
+    pub fn may_corrupt_flags(&self, instruction: &Instruction) -> bool {
+        let is_exchange = |bytes: &[u8]| matches!(bytes, [0x0f, 0xc7, mode] if mode >> 3 & 7 == 1);
+        self.api_version < 2
+            && self.instruction_set == InstructionSet::X86
+            && self.encoding(instruction).windows(3).any(is_exchange)
+    }
+
     /// Returns the encoding of an instruction.
     pub fn encoding(&self, instruction: &Instruction) -> Vec<u8> {
         let mut bytes = alloc::vec![0; instruction.bytes.min(INSTRUCTION_BYTES_MAX)];
@@ -184,6 +210,20 @@ impl Qemu {
             }
         }
         bytes
+    }
+
+    /// Classifies the instructions of a block. QEMU does not say which of Arm's instruction sets a block uses.
+    pub fn operands(&self, instructions: &[Instruction], is_cortex_m: bool) -> Vec<Operand> {
+        let is_thumb = is_cortex_m || instructions.iter().any(|one| one.bytes == 2 || one.pc % 4 == 2);
+        // Most A32 instructions are unconditional, and A64 has only rare instructions with these top bytes.
+        let is_a32 =
+            |one: &Instruction| matches!(self.encoding(one)[..], [_, _, _, 0xe1..=0xe3 | 0xe5 | 0xe8 | 0xe9]);
+        let arm = match (is_thumb, self.has_a64 && !instructions.iter().any(is_a32)) {
+            (true, _) => ArmState::Thumb,
+            (_, true) => ArmState::A64,
+            (_, false) => ArmState::A32,
+        };
+        instructions.iter().map(|one| operand(self.instruction_set, arm, &self.encoding(one))).collect()
     }
 
     /// Returns the kinds of access to register for. QEMU 7.2 misreads any choice other than both.
@@ -291,6 +331,41 @@ impl Qemu {
             self.shift.set(physical.wrapping_sub(found) & !unknown);
         }
         Some((physical.wrapping_sub(self.shift.get()), false))
+    }
+
+    /// Describes the memory of the current access.
+    #[inline(always)]
+    pub fn identify(&mut self, access: u32, address: u64, bytes: usize) -> Identity {
+        let is_reported = bytes <= 8 && self.accessed_value.is_some();
+        let value = is_reported.then(|| self.value(access, address, 0, bytes)).flatten();
+        // Asking for the physical address of a device can crash QEMU 7.2.
+        let by_address = Identity { location: address ^ 1 << 62, value, is_device: false };
+        if self.split_pages.contains(&(address / PAGE)) {
+            return by_address;
+        }
+        // SAFETY: QEMU has passed both values to the current callback. Its `qemu_plugin_hwaddr` has at least two words, and
+        // the second is used only if it points into the guest's RAM.
+        unsafe {
+            let found = qemu_plugin_get_hwaddr(access, address);
+            if found.is_null() {
+                self.split_pages.insert(address / PAGE);
+                return by_address;
+            }
+            if qemu_plugin_hwaddr_is_io(found) {
+                return Identity { is_device: true, ..by_address };
+            }
+            // Before QEMU 8.2, this is the address in the host's memory.
+            let host = found.cast::<*const u8>().add(1).read();
+            if self.api_version >= 2
+                || self.offset_in_ram.is_none_or(|offset_in_ram| offset_in_ram(host) == u64::MAX)
+            {
+                return Identity { location: qemu_plugin_hwaddr_phys_addr(found), ..by_address };
+            }
+            let read =
+                || number(core::slice::from_raw_parts(host, bytes), qemu_plugin_mem_is_big_endian(access));
+            let value = (bytes <= 8 && host as u64 % PAGE + bytes as u64 <= PAGE).then(read);
+            Identity { location: host as u64, value, is_device: false }
+        }
     }
 
     /// Returns the value of `bytes` bytes at `offset` in the current access. Before QEMU 9.2, it must be read from

@@ -2,7 +2,6 @@
 //! machine schedules its own harts, interrupts and I/O, and the tap varies QEMU's interrupts.
 
 use crate::input_script::Script;
-use crate::qemu::install::builds::QemuBuild;
 use heddle_qemu::command::Plan;
 
 /// The longest delay of an input is 2 to this power, in instructions.
@@ -40,17 +39,18 @@ pub fn vary_shift(shift: u32, seed: u64) -> u32 {
 
 /// Changes the speed of a QEMU guest. A guest that starts from a saved state keeps its speed, because the state's
 /// clock depends on it.
-pub fn vary_qemu_speed(plan: &mut Plan, build: &QemuBuild, seed: u64) {
+pub fn vary_qemu_speed(plan: &mut Plan, seed: u64, is_tapped: bool) {
     if plan.start_state.is_none() {
-        plan.icount = vary_icount_options(&plan.icount, seed, build.is_tapped);
+        plan.icount = vary_icount_options(&plan.icount, seed, is_tapped);
     }
 }
 
-/// With `has_jumps`, a fixed shift never rises, because the tap's jumps of the clock may already halve the speed.
+/// With `has_jumps`, no shift is higher than the given or the initial one, because the tap's jumps of the clock may already halve the speed.
 fn vary_icount_options(options: &str, seed: u64, has_jumps: bool) -> String {
     let vary = |option: &str| match option.strip_prefix("shift=").map(str::parse) {
         Some(Ok(shift)) if has_jumps => format!("shift={}", vary_shift(shift, seed).min(shift)),
         Some(Ok(shift)) => format!("shift={}", vary_shift(shift, seed)),
+        Some(Err(_)) if has_jumps => format!("shift={}", AUTO_SHIFTS[(seed % 2) as usize]),
         Some(Err(_)) => format!("shift={}", AUTO_SHIFTS[(seed % AUTO_SHIFTS.len() as u64) as usize]),
         None => option.into(),
     };
@@ -71,6 +71,7 @@ mod tests {
             ["shift=10,sleep=on", "shift=10,sleep=on", "shift=9,sleep=on"]
         );
         assert_eq!(varied("shift=auto"), ["shift=auto", "shift=3", "shift=4"]);
+        assert_eq!(vary_icount_options("shift=auto", 3, true), "shift=3");
         assert_eq!(varied("shift=5"), ["shift=5", "shift=6", "shift=4"]);
         assert_eq!(
             [0, 1, 2].map(|seed| vary_icount_options("shift=5", seed, true)),

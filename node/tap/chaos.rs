@@ -9,10 +9,12 @@
 //! ```
 //!
 //! A jump skips at most half of the time from noticing a timer until it is due. The guest therefore gets at least half of
-//! its instructions before any timeout, as it would on a CPU of half the speed.
+//! its instructions between any two timers, as it would on a CPU of half the speed.
 //!
 //! A random instruction would nearly always lie in a hot loop. So Heddle's plugin reports each block that the guest
-//! enters, and the tap waits for one from a random subset, in which a rare block is as likely as a hot one.
+//! enters, and the tap waits for one from a random subset, in which a rare block is as likely as a hot one. A block
+//! cannot be stopped once it has started. The jump therefore follows a few instructions after it, or the tap waits until the
+//! block's predecessor runs again, and then stops directly after one of the block's accesses.
 
 use super::exported::any_symbol;
 use super::internals::{
@@ -23,7 +25,7 @@ use super::runtime::SetOnce;
 use super::{IOTHREAD, budget, getenv, on_behalf_of};
 use core::ffi::{CStr, c_int, c_uint};
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicI32, AtomicI64, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering};
 
 /// The longest jump.
 const JUMP_NANOSECONDS_MAX: i64 = 1_000_000;
@@ -37,12 +39,23 @@ const RARITY_MAX: u32 = 16;
 enum Stage {
     /// The window has not opened.
     Watching,
-    /// The tap waits for a block of the subset.
-    Aiming,
-    /// Such a block is running.
-    Hit,
+    /// The tap waits for a block of the subset. `previous` is the block that has run last.
+    Aiming { aim: Aim, previous: Option<u32> },
+    /// The tap waits for a block after which it knows how many instructions to count.
+    Waiting { block: u32, instructions: i64 },
+    /// The block after which to count is running.
+    Hit { instructions: i64 },
     /// The jump follows at the alarm.
     Counting,
+}
+
+/// The place at which to interrupt, relative to the chosen block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Aim {
+    /// Shortly after the block, which may run only once.
+    Behind,
+    /// Directly after one of the block's accesses, when the block runs again.
+    Access,
 }
 
 struct Chaos {
@@ -53,12 +66,14 @@ struct Chaos {
     /// The time at which the window before that timer opens.
     opens: i64,
     gap: i64,
-    /// Selects the subset of blocks, which has one in 2 to the power of `rarity`.
-    salt: u64,
-    rarity: u32,
+    /// Selects the subset of blocks, which has one in 2 to the power of the aim's rarity.
+    salt: u32,
+    rarities: [u32; 2],
     /// The timer that ends the vCPU's run. It has a list of its own, because QEMU logs an event whenever a timer of an idle
     /// guest becomes the first of its list, and a replay has no alarm.
     alarm: Timer,
+    /// The timer whose callback does the work. It is in QEMU's own list, but only until the vCPU's run has ended.
+    visit: Timer,
 }
 
 struct Clock {
@@ -68,11 +83,18 @@ struct Clock {
 
 /// Only the vCPU thread accesses this once the guest has started.
 static mut CHAOS: Option<Chaos> = None;
+/// Heddle's plugin sets this if it reports blocks.
+#[unsafe(export_name = "heddle_tap_has_plugin")]
+static HAS_PLUGIN: AtomicBool = AtomicBool::new(false);
+/// Heddle's plugin sets this if QEMU may corrupt the guest when it stops twice within a few instructions. The tap then counts
+/// no instructions, and jumps at the end of a block or when the window opens.
+#[unsafe(export_name = "heddle_tap_must_not_count")]
+static MUST_NOT_COUNT: AtomicBool = AtomicBool::new(false);
 static CLOCK: SetOnce<Clock> = SetOnce::new();
 
 /// Prepares the jumps, if the node has given a seed. Returns `None` otherwise, or if QEMU lacks a function.
 pub fn start() -> Option<()> {
-    static mut NOTIFIER: Notifier = Notifier { notify: create_alarm, links: [null_mut(); 2] };
+    static mut NOTIFIER: Notifier = Notifier { notify: create_timers, links: [null_mut(); 2] };
     // SAFETY: the strings are NUL-terminated, the variables have these types, a zeroed timer is valid, and QEMU has no vCPU
     // thread yet.
     unsafe {
@@ -87,8 +109,9 @@ pub fn start() -> Option<()> {
             opens: i64::MAX,
             gap: GAP_MIN,
             salt: 0,
-            rarity: 2,
+            rarities: [2, 1],
             alarm: core::mem::zeroed(),
+            visit: core::mem::zeroed(),
         });
         (Machine::get()?.qemu_add_machine_init_done_notifier)(&raw mut NOTIFIER);
     }
@@ -101,7 +124,7 @@ fn state() -> Option<&'static mut Chaos> {
     unsafe { (*state).as_mut() }
 }
 
-unsafe extern "C" fn create_alarm(_: *mut Notifier, _: Opaque) {
+unsafe extern "C" fn create_timers(_: *mut Notifier, _: Opaque) {
     let Some((qemu, chaos)) = Timers::get().zip(state()) else { return };
     // SAFETY: this is QEMU's main thread, and the guest has not started. The group has a list for the guest's clock.
     unsafe {
@@ -109,39 +132,61 @@ unsafe extern "C" fn create_alarm(_: *mut Notifier, _: Opaque) {
         let alarm = &raw mut chaos.alarm;
         (qemu.timer_init_full)(alarm, group.as_mut_ptr().cast(), GUEST_CLOCK, 1, EXTERNAL, None, null_mut());
         (qemu.timer_mod_ns)(alarm, 0);
+        (qemu.timer_init_full)(
+            &raw mut chaos.visit,
+            null_mut(),
+            GUEST_CLOCK,
+            1,
+            EXTERNAL,
+            Some(visit),
+            null_mut(),
+        );
     }
 }
 
-/// QEMU's vCPU thread calls this between two runs if the alarm or one of the guest's timers is due, and then runs the latter.
+/// QEMU calls this if the alarm or one of the guest's timers is due. It also does so for other reasons, even in the middle of an
+/// instruction, where the clock can be neither read nor changed.
 unsafe extern "C" fn notified(_: Opaque, _clock: c_int) {
     let Some((qemu, machine)) = Timers::get().zip(Machine::get()) else { return };
-    // SAFETY: the three tests may run on any thread. If they pass, the vCPU thread holds both locks.
+    // SAFETY: the vCPU thread may call these functions at any time.
     unsafe {
         if (qemu.qemu_in_vcpu_thread)()
-            && (qemu.replay_mutex_locked)()
             && (machine.runstate_is_running)()
             && let Some(chaos) = state()
         {
-            let now = (qemu.icount_get)();
-            let left = (qemu.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !EXTERNAL);
-            let instruction_ns = (qemu.icount_to_ns)(1);
-            if chaos.advance(now, left, instruction_ns) && !(qemu.all_cpu_threads_idle)() {
-                jump(qemu, left);
-                chaos.alarm.expire_time = (qemu.icount_get)() + GAP_MIN * instruction_ns;
+            match (qemu.all_cpu_threads_idle)() {
+                true => chaos.alarm.expire_time = 0,
+                false => (qemu.timer_mod_ns)(&raw mut chaos.visit, 0),
             }
         }
     }
 }
 
-/// Heddle's plugin calls this before each block, with a hash of the block's address.
+/// QEMU's vCPU thread calls this between two runs, before any of the guest's timers that are due.
+unsafe extern "C" fn visit(_: Opaque) {
+    let Some((qemu, machine)) = Timers::get().zip(Machine::get()) else { return };
+    // SAFETY: a timer's callback holds the replay lock and the main lock.
+    unsafe {
+        if !(qemu.qemu_in_vcpu_thread)() || !(machine.runstate_is_running)() || (qemu.all_cpu_threads_idle)()
+        {
+            return;
+        }
+        let now = (qemu.icount_get)();
+        let left = (qemu.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !EXTERNAL);
+        if state().is_some_and(|chaos| chaos.advance(now, left, (qemu.icount_to_ns)(1))) {
+            jump(qemu, left);
+            // QEMU has read the time before the jump, so it would leave the timer overdue.
+            (qemu.qemu_clock_run_timers)(GUEST_CLOCK);
+        }
+    }
+}
+
+/// Heddle's plugin calls this before each block. The upper half of `block` is a hash of its address, and the lower half has a
+/// bit for each instruction that accesses memory other than the stack.
 #[unsafe(no_mangle)]
-pub extern "C" fn heddle_tap_block(_cpu: c_uint, hash: Opaque) {
-    if let Some(chaos) = state().filter(|chaos| chaos.stage == Stage::Aiming)
-        && (hash as u64).wrapping_mul(chaos.salt).leading_zeros() >= chaos.rarity
-    {
-        chaos.stage = Stage::Hit;
-        chaos.alarm.expire_time = 0;
-        budget::kick();
+pub extern "C" fn heddle_tap_block(_cpu: c_uint, block: Opaque) {
+    if let Some(chaos) = state().filter(|chaos| chaos.stage != Stage::Watching) {
+        chaos.enter((block as u64 >> 32) as u32, block as u32);
     }
 }
 
@@ -151,7 +196,9 @@ impl Chaos {
     fn advance(&mut self, now: i64, left: i64, instruction_ns: i64) -> bool {
         let due = (left > 0).then(|| now.saturating_add(left));
         if due != self.due || left == 0 {
-            self.rarity -= u32::from(self.stage == Stage::Aiming && self.rarity > 0);
+            if let Stage::Aiming { aim, .. } = self.stage {
+                self.rarities[aim as usize] = self.rarities[aim as usize].saturating_sub(1);
+            }
             self.stage = Stage::Watching;
             self.due = due;
             self.gap = GAP_MIN;
@@ -160,30 +207,62 @@ impl Chaos {
         } else if now < self.alarm.expire_time {
             return false;
         }
-        let stage = self.stage;
-        let instructions = match stage {
+        let may_count = !MUST_NOT_COUNT.load(Ordering::Relaxed);
+        let aim = match self.stage {
             Stage::Watching if now < self.opens => {
                 self.gap = (self.gap * 2).min(GAP_MAX);
                 self.alarm.expire_time = self.opens.min(now + self.gap * instruction_ns);
                 return false;
             }
-            Stage::Watching if self.below(8) > 0 && plugin_reports_blocks() => {
-                self.stage = Stage::Aiming;
-                self.salt = self.next() | 1;
-                GAP_MAX
+            Stage::Watching if HAS_PLUGIN.load(Ordering::Relaxed) => {
+                [Some(Aim::Behind), may_count.then_some(Aim::Access)][self.below(2) as usize]
             }
-            Stage::Watching | Stage::Hit => {
-                // About four of five windows then have a hit.
-                let is_rarer = stage == Stage::Hit && self.below(4) == 0;
-                self.rarity = (self.rarity + u32::from(is_rarer)).min(RARITY_MAX);
+            Stage::Hit { instructions } if may_count => {
                 self.stage = Stage::Counting;
-                let limit = 4 << self.below(4);
-                1 + self.below(limit)
+                self.alarm.expire_time = now + instructions * instruction_ns;
+                return false;
             }
-            Stage::Aiming | Stage::Counting => GAP_MAX,
+            Stage::Aiming { .. } | Stage::Waiting { .. } => {
+                self.alarm.expire_time = now.saturating_add(left);
+                return false;
+            }
+            Stage::Watching | Stage::Hit { .. } | Stage::Counting => None,
         };
-        self.alarm.expire_time = now + instructions * instruction_ns;
-        stage == Stage::Counting
+        self.salt = self.next() as u32 | 1;
+        self.stage = aim.map_or(Stage::Counting, |aim| Stage::Aiming { aim, previous: None });
+        // The next look follows the guest's timer.
+        self.alarm.expire_time = now.saturating_add(left).saturating_add(GAP_MIN * instruction_ns);
+        aim.is_none()
+    }
+
+    /// Notes that a block starts, and ends the vCPU's run after it if it is the one to wait for.
+    fn enter(&mut self, block: u32, accesses: u32) {
+        if let Stage::Aiming { aim, previous } = self.stage {
+            let rarity = self.rarities[aim as usize];
+            let first = if aim == Aim::Behind { Some(block) } else { previous.filter(|_| accesses != 0) };
+            let Some(first) = first.filter(|_| block.wrapping_mul(self.salt).leading_zeros() >= rarity)
+            else {
+                self.stage = Stage::Aiming { aim, previous: Some(block) };
+                return;
+            };
+            // A window without such a block lowers the rarity, so about four of five windows have one.
+            self.rarities[aim as usize] = (rarity + u32::from(self.below(4) == 0)).min(RARITY_MAX);
+            let skipped = if aim == Aim::Behind {
+                let limit = 4 << self.below(4);
+                self.below(limit)
+            } else {
+                let chosen = self.below(accesses.count_ones().into());
+                (0..32).filter(|index| accesses >> index & 1 == 1).nth(chosen as usize).unwrap_or(0)
+            };
+            self.stage = Stage::Waiting { block: first, instructions: skipped + 1 };
+        }
+        if let Stage::Waiting { block: wanted, instructions } = self.stage
+            && wanted == block
+        {
+            self.stage = Stage::Hit { instructions };
+            self.alarm.expire_time = 0;
+            budget::kick();
+        }
     }
 
     /// Returns the next number of SplitMix64.
@@ -197,11 +276,6 @@ impl Chaos {
     fn below(&mut self, limit: i64) -> i64 {
         (self.next() % limit as u64) as i64
     }
-}
-
-fn plugin_reports_blocks() -> bool {
-    // SAFETY: the name is NUL-terminated.
-    !unsafe { getenv(c"HEDDLE_PLUGIN_API".as_ptr()) }.is_null()
 }
 
 /// Moves the guest's clock forward, and logs that as an idle period. The caller must be the vCPU thread, between two runs.

@@ -84,7 +84,7 @@ functions! {
         icount_to_ns(i64) -> i64;
         all_cpu_threads_idle() -> bool;
         qemu_in_vcpu_thread() -> bool;
-        replay_mutex_locked() -> bool;
+        qemu_clock_run_timers(c_int) -> bool;
         replay_checkpoint(c_int) -> bool;
         replay_save_clock(c_int, i64, i64) -> i64;
     }

@@ -125,7 +125,7 @@ impl LocalRun {
                 request.labels = labels;
                 request.planned.plan.chaos_seed = self.options.chaos_seed;
                 if let Some(seed) = self.options.chaos_seed {
-                    chaos::vary_qemu_speed(&mut request.planned.plan, &request.planned.build, seed);
+                    chaos::vary_qemu_speed(&mut request.planned.plan, seed, request.planned.build.is_tapped);
                 }
                 Prepared::Qemu(Box::new(request))
             }

@@ -53,7 +53,8 @@ fn repeat_varies_the_speed_of_qemu_and_sends_input_after_prompts() {
         );
         let options = format!("--name g --repeat 3 --keep all --chaos=0 --prompt > {place}");
         bench.record_with_input(Emulator::Qemu, "g.elf", &options, b"a\nb").expect(0);
-        for (name, shift) in [("g-1", 9), ("g-2", 10), ("g-3", 8)] {
+        // No run is slower, because the jumps of the clock already slow the guest down.
+        for (name, shift) in [("g-1", 9), ("g-2", 9), ("g-3", 8)] {
             let description = bench.heddle(&format!("describe recording {name} -o json")).expect(0).out;
             assert!(description.contains(&format!("shift={shift}")), "{description}");
         }

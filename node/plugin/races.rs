@@ -1,0 +1,102 @@
+//! Passes the guest's accesses to the race detector. [`crate::blocks`] owns the detector, passes the traps to it, and
+//! knows the icount.
+
+use crate::blocks;
+use crate::observe::operands::Operand;
+use crate::observe::races::Access;
+use crate::qemu::{self, Handle, Identity, NO_REGISTERS, Qemu, READS, WRITES};
+use alloc::boxed::Box;
+use core::ffi::{c_uint, c_void};
+use core::ptr::{self, null_mut};
+
+static mut STATE: *mut Races = null_mut();
+
+/// An instruction of a translated block. It is never freed, because QEMU does not say when it discards a block.
+struct Site {
+    pc: u64,
+    /// The address of the block, and the number of its instructions before this one.
+    block: u64,
+    index: u64,
+    operand: Operand,
+}
+
+pub struct Races {
+    pub qemu: Qemu,
+    pub is_cortex_m: bool,
+}
+
+pub fn start(races: &'static mut Races) {
+    // SAFETY: QEMU calls the plugin on one thread at a time.
+    unsafe { STATE = races };
+}
+
+#[inline(always)]
+pub fn state() -> Option<&'static mut Races> {
+    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
+    unsafe { STATE.as_mut() }
+}
+
+impl Races {
+    pub fn instrument(&mut self, block: Handle) {
+        let instructions = self.qemu.instructions(block);
+        let operands = self.qemu.operands(&instructions, self.is_cortex_m);
+        for ((instruction, operand), index) in instructions.iter().zip(operands).zip(0..) {
+            let site = Site { pc: instruction.pc, block: instructions[0].pc, index, operand };
+            let site = ptr::from_mut(Box::leak(Box::new(site))).cast();
+            let handle = instruction.handle;
+            // SAFETY: the handle belongs to the block that is being translated, and the site is never freed.
+            unsafe {
+                match operand {
+                    Operand::Synchronizes => qemu::qemu_plugin_register_vcpu_insn_exec_cb(
+                        handle,
+                        synchronizing,
+                        NO_REGISTERS,
+                        site,
+                    ),
+                    _ => qemu::qemu_plugin_register_vcpu_mem_cb(
+                        handle,
+                        accessed,
+                        NO_REGISTERS,
+                        READS | WRITES,
+                        site,
+                    ),
+                }
+            }
+        }
+    }
+}
+
+extern "C" fn synchronizing(_: c_uint, site: *mut c_void) {
+    let Some(blocks) = blocks::state() else { return };
+    // SAFETY: `instrument` registered this pointer.
+    let site: &Site = unsafe { &*site.cast() };
+    let icount = blocks.icount_at(site.pc, site.block, site.index);
+    blocks.races.iter_mut().for_each(|detector| detector.synchronize(icount));
+}
+
+extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
+    let Some((Races { qemu, is_cortex_m }, blocks)) = state().zip(blocks::state()) else { return };
+    // SAFETY: `instrument` registered this pointer.
+    let site: &Site = unsafe { &*site.cast() };
+    let icount = blocks.icount_at(site.pc, site.block, site.index);
+    if let Some(detector) = &mut blocks.races
+        && detector.is_shared(site.operand, address)
+    {
+        let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
+        let Identity { location, value, is_device } = qemu.identify(access, address, bytes);
+        detector.access(Access {
+            icount,
+            pc: site.pc,
+            address,
+            location: if *is_cortex_m { address } else { location },
+            value,
+            bytes: bytes as u8,
+            is_write: qemu::qemu_plugin_mem_is_store(access),
+            // QEMU 7.2 also takes RAM for a device if an MPU region ends in its page.
+            is_device: match is_cortex_m {
+                true => matches!(address, 0x4000_0000..0x6000_0000 | 0xa000_0000..),
+                false => is_device,
+            },
+        });
+    }
+}
