@@ -5,6 +5,7 @@ mod frame;
 mod memory;
 pub mod moment;
 pub mod profile;
+pub mod race;
 mod stitch;
 mod symbol_file;
 
@@ -52,6 +53,8 @@ pub struct QueryOptions {
     pub moment: Option<moment::MomentRequest>,
     /// Makes a console search answer with these [`console::ConsoleLines`] instead of hits, as JSON in [`Answer::Output`].
     pub lines: Option<console::LineWindow>,
+    /// Makes [`Subject::Traps`] answer with a list of [`race::Race`]s for each span, as JSON in [`Answer::Output`].
+    pub races: Option<race::RaceSearch>,
 }
 
 impl Query {

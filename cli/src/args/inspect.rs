@@ -179,6 +179,9 @@ pub struct Diff {
     /// batch.
     #[arg(value_name = "THIRD")]
     pub c: Option<String>,
+    /// Do not compare the races and interrupted places of three runs, which takes most of the time for a long run.
+    #[arg(long, requires = "c")]
+    pub no_races: bool,
     /// The additional symbols.
     #[command(flatten)]
     pub symbols: super::ExtraSymbols,

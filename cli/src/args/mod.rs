@@ -282,8 +282,8 @@ pub enum Command {
     ///
     /// With two recordings, prints the first difference between their logs without replaying them.
     ///
-    /// With two good recordings and a bad one, replays all three and prints the console lines, functions and source lines that
-    /// appear only in the bad run.
+    /// With two good recordings and a bad one, replays all three and prints the races, console lines, functions and source
+    /// lines that appear only in the bad run.
     ///
     /// With `batch` and two batch names, prints the findings that appeared or disappeared in the second batch.
     ///
@@ -311,7 +311,7 @@ pub enum Command {
     ///
     /// For the built-in machine, also prints a hash of each component of the machine state.
     State(State),
-    /// Find memory accesses, calls, traps or console text
+    /// Find memory accesses, calls, traps, races or console text
     ///
     /// Replays the spans of a recording in parallel, and prints each hit with its source line and the command that
     /// opens gdb there. Exits with 4 if there is no hit. The questions are:
@@ -320,6 +320,7 @@ pub enum Command {
     ///   reads MEMORY    Reads of a variable or an address
     ///   calls FUNCTION  Calls of a function
     ///   traps           Interrupts and exceptions
+    ///   races [MEMORY]  Pairs of accesses with a conflicting access of another CPU, thread or handler in between
     ///   console TEXT    Console lines that contain the text
     #[command(
         verbatim_doc_comment,

@@ -57,7 +57,7 @@ pub(super) async fn search_summaries(
     if search.is_backward {
         hits.reverse();
     }
-    let mut describer = Describer { manifest: recording.manifest.clone(), symbols, frames: HashMap::new() };
+    let mut describer = Describer::new(recording, symbols);
     let starts = (0..hits.len()).step_by(HITS_PER_ANSWER);
     let hits =
         starts.map(move |start| describer.answer(&hits[start..hits.len().min(start + HITS_PER_ANSWER)]));
@@ -115,7 +115,7 @@ pub(super) async fn search(
         doubts = wanted;
         narrowings += 1;
     };
-    let mut describer = Describer { manifest: recording.manifest.clone(), symbols, frames: HashMap::new() };
+    let mut describer = Describer::new(recording, symbols);
     let starts = (0..file.count).step_by(HITS_PER_ANSWER);
     let hits = starts.map(move |done| Ok(describer.answer(&file.read(done, window.keeps_last)?)));
     let first = [Answer::Replayed(verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
@@ -216,13 +216,17 @@ fn goal(
 }
 
 /// Adds symbols to hits.
-struct Describer {
+pub(super) struct Describer {
     manifest: Manifest,
     symbols: Arc<GuestSymbols>,
     frames: HashMap<u64, Frame>,
 }
 
 impl Describer {
+    pub(super) fn new(recording: &Recording, symbols: Arc<GuestSymbols>) -> Describer {
+        Describer { manifest: recording.manifest.clone(), symbols, frames: HashMap::new() }
+    }
+
     fn answer(&mut self, hits: &[RawHit]) -> Answer {
         Answer::Hits(hits.iter().map(|raw| self.describe(*raw)).collect())
     }
@@ -234,7 +238,7 @@ impl Describer {
         self.frames.entry(pc).or_insert_with(|| self.symbols.table.frame(pc)).clone()
     }
 
-    fn describe(&mut self, raw: RawHit) -> Hit {
+    pub(super) fn describe(&mut self, raw: RawHit) -> Hit {
         let kind = match raw.kind {
             Kind::Read => HitKind::Read,
             Kind::Write | Kind::TrapWrite | Kind::UnseenWrite | Kind::LateWrite => HitKind::Write,

@@ -2,7 +2,7 @@
 //! that a slow reader does not hold a slot.
 
 use super::span_question::SpanQuestion;
-use super::{backtrace, console, moment, profile, search, symbols};
+use super::{backtrace, console, moment, profile, races, search, symbols};
 use crate::backend::{Recording, run_user_plugin};
 use crate::control::Control;
 use crate::error::QueryError;
@@ -41,6 +41,9 @@ async fn compute(asked: &SpanQuestion<'_>, control: Control) -> Result<Answers> 
             }
             console.check_range(target).map_err(|reason| QueryError::Invalid(reason.into()))?;
             return Ok(Box::new(console.into_answers(text, search, target).map(Ok)) as Answers);
+        }
+        Question::Search(_) if let Some(search) = &options.races => {
+            return races::search(recording, search, target, bounds, control).await;
         }
         Question::Search(question) => {
             return search::search(recording, question, options, target, bounds, control).await;

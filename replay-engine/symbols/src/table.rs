@@ -125,6 +125,17 @@ impl Symbols {
         })
     }
 
+    /// Returns the name of the variable that contains `address`, as in `table+8`. This searches all symbols.
+    pub fn variable_at(&self, address: u64) -> Option<String> {
+        let contains = |symbol: &&Symbol| (symbol.address..symbol.end()).contains(&address);
+        let variables = self.all.iter().filter(|symbol| symbol.kind == SymbolKind::Variable).filter(contains);
+        let variable = variables.min_by_key(|symbol| (symbol.is_size_estimated, symbol.bytes))?;
+        Some(match address - variable.address {
+            0 => variable.name().into(),
+            offset => format!("{}+{offset}", variable.name()),
+        })
+    }
+
     /// Returns the function that contains `pc`.
     pub fn function_at(&self, pc: u64) -> Option<&Symbol> {
         let (range, index) =

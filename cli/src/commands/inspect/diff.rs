@@ -38,7 +38,7 @@ pub async fn run(cluster: &Cluster, command: Diff, format: Format) -> Result<u8>
             return batches::run(cluster, &command.b, second, format).await;
         }
         Some(bad) => {
-            return runs::run(cluster, [&command.a, &command.b, bad], &command.symbols, format).await;
+            return runs::run(cluster, [&command.a, &command.b, bad], &command, format).await;
         }
         None => {}
     }

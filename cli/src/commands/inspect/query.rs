@@ -1,7 +1,8 @@
-//! `heddle query`: lists the moments at which a guest accesses memory, calls a function, traps or prints a text.
+//! `heddle query`: lists the moments at which a guest accesses memory, calls a function, traps, races or prints a text.
 
 mod hit;
 mod question;
+pub(super) mod races;
 
 use crate::args::{self, Format};
 use crate::catalog::recordings::{self, Recording, name_and_id};
@@ -46,7 +47,8 @@ impl Failures {
 
 /// Prints the hits as they arrive. Returns exit code 4 if there are none.
 pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Result<u8> {
-    let (name, search) = question::parse(&command)?;
+    let (name, search, options) = question::parse(&command)?;
+    let race_search = options.races.clone();
     let recordings = match &command.selector {
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
         None => vec![recordings::find(&cluster.store, name).await?],
@@ -55,7 +57,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     let is_selection = command.selector.is_some();
     // The recordings of a selection are replayed in parallel anyway.
     if !is_selection && !matches!(search.subject, Subject::Console(_)) {
-        check_names(cluster, &recordings[0], &search, &symbol_files).await?;
+        check_names(cluster, &recordings[0], &search, &options, &symbol_files).await?;
         queries::index_on_first_use(cluster, &recordings[0], command.spans, format).await;
     }
     let mut failures = Failures { continues: is_selection, count: 0, exit_code: OK };
@@ -93,15 +95,15 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                 output::plain(name)
             )
         }
+        _ if race_search.is_some() => "no races".into(),
         _ => "no hits".into(),
     };
     let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
-    let mut options = QueryOptions::default();
-    options.only_exceptions = command.exceptions;
     let mut answers = queries::start(cluster, query, targets, command.spans)?.with_options(options);
     let mut notes = Notes::default();
     let mut count = 0;
+    let mut races = races::Races::default();
     while let Some((id, answer)) = answers.next().await? {
         let Some(recording) = by_id.get(&id) else { continue };
         match answer {
@@ -112,6 +114,16 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                     INCOMPATIBLE,
                     "--exceptions needs nodes of release 0.7.0 or later; upgrade them",
                 ));
+            }
+            Answer::Hits(_) if race_search.is_some() => {
+                return Err(coded(
+                    INCOMPATIBLE,
+                    "`races` needs nodes of release 0.7.0 or later; upgrade them",
+                ));
+            }
+            Answer::Output(json) if let Some(search) = &race_search => races.add(&json, search)?,
+            Answer::Finished if let Some(search) = &race_search => {
+                count += std::mem::take(&mut races).print(search, recording, is_selection, format)?;
             }
             Answer::Hits(hits) => {
                 count += hits.len();
@@ -129,6 +141,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             }
             Answer::Note(note) => notes.print(note),
             Answer::Failed { code, message } => {
+                races = races::Races::default();
                 failures.add(recording, queries::failure(id, code, &message))?
             }
             _ => {}
@@ -149,9 +162,14 @@ async fn check_names(
     cluster: &Cluster,
     recording: &Recording,
     search: &Search,
+    options: &QueryOptions,
     symbol_files: &[SymbolFile],
 ) -> Result<()> {
-    let query = Query { question: Question::Search(search.clone()), symbol_files: symbol_files.to_vec() };
+    let mut search = search.clone();
+    if let Some(memory) = options.races.as_ref().and_then(|races| races.memory.clone()) {
+        search.subject = Subject::Accesses { memory, is_write: true, is_physical: false, value: None };
+    }
+    let query = Query { question: Question::Search(search), symbol_files: symbol_files.to_vec() };
     let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
     queries::first_hit(cluster, query, empty, None).await.map(drop)
 }

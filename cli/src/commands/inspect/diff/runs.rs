@@ -1,29 +1,40 @@
 //! `heddle diff GOOD GOOD BAD`: shows what distinguishes a bad run from two good runs.
 
-use crate::args::{ExtraSymbols, Format};
+use crate::args::{Diff, Format};
 use crate::catalog::recordings;
 use crate::cluster::Cluster;
+use crate::commands::inspect::query::races::{self, RaceView};
 use crate::exit::{DIVERGED, INCOMPATIBLE, OK, exit_code};
 use crate::output::divergence::debug_command;
 use crate::output::source::Source;
 use crate::output::{self, grouped, plain};
 use crate::work::local_replay;
+use crate::work::queries::Notes;
 use anyhow::{Context, Result};
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;
+use heddle_node::query::interleavings::Interleavings;
 use heddle_node::query::run_diff::{self, Line, ObservedRun, RunDiff, Suspect};
 use heddle_node::query::{profile, span, symbols};
+use heddle_proto::RecordingId;
 use heddle_proto::query::Coverage;
+use heddle_proto::query::race::Race;
 use serde::Serialize;
 
 /// The maximum number of functions in the text output.
 const FUNCTIONS_SHOWN: usize = 20;
 /// The maximum number of ranked functions in the text output.
 const SUSPECTS_SHOWN: usize = 15;
+/// The maximum number of interleavings in the text output.
+const INTERLEAVINGS_SHOWN: usize = 5;
+/// The length from which a search for races takes long enough to be announced.
+const LONG_RUN_INSTRUCTIONS: u64 = 200_000_000;
 
 /// The JSON and YAML output of the command.
 #[derive(Serialize)]
 struct DiffView<'a> {
+    /// The races and interrupted places that only the bad run has, the most suspicious first.
+    interleavings: Vec<RaceView<'a>>,
     #[serde(flatten)]
     diff: &'a RunDiff,
     /// The first code that only the bad run executes.
@@ -34,13 +45,13 @@ struct DiffView<'a> {
 }
 
 /// Replays and compares the three recordings. The exit code is 0 if nothing distinguishes the bad run, and 3 otherwise.
-pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, format: Format) -> Result<u8> {
+pub async fn run(cluster: &Cluster, names: [&str; 3], command: &Diff, format: Format) -> Result<u8> {
     let mut opened = vec![];
     for name in names {
         let recording = recordings::find(&cluster.store, name)
             .await
             .with_context(|| format!("cannot replay {}", plain(name)))?;
-        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], symbols).await?);
+        opened.push(local_replay::open_with_symbols(cluster, &recording, &[], &command.symbols).await?);
     }
     let (a, b, bad) = tokio::join!(
         observe(&opened[0], names[0]),
@@ -57,19 +68,55 @@ pub async fn run(cluster: &Cluster, names: [&str; 3], symbols: &ExtraSymbols, fo
         );
         bad.forget_code();
     }
-    let diff = run_diff::diff([&a, &b], &bad, &symbols::load(&opened[2], &Control::default()).await?.table);
+    let symbols = symbols::load(&opened[2], &Control::default()).await?;
+    let mut notes = Notes::default();
+    symbols.notes.iter().for_each(|note| notes.print(note.clone()));
+    let diff = run_diff::diff([&a, &b], &bad, &symbols.table);
     let pc = diff.source_lines.first().map(|line| line.pc.0);
     let located =
         span::locate(&opened[2], pc, diff.first_icount, Control::default()).await.unwrap_or_default();
     let source = Source::new(located.at, located.backtrace);
     let next = diff.first_icount.map(|icount| debug_command(opened[2].manifest.id, icount));
-    match format {
-        Format::Json | Format::Yaml => {
-            output::value(format, &DiffView { diff: &diff, source: &source, next: next.as_deref() })?
-        }
-        _ => print(&diff, &plain(names[2]), &source, next.as_deref())?,
+    let id = opened[2].manifest.id;
+    let unique =
+        if command.no_races { Ok(vec![]) } else { unique_interleavings(&opened, diff.failure_icount).await };
+    let unique = unique.unwrap_or_else(|error| {
+        output::eprint_line(format_args!("heddle: note: the races are not compared: {error:#}"));
+        vec![]
+    });
+    if let Format::Json | Format::Yaml = format {
+        let interleavings =
+            unique.iter().map(|race| races::view(race, id, &opened[2].manifest.name)).collect();
+        output::value(
+            format,
+            &DiffView { interleavings, diff: &diff, source: &source, next: next.as_deref() },
+        )?;
+    } else {
+        print_interleavings(&unique, &plain(names[2]), id)?;
+        print(&diff, &plain(names[2]), &source, next.as_deref())?;
     }
     Ok(if diff.equal { OK } else { DIVERGED })
+}
+
+/// Returns the races and interrupted places that only the last of three runs has.
+async fn unique_interleavings(runs: &[Recording], failure_icount: u64) -> Result<Vec<Race>> {
+    if runs.iter().any(|run| run.row.committed_icount > LONG_RUN_INSTRUCTIONS) {
+        output::eprint_line("heddle: comparing the races, which may take minutes; --no-races skips this");
+    }
+    let observe = |index: usize, until| Interleavings::observe(&runs[index], until);
+    let (a, b, bad) = tokio::join!(observe(0, u64::MAX), observe(1, u64::MAX), observe(2, failure_icount));
+    Ok(bad?.without(&[a?, b?], failure_icount))
+}
+
+fn print_interleavings(unique: &[Race], bad: &str, id: RecordingId) -> Result<()> {
+    if unique.is_empty() {
+        return Ok(());
+    }
+    output::line(format!("the interleavings that only {bad} has, the most suspicious first:"))?;
+    for race in unique.iter().take(INTERLEAVINGS_SHOWN) {
+        output::line(format!("   {}", races::text(race, id).replace('\n', "\n   ")))?;
+    }
+    Ok(())
 }
 
 /// Returns the behaviour of a run, and whether that includes its code.

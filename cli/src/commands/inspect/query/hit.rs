@@ -11,7 +11,7 @@ use serde::Serialize;
 
 /// One line of the JSON output. A key is null if it is unknown or does not apply.
 #[derive(Serialize)]
-struct HitView<'a> {
+pub(super) struct HitView<'a> {
     /// The recording's name.
     recording: &'a str,
     /// The recording's id.
@@ -80,7 +80,7 @@ pub(super) fn print(
     output::line(hits.iter().map(line).collect::<Result<Vec<String>>>()?.join("\n"))
 }
 
-fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
+pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
     let at = hit.at.as_ref();
     let related = hit.related.as_ref();
     HitView {
@@ -105,7 +105,7 @@ fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
     }
 }
 
-fn text(hit: &Hit) -> String {
+pub(super) fn text(hit: &Hit) -> String {
     let place = |frame: &Frame| frame.source().unwrap_or_else(|| frame.pc.to_string());
     let optional =
         |prefix: &str, text: Option<String>| text.map_or_else(String::new, |text| format!("{prefix}{text}"));

@@ -3,13 +3,15 @@
 use crate::args::Query;
 use crate::exit::{USAGE, coded};
 use anyhow::Result;
-use heddle_proto::query::{LAST_HITS_MAX, Search, Subject};
+use heddle_proto::query::race::RaceSearch;
+use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject};
 
-const QUESTIONS: [&str; 5] = ["writes", "reads", "calls", "traps", "console"];
-const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, traps or console TEXT";
+const QUESTIONS: [&str; 6] = ["writes", "reads", "calls", "traps", "races", "console"];
+const EXPECTED: &str =
+    "expected writes MEMORY, reads MEMORY, calls FUNCTION, traps, races [MEMORY] or console TEXT";
 
-/// Returns the name of the recording, which is empty with a selector, and the search.
-pub(super) fn parse(command: &Query) -> Result<(&str, Search)> {
+/// Returns the name of the recording, which is empty with a selector, the search and its options.
+pub(super) fn parse(command: &Query) -> Result<(&str, Search, QueryOptions)> {
     let usage = |text: String| coded(USAGE, text);
     let words = Vec::from_iter(command.words.iter().map(String::as_str));
     let is_question = |word: &&str| QUESTIONS.contains(word);
@@ -25,15 +27,17 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search)> {
         (None, [name, question @ ..]) => (*name, question),
         (_, question) => ("", question),
     };
+    let parse_memory =
+        |memory: &str| memory.parse().map_err(|error| usage(format!("invalid memory {memory:?}: {error}")));
     let subject = match question {
         [kind @ ("writes" | "reads"), memory] => Subject::Accesses {
-            memory: memory.parse().map_err(|error| usage(format!("invalid memory {memory:?}: {error}")))?,
+            memory: parse_memory(memory)?,
             is_write: *kind == "writes",
             is_physical: command.physical,
             value: command.value,
         },
         ["calls", function] => Subject::Calls(function.to_string()),
-        ["traps"] => Subject::Traps,
+        ["traps"] | ["races"] | ["races", _] => Subject::Traps,
         ["console", ""] => return Err(usage("the console text to search for is empty".into())),
         ["console", text] => Subject::Console(text.to_string()),
         ["console", _, _, ..] => return Err(usage("put the console text in quotes".into())),
@@ -43,12 +47,20 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search)> {
     if !matches!(subject, Subject::Accesses { .. }) && (command.physical || command.value.is_some()) {
         return Err(usage("--value and --physical apply only to `writes` and `reads`".into()));
     }
-    if command.exceptions && subject != Subject::Traps {
+    if command.exceptions && question != ["traps"] {
         return Err(usage("--exceptions applies only to `traps`".into()));
     }
     let limit = command.limit.or((command.first || command.last).then_some(1));
     if command.last && limit > Some(LAST_HITS_MAX) {
         return Err(usage(format!("with --last, --limit can be at most {LAST_HITS_MAX}")));
     }
-    Ok((name, Search { subject, limit, is_backward: command.last }))
+    let mut options = QueryOptions::default();
+    options.only_exceptions = command.exceptions;
+    if let ["races", memory @ ..] = question {
+        let memory = memory.first().map(|memory| parse_memory(memory)).transpose()?;
+        options.races = Some(RaceSearch { memory, is_backward: command.last, limit });
+        // Each race is counted in all spans.
+        return Ok((name, Search { subject, limit: None, is_backward: false }, options));
+    }
+    Ok((name, Search { subject, limit, is_backward: command.last }, options))
 }

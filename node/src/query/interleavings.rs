@@ -1,0 +1,97 @@
+//! Finds the races and the interrupted places that only a bad run has.
+
+use super::races::{self, Occurrences, describe, kind};
+use super::search::Describer;
+use super::symbols;
+use crate::backend::Recording;
+use crate::bounds::{ending_at, usable_snapshots};
+use crate::control::Control;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::hits::RawHit;
+use crate::observe::races::is_marked;
+use anyhow::Result;
+use heddle_proto::query::race::{Race, RaceKind};
+use heddle_proto::v1;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+/// The maximum number of interleavings that a comparison ranks.
+const RANKED_MAX: usize = 100;
+
+/// The races and interruptions of one run.
+pub struct Interleavings {
+    found: Vec<Occurrences>,
+    symbols: Arc<GuestSymbols>,
+    describer: Describer,
+}
+
+/// An instruction and the kind of its event. The offset in a function stays the same if a kernel's address is random.
+#[derive(PartialEq, Eq, Hash)]
+struct Place<'a> {
+    kind: u8,
+    function: Option<&'a str>,
+    offset: u64,
+}
+
+impl Interleavings {
+    /// Replays a recording at least up to icount `until`.
+    pub async fn observe(recording: &Recording, until: u64) -> Result<Interleavings> {
+        let symbols = symbols::load(recording, &Control::default()).await?;
+        let later = usable_snapshots(&recording.row).filter(|snapshot| snapshot.icount > until);
+        let end = later.min_by_key(|snapshot| snapshot.icount);
+        let bounds =
+            end.map_or_else(v1::SpanBounds::default, |end| ending_at(v1::SpanBounds::default(), end));
+        let (_, found) =
+            races::find(recording, bounds, symbols.clone(), Control::default(), |_| true).await?;
+        Ok(Interleavings { found, describer: Describer::new(recording, symbols.clone()), symbols })
+    }
+
+    /// Returns the interleavings that no good run has, the most suspicious first.
+    pub fn without(mut self, good: &[Interleavings], failure_icount: u64) -> Vec<Race> {
+        let known: HashSet<_> = good
+            .iter()
+            .flat_map(|run| run.found.iter().map(|found| places(&run.symbols, &found.first)))
+            .collect();
+        let unique = self.found.iter().filter(|found| !known.contains(&places(&self.symbols, &found.first)));
+        let mut unique = Vec::from_iter(unique.map(|Occurrences { first, last, count }| {
+            (if last[0].icount <= failure_icount { last } else { first }, *count)
+        }));
+        unique.sort_by_key(|(group, _)| {
+            let distance = group.iter().map(|hit| hit.icount.abs_diff(failure_icount)).min();
+            (group[0].icount > failure_icount, harmlessness(group), distance)
+        });
+        // An interruption adds nothing to the race that starts with the same access.
+        let is_race = |group: &[RawHit]| kind(group) != RaceKind::Interrupt;
+        let starts: HashSet<u64> =
+            unique.iter().filter(|(group, _)| is_race(group)).map(|(group, _)| group[0].icount).collect();
+        unique.retain(|(group, _)| {
+            is_race(group) || group.get(1).is_none_or(|first| !starts.contains(&first.icount))
+        });
+        let ranked = unique.into_iter().take(RANKED_MAX);
+        ranked.map(|(group, count)| describe(&mut self.describer, &self.symbols, group, count)).collect()
+    }
+}
+
+fn places<'a>(symbols: &'a GuestSymbols, group: &[RawHit]) -> Vec<Place<'a>> {
+    let place = |hit: &RawHit| {
+        let function = symbols.table.function_at(hit.pc);
+        Place {
+            kind: hit.kind as u8,
+            function: function.map(|function| &*function.raw_name),
+            offset: hit.pc.wrapping_sub(function.map_or(0, |function| function.address)),
+        }
+    };
+    group.iter().map(place).collect()
+}
+
+/// Returns 0 for an interleaving that correct code seldom has, and more for one that it often has.
+fn harmlessness(group: &[RawHit]) -> u8 {
+    match kind(group) {
+        RaceKind::Interrupt if group.len() == 1 => 2,
+        // The run has ended in the handler, so a race may have had no time for its second access.
+        RaceKind::Interrupt if is_marked(group) => 0,
+        RaceKind::Interrupt | RaceKind::IntermediateValue => 1,
+        _ if is_marked(group) => 1,
+        _ => 0,
+    }
+}

@@ -1,0 +1,209 @@
+//! Lists the races of a span, with symbols and backtraces.
+
+use super::observation::{job, observe};
+use super::raw_hits::HitFile;
+use super::search::{Answers, Describer};
+use super::symbols;
+use crate::backend::Recording;
+use crate::control::Control;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::Moment;
+use crate::observe::hits::{Kind, RawHit, Window};
+use crate::observe::instructions::InstructionSet;
+use crate::observe::job::Goal;
+use crate::observe::races::is_marked;
+use crate::qemu::target::instruction_set;
+use anyhow::Result;
+use heddle_link::boxed;
+use heddle_proto::query::race::{Race, RaceKind, RaceSearch, RaceStep};
+use heddle_proto::query::{Answer, HITS_PER_ANSWER};
+use heddle_proto::{Verdict, v1};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The maximum number of different races that a span lists.
+const RACES_MAX: usize = 1000;
+/// The maximum number of races in a span that get backtraces.
+const UNWOUND_MAX: usize = 20;
+
+/// The occurrences of one race or interruption. Each is a group of hits, as [`crate::observe::races`] describes.
+pub(super) struct Occurrences {
+    pub(super) first: Vec<RawHit>,
+    pub(super) last: Vec<RawHit>,
+    pub(super) count: u64,
+}
+
+/// Replays a span, and returns the races and interruptions that `is_wanted` selects.
+pub(super) async fn find(
+    recording: &Recording,
+    bounds: v1::SpanBounds,
+    symbols: Arc<GuestSymbols>,
+    control: Control,
+    is_wanted: impl Fn(&[RawHit]) -> bool + Send + 'static,
+) -> Result<(Verdict, Vec<Occurrences>)> {
+    let observed = observe(recording, bounds, job(Goal::Races, Window::ALL, &symbols), control).await?;
+    let file = HitFile::new(observed.hits)?;
+    let collect = move || {
+        let mut found: BTreeMap<Vec<(u8, u64)>, Occurrences> = BTreeMap::new();
+        let mut group = vec![];
+        for done in (0..file.count).step_by(HITS_PER_ANSWER) {
+            for hit in file.read(done, false)? {
+                group.push(RawHit { related: 0, ..hit });
+                let whole = (hit.related == 0).then(|| std::mem::take(&mut group));
+                let Some(last) = whole.filter(|group| is_wanted(group) && !spans_functions(group, &symbols))
+                else {
+                    continue;
+                };
+                let key = last.iter().map(|hit| (hit.kind as u8, hit.pc)).collect();
+                let known = found.entry(key).or_insert_with(|| Occurrences {
+                    first: last.clone(),
+                    last: vec![],
+                    count: 0,
+                });
+                known.last = last;
+                known.count += 1;
+            }
+        }
+        anyhow::Ok(found.into_values().collect())
+    };
+    Ok((observed.verdict, tokio::task::spawn_blocking(collect).await??))
+}
+
+/// Returns whether the halves of a torn access are in different functions, and so probably belong to different values.
+fn spans_functions(group: &[RawHit], symbols: &GuestSymbols) -> bool {
+    let function = |hit: &RawHit| symbols.table.function_at(hit.pc).map(|function| function.address);
+    matches!(kind(group), RaceKind::TornRead | RaceKind::TornWrite)
+        && group.first().map(function) != group.last().map(function)
+}
+
+/// Replays a span, and returns its verdict, its notes, and its races as JSON.
+#[boxed]
+pub(super) async fn search(
+    recording: &Recording,
+    search: &RaceSearch,
+    target: &v1::QueryTarget,
+    bounds: v1::SpanBounds,
+    control: Control,
+) -> Result<Answers> {
+    let symbols = symbols::load(recording, &control).await?;
+    let mut notes = symbols.notes.clone();
+    notes.extend(search.memory.as_ref().and_then(|memory| symbols.note_on(memory)));
+    if !bounds.snapshot_root.is_empty() {
+        notes.push("a race is missed if a snapshot lies between its accesses; --spans 1 avoids that".into());
+    }
+    if instruction_set(&recording.manifest) == InstructionSet::Other {
+        notes.push("on this architecture, stack slots and atomic accesses are listed too, and returns from handlers may be missed".into());
+    }
+    let memory = search.memory.as_ref().map(|memory| symbols.resolve(memory)).transpose()?;
+    let icounts = target.from_icount..target.before_icount.unwrap_or(u64::MAX);
+    if icounts.is_empty() {
+        return Ok(Box::new(std::iter::empty()) as Answers);
+    }
+    let is_wanted = move |group: &[RawHit]| {
+        let overlaps = |(address, bytes): (u64, Option<u64>)| {
+            group.iter().any(|hit| {
+                hit.address.wrapping_sub(address) < bytes.unwrap_or(1)
+                    || address.wrapping_sub(hit.address) < hit.bytes.into()
+            })
+        };
+        group[0].kind != Kind::Interrupt
+            && icounts.contains(&group[group.len() - 1].icount)
+            && memory.is_none_or(overlaps)
+    };
+    let (verdict, found) = find(recording, bounds, symbols.clone(), control.clone(), is_wanted).await?;
+    let chosen =
+        |found: Occurrences| (if search.is_backward { found.last } else { found.first }, found.count);
+    let mut found = Vec::from_iter(found.into_iter().map(chosen));
+    found.sort_by_key(|(group, _)| group[group.len() - 1].icount);
+    if search.is_backward {
+        found.reverse();
+    }
+    let shown = found.len().min(search.limit.map_or(usize::MAX, |limit| limit as usize));
+    if shown > RACES_MAX {
+        notes.push(format!(
+            "a span has more than {RACES_MAX} different races, and lists only that many; name a variable"
+        ));
+    }
+    let mut describer = Describer::new(recording, symbols.clone());
+    let mut races = Vec::from_iter(
+        found.iter().take(RACES_MAX).map(|(group, count)| describe(&mut describer, &symbols, group, *count)),
+    );
+    if !symbols.table.is_empty() {
+        if shown > UNWOUND_MAX {
+            notes.push(format!(
+                "only {UNWOUND_MAX} races of each span have backtraces; name a variable to see others"
+            ));
+        }
+        let unwound = &mut races[..shown.min(UNWOUND_MAX)];
+        if let Err(error) = add_backtraces(recording, unwound, symbols, control.clone()).await {
+            control.mark_incomplete();
+            notes.push(format!("cannot unwind the stacks: {error:#}"));
+        }
+    }
+    let answers = [Answer::Replayed(verdict.into())].into_iter().chain(notes.into_iter().map(Answer::Note));
+    Ok(Box::new(answers.chain([Answer::json(&races)]).map(Ok)) as Answers)
+}
+
+/// Returns the kind of a group of hits.
+pub(super) fn kind(group: &[RawHit]) -> RaceKind {
+    let (first, second) = (group[0], group[group.len() - 1]);
+    let is_same = first.address.wrapping_sub(second.address) < second.bytes.into()
+        || second.address.wrapping_sub(first.address) < first.bytes.into();
+    match (first.kind, second.kind) {
+        (Kind::Interrupt, _) => RaceKind::Interrupt,
+        (Kind::Read, Kind::Write) if is_marked(group) => RaceKind::CheckThenAct,
+        (Kind::Read, Kind::Write) => RaceKind::LostUpdate,
+        (Kind::Write, Kind::Read) => RaceKind::Overwritten,
+        (Kind::Read, _) if is_same => RaceKind::CheckThenAct,
+        (Kind::Read, _) => RaceKind::TornRead,
+        _ if is_same => RaceKind::IntermediateValue,
+        _ => RaceKind::TornWrite,
+    }
+}
+
+/// Adds symbols to a group of hits.
+pub(super) fn describe(
+    describer: &mut Describer,
+    symbols: &GuestSymbols,
+    group: &[RawHit],
+    count: u64,
+) -> Race {
+    let kind = kind(group);
+    let intruders = if kind == RaceKind::Interrupt { 2..3 } else { 1..group.len() - 1 };
+    let step = |(index, raw): (usize, &RawHit)| {
+        let is_access = raw.kind != Kind::Interrupt;
+        RaceStep {
+            hit: describer.describe(RawHit { has_address: false, ..*raw }),
+            is_intruder: intruders.contains(&index),
+            variable: is_access.then(|| symbols.table.variable_at(raw.address)).flatten(),
+            backtrace: vec![],
+        }
+    };
+    let mut steps = Vec::from_iter(group.iter().enumerate().map(step));
+    steps.sort_by_key(|step| step.hit.icount);
+    Race { kind, count, steps }
+}
+
+/// Unwinds the stack at each access, all in one replay.
+async fn add_backtraces(
+    recording: &Recording,
+    races: &mut [Race],
+    symbols: Arc<GuestSymbols>,
+    control: Control,
+) -> Result<()> {
+    let steps = races.iter().flat_map(|race| &race.steps);
+    let places = BTreeSet::from_iter(steps.map(|step| (step.hit.icount, step.hit.cpu)));
+    if places.is_empty() {
+        return Ok(());
+    }
+    let moments = places.iter().map(|&(icount, cpu)| Moment::At { icount, cpu }).collect();
+    let (unwound, _) = recording.backend().unwind(recording, moments, symbols, control).await?;
+    let unwound = BTreeMap::from_iter(places.into_iter().zip(unwound));
+    for RaceStep { hit, backtrace, .. } in races.iter_mut().flat_map(|race| &mut race.steps) {
+        let frames = &unwound[&(hit.icount, hit.cpu)].frames;
+        if frames.first().map(|frame| frame.pc) == hit.at.as_ref().map(|at| at.pc) {
+            backtrace.clone_from(frames);
+        }
+    }
+    Ok(())
+}
