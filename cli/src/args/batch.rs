@@ -154,6 +154,19 @@ pub struct Rerun {
     /// or a hash.
     #[arg(long, value_name = "REGEX", value_parser = values::regex)]
     pub ignore: Vec<String>,
+    /// Run the guest this many times with different schedules, for example to check the fix for a race.
+    ///
+    /// Heddle keeps the failed runs and some passing ones, and does not compare their consoles. If all runs pass, it
+    /// prints the failure rate that they rule out.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(conflicts_with_all = ["selector", "fail_on_diff", "ignore"])]
+    pub repeat: Option<u32>,
+    /// Stop repeating after the first failed run.
+    #[arg(long, requires = "repeat")]
+    pub until_fail: bool,
+    /// Chaos seed of the first run of --repeat. The default is the original run's seed, or a random one.
+    #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, requires = "repeat")]
+    pub chaos: Option<Option<u64>>,
     /// Write a JUnit XML report with one test case per guest.
     #[arg(long, value_name = "FILE")]
     pub junit: Option<PathBuf>,

@@ -110,10 +110,10 @@ pub struct RecordCommon {
     /// Vary the guest's timing to expose races. This is the default with --repeat.
     ///
     /// On the built-in machine, the seed varies the harts' time slices and delays interrupts and I/O. With QEMU, it
-    /// varies the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each
+    /// varies the instructions at which timer interrupts arrive, the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each
     /// further run of --repeat uses the next seed.
     ///
-    /// A fixed QEMU shift is varied by one in each direction, and shift=auto alternates with the shifts 3, 4 and 5.
+    /// A fixed QEMU shift is lowered by one in some runs, and shift=auto alternates with shift=3, at which it starts.
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
     pub chaos: Option<Option<u64>>,
     /// Do not vary the guest's timing, even with --repeat.
@@ -132,7 +132,10 @@ pub struct Repeat {
     /// Standard input is read once and sent to every run. Each failed run is kept, and verified by a replay.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..), help_heading = REPEAT)]
     pub repeat: Option<u32>,
-    /// Stop repeating after the first failed run.
+    /// Stop repeating after the first failed run, and print the `heddle diff` command that looks for its cause.
+    ///
+    /// If fewer than two runs have passed by then, Heddle adds runs without chaos for that command, as NAME-good-1 and
+    /// NAME-good-2. It does not with --on-cluster, `--keep first-good`, or an output format for scripts.
     #[arg(long, requires = "repeat", help_heading = REPEAT)]
     pub until_fail: bool,
     /// Maximum number of parallel runs. Defaults to the number of CPUs, or to no limit with --on-cluster.

@@ -84,8 +84,29 @@ pub fn variety(runs: usize, distinct: usize, first_seed: Option<u64>) -> String 
     let mut text = format!("{} ({schedule})", counted(distinct, "distinct execution"));
     if runs > 1 && distinct == 1 {
         text += "; nothing varied, so the repeats tested no more than one run does";
+    } else if distinct > 0 && distinct * 2 < runs {
+        text += &format!(
+            "; {} of the runs only repeated an earlier one, so they tested nothing new",
+            runs - distinct
+        );
     }
     text
+}
+
+/// Returns the lowest failure rate that `passes` different executions without a failure rule out, at 95 % confidence.
+pub fn excluded_failure_rate(passes: usize) -> f64 {
+    1.0 - 0.05_f64.powf(1.0 / passes as f64)
+}
+
+/// Returns the line that names the command with which to find the cause of a failed run, given the passing runs.
+pub fn find_cause(passed: &[String], failed: &str) -> String {
+    let failed = output::quoted(failed);
+    match passed {
+        [a, b, ..] => {
+            format!("to find the cause: heddle diff {} {} {failed}", output::quoted(a), output::quoted(b))
+        }
+        _ => format!("to look for a race, as no two runs passed: heddle query {failed} races"),
+    }
 }
 
 /// Warns if `without_code` of the `passed` runs of a series ended without an exit code, and returns the exit code for that.

@@ -35,7 +35,8 @@ pub async fn conclude(
         details.execution =
             fingerprint(&runner.source.context.store, &run.recorded, &run.supervised).await.ok();
     }
-    if let Some(original) = runner.original {
+    // The console of a series differs with the schedule, and each difference would cost control runs.
+    if let Some(original) = runner.original.filter(|_| !runner.plan.guest.is_repeated) {
         if let Err(error) = compare::compare(runner, original, masks, run, &mut details).await {
             details.console_comparison =
                 Some(ConsoleComparison::NotCompared { reason: format!("of an error: {error:#}") });

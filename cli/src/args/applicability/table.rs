@@ -237,7 +237,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "rerun",
-        effective: "--fail-on-diff --ignore --max-instructions --success-code --until",
+        effective: "--fail-on-diff --ignore --max-instructions --success-code --until --repeat --until-fail --chaos",
         rules: &[],
     },
     Entry {
@@ -273,7 +273,7 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--selector --dry-run --priority --with --label --fail-on --stall --timeout",
         rules: &[
             warn("--junit", DRY_RUN, "there are no results to report"),
-            warn("--slots", ONE_RECORDING, ONE_TASK),
+            warn("--slots", mode("without --selector or --repeat", "!--selector !--repeat"), ONE_TASK),
         ],
     },
     Entry {
@@ -384,7 +384,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[],
     },
     Entry { commands: "symbols", effective: "--selector --add --clear", rules: &[] },
-    Entry { commands: "diff", effective: "--symbols", rules: &[] },
+    Entry { commands: "diff", effective: "--symbols --no-races", rules: &[] },
     Entry { commands: "events", effective: "--kind --role --from --to --follow", rules: &[] },
     Entry { commands: "plot", effective: "--out", rules: &[] },
     // Archive and back up

@@ -132,6 +132,11 @@ pub async fn run(cluster: &Cluster, mut first: LocalRun, count: u32, format: For
     if let Some(error) = error {
         return Err(error);
     }
+    let wants_comparison =
+        repeat.until_fail && series.summary.failed > 0 && matches!(format, Format::Table | Format::Wide);
+    if wants_comparison && !is_interrupted {
+        is_interrupted = series.add_good_runs(&input, &mut interrupt).await?;
+    }
     let Series { mut summary, fingerprints, to_verify, without_code, .. } = series;
     summary.seconds = started.elapsed().as_secs_f64();
     summary.distinct_executions = fingerprints.len();
@@ -186,6 +191,49 @@ impl Series {
         run
     }
 
+    /// Records the guest without chaos until `heddle diff` has two passing runs, or until such a run fails too. These runs
+    /// are not counted. Returns whether the user has interrupted one.
+    async fn add_good_runs(
+        &mut self,
+        input: &[u8],
+        interrupt: &mut (impl Future<Output = ()> + Unpin),
+    ) -> Result<bool> {
+        while self.passing_kept < 2 && self.keep != Keep::FirstGood && self.first.options.chaos_seed.is_some()
+        {
+            let name =
+                format!("{}-good-{}", self.first.name.as_deref().unwrap_or("run"), self.passing_kept + 1);
+            let mut run = LocalRun { name: Some(name.clone()), ..self.nth(self.summary.runs) };
+            run.options.chaos_seed = None;
+            let (stop, stopped) = mpsc::unbounded_channel();
+            let mut recording = std::pin::pin!(record(&run, input, stopped));
+            let (finished, is_interrupted) = tokio::select! {
+                finished = &mut recording => (finished, false),
+                () = &mut *interrupt => {
+                    let _has_ended = stop.send(INTERRUPTED.into());
+                    (recording.await, true)
+                }
+            };
+            let Ok(Finished { recorded, supervised, .. }) = finished else { return Ok(is_interrupted) };
+            if supervised.failure.is_some() || is_interrupted {
+                run.store
+                    .delete(recorded.id)
+                    .await
+                    .with_context(|| format!("cannot delete the unneeded run {name}"))?;
+                return Ok(is_interrupted);
+            }
+            self.keep_passing(&run, name, recorded.id).await;
+        }
+        Ok(false)
+    }
+
+    async fn keep_passing(&mut self, run: &LocalRun, name: String, id: RecordingId) {
+        run.attach_symbols(id).await;
+        run_ending::store_end(&run.store, id, Some(RunOutcome::Passed), None).await;
+        self.passing_kept += 1;
+        self.to_verify.extend(run.guest.common().verify.then(|| (name.clone(), id)));
+        self.summary.kept.push(name);
+    }
+
     /// Counts a run that has ended, and keeps or deletes its recording.
     async fn add(&mut self, run: &LocalRun, finished: Result<Finished>, is_interrupted: bool) -> Result<()> {
         let name = run.name.clone().unwrap_or_default();
@@ -230,11 +278,7 @@ impl Series {
                     if !is_suspect && !self.keep.keeps_passing_run(self.summary.failed, self.passing_kept) {
                         return delete().await;
                     }
-                    run.attach_symbols(recorded.id).await;
-                    run_ending::store_end(&run.store, recorded.id, Some(RunOutcome::Passed), None).await;
-                    self.passing_kept += 1;
-                    self.to_verify.extend(run.guest.common().verify.then(|| (name.clone(), recorded.id)));
-                    self.summary.kept.push(name);
+                    self.keep_passing(run, name, recorded.id).await;
                     return Ok(());
                 };
                 run.attach_symbols(recorded.id).await;
@@ -270,14 +314,11 @@ fn print(summary: &Summary, format: Format) -> Result<()> {
             output::line(series::variety(*runs as usize, summary.distinct_executions, summary.chaos_seed))?;
             match failures.iter().find(|failure| failure.id.is_some()) {
                 Some(Failure { recording: bad, .. }) => {
-                    let mut passed =
-                        kept.iter().filter(|name| failures.iter().all(|failure| failure.recording != **name));
+                    let has_passed =
+                        |name: &&String| failures.iter().all(|failure| failure.recording != **name);
+                    let passed = Vec::from_iter(kept.iter().filter(has_passed).cloned());
                     output::line(format!("next: heddle replay {bad} --console; kept: {}", kept.join(" ")))?;
-                    let Some((a, b)) = passed.next().zip(passed.next()) else { return Ok(()) };
-                    let [a, b, bad] = [a, b, bad].map(|name| output::quoted(name));
-                    output::line(format!(
-                        "to find the code that only the failed run executes: heddle diff {a} {b} {bad}"
-                    ))
+                    output::line(series::find_cause(&passed, bad))
                 }
                 None => Ok(()),
             }

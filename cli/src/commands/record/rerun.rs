@@ -7,7 +7,7 @@ use crate::exit::{USAGE, coded};
 use crate::output::plain;
 use crate::work::batch::{self, WaitOptions};
 use anyhow::Result;
-use heddle_coordinator_client::{Entry, JobSpec};
+use heddle_coordinator_client::{Entry, JobSpec, Work};
 use heddle_node::replacement::ReplacementFile;
 use heddle_proto::manifest::Image;
 use heddle_proto::run::{GuestPlan, Keep, RunOptions, RunPlan, Typed, slot_of, slots};
@@ -26,10 +26,16 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         labels: parse_labels(&command.labels)?,
         with: store_replacements(&cluster.store, &selected, &command.with).await?,
         typed: Typed::AsRecorded,
-        keep: Keep::All,
+        is_repeated: command.repeat.is_some(),
+        keep: if command.repeat.is_some() { Keep::Fail } else { Keep::All },
         ..GuestPlan::default()
     };
+    // Starting with the original's seed gives the fix the schedule that has failed.
+    let first_seed = || RunOptions::from_labels(&selected[0].manifest.labels).chaos_seed;
     let options = RunOptions {
+        chaos_seed: command.repeat.map(|_| {
+            command.chaos.flatten().or_else(first_seed).unwrap_or_else(|| rand::random::<u32>().into())
+        }),
         until: command.until.clone(),
         fail_on: command.fail_on.clone(),
         stall_seconds: command.stall,
@@ -44,8 +50,12 @@ pub async fn run(cluster: &Cluster, command: Rerun, format: Format) -> Result<u8
         ..RunPlan::new(guest, options)
     };
     let selected_by = command.batch.selector.as_ref().map_or(command.recording.clone(), ToString::to_string);
-    let plan = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling).batch_plan(selected_by);
-    let entries = selected.iter().map(|recording| Entry::new(recording, None)).collect();
+    let work = user_work(JobSpec::Record(Box::new(guest)), &command.batch.scheduling);
+    let plan = Work { max_failures: command.until_fail.into(), ..work }.batch_plan(selected_by);
+    let runs = selected
+        .iter()
+        .flat_map(|recording| std::iter::repeat_n(recording, command.repeat.unwrap_or(1) as usize));
+    let entries = runs.map(|recording| Entry::new(recording, None)).collect();
     let options =
         WaitOptions { junit: command.junit.clone(), cancels_on_timeout: true, ..WaitOptions::default() };
     batch::run(cluster, plan, entries, selected, &options, format).await

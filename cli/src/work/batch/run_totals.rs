@@ -21,6 +21,9 @@ pub struct RunTotals {
     distinct_executions: Option<usize>,
     /// For `--repeat`, the chaos seed of the first run.
     chaos_seed: Option<u64>,
+    /// For `rerun --repeat` without a failure, the lowest failure rate that the passes rule out at 95 % confidence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    excluded_failure_rate: Option<f64>,
     /// For `rerun`, the number of runs whose console output has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     consoles_changed: Option<usize>,
@@ -63,6 +66,14 @@ impl RunTotals {
                     format!("\n{}", series::variety(details.len(), executions.len(), totals.chaos_seed));
             }
             let passed = runs.iter().filter(|run| run.recorded.failure.is_none()).count();
+            if !plan.guest.is_template && passed == results.len() && executions.len() > 1 {
+                let rate = series::excluded_failure_rate(executions.len());
+                totals.excluded_failure_rate = Some(rate);
+                totals.text += &format!(
+                    "\nthese passes rule out a failure rate of {:.2} % or more, at 95 % confidence",
+                    rate * 100.0
+                );
+            }
             let without_code = details.iter().filter(|run| run.notes.iter().any(|note| note == NO_EXIT_CODE));
             totals.code = series::check_endings(passed, without_code.count());
             let kept = runs.iter().map(|run| &run.recorded).filter(|run| run.is_kept);
@@ -82,7 +93,8 @@ impl RunTotals {
                 totals.text += &format!(", {} not compared", runs.len() - changed - unchanged);
             }
         }
-        totals.text += &diff_command(results).map_or_else(String::new, |next| format!("\nnext: {next}"));
+        let next = next_command(results, plan.guest.is_repeated);
+        totals.text += &next.map_or_else(String::new, |next| format!("\nnext: {next}"));
         Some(totals)
     }
 
@@ -105,9 +117,9 @@ fn runs(results: &[FinishedJob]) -> impl Iterator<Item = &RunResult> {
     })
 }
 
-/// Returns the `heddle diff` command that compares a failed run with two passing runs, if all runs have the same guest
-/// and three such recordings were kept.
-fn diff_command(results: &[FinishedJob]) -> Option<String> {
+/// Returns the `heddle diff` command that compares a failed run with two passing runs, if all runs have the same guest.
+/// A series with fewer passing runs gets the query for races instead.
+fn next_command(results: &[FinishedJob], is_series: bool) -> Option<String> {
     if results.iter().any(|other| other.id != results[0].id) {
         return None;
     }
@@ -117,5 +129,9 @@ fn diff_command(results: &[FinishedJob]) -> Option<String> {
             .map(|run| run.recording.short())
     };
     let mut good = kept(false);
-    Some(format!("heddle diff {} {} {}", good.next()?, good.next()?, kept(true).next()?))
+    let bad = kept(true).next()?;
+    match good.next().zip(good.next()) {
+        Some((a, b)) => Some(format!("heddle diff {a} {b} {bad}")),
+        None => is_series.then(|| format!("heddle query {bad} races")),
+    }
 }
