@@ -2,6 +2,7 @@
 
 mod cached;
 mod cross_check;
+mod races;
 mod seeks;
 mod symbols;
 mod unseen_writes;

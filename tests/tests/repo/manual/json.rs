@@ -28,7 +28,7 @@ struct Row {
     text: String,
 }
 
-const TABLES: [Table; 12] = [
+const TABLES: [Table; 14] = [
     Table {
         title: "Recording",
         introduction: "`heddle get recordings` prints a list of these. `outcome` is `passed` or `failed`, if it is known. \
@@ -40,7 +40,7 @@ const TABLES: [Table; 12] = [
     Table {
         title: "Rerun",
         introduction: "The line that `heddle rerun` prints for each guest has these keys. \
-                       `conclusion` is `inconclusive` if the run is, and is otherwise absent. `execution` is set only by `record --repeat`.",
+                       `conclusion` is `inconclusive` if the run is, and is otherwise absent. `execution` is set only with `--repeat`.",
         structs: &[
             "proto/src/run.rs Recorded",
             "proto/src/run/details.rs RunDetails",
@@ -54,6 +54,18 @@ const TABLES: [Table; 12] = [
                        A value that is unknown or does not apply is `null`.",
         structs: &["cli/src/commands/inspect/query/hit.rs HitView"],
         released: Some(("json-queries.txt", "query-calls")),
+    },
+    Table {
+        title: "Race",
+        introduction: "`heddle query RECORDING races` prints one line for each race, and `diff` lists them as `interleavings`.",
+        structs: &["cli/src/commands/inspect/query/races.rs RaceView"],
+        released: None,
+    },
+    Table {
+        title: "Race step",
+        introduction: "A step has the keys of a [hit](#query-hit), and these.",
+        structs: &["cli/src/commands/inspect/query/races.rs StepView"],
+        released: None,
     },
     Table {
         title: "Frame",
