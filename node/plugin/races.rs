@@ -80,7 +80,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
     let site: &Site = unsafe { &*site.cast() };
     let icount = blocks.icount_at(site.pc, site.block, site.index);
     if let Some(detector) = &mut blocks.races
-        && detector.is_shared(site.operand, address)
+        && detector.admit(site.operand, address)
     {
         let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
         let Identity { location, value, is_device } = qemu.identify(access, address, bytes);

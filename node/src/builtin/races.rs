@@ -65,7 +65,7 @@ impl Observer for RaceFinder {
         let operand = machine.current_instruction().map_or(Operand::Unknown, operands::riscv);
         if operand == Operand::Synchronizes {
             self.detector.synchronize(machine.icount());
-        } else if self.detector.is_shared(operand, access.virtual_address) {
+        } else if self.detector.admit(operand, access.virtual_address) {
             self.detector.access(Access {
                 icount: machine.icount(),
                 pc: machine.hart().pc,

@@ -125,6 +125,12 @@ pub fn number(bytes: &[u8], is_big_endian: bool) -> u64 {
     if is_big_endian { bytes.iter().fold(0, append) } else { bytes.iter().rfold(0, append) }
 }
 
+/// Returns whether two ranges of memory overlap. Each has an address and a length.
+#[inline(always)]
+pub fn overlap((a, a_bytes): (u64, u64), (b, b_bytes): (u64, u64)) -> bool {
+    a.wrapping_sub(b) < b_bytes || b.wrapping_sub(a) < a_bytes
+}
+
 /// Selects the accesses to a range of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccessFilter {
@@ -146,7 +152,7 @@ impl AccessFilter {
     /// Returns whether an access overlaps the range.
     #[inline(always)]
     pub fn overlaps(&self, address: u64, bytes: u64) -> bool {
-        address.wrapping_sub(self.address) < self.bytes || self.address.wrapping_sub(address) < bytes
+        overlap((address, bytes), (self.address, self.bytes))
     }
 
     /// Fills in the details of `hit` for an access that overlaps the range. `read` returns the value of the bytes at

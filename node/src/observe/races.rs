@@ -16,7 +16,7 @@
 //!
 //! The first hit of a group may have a mark; see [`is_marked`].
 
-use super::hits::{HitLog, Kind, RawHit};
+use super::hits::{HitLog, Kind, RawHit, overlap};
 use super::operands::Operand;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -158,9 +158,9 @@ impl<W: FnMut(&[u8])> RaceDetector<W> {
         }
     }
 
-    /// Returns whether an access of an instruction with this operand must be passed to [`RaceDetector::access`].
+    /// Notes where the stack is, and returns whether an access with this operand must be passed to [`RaceDetector::access`].
     #[inline(always)]
-    pub fn is_shared(&mut self, operand: Operand, address: u64) -> bool {
+    pub fn admit(&mut self, operand: Operand, address: u64) -> bool {
         if operand == Operand::Stack {
             self.current.stack = address;
         }
@@ -320,7 +320,7 @@ impl<W: FnMut(&[u8])> RaceDetector<W> {
         let is_next_round = first.own.access.pc.wrapping_sub(second.pc) < SAME_CODE_BYTES;
         // A write between two writes is as if it had come before both.
         let is_write = !(first.own.access.is_write && second.is_write);
-        // A register need not hold what was written to it.
+        // A device's register can change by itself, so the guest cannot rely on its value.
         let is_expected = is_next_round || second.is_device;
         let between = self.find_other(first, second, is_write).filter(|_| is_update || !is_expected)?;
         overlaps(&between.access, &first.own.access).then_some(between)
@@ -387,8 +387,7 @@ fn restores(write: &Access, earlier: &Access) -> bool {
 
 #[inline(always)]
 fn overlaps(a: &Access, b: &Access) -> bool {
-    a.location.wrapping_sub(b.location) < b.bytes.into()
-        || b.location.wrapping_sub(a.location) < a.bytes.into()
+    overlap((a.location, a.bytes.into()), (b.location, b.bytes.into()))
 }
 
 /// Keeps neighbouring words together, because the host's caches then hold the entries that a loop uses.

@@ -8,7 +8,7 @@ use crate::backend::Recording;
 use crate::control::Control;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::Moment;
-use crate::observe::hits::{Kind, RawHit, Window};
+use crate::observe::hits::{Kind, RawHit, Window, overlap};
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Goal;
 use crate::observe::races::is_marked;
@@ -101,10 +101,7 @@ pub(super) async fn search(
     }
     let is_wanted = move |group: &[RawHit]| {
         let overlaps = |(address, bytes): (u64, Option<u64>)| {
-            group.iter().any(|hit| {
-                hit.address.wrapping_sub(address) < bytes.unwrap_or(1)
-                    || address.wrapping_sub(hit.address) < hit.bytes.into()
-            })
+            group.iter().any(|hit| overlap((hit.address, hit.bytes.into()), (address, bytes.unwrap_or(1))))
         };
         group[0].kind != Kind::Interrupt
             && icounts.contains(&group[group.len() - 1].icount)
@@ -147,8 +144,7 @@ pub(super) async fn search(
 /// Returns the kind of a group of hits.
 pub(super) fn kind(group: &[RawHit]) -> RaceKind {
     let (first, second) = (group[0], group[group.len() - 1]);
-    let is_same = first.address.wrapping_sub(second.address) < second.bytes.into()
-        || second.address.wrapping_sub(first.address) < first.bytes.into();
+    let is_same = overlap((first.address, first.bytes.into()), (second.address, second.bytes.into()));
     match (first.kind, second.kind) {
         (Kind::Interrupt, _) => RaceKind::Interrupt,
         (Kind::Read, Kind::Write) if is_marked(group) => RaceKind::CheckThenAct,
