@@ -66,7 +66,9 @@ fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u6
         to > from + 1 && !is_shutdown && !existing.iter().any(|icount| (from..=to).contains(icount))
     };
     let gaps: Vec<usize> = (0..events.len().saturating_sub(1)).filter(is_free).collect();
-    let Some(whole) = events.len().checked_sub(1).map(cost) else { return vec![] };
+    let Some(last) = events.last() else { return vec![] };
+    // QEMU can log thousands of clock reads after the last instruction, and no snapshot can divide those.
+    let whole = cost(events.partition_point(|event| event.icount < last.icount));
     let mut next = 0;
     let mut candidates = vec![];
     for part in 1..=count as u128 {
