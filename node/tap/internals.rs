@@ -88,6 +88,12 @@ functions! {
         replay_checkpoint(c_int) -> bool;
         replay_save_clock(c_int, i64, i64) -> i64;
     }
+    /// The means to wake the vCPU thread for queued events.
+    WakeUps {
+        main_loop_poll_add_notifier(*mut Notifier);
+        replay_has_events() -> bool;
+        qemu_clock_notify(c_int);
+    }
     /// The main loop's deferred work. QEMU 7.2 ignores the last argument of `qemu_bh_new_full`.
     BottomHalves {
         qemu_bh_new_full(Callback, Opaque, *const c_char, Opaque) -> *mut BottomHalf;

@@ -192,6 +192,7 @@ mod devices;
 mod directory;
 mod exported;
 mod heap;
+mod idle;
 mod input;
 mod internals;
 // Only the node uses some of the variants.
@@ -394,6 +395,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     if is_recording() {
         budget::watch_shift();
         chaos::start();
+        idle::watch_events();
         monitor::intercept();
         debugger::watch();
     }

@@ -2,6 +2,7 @@
 
 mod cached;
 mod cross_check;
+mod idle;
 mod races;
 mod seeks;
 mod symbols;
