@@ -9,9 +9,11 @@
 //! point, this module asks the vCPU to leave the guest's code, so that it computes a new budget.
 
 use super::exported::symbol;
+use super::internals::{EXTERNAL, GUEST_CLOCK, Opaque, Timer, Timers};
 use super::runtime::SetOnce;
 use super::{IOTHREAD, thread};
 use core::ffi::{c_int, c_void};
+use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI64, Ordering};
 
 struct Qemu {
@@ -53,5 +55,19 @@ pub fn kick() {
     let cpu = (qemu.cpu)(0);
     if !cpu.is_null() {
         (qemu.kick)(cpu);
+    }
+}
+
+/// Makes `alarm` a timer that ends the vCPU's runs, from the `expire_time` on that its owner sets. QEMU calls `notified` when a timer
+/// of the guest's clock may be due. The guest must not have started, and `alarm` must never move.
+///
+/// The alarm has a list of its own, because QEMU logs an event whenever a timer of an idle guest becomes the first of its list, and a
+/// replay has no alarm.
+pub unsafe fn add_alarm(qemu: &Timers, alarm: *mut Timer, notified: unsafe extern "C" fn(Opaque, c_int)) {
+    // SAFETY: the group has a list for the guest's clock.
+    unsafe {
+        let mut group = [(qemu.timerlist_new)(GUEST_CLOCK, notified, null_mut()); 4];
+        (qemu.timer_init_full)(alarm, group.as_mut_ptr().cast(), GUEST_CLOCK, 1, EXTERNAL, None, null_mut());
+        (qemu.timer_mod_ns)(alarm, 0);
     }
 }

@@ -69,8 +69,7 @@ struct Chaos {
     /// Selects the subset of blocks, which has one in 2 to the power of the aim's rarity.
     salt: u32,
     rarities: [u32; 2],
-    /// The timer that ends the vCPU's run. It has a list of its own, because QEMU logs an event whenever a timer of an idle
-    /// guest becomes the first of its list, and a replay has no alarm.
+    /// The timer that ends the vCPU's run.
     alarm: Timer,
     /// The timer whose callback does the work. It is in QEMU's own list, but only until the vCPU's run has ended.
     visit: Timer,
@@ -126,12 +125,9 @@ fn state() -> Option<&'static mut Chaos> {
 
 unsafe extern "C" fn create_timers(_: *mut Notifier, _: Opaque) {
     let Some((qemu, chaos)) = Timers::get().zip(state()) else { return };
-    // SAFETY: this is QEMU's main thread, and the guest has not started. The group has a list for the guest's clock.
+    // SAFETY: this is QEMU's main thread, and the guest has not started.
     unsafe {
-        let mut group = [(qemu.timerlist_new)(GUEST_CLOCK, notified, null_mut()); 4];
-        let alarm = &raw mut chaos.alarm;
-        (qemu.timer_init_full)(alarm, group.as_mut_ptr().cast(), GUEST_CLOCK, 1, EXTERNAL, None, null_mut());
-        (qemu.timer_mod_ns)(alarm, 0);
+        budget::add_alarm(qemu, &raw mut chaos.alarm, notified);
         (qemu.timer_init_full)(
             &raw mut chaos.visit,
             null_mut(),

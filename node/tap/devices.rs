@@ -7,6 +7,8 @@ mod bottom_halves;
 mod nvme;
 mod shared_folder;
 
+pub use shared_folder::is_mounting_folder;
+
 use super::has_device;
 use super::internals::{Machine, Notifier, Opaque};
 use super::layout::{NVME, SHARED_FOLDERS};

@@ -2,7 +2,7 @@
 //! that way.
 
 use super::{dlsym, symbol_table};
-use core::ffi::{CStr, c_int, c_void};
+use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute_copy;
 use core::ops::Range;
 use core::ptr::null_mut;
@@ -14,7 +14,22 @@ unsafe extern "C" {
         extra: *mut *const [usize; 3],
         flags: c_int,
     ) -> c_int;
+    fn dl_iterate_phdr(
+        visit: unsafe extern "C" fn(&Library, usize, &mut *mut c_void) -> c_int,
+        result: &mut *mut c_void,
+    ) -> c_int;
+    fn dlopen(path: *const c_char, flags: c_int) -> *mut c_void;
 }
+
+/// The start of `struct dl_phdr_info`.
+#[repr(C)]
+struct Library {
+    address: usize,
+    path: *const c_char,
+}
+
+/// `RTLD_LAZY | RTLD_NOLOAD`.
+const IF_LOADED: c_int = 5;
 
 /// Makes `dladdr1` return the `Elf64_Sym`, whose last word is the size.
 const RTLD_DL_SYMENT: c_int = 1;
@@ -27,9 +42,24 @@ pub type Handler = extern "C" fn(*mut c_void, bool, c_int);
 pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
     // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
     unsafe {
-        let found = dlsym(null_mut(), name.as_ptr());
+        let mut found = dlsym(null_mut(), name.as_ptr());
+        let mut module = null_mut();
+        if found.is_null() && dl_iterate_phdr(open_accelerator, &mut module) != 0 {
+            found = dlsym(module, name.as_ptr());
+        }
         (!found.is_null()).then(|| transmute_copy(&found))
     }
+}
+
+/// Opens `library` if it is the module in which QEMU 7.2 has a part of TCG for x86 guests. Returns 1 if it is.
+unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: &mut *mut c_void) -> c_int {
+    // SAFETY: the path is NUL-terminated.
+    unsafe {
+        if CStr::from_ptr(library.path).to_bytes().windows(11).any(|part| part == b"/accel-tcg-") {
+            *module = dlopen(library.path, IF_LOADED);
+        }
+    }
+    (!module.is_null()).into()
 }
 
 /// Like [`symbol`], but also finds the symbol in a QEMU that exports nothing, unless that QEMU is stripped.

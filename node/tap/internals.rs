@@ -1,6 +1,6 @@
 //! The table of QEMU's functions and structures through which the tap drives devices and adds its own records.
 //!
-//! Everything here is the same in QEMU 7.2, 10.0 and 11.1 on 64-bit hosts. QEMU promises none of it, so the tap checks
+//! Unless noted, everything is the same in QEMU 7.2, 10.0 and 11.1 on 64-bit hosts. QEMU promises none of it, so the tap checks
 //! each layout that it can before the guest starts, and `heddle doctor` runs each device on each build.
 
 use super::exported::symbol;
@@ -12,22 +12,25 @@ pub type Opaque = *mut c_void;
 /// `QEMUBHFunc` and `QEMUTimerCB`.
 pub type Callback = unsafe extern "C" fn(Opaque);
 
-/// Defines a struct for each group of exported functions. Its `get` returns `None` if QEMU lacks one of them.
+/// Defines a struct for each group of exported functions. Its `get` returns `None` if QEMU lacks one of them. A second
+/// name is that of earlier versions.
 macro_rules! functions {
-    ($($(#[$doc:meta])* $group:ident { $($name:ident($($argument:ty),*) $(-> $out:ty)?;)* })*) => {$(
+    ($($(#[$doc:meta])* $group:ident { $($name:ident $(or $earlier:ident)? ($($argument:ty),*) $(-> $out:ty)?;)* })*) => {$(
         $(#[$doc])*
         pub struct $group {
             $(pub $name: unsafe extern "C" fn($($argument),*) $(-> $out)?,)*
         }
 
         impl $group {
-            /// The first call must come from QEMU's main thread, before another thread needs the functions.
+            /// The first call must end before another thread needs the functions.
             pub fn get() -> Option<&'static $group> {
                 static FOUND: SetOnce<Option<$group>> = SetOnce::new();
                 // SAFETY: the names end with their only NUL, and the table has the types that QEMU declares.
                 let find = || unsafe {
                     Some($group {$(
-                        $name: symbol(CStr::from_bytes_with_nul_unchecked(concat!(stringify!($name), "\0").as_bytes()))?,
+                        $name: [concat!(stringify!($name), "\0") $(, concat!(stringify!($earlier), "\0"))?]
+                            .iter()
+                            .find_map(|name| symbol(CStr::from_bytes_with_nul_unchecked(name.as_bytes())))?,
                     )*})
                 };
                 if FOUND.get().is_none() {
@@ -94,6 +97,35 @@ functions! {
         replay_has_events() -> bool;
         qemu_clock_notify(c_int);
     }
+    /// The parts of the vCPU thread's loop. QEMU 7.2 ignores the last argument of `icount_prepare_for_run`.
+    Cpus {
+        bql_lock_impl or qemu_mutex_lock_iothread_impl(*const c_char, c_int);
+        bql_unlock or qemu_mutex_unlock_iothread();
+        tcg_cpu_exec or tcg_cpus_exec(Opaque) -> c_int;
+        qemu_process_cpu_events_common or qemu_wait_io_event_common(Opaque);
+        replay_mutex_lock();
+        replay_mutex_unlock();
+        replay_has_events() -> bool;
+        icount_account_warp_timer();
+        icount_handle_deadline();
+        icount_prepare_for_run(Opaque, i64);
+        icount_update(Opaque);
+        icount_process_data(Opaque);
+        qemu_get_cpu(c_int) -> Opaque;
+        qemu_notify_event();
+        cpu_can_run(Opaque) -> bool;
+        cpu_is_stopped(Opaque) -> bool;
+        cpu_thread_is_idle(Opaque) -> bool;
+        cpu_work_list_empty(Opaque) -> bool;
+        cpu_handle_guest_debug(Opaque);
+        cpu_single_step(Opaque, c_int);
+        curr_cflags(Opaque) -> u32;
+        tlb_flush(Opaque);
+    }
+    /// The function with which that loop must clear a CPU's request to end its run. Before QEMU 10.2, the run clears it.
+    ExitRequests {
+        qemu_process_cpu_events(Opaque);
+    }
     /// The main loop's deferred work. QEMU 7.2 ignores the last argument of `qemu_bh_new_full`.
     BottomHalves {
         qemu_bh_new_full(Callback, Opaque, *const c_char, Opaque) -> *mut BottomHalf;
@@ -138,6 +170,23 @@ functions! {
 pub const BREAK_ICOUNT: &CStr = c"replay_break_icount";
 /// The table of the run states' names.
 pub const RUN_STATES: &CStr = c"RunState_lookup";
+
+/// The function that lists the reasons against record/replay, and the ends of the reason for several CPUs in QEMU 7.2 and later.
+pub const ADD_BLOCKER: &CStr = c"replay_add_blocker";
+pub const CPU_BLOCKERS: [&[u8]; 2] = [b"'smp'", b"multiple CPUs"];
+/// The function that returns the message of such a reason.
+pub const ERROR_MESSAGE: &CStr = c"error_get_pretty";
+/// The variable with the function through which QEMU waits on condition variables.
+pub const WAIT_HOOK: &CStr = c"qemu_cond_wait_func";
+/// The thread-local variable with the CPU that is running.
+pub const CURRENT_CPU: &CStr = c"current_cpu";
+/// `CF_SINGLE_STEP`, the bit of `curr_cflags` for a CPU that a debugger steps.
+pub const IS_STEPPING: u32 = 0x800;
+/// `EXCP_INTERRUPT`, `EXCP_DEBUG`, `EXCP_HALTED` and `EXCP_YIELD`, which are results of `tcg_cpu_exec`.
+pub const EXIT_INTERRUPT: c_int = 0x10000;
+pub const EXIT_DEBUG: c_int = 0x10002;
+pub const EXIT_HALTED: c_int = 0x10003;
+pub const EXIT_YIELD: c_int = 0x10004;
 
 /// `Notifier`.
 #[repr(C)]

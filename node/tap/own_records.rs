@@ -1,4 +1,4 @@
-//! Writes and reads the records that the tap adds to QEMU's log for devices and monitor commands.
+//! Writes and reads the records that the tap adds to QEMU's log for devices, monitor commands and switches of CPUs.
 //!
 //! They have the form of QEMU's record for random bytes, so that every decoder of the log accepts them. The tag takes
 //! the place of the result, and `replay-engine/qemu/src/tap_record.rs` knows the same tags.

@@ -3,7 +3,7 @@
 use super::layout::Stage;
 use super::semihosting::{self, records};
 use super::{
-    AT, END, EOF, File, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, header, is_log,
+    AT, END, EOF, File, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus, header, is_log,
     is_recording, overlays, read_byte, sleep, thread, write,
 };
 use core::ffi::{c_int, c_long, c_void};
@@ -86,6 +86,7 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     AT.store(at, Ordering::Relaxed);
     IS_AT_EOF.store(0, Ordering::Relaxed);
     sleep::log_moved();
+    cpus::snapshot_at(at);
     // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
     // next byte.
     MARKED_NEXT.store(u64::MAX, Ordering::Relaxed);
@@ -107,7 +108,9 @@ pub unsafe extern "C" fn ftell(file: *mut File) -> c_long {
     }
     // QEMU is saving a snapshot, which must not separate a request from its record.
     records::end_request();
-    AT.load(Ordering::Relaxed) as c_long
+    let at = AT.load(Ordering::Relaxed);
+    cpus::snapshot_at(at);
+    at as c_long
 }
 
 #[unsafe(no_mangle)]

@@ -181,11 +181,13 @@ macro_rules! next {
 }
 
 mod after_event;
+mod blockers;
 mod budget;
 mod chaos;
 mod chardev;
 mod condition;
 mod console;
+mod cpus;
 mod deadlock;
 mod debugger;
 mod devices;
@@ -210,6 +212,7 @@ mod reset;
 mod runtime;
 mod semihosting;
 mod sleep;
+mod slices;
 mod stream;
 mod symbol_table;
 #[cfg(target_arch = "x86_64")]

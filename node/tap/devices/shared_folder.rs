@@ -21,7 +21,6 @@ use crate::own_records::{self, Tag};
 use crate::runtime::fail;
 use crate::semihosting::records::end_request;
 use crate::{PROT_READ_WRITE, VCPU, heap, is_recording, mmap64, thread};
-use core::ffi::c_void;
 use core::mem::transmute;
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, Ordering};
@@ -183,13 +182,9 @@ unsafe extern "C" fn on_reply(pdu: *mut Pdu) {
     REPLY_BYTES.store(unsafe { (*pdu).reply_bytes }.min(UNANSWERED - 1), Ordering::Relaxed);
 }
 
-/// Replaces GLib's `g_slist_prepend`, to drop the migration blocker that the server adds when the guest mounts a folder.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn g_slist_prepend(list: Opaque, data: Opaque) -> Opaque {
-    if IS_ATTACHING.load(Ordering::Relaxed) && thread() == VCPU {
-        return list;
-    }
-    next!(c"g_slist_prepend", fn(Opaque, Opaque) -> Opaque, list, data)
+/// Returns whether the caller is the server, while the guest mounts a folder. The server then adds a migration blocker.
+pub fn is_mounting_folder() -> bool {
+    IS_ATTACHING.load(Ordering::Relaxed) && thread() == VCPU
 }
 
 /// Logs a reply, and returns its length.

@@ -21,6 +21,8 @@ pub enum TapRecord {
     MonitorCommand = u32::from_be_bytes(*b"HDMC"),
     /// The start of a reset. Only the tap needs it, so a log for plain QEMU omits it.
     Reset = u32::from_be_bytes(*b"HDRS"),
+    /// A switch of CPUs; see [`Body::next_cpu`].
+    Switch = heddle_proto::qemu::SWITCH_TAG,
 }
 
 impl TapRecord {
@@ -28,7 +30,7 @@ impl TapRecord {
     pub fn from_event(body: &Body) -> Option<(TapRecord, &[u8])> {
         use TapRecord::*;
         let Body::Qemu(QemuEvent::Random { result, data }) = body else { return None };
-        let mut kinds = [HostCall, Reply, StoredReply, NvmeWrite, MonitorCommand, Reset].into_iter();
+        let mut kinds = [HostCall, Reply, StoredReply, NvmeWrite, MonitorCommand, Reset, Switch].into_iter();
         Some((kinds.find(|kind| *kind as u32 == *result)?, data))
     }
 

@@ -314,6 +314,17 @@ impl Ring {
         self.set(at!(devices), bits)
     }
 
+    /// Tells the tap how many CPUs the guest has, and which of them runs first.
+    pub(super) fn set_cpus(&self, count: u32, running: u8) -> Result<()> {
+        self.set(at!(cpus), count.into())?;
+        self.set(at!(running_cpu), running.into())
+    }
+
+    /// Returns the CPU whose turn it is.
+    pub(crate) fn running_cpu(&self) -> Result<u8> {
+        Ok(self.read_u64(at!(running_cpu))? as u8)
+    }
+
     /// Returns the monitor commands that the tap has intercepted.
     pub(crate) fn monitor_commands(&self) -> Result<MonitorCommands> {
         self.read_u64(at!(monitor_commands)).map(MonitorCommands)

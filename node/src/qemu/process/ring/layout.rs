@@ -97,6 +97,10 @@ pub struct Header {
     pub has_had_debugger: AtomicU64,
     /// Tap: whether the tap keeps QEMU from reading more input than a port has room for. The first input sets this.
     pub paces_input: AtomicU64,
+    /// Node: the number of the guest's CPUs.
+    pub cpus: AtomicU64,
+    /// Tap: the CPU whose turn it is. The node sets the first value.
+    pub running_cpu: AtomicU64,
 }
 
 /// The guest has 9p devices.
