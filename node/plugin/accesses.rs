@@ -2,6 +2,7 @@
 
 use crate::Hits;
 use crate::changes::{Changes, Step};
+use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit};
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
 use alloc::boxed::Box;
@@ -162,7 +163,7 @@ impl Accesses {
         }
         let read = |skipped, bytes| self.qemu.value(access, virtual_address, offset + skipped, bytes);
         let Some(hit) = self.filter.select(
-            RawHit::new(kind, end.saturating_sub(site.left), 0, site.pc),
+            RawHit::new(kind, end.saturating_sub(site.left), running(), site.pc),
             (address, bytes),
             read,
         ) else {

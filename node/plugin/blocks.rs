@@ -4,6 +4,7 @@
 //! icount in every block would be slow. The plugin therefore adds up the blocks' lengths, and asks only if the next
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
+use crate::cpus::running;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
@@ -32,6 +33,7 @@ static mut STATE: *mut Blocks = null_mut();
 
 /// The part of a translated block that lies in one function. It is never freed, because QEMU does not say when it
 /// discards a block.
+#[derive(Default)]
 struct Segment {
     pc: u64,
     end: u64,
@@ -78,6 +80,13 @@ struct ClockReading {
     step_ns: i64,
 }
 
+/// The position of a CPU while another runs.
+#[derive(Clone, Copy)]
+struct Waiting {
+    cursor: Cursor,
+    lists_call: bool,
+}
+
 pub struct Blocks {
     /// The segment that is executing, and the icount at its start.
     current: &'static Segment,
@@ -91,6 +100,12 @@ pub struct Blocks {
     span: SpanFacts,
     /// The index of the first trap in `span` that has not been handled.
     next_trap: usize,
+    /// The number of switches of CPUs that have been handled.
+    switches: usize,
+    /// The CPUs other than the running one that have had a turn.
+    waiting: BTreeMap<u8, Waiting>,
+    /// The segments without instructions at which turns have started, by address.
+    starts: BTreeMap<u64, &'static Segment>,
     /// QEMU's account of the traps, if the node has asked for one.
     trap_log: Option<GrowingFile>,
     /// Whether the job lists the next call, because it is the first after a trap or a return from one.
@@ -112,6 +127,13 @@ pub struct Blocks {
     idle_ns: i64,
 }
 
+impl Waiting {
+    /// Returns the position of a CPU that has not run yet.
+    fn new(cpu: u8, job: &Job, span: &SpanFacts) -> Waiting {
+        Waiting { cursor: Cursor::new(cpu.into(), span.from == 0), lists_call: job.goal == Goal::Handlers }
+    }
+}
+
 pub fn start(blocks: &'static mut Blocks) {
     // SAFETY: QEMU calls the plugin on one thread at a time.
     unsafe { STATE = blocks };
@@ -126,17 +148,22 @@ pub fn state() -> Option<&'static mut Blocks> {
 impl Blocks {
     pub fn new(qemu: Qemu, job: Job, span: SpanFacts, mut hits: Hits) -> Blocks {
         let take_hits = || core::mem::replace(&mut hits, Hits::new(job.window, |_| {}));
-        let races = (job.goal == Goal::Races).then(take_hits).map(RaceDetector::new);
+        let mut races = (job.goal == Goal::Races).then(take_hits).map(RaceDetector::new);
+        races.iter_mut().for_each(|races| races.run_on(span.first_cpu, span.from));
+        let Waiting { cursor, lists_call } = Waiting::new(span.first_cpu, &job, &span);
         Blocks {
             current: segment(&[], 0, Exit::Halt, 0, None),
             icount: span.from,
             log_offset: None,
-            cursor: Cursor::new(0, span.from == 0),
+            cursor,
             qemu,
             tree: CallTree::new(job.window),
             next_trap: 0,
+            switches: 0,
+            waiting: BTreeMap::new(),
+            starts: BTreeMap::new(),
             trap_log: GrowingFile::open(c"observer-traps"),
-            lists_call: job.goal == Goal::Handlers,
+            lists_call,
             has_returned: false,
             calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
@@ -205,11 +232,42 @@ impl Blocks {
         });
         SpanCounts {
             nodes: core::mem::replace(&mut self.tree, CallTree::new(self.job.window)).into_nodes(),
-            ends: Vec::from_iter(self.cursor.end()),
+            ends: self
+                .waiting
+                .values()
+                .map(|cpu| &cpu.cursor)
+                .chain([&self.cursor])
+                .filter_map(Cursor::end)
+                .collect(),
             executed: executed.filter(|code| code.count > 0).collect(),
             guest_ns: self.guest_ns.max(0) as u64,
             idle_ns: self.idle_ns.max(0) as u64,
         }
+    }
+
+    /// Ends the turn of the running CPU, whose next instruction is at `pc`.
+    pub fn end_turn(&mut self, pc: u64) {
+        self.leave_at(self.qemu.paused_icount(), pc, self.traps_of_turn());
+        self.arrive(pc, self.job.function_at(pc).function);
+        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
+        self.switches += 1;
+    }
+
+    /// Starts the turn of the running CPU, whose next instruction is at `pc`.
+    pub fn start_turn(&mut self, pc: u64) {
+        let cpu = running();
+        let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
+        self.cursor = resumed.cursor;
+        self.lists_call = resumed.lists_call;
+        let empty = || &*Box::leak(Box::new(Segment { pc, end: pc, exit: Exit::Halt, ..Segment::default() }));
+        self.current = self.starts.entry(pc).or_insert_with(empty);
+        self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
+        self.arrive(pc, self.job.function_at(pc).function);
+    }
+
+    /// Returns the number of traps up to the end of the running CPU's turn.
+    fn traps_of_turn(&self) -> usize {
+        self.span.switches.get(self.switches).map_or(self.span.traps.len(), |[traps]| *traps as usize)
     }
 
     /// Returns the icount of the running instruction, which has this index in the block at address `block`.
@@ -233,14 +291,7 @@ impl Blocks {
             }
             self.leave(next.pc);
         }
-        if core::mem::take(&mut self.has_returned)
-            && let Some(races) = &mut self.races
-        {
-            races.leave_handler(next.pc, next.pc == next.function, self.icount);
-        }
-        if !self.cursor.continues_in(next.function) {
-            self.enter(next.pc, next.function);
-        }
+        self.arrive(next.pc, next.function);
         if next.count.replace(next.count.get() + 1) == 0 {
             next.first_icount.set(self.icount);
         }
@@ -248,6 +299,19 @@ impl Blocks {
             self.log_offset = None;
         }
         self.current = next;
+    }
+
+    /// Completes the jump, call, return or trap that leads to `pc`.
+    #[inline(always)]
+    fn arrive(&mut self, pc: u64, function: u64) {
+        if core::mem::take(&mut self.has_returned)
+            && let Some(races) = &mut self.races
+        {
+            races.leave_handler(pc, pc == function, self.icount);
+        }
+        if !self.cursor.continues_in(function) {
+            self.enter(pc, function);
+        }
     }
 
     /// Counts all instructions of the current segment.
@@ -268,7 +332,10 @@ impl Blocks {
             self.has_returned = current.exit == Exit::TrapReturn;
             if current.exit == Exit::Trap {
                 let continuation = Continuation::at([current.end; 2]);
-                self.enter_handler(RawHit::new(Kind::Exception, self.icount, 0, current.pc), continuation);
+                self.enter_handler(
+                    RawHit::new(Kind::Exception, self.icount, running(), current.pc),
+                    continuation,
+                );
             }
         }
     }
@@ -284,7 +351,7 @@ impl Blocks {
         };
         self.lists_call = kind != Kind::Call;
         let pc = self.current.address_after(self.current.sizes.len() - 1);
-        self.hits.push(RawHit { related, ..RawHit::new(kind, self.icount - 1, 0, pc) });
+        self.hits.push(RawHit { related, ..RawHit::new(kind, self.icount - 1, running(), pc) });
     }
 
     #[inline(never)]
@@ -293,7 +360,7 @@ impl Blocks {
         if !self.tree.enter(&mut self.cursor, pc, function, self.icount) || function == NO_FUNCTION {
             return;
         }
-        let call = || RawHit { related, ..RawHit::new(Kind::Call, self.icount, 0, pc) };
+        let call = || RawHit { related, ..RawHit::new(Kind::Call, self.icount, running(), pc) };
         if let Some(calls) = &mut self.calls {
             calls.push(function, call());
         }
@@ -307,7 +374,7 @@ impl Blocks {
     fn synchronize(&mut self, next: &Segment) {
         self.log_offset = Some(self.qemu.log_offset());
         let end = self.qemu.icount_after_block();
-        let traps = &self.span.traps[self.next_trap..];
+        let traps = &self.span.traps[self.next_trap..self.traps_of_turn()];
         let due = |icount: u64| traps.partition_point(|[at, _]| *at <= icount);
         // To raise an exception, a replay runs the faulting instruction in a block of its own, which it does not count.
         let is_faulting = next.left() == 1
@@ -362,9 +429,9 @@ impl Blocks {
         let mut pending = Vec::new();
         for &[icount, is_interrupt] in &self.span.traps[traps] {
             let hit = match (is_interrupt != 0, is_whole) {
-                (true, _) => RawHit::new(Kind::Interrupt, icount, 0, last_pc),
-                (false, true) => RawHit::new(Kind::Exception, icount.saturating_sub(1), 0, last_pc),
-                (false, false) => RawHit::new(Kind::Exception, icount, 0, stopped_at),
+                (true, _) => RawHit::new(Kind::Interrupt, icount, running(), last_pc),
+                (false, true) => RawHit::new(Kind::Exception, icount.saturating_sub(1), running(), last_pc),
+                (false, false) => RawHit::new(Kind::Exception, icount, running(), stopped_at),
             };
             let position = logged.iter().position(|trap| trap.is_interrupt == (is_interrupt != 0));
             pending.push((hit, position.map(|position| logged.remove(position))));

@@ -4,6 +4,7 @@
 //! The memory is compared with its copy before each *step*. A step is a block, or a single instruction if the node has
 //! asked where exactly a change happens. A large range is compared only after every few steps.
 
+use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::job::{Job, SpanFacts};
 use crate::observe::shadow::{Comparison, Ram, Shadow};
@@ -42,6 +43,8 @@ pub struct Changes {
     log_offset: u64,
     compared_at: u64,
     previous: Step,
+    /// The CPU that has executed that step.
+    cpu: u8,
 }
 
 /// The guest's RAM, whose locations are addresses in QEMU's process.
@@ -78,6 +81,7 @@ impl Changes {
             countdown: 1,
             log_offset: 0,
             compared_at: span.from,
+            cpu: span.first_cpu,
             span,
             previous: Step::default(),
         }
@@ -117,6 +121,7 @@ impl Changes {
     #[inline(always)]
     pub fn begin(&mut self, step: Step) {
         self.previous = step;
+        self.cpu = running();
     }
 
     /// Takes the first copy.
@@ -159,7 +164,8 @@ impl Changes {
     /// Returns the hit for a change since the start of the previous step, or `None` if its instruction is uncertain.
     fn cause(&self, icount: u64, has_trapped: bool) -> Option<RawHit> {
         let Step { length, last_pc, writes_directly, is_host_call } = self.previous;
-        let hit = |kind, pc| Some(RawHit::new(kind, icount.saturating_sub(1).max(self.span.from), 0, pc));
+        let hit =
+            |kind, pc| Some(RawHit::new(kind, icount.saturating_sub(1).max(self.span.from), self.cpu, pc));
         match () {
             () if writes_directly => hit(Kind::Write, last_pc),
             () if self.span.inputs.binary_search(&[icount]).is_ok() => hit(Kind::UnseenWrite, 0),

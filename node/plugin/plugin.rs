@@ -13,8 +13,8 @@
 //!
 //! A recording with a chaos seed has no job. The node then sets `HEDDLE_PLUGIN_API`, and the plugin only serves the tap.
 //!
-//! Like the tap, the plugin has no standard library, so that it loads with any glibc. QEMU has one CPU, and calls the
-//! plugin only on that CPU's thread, or while the CPU is paused.
+//! Like the tap, the plugin has no standard library, so that it loads with any glibc. One thread runs all CPUs, and QEMU
+//! calls the plugin only on that thread, or while it is paused.
 
 #![no_std]
 
@@ -24,10 +24,12 @@ mod accesses;
 mod blocks;
 mod changes;
 mod chaos;
+mod cpus;
 mod qemu;
 mod races;
 mod runtime;
 mod summarizer;
+mod switches;
 
 // The node uses the other halves of these modules.
 #[allow(dead_code)]
@@ -125,6 +127,7 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
 fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     let (job, span) = runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
     let qemu = Qemu::find(info)?;
+    switches::start(span.first_cpu)?;
     runtime::create_output(c"observer-hits");
     let hits: Hits = HitLog::new(job.window, runtime::write_output);
     let api_version = span.api_version;

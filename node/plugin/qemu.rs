@@ -1,5 +1,6 @@
 //! The functions of QEMU that the plugin calls: its plugin API, and a few internal functions that give the icount.
 
+use crate::cpus::running;
 use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
 use crate::observe::operands::{ArmState, Operand, operand};
@@ -279,13 +280,13 @@ impl Qemu {
         // SAFETY: the CPU is paused or this is its thread, and `current_cpu` is restored before QEMU can read it again.
         unsafe {
             if let Some(physical_page) = self.physical_page {
-                let page = physical_page((self.cpu)(0), address / PAGE * PAGE);
+                let page = physical_page((self.cpu)(running().into()), address / PAGE * PAGE);
                 return (page != u64::MAX).then_some((page / PAGE * PAGE) | (address % PAGE));
             }
             let physical_address = self.physical_address?;
             let mut physical = 0;
             let current_cpu: *mut Handle = symbol(c"current_cpu").ok()?;
-            let previous = current_cpu.replace((self.cpu)(0));
+            let previous = current_cpu.replace((self.cpu)(running().into()));
             let is_mapped = physical_address(address, &mut physical);
             current_cpu.write(previous);
             is_mapped.then_some(physical)
@@ -306,7 +307,9 @@ impl Qemu {
     pub fn system_register(&self, address: u64) -> u32 {
         let mut value = [0; 4];
         // SAFETY: the buffer has the given length.
-        unsafe { (self.read_virtual)((self.cpu)(0), address, value.as_mut_ptr(), value.len(), false) };
+        unsafe {
+            (self.read_virtual)((self.cpu)(running().into()), address, value.as_mut_ptr(), value.len(), false)
+        };
         u32::from_le_bytes(value)
     }
 

@@ -119,12 +119,19 @@ pub fn create_output(path: &CStr) {
 
 /// Appends to the output file.
 pub fn write_output(bytes: &[u8]) {
-    if write_all(OUTPUT.load(Relaxed), bytes).is_none() && !HAS_FAILED.swap(true, Relaxed) {
-        print_error(b"Heddle's plugin cannot write its results; the temporary directory may be full\n");
+    if write_all(OUTPUT.load(Relaxed), bytes).is_none() {
+        fail(b"Heddle's plugin cannot write its results; the temporary directory may be full\n");
     }
 }
 
-/// Returns whether any output was lost.
+/// Notes that the results are incomplete, and prints the first such reason.
+pub fn fail(reason: &[u8]) {
+    if !HAS_FAILED.swap(true, Relaxed) {
+        print_error(reason);
+    }
+}
+
+/// Returns whether the results are incomplete.
 pub fn has_failed() -> bool {
     HAS_FAILED.load(Relaxed)
 }

@@ -5,6 +5,7 @@
 
 mod page;
 
+use crate::cpus::running;
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::job::{SpanFacts, Variables};
 use crate::observe::ranges::{PAGE, WORD};
@@ -179,7 +180,7 @@ impl Summarizer {
             address,
             bytes: bytes as u32,
             value: Some(value),
-            ..RawHit::new(Kind::Write, icount, 0, site.pc)
+            ..RawHit::new(Kind::Write, icount, running(), site.pc)
         })
     }
 

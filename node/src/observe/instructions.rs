@@ -1,9 +1,10 @@
 //! Recognizes the instructions that change the call stack or wait for an interrupt.
 
 /// The way in which execution leaves a basic block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
     /// A jump, or the next instruction.
+    #[default]
     Jump,
     /// A call.
     Call,

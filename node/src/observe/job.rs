@@ -72,6 +72,10 @@ pub struct SpanFacts {
     pub to: u64,
     /// The icount of each trap in the log, and 1 for an interrupt or 0 for an exception.
     pub traps: Vec<[u64; 2]>,
+    /// The CPU that runs at the start of the span.
+    pub first_cpu: u8,
+    /// The number of traps before each switch of CPUs.
+    pub switches: Vec<[u64; 1]>,
     /// The icounts at which the log has input from the host, which a device may write to memory.
     pub inputs: Vec<[u64; 1]>,
 }
@@ -107,8 +111,11 @@ impl Job {
             words.push(list.len() as u64);
             words.extend(list.as_flattened());
         }
-        words.push(span.inputs.len() as u64);
-        words.extend(span.inputs.as_flattened());
+        for list in [&span.inputs, &span.switches] {
+            words.push(list.len() as u64);
+            words.extend(list.as_flattened());
+        }
+        words.push(span.first_cpu.into());
         words.push(self.summarized.is_some().into());
         for ranges in self.summarized.iter().flat_map(|variables| [&variables.pages, &variables.words]) {
             words.push(ranges.as_slice().len() as u64);
@@ -142,6 +149,8 @@ impl Job {
         let functions = split_list(&mut rest)?.to_vec();
         let doubts = split_list(&mut rest)?.to_vec();
         let inputs = split_list(&mut rest)?.to_vec();
+        let switches = split_list(&mut rest)?.to_vec();
+        let first_cpu = *rest.split_off_first()? as u8;
         let is_summarized = *rest.split_off_first()? != 0;
         let mut ranges = || Some(split_list(&mut rest)?.iter().map(|[start, end]| *start..*end).collect());
         let summarized =
@@ -170,6 +179,8 @@ impl Job {
             from: span_from,
             to,
             traps,
+            first_cpu,
+            switches,
             inputs,
         };
         Some((Job { goal, window, functions, doubts, summarized }, span))
