@@ -29,7 +29,7 @@ pub struct GdbTarget {
     pub icount: u64,
     /// The program counter.
     pub pc: u64,
-    /// The current hart, if the guest runs on a built-in machine with several harts.
+    /// The current hart, if the guest has several.
     pub hart: Option<u32>,
     /// The disassembled instruction at the program counter.
     pub instruction: String,

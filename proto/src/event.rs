@@ -244,6 +244,14 @@ impl Body {
         }
     }
 
+    /// Returns the CPU that runs next, if this is a switch between the CPUs of a QEMU guest.
+    pub fn next_cpu(&self) -> Option<u8> {
+        match self {
+            Body::Qemu(QemuEvent::Random { result: crate::qemu::SWITCH_TAG, data }) => data.first().copied(),
+            _ => None,
+        }
+    }
+
     /// Returns whether this is a check or digest event. Such events only verify the state and do not affect
     /// the guest.
     pub fn is_mark(&self) -> bool {

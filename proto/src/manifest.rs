@@ -220,6 +220,14 @@ impl Manifest {
         }
     }
 
+    /// Returns the number of the guest's CPUs.
+    pub fn cpus(&self) -> u32 {
+        match &self.emulator {
+            EmulatorSpec::Builtin { machine, .. } => machine.harts,
+            EmulatorSpec::Qemu(spec) => spec.cpus(),
+        }
+    }
+
     /// Encodes the manifest as JSON.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a manifest has string keys only")

@@ -136,6 +136,15 @@ pub const SHUTDOWN_CAUSES: [&str; 12] = [
     "reserved",
 ];
 
+/// The `result` of a [`QemuEvent::Random`] that stands for a switch of CPUs. Its one byte is the number of the next CPU.
+pub const SWITCH_TAG: u32 = u32::from_be_bytes(*b"HDCP");
+
+/// Returns the number of CPUs of a recorded command line.
+pub fn cpu_count(arguments: &[String]) -> u32 {
+    let values = arguments.windows(2).filter(|pair| pair[0] == "-smp");
+    values.filter_map(|pair| pair[1].split(',').next()?.parse().ok()).next_back().unwrap_or(1)
+}
+
 impl QemuEvent {
     /// The number of QEMU event kinds.
     pub const KINDS: usize = 16;
@@ -291,6 +300,9 @@ impl fmt::Display for QemuEvent {
             QemuEvent::CharReadAllError { error } => write!(f, "{name} {}", *error as i32),
             QemuEvent::AudioOut { played } => write!(f, "{name} {played} samples"),
             QemuEvent::AudioIn { position } => write!(f, "{name} at {position}"),
+            QemuEvent::Random { result: SWITCH_TAG, data } if data.len() == 1 => {
+                write!(f, "switch to CPU {}", data[0])
+            }
             QemuEvent::Random { result, data } => {
                 write!(f, "{name} {} bytes, returned {}", data.len(), *result as i32)
             }
@@ -332,6 +344,11 @@ pub struct QemuSpec {
 }
 
 impl QemuSpec {
+    /// Returns the number of CPUs.
+    pub fn cpus(&self) -> u32 {
+        cpu_count(&self.arguments)
+    }
+
     /// Returns whether this version of QEMU is known to omit the pending timer from a snapshot of a RISC-V guest.
     pub fn omits_riscv_timer(&self) -> bool {
         self.version

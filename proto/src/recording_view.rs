@@ -44,7 +44,7 @@ pub struct RecordingView {
     pub epoch: u64,
     /// The emulator build that made the recording.
     pub build: String,
-    /// The number of harts of the built-in machine, or `None` for a QEMU recording.
+    /// The number of harts (CPUs), or `None` for a QEMU recording with one.
     pub harts: Option<u32>,
     /// The recording's labels.
     ///
@@ -147,7 +147,7 @@ impl RecordingView {
             snapshots: Snapshots::Count(row.snapshots.len()),
             epoch: row.epoch,
             build: manifest.build.clone(),
-            harts: manifest.builtin().map(|(machine, _)| machine.harts),
+            harts: Some(manifest.cpus()).filter(|cpus| *cpus > 1 || manifest.builtin().is_some()),
             labels: Self::visible_labels(&manifest.labels),
             created_unix_ms: manifest.created_unix_ms,
             archived: row.archived.as_ref().map(|archived| ArchivedView {

@@ -19,6 +19,11 @@ pub struct StandInOptions {
     /// stand-in.
     #[arg(long)]
     pub strict: bool,
+    /// Give each guest the CPUs that its `-smp` asks for, up to 8. Without this option, a guest has one CPU.
+    ///
+    /// The CPUs take turns on one host thread. This works for x86_64, aarch64 and riscv64.
+    #[arg(long)]
+    pub smp: bool,
 }
 
 /// The arguments of `heddle exec`.

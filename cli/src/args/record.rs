@@ -26,8 +26,8 @@ pub enum Record {
     Builtin(Box<RecordBuiltin>),
     /// Record a guest in QEMU.
     ///
-    /// Give your usual QEMU command line after `--`. Heddle adds the options for recording. The guest runs with one CPU
-    /// and without KVM. Use `heddle doctor` to check that a QEMU can record and replay.
+    /// Give your usual QEMU command line after `--`. Heddle adds the options for recording. The guest runs without KVM,
+    /// and with one CPU unless you pass --smp. Use `heddle doctor` to check that a QEMU can record and replay.
     Qemu(Box<RecordQemu>),
 }
 
@@ -167,6 +167,12 @@ pub struct RecordQemu {
     /// `heddle index`.
     #[arg(long, default_value = "0", value_name = "COUNT", value_parser = parse_count)]
     pub snapshot_every: u64,
+    /// Number of CPUs, up to 8, for an x86_64, aarch64 or riscv64 guest. Without this option, the guest has one CPU.
+    ///
+    /// The CPUs take turns on one host thread, so more CPUs do not make the guest faster. A `-smp` with the same number
+    /// keeps its sockets, cores and threads, and any other is replaced.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
+    pub smp: Option<u32>,
     /// Skip the final snapshot. Replays then check the events at the end of the recording, but not the final state.
     #[arg(long)]
     pub no_last_snapshot: bool,

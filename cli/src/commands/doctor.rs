@@ -7,7 +7,7 @@ use crate::local::serve::find_qemu_builds;
 use crate::output;
 use anyhow::Result;
 use heddle_node::builtin::execution::is_jit_disabled;
-use heddle_node::qemu::doctor::{DEVICES, has_guest, run_checks, save_results};
+use heddle_node::qemu::doctor::{DEVICES, SEVERAL_CPUS, has_guest, run_checks, save_results};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::process::sandbox;
 use heddle_replay_engine::Build;
@@ -101,7 +101,7 @@ async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
         Err(reason) if check.is_inconclusive => {
             view(check.name.to_string(), State::Untested, reason.to_string())
         }
-        Err(reason) if DEVICES.contains(&check.name) => {
+        Err(reason) if DEVICES.contains(&check.name) || check.name == SEVERAL_CPUS => {
             view(check.name.to_string(), State::Missing, reason.to_string())
         }
         Err(reason) => view(check.name.to_string(), State::Off, reason.to_string()),

@@ -22,7 +22,7 @@ use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
 use heddle_node::user_settings::close_inherited_files;
 use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
-use heddle_qemu::command::{PlanMode, StdinUse};
+use heddle_qemu::command::{Cpus, PlanMode, StdinUse};
 use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
@@ -130,9 +130,10 @@ impl Recorder {
     async fn plan(&self, arguments: &[String]) -> Result<Planned> {
         let command = [&[self.script.qemu.display().to_string()], arguments].concat();
         let run_dir = self.script.run_dir.clone();
+        let cpus = if self.script.settings.keeps_cpus { Cpus::AsGiven } else { Cpus::One };
         let planning = move || {
             pending_writes::wait(run_dir.as_deref());
-            record::plan(&command, true, PlanMode::StandIn)
+            record::plan(&command, true, PlanMode::StandIn, cpus)
         };
         let planned = tokio::task::spawn_blocking(planning).await??;
         let plan = &planned.plan;

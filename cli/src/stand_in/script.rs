@@ -40,6 +40,8 @@ pub struct Settings {
     pub labels: BTreeMap<String, String>,
     /// Whether to fail instead of running a guest that cannot be recorded.
     pub is_strict: bool,
+    /// Whether a guest may have several CPUs.
+    pub keeps_cpus: bool,
     /// The variables that the recorder needs, even if the harness changes or clears the environment.
     pub environment: BTreeMap<String, String>,
     /// The QEMU programs at whose paths the harness finds stand-ins.
@@ -62,6 +64,7 @@ impl Settings {
             tls: tls.map(absolute).transpose()?,
             labels: parse_labels(&options.labels)?,
             is_strict: options.strict,
+            keeps_cpus: options.smp,
             ..Settings::default()
         })
     }
@@ -122,6 +125,7 @@ impl Script {
         if let Some(run) = run_dir.as_deref().and_then(Settings::load) {
             let own = std::mem::replace(&mut script.settings, run);
             script.settings.is_strict |= own.is_strict;
+            script.settings.keeps_cpus |= own.keeps_cpus;
             for (key, value) in own.labels {
                 script.settings.labels.entry(key).or_insert(value);
             }

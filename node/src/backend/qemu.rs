@@ -13,6 +13,7 @@ use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
 use crate::qemu::compare::{self, Side};
+use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
 use crate::qemu::install::firmware::MachineError;
 use crate::qemu::paused::{self, Paused};
@@ -325,6 +326,9 @@ async fn requested_build(
 async fn fetch(recording: &Recording, build: &QemuBuild, bounds: SpanBounds) -> Result<QemuSpan> {
     let context = &recording.context;
     context.require_check(build, "replay")?;
+    if recording.manifest.cpus() > 1 {
+        context.require_check(build, SEVERAL_CPUS)?;
+    }
     if !bounds.snapshot_root.is_empty() {
         context.require_check(build, "restore")?;
     }

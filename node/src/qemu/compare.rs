@@ -231,7 +231,7 @@ fn search_pass(
                 let is_equal = if compares_snapshots {
                     is_state_equal(a, &mut x, &mut y, inputs)?
                 } else {
-                    x.registers()? == y.registers()?
+                    x.all_registers()? == y.all_registers()?
                 };
                 if is_equal {
                     equal_at = next;
@@ -368,6 +368,7 @@ fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64
     let (_, reached_b) = advance_both(&mut x, &mut y, hi - 1)?;
     let before = x.registers()?;
     let instruction = x.instruction(&before);
+    let hart = x.cpu_for_report();
     if !matches!(reached_b, Reached::Exited(_)) {
         // Reading the registers can change them, so treat both sides alike.
         y.registers()?;
@@ -377,7 +378,7 @@ fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64
     let mut copies = vec![];
     let kind = match (&reached_a, &reached_b) {
         (Reached::Target, Reached::Target) => {
-            differs.extend(diff_registers(&x.registers()?, &y.registers()?));
+            differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
             if let Some((p, q)) = capture_both(&mut x, &mut y)? {
                 let (effects, input_copies) = classify_differences(a, &p, &q, inputs)?;
                 differs.extend(effects.lines(LINES_MAX));
@@ -388,7 +389,7 @@ fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64
         (_, Reached::Stuck(at)) => {
             differs
                 .push(format!("side B stands still at icount {at}, waiting for an event that does not come"));
-            differs.extend(diff_registers(&x.registers()?, &y.registers()?));
+            differs.extend(diff_registers(&x.all_registers()?, &y.all_registers()?));
             "stall"
         }
         (_, Reached::Exited(stderr)) => {
@@ -410,7 +411,7 @@ fn build_report(a: &Side, b: &Side, hi: u64, inputs: &Inputs, replayed: &mut u64
         icount: hi,
         event,
         pc: parse_pc(&before),
-        hart: None,
+        hart,
         instruction,
         differs,
         kind: kind.into(),

@@ -20,7 +20,7 @@ use heddle_proto::manifest::{Image, MANIFEST_VERSION};
 use heddle_proto::qemu::{QemuDisk, QemuSpec};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, EmulatorSpec, Event, Hash, Manifest, Position, QemuEvent, RecordingId};
-use heddle_qemu::command::{PlanMode, Target, plan};
+use heddle_qemu::command::{Cpus, PlanMode, Target, plan};
 use heddle_qemu::log::{Decoder, HEADER_BYTES};
 use heddle_store::StoreClient;
 use std::path::PathBuf;
@@ -38,10 +38,13 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The devices that the tap drives. Each has a check of the same name.
 pub const DEVICES: [&str; 2] = ["9p", "nvme"];
 
+/// The name of the check of a guest with two CPUs.
+pub const SEVERAL_CPUS: &str = "smp";
+
 /// The result of one check.
 #[derive(Clone, Debug)]
 pub struct Check {
-    /// The name of the check: `record` (which includes saving snapshots), `replay`, `restore`, or one of [`DEVICES`].
+    /// The name of the check: `record` (which includes saving snapshots), `replay`, `restore`, [`SEVERAL_CPUS`], or one of [`DEVICES`].
     pub name: &'static str,
     /// The duration of the check, or the reason why it failed.
     pub result: Result<Duration, String>,
@@ -146,15 +149,23 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
         );
         Ok(())
     };
+    let restore = |recorded: &TestRecording| {
+        verify(
+            recorded
+                .from_snapshot
+                .as_ref()
+                .map_err(|reason| anyhow!("QEMU cannot save snapshots: {reason}"))?,
+        )
+    };
     if run("replay", &mut || verify(&recorded.span)) {
-        run("restore", &mut || {
-            verify(
-                recorded
-                    .from_snapshot
-                    .as_ref()
-                    .map_err(|reason| anyhow!("QEMU cannot save snapshots: {reason}"))?,
-            )
-        });
+        let restores = run("restore", &mut || restore(&recorded));
+        if let Some(guest) = SelfTest::with_two_cpus(&build.arch) {
+            run(SEVERAL_CPUS, &mut || {
+                let recorded = record(build, guest.clone())?;
+                verify(&recorded.span)?;
+                if restores { restore(&recorded) } else { Ok(()) }
+            });
+        }
         for device in DEVICES {
             let Some(guest) = SelfTest::for_device(&build.arch, device, &std::env::temp_dir()) else { break };
             run(device, &mut || verify(&record(build, guest.clone())?.span));
@@ -166,7 +177,10 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
 fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording> {
     let SelfTest { image, arguments, snapshot_icounts: places, ends_with_output } = guest;
     let line = [arguments, vec!["-nic".into(), "none".into()]].concat();
-    let plan = plan(&line, Target { arch: &build.arch, dialect: build.dialect()?, mode: PlanMode::Strict })?;
+    let plan = plan(
+        &line,
+        Target { arch: &build.arch, dialect: build.dialect()?, mode: PlanMode::Strict, cpus: Cpus::AsGiven },
+    )?;
     let file =
         Image { hash: Hash::of(&image), bytes: image.len() as u64, index: Hash::ZERO, name: "guest".into() };
     let disk = QemuDisk { image: file.clone(), format: "raw".into(), guest_bytes: file.bytes };
@@ -202,6 +216,7 @@ fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording> {
     );
     let mut events: Vec<Event> = vec![];
     let mut saved: Vec<&str> = vec![];
+    let mut middle_cpu = None;
     let mut stopwatch = process.stopwatch();
     while saved.len() < places.len() {
         process.tail()?;
@@ -214,6 +229,7 @@ fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording> {
             process.stopper()?.stop_guest(&mut qmp)?;
             if !blocked.is_empty() || qmp.try_save(name)? {
                 saved.push(name);
+                middle_cpu.get_or_insert(process.ring.running_cpu()?);
             }
             if saved.len() < places.len() {
                 if qmp.status()? == "shutdown" {
@@ -273,6 +289,7 @@ fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording> {
     let end = Hash::from_slice(&end.row.root)?;
     let make_span = |start| make_span(start, Some(end), blocks_in_memory.clone());
     middle.root.position.event = reader.event_at(middle.root.log_offset);
+    middle.root.running_cpu = middle_cpu.unwrap_or(0);
     let mut span = make_span(None)?;
     span.skip_saving(middle.root.position);
     if !middle.root.leaves.keys().any(|device| device.starts_with("cpu.")) {

@@ -103,6 +103,11 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     let is_reset = |event: &Event| matches!(TapRecord::from_event(&event.body), Some((TapRecord::Reset, _)));
     let events = &Vec::from_iter(events.iter().filter(|event| !is_reset(event)).cloned());
     ensure!(
+        spec.cpus() == 1,
+        "the recording has {} CPUs, and plain QEMU cannot replay the switches between them; run `heddle export` without --qemu-log",
+        spec.cpus()
+    );
+    ensure!(
         spec.state.is_none(),
         "the recording starts from a saved state, which a QEMU log cannot hold; run `heddle export` without --qemu-log"
     );

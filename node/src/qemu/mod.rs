@@ -27,5 +27,6 @@ pub mod stepper;
 pub(crate) mod stop;
 pub(crate) mod target;
 pub(crate) mod timeline;
+pub(crate) mod turns;
 
 pub use plugin::OBSERVER;

@@ -30,15 +30,19 @@ pub(crate) fn observe(
     control: &Control,
 ) -> Result<Observed> {
     span.ensure_restorable(build)?;
-    let traps = span.events.iter().filter_map(|event| match event.body {
-        Body::Qemu(QemuEvent::Exception) => Some([event.icount, 0]),
-        Body::Qemu(QemuEvent::Interrupt) => Some([event.icount, 1]),
-        _ => None,
-    });
+    let mut traps = vec![];
+    let mut switches = vec![];
+    for event in &span.events {
+        match event.body {
+            Body::Qemu(QemuEvent::Exception) => traps.push([event.icount, 0]),
+            Body::Qemu(QemuEvent::Interrupt) => traps.push([event.icount, 1]),
+            _ => switches.extend(event.body.next_cpu().map(|_| [traps.len() as u64])),
+        }
+    }
     let is_input = |event: &&Event| match event.body {
         Body::Qemu(QemuEvent::Instruction | QemuEvent::Interrupt | QemuEvent::Exception) => false,
         Body::Qemu(QemuEvent::CharWrite { .. }) => false,
-        _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)),
+        _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)) && event.body.next_cpu().is_none(),
     };
     let spec = span.spec()?;
     let logs_traps = match job.goal {
@@ -55,7 +59,9 @@ pub(crate) fn observe(
         can_translate: can_translate(&span.manifest),
         from: span.from.icount,
         to: span.to.icount,
-        traps: traps.collect(),
+        traps,
+        first_cpu: span.first_cpu(),
+        switches,
         inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
     });
     span.plugin = Some(Plugin::observer(job.into(), logs_traps));
@@ -118,7 +124,7 @@ fn run(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<(Verdict
 /// Ends QEMU in the regular way, so that its plugins write their results.
 fn quit(replay: &mut RunningReplay, is_at_end: bool) -> Result<()> {
     let mut qmp = replay.process.qmp()?;
-    let pc = parse_pc(&qmp.hmp("info registers")?);
+    let pc = parse_pc(&qmp.hmp_on(replay.process.ring.running_cpu()?.into(), "info registers")?);
     // A user's plugin may have put a link at this path.
     let file = File::create_new(replay.scratch.path().join("observer-pc"));
     std::io::Write::write_all(&mut file?, &pc.to_le_bytes())

@@ -78,16 +78,29 @@ impl Paused {
             reached == Reached::Target || icount == self.end,
             "the replay does not reach icount {icount}"
         );
-        if steps && self.stepper.icount < moment.icount() {
+        let cpu = match moment {
+            Moment::At { cpu, .. } => cpu,
+            Moment::BeforeTrap(trap) => Some(trap.cpu.into()),
+        };
+        // The instruction of another CPU makes no difference.
+        let running = self.stepper.turns.at(icount);
+        if steps && self.stepper.icount < moment.icount() && cpu == Some(running) {
             self.stepper.connect_gdb_server()?;
-            self.stepper.resume(b"s", &mut |_| Ok(false))?;
+            self.stepper.step(running)?;
         }
-        self.registers = self.stepper.registers()?;
+        self.select(cpu)?;
         if let Moment::BeforeTrap(trap) = moment {
             let pc = parse_pc(&self.registers);
             let is_before = if trap.kind == Kind::Exception { pc == trap.pc } else { pc != trap.related };
             ensure!(is_before, "QEMU cannot pause before the trap at icount {}", trap.icount);
         }
+        Ok(())
+    }
+
+    /// Chooses the CPU whose registers and virtual memory to read. The default is the one that runs.
+    pub(crate) fn select(&mut self, cpu: Option<u32>) -> Result<()> {
+        self.stepper.selected = cpu;
+        self.registers = self.stepper.registers()?;
         Ok(())
     }
 

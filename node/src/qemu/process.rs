@@ -114,6 +114,8 @@ pub struct Launch<'a> {
     pub logs_devices: bool,
     /// Whether standard input belongs to a monitor.
     pub is_monitor_on_stdin: bool,
+    /// The CPU that runs first.
+    pub running_cpu: u8,
 }
 
 /// The error for a QEMU that exited before it opened its log.

@@ -16,6 +16,15 @@ pub(super) fn find_pc(registers: &str) -> Option<u64> {
         })
 }
 
+/// Splits the trimmed output of `info registers -a` into the dump of each CPU.
+pub(crate) fn split_cpus(registers: &str) -> Vec<&str> {
+    // The dump of a PowerPC also names its CPU within a line.
+    let starts =
+        Vec::from_iter([0].into_iter().chain(registers.match_indices("\nCPU#").map(|(at, _)| at + 1)));
+    let ends = starts.iter().skip(1).copied().chain([registers.len()]);
+    starts.iter().zip(ends).map(|(start, end)| registers[*start..end].trim_end()).collect()
+}
+
 /// Parses a register dump into names and values. Accepts `NAME=VALUE`, `NAME VALUE` and `NAME =VALUES`.
 pub fn parse_registers(registers: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = vec![];
@@ -50,6 +59,12 @@ pub fn parse_registers(registers: &str) -> Vec<(String, String)> {
 
 /// Returns one line for each register that differs between two dumps.
 pub fn diff_registers(a: &str, b: &str) -> Vec<String> {
+    let pairs = Vec::from_iter(split_cpus(a).into_iter().zip(split_cpus(b)));
+    if pairs.len() > 1 {
+        let named =
+            |(cpu, (a, b))| diff_registers(a, b).into_iter().map(move |line| format!("hart {cpu} {line}"));
+        return pairs.into_iter().enumerate().flat_map(named).collect();
+    }
     if a == b {
         return vec![];
     }
@@ -82,5 +97,14 @@ mod tests {
             assert_eq!(parse_pc(other), 0x10a0, "{other}");
         }
         assert!(diff_registers(a, a).is_empty());
+        assert_eq!(
+            split_cpus("CPU#0\nXER 0 CPU#0\nMSR 1\n\nCPU#1\nXER 0 CPU#1"),
+            ["CPU#0\nXER 0 CPU#0\nMSR 1", "CPU#1\nXER 0 CPU#1"]
+        );
+        let two = |second: &str| format!("{a}\n\n{}", second.replace("CPU#0", "CPU#1"));
+        assert_eq!(
+            diff_registers(&two(a), &two(&b)),
+            Vec::from_iter(found.iter().map(|line| format!("hart 1 {line}")))
+        );
     }
 }

@@ -77,10 +77,13 @@ pub(crate) fn conclude(
     let outcome = match end {
         End::WrongRole(divergence) => Outcome::Diverged(divergence),
         End::Stuck(icount) => {
-            let pc = stuck_pc(span, &mut started.process, &mut watch)?;
+            let cpu = started.process.ring.running_cpu()?.into();
+            let pc = stuck_pc(span, &mut started.process, &mut watch, cpu)?;
             let what = "stuck, waiting for it".to_string();
             let found = Side { what, role: None, icount };
-            Outcome::Diverged(tracer.divergence(DivergenceKind::Stall, found, pc))
+            let mut divergence = tracer.divergence(DivergenceKind::Stall, found, pc);
+            divergence.hart = (span.manifest.cpus() > 1).then_some(cpu);
+            Outcome::Diverged(divergence)
         }
         End::Exited(output) => {
             let kind = match output.as_str() {
@@ -227,8 +230,8 @@ fn save(qmp: &mut Qmp, scratch: &Scratch) -> Result<Captured> {
 const VM_STATE_CHECK: &str = "heddle-check";
 
 /// Returns the program counter of a stalled guest, or 0 if QEMU does not report it.
-fn stuck_pc(span: &QemuSpan, process: &mut Process, watch: &mut Watch) -> Result<u64> {
-    let output = watch.monitor(process).and_then(|qmp| qmp.hmp("info registers"));
+fn stuck_pc(span: &QemuSpan, process: &mut Process, watch: &mut Watch, cpu: u32) -> Result<u64> {
+    let output = watch.monitor(process).and_then(|qmp| qmp.hmp_on(cpu, "info registers"));
     match output.map_err(|error| explain(span, process, error)) {
         Ok(output) => Ok(parse_pc(&output)),
         // The program counter is part of a finding's identity, so it must not depend on the host.

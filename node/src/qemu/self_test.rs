@@ -70,7 +70,40 @@ const LOOPS: [(&str, &str, &str); 26] = [
     ),
 ];
 
+/// The guests with two CPUs. One CPU counts in a variable. The other starts it, waits for the first count, prints a character, and
+/// then adds up the values that it reads, so that the final state depends on every switch.
+const PAIRS: [(&str, &str, &str); 3] = [
+    (
+        "x86_64",
+        "02b0ad1b 00000100 fe4f51e4 00001000 00001000 00000000 00000000 20001000 c7050080 0000ff06 009166c7 05048000 \
+         00ebfac7 05009100 00000000 00c70500 03e0fe00 450c00c7 050003e0 fe08460c 00833d00 91000000 74f766ba f803b02e \
+         ee031d00 910000eb f8",
+        "-M pc -kernel guest",
+    ),
+    (
+        "aarch64",
+        "0408a8d2 e00100b5 0080b8d2 000c0091 210080d2 62ffff10 230080d2 020000d4 810040b9 e1ffff34 0220a1d2 c1058052 \
+         410000b9 810040b9 a500010b feffff17 21040011 810000b9 feffff17",
+        "-M virt -cpu cortex-a57 -device loader,file=guest,addr=0x40200000,cpu-num=0",
+    ),
+    (
+        "riscv64",
+        "17074000 63120502 83250700 e38e05fe 37060010 9305e002 2300b600 83250700 b387b700 6ff09fff 93851500 2320b700 \
+         6ff09fff",
+        "-M virt -bios guest",
+    ),
+];
+
 impl SelfTest {
+    /// Returns the guest with two CPUs for `arch`. Heddle records several CPUs only for the architectures that have one.
+    pub fn with_two_cpus(arch: &str) -> Option<SelfTest> {
+        let (_, code, board) = PAIRS.iter().find(|(known, ..)| *known == arch)?;
+        let image = hex::decode(code.replace(' ', "")).expect("the guest images are valid hex").into();
+        let line = format!("{board} -smp 2 -m 16 -icount shift=5 -display none -serial stdio");
+        let arguments = line.split(' ').map(String::from).collect();
+        Some(SelfTest { image, arguments, snapshot_icounts: [2_000_000, 30_000_000], ends_with_output: true })
+    }
+
     /// Returns the guest for `arch`, if there is one. The x86, Arm and riscv64 guests also handle timer
     /// interrupts and sleep between iterations.
     pub fn for_arch(arch: &str) -> Option<SelfTest> {

@@ -59,6 +59,9 @@ pub struct Root {
     /// The icount up to which QEMU had read the log when it saved the snapshot. If a replay saved the
     /// snapshot between two events, this is greater than the number of instructions executed.
     pub log_icount: u64,
+    /// The CPU whose turn it is. QEMU does not save that, so whoever captures a snapshot for a restore must set it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub running_cpu: u8,
     /// The digest of the machine's state.
     pub digest: Hash,
     /// The name, size in bytes and page tree root of each RAM block.
@@ -70,6 +73,10 @@ pub struct Root {
     pub(crate) rest: Blob,
     pub(crate) description: Blob,
     disks: Vec<Blob>,
+}
+
+fn is_zero(number: &u8) -> bool {
+    *number == 0
 }
 
 /// A snapshot that has been split into blocks, but whose event index is not known yet.
@@ -188,6 +195,7 @@ fn split(
             .log_offset()
             .or((!must_restore).then_some(0))
             .context("the VM state has no log offset")?,
+        running_cpu: 0,
         digest,
         ram,
         leaves,

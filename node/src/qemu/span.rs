@@ -1,5 +1,7 @@
 //! Fetches everything needed to replay a span of a QEMU recording, and starts the replay.
 
+mod holds;
+
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
 use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
@@ -14,6 +16,7 @@ use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::difference::{Difference, difference};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
 use crate::qemu::target::is_cortex_m;
+use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_link::boxed;
@@ -21,14 +24,13 @@ use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
-use heddle_qemu::feed::{
-    Feed, FeedBounds, VcpuOnly, feed, header, saving_reads, stray_reads, with_second_reset,
-};
+use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
 use heddle_qemu::semihosting::{self, HostCall};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
+use holds::Holds;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -42,11 +44,6 @@ const PROLOGUE_BYTES: usize = 4096;
 pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 /// An upper bound on the number of clock reads that devices make while a snapshot is saved.
 const SAVING_READS_MAX: u64 = 32;
-/// The capacity, in ranges, of the file of holds for a growing log. It exceeds the number of events that the node
-/// feeds ahead of QEMU.
-const HOLDS_MAX: u64 = 1 << 18;
-/// The size of one range in the file of holds.
-const HOLD_BYTES: u64 = 16;
 /// The maximum number of differences that a divergence lists.
 const DIFFERENCES_SHOWN: usize = 8;
 
@@ -264,6 +261,16 @@ impl QemuSpan {
         self.manifest.qemu().context("the recording was not made with QEMU")
     }
 
+    /// Returns the CPU that runs at the start of the span.
+    pub(crate) fn first_cpu(&self) -> u8 {
+        self.start.as_ref().map_or(0, |root| root.running_cpu)
+    }
+
+    /// Returns the order in which the CPUs run.
+    pub(crate) fn turns(&self) -> Turns {
+        Turns::new(self.manifest.cpus(), self.first_cpu(), &self.events)
+    }
+
     /// Returns the span with some of its files, its disks or its log replaced.
     pub(crate) async fn with_overrides(
         mut self,
@@ -419,11 +426,9 @@ impl QemuSpan {
         let log = scratch.path().join("log");
         self.write_log(&log, &feed)?;
         let holds_path = scratch.path().join("holds");
-        let context = || format!("cannot write {}", holds_path.display());
-        let holds = File::create(&holds_path).with_context(context)?;
-        holds.write_all_at(&encode_holds(feed.vcpu_only(), !run.is_stopped), 0).with_context(context)?;
+        let holds = Holds::create(&holds_path, feed.vcpu_only(), !run.is_stopped)?;
         if mode == TapMode::Follow {
-            holds.set_len(HOLDS_MAX * HOLD_BYTES).with_context(context)?;
+            holds.reserve()?;
         }
         // The other ports of a multiplexed console open this file too.
         let console = File::options().create(true).append(true).open(scratch.path().join("console"));
@@ -458,8 +463,9 @@ impl QemuSpan {
             is_tapped: build.is_tapped,
             logs_devices: logs_devices(spec),
             is_monitor_on_stdin: false,
+            running_cpu: self.first_cpu(),
         })?;
-        Ok(RunningReplay { process, scratch, feed, console, holds, holds_listed: 0 })
+        Ok(RunningReplay { process, scratch, feed, console, holds })
     }
 }
 
@@ -505,22 +511,13 @@ pub struct RunningReplay {
     pub feed: Feed,
     /// The file that receives the guest's console output.
     pub(crate) console: File,
-    /// The file that lists the log ranges in which the tap may keep QEMU's main loop asleep.
-    holds: File,
-    /// The number of ranges that [`RunningReplay::add_holds`] has written.
-    holds_listed: u64,
+    holds: Holds,
 }
 
 impl RunningReplay {
     /// Lists the ranges of the next part of a growing feed. Call this before QEMU gets that part's bytes.
     pub(crate) fn add_holds(&mut self, feed: &Feed) -> Result<()> {
-        let bytes = encode_holds(feed.vcpu_only(), true);
-        for range in bytes.chunks(HOLD_BYTES as usize) {
-            let at = self.holds_listed % HOLDS_MAX * HOLD_BYTES;
-            self.holds.write_all_at(range, at).context("cannot write the file of holds for the tap")?;
-            self.holds_listed += 1;
-        }
-        self.process.ring.set_holds_listed(self.holds_listed)
+        self.process.ring.set_holds_listed(self.holds.add(feed.vcpu_only())?)
     }
 }
 
@@ -578,20 +575,6 @@ async fn end_without_snapshot(
     let before = tail.len().checked_sub(closing + 1).map_or(0, |last| tail[last].icount);
     let icount = whole.icount.saturating_sub(1).max(before);
     Ok(Position { icount, event: whole.event - closing as u64 })
-}
-
-/// A flag bit in the end offset of a log range. It tells the tap library to keep QEMU's main loop asleep
-/// throughout that range, unless the node wakes it with `Ring::wake_main_loop`.
-const STRICT: u64 = 1 << 63;
-
-/// Encodes the log ranges in which the tap may keep QEMU's main loop asleep. If `is_strict` is true, the ranges
-/// that contain a shutdown get the [`STRICT`] flag. Pass true only if the replay will not be paused midway.
-fn encode_holds(ranges: &[VcpuOnly], is_strict: bool) -> Vec<u8> {
-    let encode = |range: &VcpuOnly| {
-        let flag = if range.has_shutdown && is_strict { STRICT } else { 0 };
-        [range.from.to_ne_bytes(), (range.to | flag).to_ne_bytes()].concat()
-    };
-    ranges.iter().flat_map(encode).collect()
 }
 
 async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {

@@ -5,11 +5,12 @@ use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::scratch::socket_value;
-use crate::qemu::registers::find_pc;
+use crate::qemu::registers::{find_pc, split_cpus};
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
 use crate::qemu::stall::StallTimeout;
+use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::socket_path::SocketPath;
 use heddle_proto::{Body, QemuEvent};
@@ -59,9 +60,18 @@ pub struct Stepper {
     pub(crate) has_failed: bool,
     saved: u32,
     stall_timeout: StallTimeout,
-    /// For each icount with an interrupt or exception, the log offset just past the last of them. Only the tap
-    /// reports offsets.
-    trap_ends: HashMap<u64, u64>,
+    /// The last interrupt or exception of each icount that has one. It is empty without the tap, which reports log offsets.
+    last_traps: HashMap<u64, Trap>,
+    pub(crate) turns: Turns,
+    /// The CPU that monitor commands refer to, instead of the one that runs.
+    pub(crate) selected: Option<u32>,
+}
+
+#[derive(Clone, Copy)]
+struct Trap {
+    /// The log offset just past the trap.
+    end: u64,
+    cpu: u32,
 }
 
 impl Stepper {
@@ -70,13 +80,17 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
+        let mut cpu = span.first_cpu();
         let traps = started.feed.event_ranges().iter().filter_map(|range| {
             let event = span.events.get(range.event.checked_sub(span.from.event)? as usize)?;
             let is_trap = matches!(event.body, Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception));
-            is_trap.then_some((event.icount, range.end))
+            cpu = event.body.next_cpu().unwrap_or(cpu);
+            is_trap.then_some((event.icount, Trap { end: range.end, cpu: cpu.into() }))
         });
         Ok(Stepper {
-            trap_ends: traps.filter(|_| build.is_tapped).collect(),
+            last_traps: traps.filter(|_| build.is_tapped).collect(),
+            turns: span.turns(),
+            selected: None,
             stall_timeout: StallTimeout::for_span(span, build, STALL_TIMEOUT),
             started,
             qmp,
@@ -110,10 +124,10 @@ impl Stepper {
     /// them. A single step ends at the start of the handler.
     pub(crate) fn take_traps(&mut self) -> Result<()> {
         let icount = self.icount;
-        let Some(&end) = self.trap_ends.get(&icount) else { return Ok(()) };
+        let Some(&Trap { end, cpu }) = self.last_traps.get(&icount) else { return Ok(()) };
         let mut offset = self.started.process.ring.offset()?;
         while self.gdb.is_some() && offset <= end {
-            match self.resume(b"s", &mut |_| Ok(false)) {
+            match self.step(cpu) {
                 // If the tap cannot hold QEMU's timers, an idle guest may not resume. It then stays before the trap.
                 Err(error) if error.is::<Stalled>() => return self.qmp.command("stop", json!({})).map(drop),
                 result => result?,
@@ -129,7 +143,7 @@ impl Stepper {
 
     /// Returns whether the guest takes an interrupt or an exception at `icount`.
     pub(crate) fn has_trap_at(&self, icount: u64) -> bool {
-        self.trap_ends.contains_key(&icount)
+        self.last_traps.contains_key(&icount)
     }
 
     /// Moves to `icount`. To go backwards, QEMU must have saved a snapshot at or before that icount. After an
@@ -208,6 +222,10 @@ impl Stepper {
             self.gdb =
                 Some(GdbLink::new(stream.with_context(|| format!("QEMU has no gdb server: {output}"))?));
             self.ask_gdb_server(b"qC")?;
+            // Each further cluster of CPUs is a process, whose stops QEMU ignores until a debugger has attached to it.
+            for process in 2..=self.turns.cpus {
+                self.ask_gdb_server(format!("vAttach;{process:x}").as_bytes())?;
+            }
         }
         Ok(())
     }
@@ -235,6 +253,21 @@ impl Stepper {
         let reply = self.gdb_reply(interrupts)?;
         self.refresh()?;
         Ok(reply)
+    }
+
+    /// Runs until `cpu` has executed an instruction or entered a handler.
+    pub(crate) fn step(&mut self, cpu: u32) -> Result<Vec<u8>> {
+        self.select_thread('c', cpu)?;
+        self.resume(b"s", &mut |_| Ok(false))
+    }
+
+    /// Makes the gdb server's later steps (`c`) or reads and writes (`g`) apply to `cpu`.
+    pub(crate) fn select_thread(&mut self, purpose: char, cpu: u32) -> Result<()> {
+        if self.turns.cpus > 1 {
+            let reply = self.ask_gdb_server(format!("H{purpose}p0.{:x}", cpu + 1).as_bytes())?;
+            ensure!(reply == b"OK", "QEMU's gdb server does not know CPU {cpu}");
+        }
+        Ok(())
     }
 
     /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
@@ -283,11 +316,27 @@ impl Stepper {
         self.started.process.ring.take_marks().map(drop)
     }
 
-    /// Returns the registers of all vCPUs, as printed by QEMU.
+    /// Returns the selected CPU, or else the one that executes the next instruction.
+    pub(crate) fn cpu(&self) -> u32 {
+        self.selected.unwrap_or_else(|| self.turns.at(self.icount))
+    }
+
+    /// Returns [`Stepper::cpu`] if the guest has several.
+    pub(crate) fn cpu_for_report(&self) -> Option<u32> {
+        (self.turns.cpus > 1).then(|| self.cpu())
+    }
+
+    /// Returns the registers of [`Stepper::cpu`], as printed by QEMU.
+    pub fn registers(&mut self) -> Result<String> {
+        let all = self.all_registers()?;
+        Ok(split_cpus(&all).get(self.cpu() as usize).context("QEMU does not have this CPU")?.to_string())
+    }
+
+    /// Returns the registers of all CPUs, as printed by QEMU.
     ///
     /// Reading the registers can change them: on RISC-V, QEMU sets the hypervisor's bits of `mideleg` after
     /// the first read. To compare two replays, read the registers of both at the same icounts.
-    pub fn registers(&mut self) -> Result<String> {
+    pub fn all_registers(&mut self) -> Result<String> {
         self.qmp.hmp("info registers -a")
     }
 
@@ -322,7 +371,8 @@ impl Stepper {
         }
         let vm_state = self.started.scratch.vm_state();
         let overlays = &self.started.scratch.overlays;
-        let captured = read(&name, &vm_state, overlays)?;
+        let mut captured = read(&name, &vm_state, overlays)?;
+        captured.root.running_cpu = self.started.process.ring.running_cpu()?;
         discard(&name, &vm_state)?;
         Ok(Some(captured))
     }
@@ -345,7 +395,7 @@ impl Stepper {
 
     /// Runs a human monitor (HMP) command and returns its output.
     pub fn hmp(&mut self, command: &str) -> Result<String> {
-        self.qmp.hmp(command).inspect_err(|_| self.has_failed = true)
+        self.qmp.hmp_on(self.cpu(), command).inspect_err(|_| self.has_failed = true)
     }
 
     /// Returns the guest's console output so far.

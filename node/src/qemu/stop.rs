@@ -46,6 +46,7 @@ pub(crate) fn locate(
         icount: replay.icount,
         event: span.from.event + span.events.partition_point(|event| event.icount < replay.icount) as u64,
         pc: parse_pc(&registers),
+        hart: replay.cpu_for_report(),
         instruction: replay.instruction(&registers),
         kind: kind.into(),
         replayed_instructions: replayed,

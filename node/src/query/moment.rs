@@ -51,7 +51,7 @@ pub(super) async fn at(
     request: &MomentRequest,
     control: Control,
 ) -> Result<(MachineMoment, Vec<String>)> {
-    let cpus = recording.manifest.builtin().map_or(1, |(machine, _)| machine.harts);
+    let cpus = recording.manifest.cpus();
     request.cpu.map(|cpu| check_hart(cpu as usize, cpus as usize)).transpose()?;
     let icount = resolve_within(recording, &Location::Icount(icount)).await?;
     let symbols = symbols::load(recording, &control).await?;
@@ -136,6 +136,7 @@ fn read_qemu(
     wanted: Wanted,
     symbols: &Symbols,
 ) -> Result<(MachineMoment, Option<Backtrace>)> {
+    paused.select(wanted.cpu)?;
     let pc = parse_pc(&paused.registers);
     // x86 prints a `dpl` for each segment.
     let values = paused.register_values().into_iter().filter(|(name, _)| name != "dpl");
@@ -154,8 +155,14 @@ fn read_qemu(
     // On x86, `$pc` includes the base of the code segment.
     let next = disassemble("$pc").first().map_or(pc, |(address, _)| *address);
     let code = listing(next, symbols, |start| disassemble(&format!("{start:#x}")));
-    let mut moment =
-        MachineMoment { icount: paused.stepper.icount, pc: Hex(pc), registers, code, ..Default::default() };
+    let mut moment = MachineMoment {
+        icount: paused.stepper.icount,
+        cpu: paused.stepper.cpu(),
+        pc: Hex(pc),
+        registers,
+        code,
+        ..Default::default()
+    };
     // Unwind first, because reading a device's register may change the machine.
     let inner = wanted.unwinds.then(|| paused.backtrace(symbols));
     let word_bytes = paused.word_bytes();

@@ -18,6 +18,12 @@ use serde::{Deserialize, Serialize};
 pub struct QemuState {
     /// The number of instructions executed.
     pub icount: u64,
+    /// The CPU that the state describes, if the guest has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hart: Option<u32>,
+    /// The CPU that executes the next instruction, if the guest has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_hart: Option<u32>,
     /// The program counter.
     pub pc: Hex,
     /// The disassembled instruction at the program counter, if QEMU can disassemble it.
@@ -39,7 +45,7 @@ pub async fn state_at(
     location: &Location,
     request: StateRequest,
 ) -> Result<QemuState> {
-    request.hart.map(|hart| check_hart(hart, 1)).transpose()?;
+    request.hart.map(|hart| check_hart(hart, recording.manifest.cpus() as usize)).transpose()?;
     let icount = resolve_within(recording, location).await?;
     let control = &Control::default();
     cached(recording, ("state", icount, request), control, replay_to(recording, icount, request, control))
@@ -56,11 +62,15 @@ async fn replay_to(
     let symbols = symbols::load(recording, control).await?;
     let shared = symbols.clone();
     let read = move |paused: &mut Paused| {
+        let running_hart = paused.stepper.cpu_for_report();
+        paused.select(request.hart.map(|hart| hart as u32))?;
         let memory = request.memory.map(|MemoryRequest { address, bytes, is_virtual }| {
             paused.read(address, bytes, is_virtual).map(|bytes| MemoryDump { address, is_virtual, bytes })
         });
         let state = QemuState {
             icount: paused.stepper.icount,
+            hart: paused.stepper.cpu_for_report(),
+            running_hart,
             pc: Hex(parse_pc(&paused.registers)),
             instruction: paused.stepper.instruction(&paused.registers),
             registers: paused
@@ -76,8 +86,15 @@ async fn replay_to(
     };
     let (mut state, inner) = with_paused_qemu(recording, icount, control.clone(), read).await?;
     if let Some(inner) = inner {
-        state.backtrace =
-            backtrace::complete(recording, state.icount, 0, inner, symbols, control.clone()).await;
+        state.backtrace = backtrace::complete(
+            recording,
+            state.icount,
+            state.hart.unwrap_or(0),
+            inner,
+            symbols,
+            control.clone(),
+        )
+        .await;
     }
     Ok(state)
 }

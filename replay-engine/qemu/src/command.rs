@@ -9,6 +9,7 @@ pub mod allowlist;
 mod boolean;
 mod channel;
 mod console;
+mod cpus;
 mod devices;
 mod disks;
 mod everyday;
@@ -27,6 +28,7 @@ pub use console::{
     CONSOLE_FILE, GATE_FILE, chardevs_to_register, has_several_ports, has_virtio_serial, is_console_on_stdio,
     is_virtio_on_stdio,
 };
+pub use cpus::Cpus;
 pub use devices::has_nvme;
 pub use lifecycle::Lifecycle;
 pub use plan::{Disk, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
@@ -37,7 +39,7 @@ use super::options::{
     DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, REMOVED_IN_10, is_builtin_firmware,
 };
 use allowlist::refusals;
-use machine::{is_single_cpu, memory};
+use machine::memory;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -83,6 +85,8 @@ pub struct Target<'a> {
     pub dialect: Dialect,
     /// How to handle options that cannot be recorded as given.
     pub mode: PlanMode,
+    /// The number of CPUs with which to record.
+    pub cpus: Cpus,
 }
 
 /// Specifies how to handle options that cannot be recorded as given.
@@ -228,6 +232,7 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
     refused.extend(planner.join_semihosting().err());
     refused.extend(planner.connect_chardevs());
     refused.extend(planner.join_legacy_networks().err());
+    refused.extend(planner.join_topologies().err());
     refused.extend(planner.check_default_usb().err());
     // QEMU would create that device after the disk, and the order determines their bus addresses.
     if let Some(option) = json_device.filter(|_| !planner.virtio_disks.is_empty()) {
@@ -280,6 +285,8 @@ struct Planner<'a> {
     legacy_nics: Vec<Vec<(String, String)>>,
     legacy_users: Vec<Vec<(String, String)>>,
     icount: Vec<(String, String)>,
+    /// The values of the `-smp` options, if the guest may have several CPUs.
+    topologies: Vec<String>,
     /// Whether the guest starts from a saved state, in which case the machine must match that state.
     has_saved_state: bool,
     /// The IDE drive indexes that are in use.
@@ -312,6 +319,7 @@ impl<'a> Planner<'a> {
             legacy_nics: vec![],
             legacy_users: vec![],
             icount: vec![],
+            topologies: vec![],
             has_saved_state,
             ide_taken: vec![],
             write_settings: vec![],
@@ -424,11 +432,7 @@ impl<'a> Planner<'a> {
                 self.push(name, value);
                 Ok(())
             }
-            "smp" if pairs(value).iter().all(|(key, value)| is_single_cpu(key, value)) => {
-                self.push(name, value);
-                Ok(())
-            }
-            "smp" => self.report_changed(option_text(), ONE_CPU),
+            "smp" => self.topology(value),
             "icount" => self.icount(value),
             "loadvm" => {
                 self.plan.start_state = Some(StateSource::Snapshot(value.into()));
@@ -554,8 +558,6 @@ const INCOMING: &str =
     "save the state to a file with migrate \"exec:cat >FILE\", and start with -incoming \"exec:cat FILE\"";
 const MIPS_TIMER: &str =
     "this QEMU version can hang in the MIPS timer when icount is enabled; use QEMU 10 to avoid this";
-const ONE_CPU: &str =
-    "QEMU can record only one CPU, so the guest runs on a single CPU and races between CPUs cannot occur";
 const TCG: &str = "QEMU records only with software emulation (TCG), so the guest runs slower";
 
 #[cfg(test)]

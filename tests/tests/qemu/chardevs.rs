@@ -281,7 +281,7 @@ async fn stand_in_has_the_keys_of_nographic() {
     let request = QemuRequest {
         name: Some("keys".into()),
         labels: Default::default(),
-        planned: plan(&line, false, PlanMode::StandIn).unwrap(),
+        planned: plan(&line, false, PlanMode::StandIn, Default::default()).unwrap(),
         snapshot_every: 0,
         last_snapshot: true,
         keep_last: None,

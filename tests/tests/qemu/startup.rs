@@ -235,7 +235,7 @@ fn unwritable_cache_is_skipped() {
 fn missing_input_has_its_own_error_type() {
     for option in ["-kernel", "-bios", "-hda"] {
         let line = [X86, option, "no-such-file"].map(String::from);
-        let error = plan(&line, false, PlanMode::StandIn).err().unwrap();
+        let error = plan(&line, false, PlanMode::StandIn, Default::default()).err().unwrap();
         assert_eq!(error.downcast::<MissingFile>().unwrap().path, Path::new("no-such-file"));
     }
 }

@@ -227,12 +227,12 @@ pub(super) const TABLE: &[Entry] = &[
     // Record
     Entry {
         commands: "exec",
-        effective: "--label --strict --keep --verify --qemu",
+        effective: "--label --strict --smp --keep --verify --qemu",
         rules: &[refuse("--output=wide", ALWAYS, "only `heddle get` has more columns")],
     },
     Entry {
         commands: "shim",
-        effective: "--label --strict --qemu",
+        effective: "--label --strict --smp --qemu",
         rules: &[refuse("--output", ALWAYS, "it has no result to format")],
     },
     Entry {
@@ -261,7 +261,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record qemu",
-        effective: "--no-last-snapshot --roles --keep-if --strict --write-back",
+        effective: "--no-last-snapshot --roles --keep-if --smp --strict --write-back",
         rules: &[refuse(
             "--write-shared",
             mode("without --repeat", "!--repeat"),
@@ -543,8 +543,8 @@ pub(super) const TABLE: &[Entry] = &[
             ),
             warn(
                 "--runs",
-                mode("with this --part", "--part !--part~record !--part=boot !--part=spans"),
-                "it applies only to the part recording, unrecorded, boot or spans",
+                mode("with this --part", "--part !--part~record !--part=boot !--part=smp !--part=spans"),
+                "it applies only to the part recording, unrecorded, boot, smp or spans",
             ),
         ],
     },

@@ -112,9 +112,12 @@ fn print(
 fn qemu_text(name: &str, state: &QemuState) -> String {
     let registers: String =
         state.register_dump.lines().map(|line| format!("  {}\n", line.trim_end())).collect();
+    let running = state.running_hart.filter(|running| Some(*running) != state.hart);
     format!(
-        "{name} at icount {}\n  pc {}\n{}registers\n{registers}{}",
+        "{name} at icount {}{}{}\n  pc {}\n{}registers\n{registers}{}",
         output::grouped(state.icount),
+        on_hart(state.hart),
+        running.map_or_else(String::new, |running| format!(", while hart {running} runs")),
         pc_text(state.pc.0, &state.backtrace, &state.instruction),
         backtrace_text(&state.backtrace),
         memory_text(state.memory.as_ref()),

@@ -6,7 +6,7 @@ mod verdict;
 use crate::args::{Exec, Format, KeepRecordings};
 use crate::catalog::run_ending;
 use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, NOTHING, OK, coded};
+use crate::exit::{INCOMPATIBLE, NOTHING, OK, USAGE, coded};
 use crate::process::signals::shutdown_signal;
 use crate::process::signals::unless_ignored;
 use crate::stand_in::report::{self, Report, State};
@@ -37,6 +37,9 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// Runs `heddle exec`, and exits as the command did.
 pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Result<u8> {
+    if command.stand_ins.smp && command.command[0].to_str().is_some_and(|word| word.parse::<u32>().is_ok()) {
+        return Err(coded(USAGE, "--smp takes no number here; each guest gets the CPUs of its own -smp"));
+    }
     let run =
         settings.labels.entry(EXEC.into()).or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
     let selector = format!("{EXEC}={run}");

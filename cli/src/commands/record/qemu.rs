@@ -11,7 +11,7 @@ use heddle_node::qemu::install::discovery;
 use heddle_node::qemu::record::{Caller, NO_SHARED_FOLDERS, QemuRequest, store_guest};
 use heddle_node::user_settings;
 use heddle_proto::RecordingId;
-use heddle_qemu::command::{PlanMode, has_shared_folders, is_console_on_stdio};
+use heddle_qemu::command::{Cpus, PlanMode, has_shared_folders, is_console_on_stdio};
 use heddle_qemu::query::is_query;
 use heddle_qemu::semihosting;
 use std::os::fd::AsFd;
@@ -46,7 +46,8 @@ pub(super) async fn request(
     let arguments = command.command.clone();
     let by_rule = command.roles == "by-rule";
     let manner = if command.strict { PlanMode::Strict } else { PlanMode::Adaptive };
-    let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner);
+    let cpus = command.smp.map_or(Cpus::One, Cpus::Exactly);
+    let plan = move || heddle_node::qemu::record::plan(&arguments, by_rule, manner, cpus);
     let mut planned = tokio::task::spawn_blocking(plan).await?.map_err(|error| qemu_plan_error(&error))?;
     if command.common.on_cluster && has_shared_folders(&planned.plan.arguments) {
         return Err(coded(USAGE, NO_SHARED_FOLDERS));

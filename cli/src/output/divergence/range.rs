@@ -114,6 +114,7 @@ impl Range {
 /// Returns whether the guest causes `event`. QEMU replays the other events whatever the guest does.
 fn is_synchronous(event: &Event) -> bool {
     match &event.body {
+        body if body.next_cpu().is_some() => false,
         Body::Clock { clock: ClockKind::Host, .. } | Body::Qemu(QemuEvent::Random { .. }) => {
             event.role == Role::Vcpu
         }

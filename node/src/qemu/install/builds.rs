@@ -104,6 +104,7 @@ impl QemuBuild {
             is_tapped: self.is_tapped,
             logs_devices: logs_devices(spec),
             is_monitor_on_stdin: false,
+            running_cpu: 0,
         })
     }
 

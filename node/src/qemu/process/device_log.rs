@@ -11,12 +11,15 @@ use crate::qemu::process::ring::{MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRT
 use anyhow::Result;
 use elf::ElfStream;
 use elf::endian::AnyEndian;
-use heddle_proto::qemu::{QemuSpec, RoleSource};
+use heddle_proto::qemu::{QemuSpec, RoleSource, cpu_count};
 use heddle_qemu::command::{has_nvme, has_shared_folders, is_virtio_on_stdio};
 use std::fs::File;
 use std::path::Path;
 
 const MARK: &str = "align=off,align=off,";
+/// The reason why a QEMU cannot run several CPUs.
+pub(crate) const NO_FUNCTIONS: &str = "Heddle's tap library cannot call this QEMU's functions; use a dynamically linked QEMU that \
+                                       is built with --enable-modules";
 
 /// Returns the names of the devices in `arguments` that the tap drives, which are also the names of the doctor's checks.
 pub(crate) fn driven_devices(arguments: &[String]) -> impl Iterator<Item = &'static str> {
@@ -33,12 +36,17 @@ pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     ))
 }
 
-/// Names the devices of `launch` to the tap.
+/// Names the devices and CPUs of `launch` to the tap.
 pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     let arguments = &launch.arguments;
     if let Some(device) = driven_devices(arguments).next().filter(|_| !launch.is_tapped) {
         return Err(cannot_drive(device).into());
     }
+    let cpus = cpu_count(arguments);
+    if cpus > 1 && !launch.is_tapped {
+        return Err(Unsupported(format!("cannot run {cpus} CPUs, because {NO_FUNCTIONS}")).into());
+    }
+    ring.set_cpus(cpus, launch.running_cpu)?;
     let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
     ring.set_devices(
         bit(has_shared_folders(arguments), SHARED_FOLDERS)

@@ -165,7 +165,16 @@ impl Qmp {
 
     /// Runs a human monitor (HMP) command and returns its output.
     pub fn hmp(&mut self, command: &str) -> Result<String> {
-        let response = self.command("human-monitor-command", json!({ "command-line": command }))?;
+        self.hmp_on(0, command)
+    }
+
+    /// Like [`Qmp::hmp`], but the command refers to this CPU.
+    pub fn hmp_on(&mut self, cpu: u32, command: &str) -> Result<String> {
+        let mut arguments = json!({ "command-line": command });
+        if cpu > 0 {
+            arguments["cpu-index"] = cpu.into();
+        }
+        let response = self.command("human-monitor-command", arguments)?;
         Ok(response.as_str().unwrap_or_default().trim().to_string())
     }
 

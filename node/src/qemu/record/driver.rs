@@ -357,6 +357,7 @@ impl Driver {
             }
             saved => saved.context("cannot save the guest's state")?.unwrap_or(false),
         };
+        let running_cpu = process.ring.running_cpu()?;
         self.read_events(&mut session.reader, process, true)?;
         let state = qmp.status()?;
         self.end_watch.lock().push_state(&state);
@@ -394,7 +395,7 @@ impl Driver {
             }
             (tracker, captured)
         });
-        session.capturing = Some(Capturing { thread });
+        session.capturing = Some(Capturing { thread, running_cpu });
         if is_final {
             // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.
             self.quit(qmp, process)?;
@@ -549,7 +550,8 @@ impl Driver {
         let (tracker, captured) =
             capturing.thread.join().map_err(|_| anyhow!("the snapshot thread panicked"))?;
         session.tracker = Some(tracker);
-        let captured = captured.context("cannot split the snapshot into blocks")?;
+        let mut captured = captured.context("cannot split the snapshot into blocks")?;
+        captured.root.running_cpu = capturing.running_cpu;
         session.digest = Some(captured.digest());
         let event = session.reader.event_at(captured.root.log_offset);
         let at = Position { event, ..captured.root.position };

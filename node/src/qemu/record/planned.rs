@@ -1,20 +1,25 @@
 //! Checks a QEMU command line and the files that it names, before the guest runs or anything is stored.
 
+use crate::error::Unsupported;
 use crate::input_file;
-use crate::qemu::doctor::ensure_supported;
+use crate::qemu::doctor::{SEVERAL_CPUS, ensure_supported};
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::install::topology;
-use crate::qemu::process::device_log::{cannot_drive, driven_devices, exports_functions};
+use crate::qemu::process::device_log::{NO_FUNCTIONS, cannot_drive, driven_devices, exports_functions};
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::record::chardev::EarlySockets;
 use crate::qemu::record::flatten::flatten;
 use crate::qemu::record::image_format::ensure_raw_or_qcow2;
 use crate::qemu::record::initial_state;
 use crate::qemu::record::source_locks::SourceLocks;
-use anyhow::{Context, Result, ensure};
+use crate::qemu::self_test::SelfTest;
+use anyhow::{Context, Result, bail, ensure};
 use heddle_link::temporary::Temporary;
-use heddle_qemu::command::{self, HostArgument, Plan, PlanMode, StateSource, Target, validity};
+use heddle_proto::qemu::cpu_count;
+use heddle_qemu::command::{
+    self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, StateSource, Target, validity,
+};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -48,7 +53,7 @@ pub struct RejectedByQemu;
 
 /// Parses and validates a QEMU command line, before the guest runs or anything is stored. `infer_roles`
 /// allows a QEMU that does not load the tap, whose thread roles must be inferred from the log.
-pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Result<Planned> {
+pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cpus) -> Result<Planned> {
     let (program, arguments) = command.split_first().context("the command line is empty")?;
     let build = QemuBuild::probe(Path::new(program))?;
     ensure_supported(&build.name, "record")?;
@@ -58,8 +63,7 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
          musl or set-uid QEMU, pass --roles infer to infer them from the log",
         build.program.display()
     );
-    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode: plan_mode };
-    let mut plan = command::plan(arguments, target)?;
+    let mut plan = plan_with_cpus(&build, arguments, plan_mode, cpus)?;
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
         ensure!(build.is_tapped && exports_functions(&build.binary), cannot_drive(device));
@@ -110,6 +114,33 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode) -> Resul
         plan.start_state = Some(StateSource::File(path));
     }
     Ok(Planned { build, plan, temp_dir: made, locks, early_sockets })
+}
+
+/// Plans a command line. Falls back to one CPU if the build cannot record more.
+fn plan_with_cpus(build: &QemuBuild, arguments: &[String], mode: PlanMode, cpus: Cpus) -> Result<Plan> {
+    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode, cpus };
+    let mut plan = command::plan(arguments, target)?;
+    let count = cpu_count(&plan.arguments);
+    if count > 1
+        && let Err(reason) = ensure_several_cpus(build)
+    {
+        if mode == PlanMode::Strict {
+            bail!(Refusals::from(Refused { option: format!("--smp {count}"), reason: reason.0 }));
+        }
+        plan = command::plan(arguments, Target { cpus: Cpus::OnlyOne, ..target })?;
+        plan.warnings.push(format!("the guest runs on one CPU instead of {count}: {reason}"));
+    }
+    Ok(plan)
+}
+
+fn ensure_several_cpus(build: &QemuBuild) -> Result<(), Unsupported> {
+    if SelfTest::with_two_cpus(&build.arch).is_none() {
+        return Err(Unsupported("heddle records several CPUs only for x86_64, aarch64 and riscv64".into()));
+    }
+    if !build.is_tapped || !exports_functions(&build.binary) {
+        return Err(Unsupported(NO_FUNCTIONS.into()));
+    }
+    ensure_supported(&build.name, SEVERAL_CPUS)
 }
 
 /// Fails if plain QEMU would reject an option that the recording QEMU does not get. The planner has already checked

@@ -13,6 +13,7 @@ const CAPTURE_POLL: Duration = Duration::from_millis(4);
 /// released, because the buffered events are needed to determine the snapshot's event index.
 pub(super) struct Capturing {
     pub(super) thread: std::thread::JoinHandle<(Tracker, Result<Captured>)>,
+    pub(super) running_cpu: u8,
 }
 
 /// Who has stopped the guest, as far as Heddle has noticed. Heddle resumes only a guest that it has stopped itself.

@@ -209,6 +209,7 @@ fn is_produced_by_guest(event: &Event, has_observed_roles: bool) -> bool {
     match event.body {
         Body::Qemu(QemuEvent::Exception) => true,
         Body::Qemu(QemuEvent::CharWrite { .. }) => event.role == Role::Vcpu,
+        _ if event.body.next_cpu().is_some() => false,
         // The main loop logs these too, so only the observed thread shows that the guest asked.
         Body::Clock { clock: ClockKind::Host, .. } | Body::Qemu(QemuEvent::Random { .. }) => {
             has_observed_roles && event.role == Role::Vcpu

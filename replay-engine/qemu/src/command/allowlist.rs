@@ -8,7 +8,8 @@
 mod everyday;
 
 use super::console::{is_stored_chardev, is_stored_port, is_stored_reference};
-use super::machine::{is_single_cpu, memory};
+use super::cpus::is_stored_topology;
+use super::machine::memory;
 use super::{Refused, has_placeholder, pairs, refuse};
 use crate::options::{FILES, FLAGS, MACHINE_FILES, is_builtin_firmware, refused_device};
 
@@ -198,7 +199,7 @@ fn is_allowed(name: &str, value: &str) -> bool {
         "rtc" => has_only_keys(&properties, CLOCK) && !value.contains("localtime"),
         "action" => has_only_keys(&properties, ACTION),
         "name" => has_only_keys(&properties, NAME),
-        "smp" => properties.iter().all(|(key, value)| is_single_cpu(key, value)),
+        "smp" => is_stored_topology(&properties),
         "global" => is_global(&properties),
         "audiodev" | "audio" => is_kind("none") && has_only_keys(rest, AUDIO),
         "monitor" => ["none", "null"].contains(&value),

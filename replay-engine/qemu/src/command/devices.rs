@@ -2,7 +2,7 @@
 //! the recording, and devices that access the host are rejected.
 
 use super::boolean::is_on;
-use super::{ONE_CPU, PlanMode, Planner, Refused, join, pairs, refuse, take};
+use super::{PlanMode, Planner, Refused, join, pairs, refuse, take};
 use crate::options::{is_cpu_device, refused_device, unreplayable_device};
 
 /// The directories in which `memory-backend-file` creates an empty, private file.
@@ -92,9 +92,12 @@ impl Planner<'_> {
         if let Some(reason) = refused_device(&name) {
             return refuse(format!("-device {name}"), reason);
         }
-        // QEMU refuses to record with `-smp 2`, but does not count the CPUs that `-device` adds.
+        // QEMU would record these CPUs with its own loop, which no replay can follow.
         if is_cpu_device(&name) {
-            return self.report_changed(format!("-device {name}"), ONE_CPU);
+            return self.report_changed(
+                format!("-device {name}"),
+                "omitted, because heddle records only the CPUs of -smp, and only one CPU without --smp",
+            );
         }
         super::console::check_device(&name, &properties)?;
         // The object that this property names is dropped, with a note.

@@ -60,7 +60,7 @@ impl Planner<'_> {
         self.plan.live.push(HostArgument::Append(name.into(), parts.join(",")));
     }
 
-    /// Handles `-accel`. TCG's properties, such as `thread` and `tb-size`, make no difference to a single CPU.
+    /// Handles `-accel`. TCG's properties, such as `thread` and `tb-size`, make no difference, because one thread runs all CPUs.
     pub(super) fn accelerator(&mut self, value: &str) -> Result<(), Refused> {
         let mut properties = pairs(value);
         let name = take(&mut properties, "accel").unwrap_or_else(|| properties[0].0.clone());

@@ -157,14 +157,6 @@ impl Planner<'_> {
     }
 }
 
-pub(super) fn is_single_cpu(key: &str, value: &str) -> bool {
-    match (key, value) {
-        (count, "") => count == "1",
-        ("cpus" | "maxcpus" | "cores" | "threads" | "sockets" | "dies" | "clusters", count) => count == "1",
-        _ => false,
-    }
-}
-
 /// Converts a size such as 128MB, 128MiB or 0.5G to whole MiB in QEMU's syntax. Returns `None` if the size
 /// needs no conversion or cannot be converted.
 pub(super) fn normalize_size(value: &str) -> Option<String> {

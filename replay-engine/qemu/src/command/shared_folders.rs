@@ -102,7 +102,12 @@ mod tests {
 
     fn planned(line: &str) -> Result<Plan, String> {
         let words: Vec<String> = line.split(' ').map(String::from).collect();
-        let target = Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::StandIn };
+        let target = Target {
+            arch: "x86_64",
+            dialect: Dialect::Qemu7,
+            mode: PlanMode::StandIn,
+            cpus: Default::default(),
+        };
         plan(&words, target).map_err(|refusals| refusals.to_string())
     }
 

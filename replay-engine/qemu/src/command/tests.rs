@@ -5,7 +5,8 @@ use crate::command::allowlist::check;
 use crate::recorded::{arguments, isolated};
 use heddle_proto::QemuSpec;
 
-const X86: Target<'static> = Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive };
+const X86: Target<'static> =
+    Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive, cpus: Cpus::One };
 
 fn plan_x86(line: &str) -> Result<Plan, Refusals> {
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), X86)

@@ -7,9 +7,10 @@ mod drives;
 mod grammar;
 
 use super::boolean::{boolean, is_on};
+use super::cpus::is_single_cpu;
 use super::disks::with_drives;
 use super::machine::normalize_size;
-use super::{PlanMode, Refused, is_known, is_single_cpu, pairs};
+use super::{PlanMode, Refused, is_known, pairs};
 use grammar::Value::{Boolean, Id, Number, OneOf, Size, Text};
 use grammar::{Doubt, Keys, Properties, require};
 use std::path::{Path, PathBuf};
@@ -81,7 +82,7 @@ pub(super) fn refusals(arguments: &[String], mode: PlanMode) -> Vec<Refused> {
     blockdevs.chain(others).filter_map(refusal).collect()
 }
 
-/// Returns the values of the `-smp` options if Heddle omits one. Only QEMU knows which of them a board allows.
+/// Returns the values of the `-smp` options if Heddle may omit one. Only QEMU knows which of them a board allows.
 pub fn omitted_topology(arguments: &[String]) -> Vec<&str> {
     let values: Vec<&str> = Line::new(arguments).values("smp").collect();
     let is_kept = |value: &&str| pairs(value).iter().all(|(key, value)| is_single_cpu(key, value));

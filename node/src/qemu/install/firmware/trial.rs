@@ -134,8 +134,8 @@ fn create_machine(
 
 /// Returns the error for a QEMU that exited instead of creating the machine.
 fn rejection(status: ExitStatus, stderr: String) -> anyhow::Error {
-    if stderr.contains("for 'smp'") {
-        return anyhow!("this board has several CPUs, but QEMU can record only one; choose another board");
+    if stderr.contains("for 'smp'") || stderr.contains("with multiple CPUs") {
+        return anyhow!("this board has several CPUs; pass their number with --smp, or choose another board");
     }
     MachineError { status, stderr }.into()
 }

@@ -168,7 +168,7 @@ proptest! {
         if check(&line).is_err() {
             return Ok(());
         }
-        let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive };
+        let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive, cpus: Default::default() };
         let plan = plan(&user_arguments(name, &value), target);
         let plan = plan.unwrap_or_else(|refused| panic!("-{name} {value}: plan failed: {refused}"));
         let is_written = plan.arguments.windows(2).any(|pair| {

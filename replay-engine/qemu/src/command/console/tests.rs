@@ -10,7 +10,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn plan_in(mode: PlanMode, line: &str) -> Result<Plan, Refusals> {
-    plan(&words(line), Target { arch: "riscv64", dialect: Dialect::Qemu7, mode })
+    plan(&words(line), Target { arch: "riscv64", dialect: Dialect::Qemu7, mode, cpus: Default::default() })
 }
 
 fn stand_in(line: &str) -> Plan {

@@ -5,7 +5,8 @@ use crate::command::{Plan, PlanMode, Refusals, Target, plan};
 use crate::log::Dialect;
 
 fn stand_in(line: &str) -> Result<Plan, Refusals> {
-    let target = Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::StandIn };
+    let target =
+        Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::StandIn, cpus: Default::default() };
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), target)
 }
 

@@ -10,7 +10,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn plan_in(mode: PlanMode, line: &str) -> Result<Plan, Refusals> {
-    plan(&words(line), Target { arch: "x86_64", dialect: Dialect::Qemu10, mode })
+    plan(&words(line), Target { arch: "x86_64", dialect: Dialect::Qemu10, mode, cpus: Default::default() })
 }
 
 #[test]

@@ -1,0 +1,181 @@
+//! Chooses the number of the guest's CPUs, and converts `-smp`.
+//!
+//! A recorded line with several CPUs has one `-smp`, whose value starts with their number.
+
+use super::{Planner, Refused, join, pairs};
+use heddle_proto::manifest::HARTS_MAX;
+
+/// The keys of `-smp` whose product is the number of places for a CPU.
+const LEVELS: [&str; 8] = ["drawers", "books", "sockets", "dies", "clusters", "modules", "cores", "threads"];
+
+/// The number of CPUs with which to record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Cpus {
+    /// One CPU, regardless of `-smp`.
+    #[default]
+    One,
+    /// One CPU, because the QEMU cannot record more. The caller reports why.
+    OnlyOne,
+    /// As many as `-smp` asks for, up to the limit.
+    AsGiven,
+    /// This many.
+    Exactly(u32),
+}
+
+impl Planner<'_> {
+    /// Handles one `-smp`.
+    pub(super) fn topology(&mut self, value: &str) -> Result<(), Refused> {
+        let properties = pairs(value);
+        if self.may_have_several_cpus() {
+            self.topologies.push(value.into());
+        } else if properties.iter().all(|(key, value)| is_single_cpu(key, value)) {
+            self.push("smp", value);
+        } else {
+            let reason = match self.target.cpus {
+                _ if self.target.mode == super::PlanMode::ExistingLog => {
+                    "QEMU's own log can have only one CPU"
+                }
+                Cpus::One => {
+                    "the guest runs on one CPU, so races between CPUs cannot occur; pass --smp to heddle to record several"
+                }
+                _ => "the guest runs on one CPU, so races between CPUs cannot occur",
+            };
+            self.report_changed(format!("-smp {value}"), reason)?;
+        }
+        Ok(())
+    }
+
+    fn may_have_several_cpus(&self) -> bool {
+        matches!(self.target.cpus, Cpus::AsGiven | Cpus::Exactly(2..))
+    }
+
+    /// Adds the one `-smp` of a guest that may have several CPUs.
+    pub(super) fn join_topologies(&mut self) -> Result<(), Refused> {
+        let mut given: Vec<(String, String)> = vec![];
+        for (key, value) in self.topologies.iter().flat_map(|value| pairs(value)) {
+            let (key, value) = if value.is_empty() { ("cpus".into(), key) } else { (key, value) };
+            given.retain(|(known, _)| *known != key && !key.is_empty());
+            given.extend((!value.is_empty()).then_some((key, value)));
+        }
+        let option = format!("-smp {}", self.topologies.join(" -smp "));
+        let Some(Counts { cpus, places }) = counts(&given) else {
+            return super::refuse(option, "expected numbers, as in -smp 4 or -smp 4,sockets=2");
+        };
+        let count = match self.target.cpus {
+            Cpus::Exactly(count) => count,
+            _ => cpus.min(HARTS_MAX),
+        };
+        given.retain(|(key, _)| key != "cpus");
+        if !self.topologies.is_empty() && (count != cpus || places > HARTS_MAX) {
+            let reason = if count == cpus || self.target.cpus == Cpus::AsGiven {
+                format!("heddle records at most {HARTS_MAX} CPUs")
+            } else {
+                "--smp decides".into()
+            };
+            self.report_changed(option, format!("replaced by -smp {count}, because {reason}"))?;
+            given.clear();
+        }
+        if count > 1 || !self.topologies.is_empty() {
+            given.insert(0, (count.to_string(), String::new()));
+            self.push("smp", join(&given));
+        }
+        Ok(())
+    }
+}
+
+struct Counts {
+    /// The number of CPUs at power-on.
+    cpus: u32,
+    /// The number of CPUs that the board has room for.
+    places: u32,
+}
+
+/// Evaluates the properties of `-smp` as QEMU does. Returns `None` if one of them is invalid.
+fn counts(properties: &[(String, String)]) -> Option<Counts> {
+    let mut product = 1u32;
+    let mut cpus = None;
+    let mut maximum = None;
+    for (key, value) in properties {
+        let number = value.parse().ok().filter(|number| *number > 0)?;
+        match key.as_str() {
+            "cpus" => cpus = Some(number),
+            "maxcpus" => maximum = Some(number),
+            level if LEVELS.contains(&level) => product = product.checked_mul(number)?,
+            _ => return None,
+        }
+    }
+    let cpus = cpus.or(maximum).unwrap_or(product);
+    Some(Counts { cpus, places: maximum.unwrap_or(cpus).max(cpus).max(product) })
+}
+
+pub(super) fn is_single_cpu(key: &str, value: &str) -> bool {
+    match (key, value) {
+        (count, "") => count == "1",
+        ("cpus" | "maxcpus" | "cores" | "threads" | "sockets" | "dies" | "clusters", count) => count == "1",
+        _ => false,
+    }
+}
+
+/// Returns whether the planner can produce a `-smp` with these properties.
+pub(super) fn is_stored_topology(properties: &[(String, String)]) -> bool {
+    let is_small = |count: &String, rest: &[(String, String)]| {
+        counts(&[&[("cpus".into(), count.clone())], rest].concat())
+            .is_some_and(|found| found.places <= HARTS_MAX)
+    };
+    properties.iter().all(|(key, value)| is_single_cpu(key, value))
+        || matches!(properties, [(count, empty), rest @ ..]
+            if empty.is_empty() && rest.iter().all(|(key, _)| key != "cpus") && is_small(count, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Cpus::{self, AsGiven, Exactly, One};
+    use crate::command::{Plan, PlanMode, Refusals, Target, allowlist, plan};
+    use crate::log::Dialect;
+
+    fn planned(line: &str, cpus: Cpus, mode: PlanMode) -> Result<Plan, Refusals> {
+        let words = Vec::from_iter(line.split_whitespace().map(String::from));
+        plan(&words, Target { arch: "riscv64", dialect: Dialect::Qemu7, mode, cpus })
+    }
+
+    #[test]
+    fn stores_the_number_of_cpus_first() {
+        for (line, cpus, stored, note) in [
+            ("", Exactly(3), Some("3"), None),
+            ("", AsGiven, None, None),
+            ("-smp 4", One, None, Some("pass --smp")),
+            ("-smp 4", Exactly(1), None, Some("runs on one CPU")),
+            ("-smp 4,", AsGiven, Some("4"), None),
+            ("-smp sockets=2,cpus=4", Exactly(4), Some("4,sockets=2"), None),
+            ("-smp sockets=2,cores=3", AsGiven, Some("6,sockets=2,cores=3"), None),
+            ("-smp maxcpus=2", AsGiven, Some("2,maxcpus=2"), None),
+            ("-smp 2 -smp 3,maxcpus=4", AsGiven, Some("3,maxcpus=4"), None),
+            ("-smp 4,sockets=2", Exactly(3), Some("3"), Some("--smp decides")),
+            ("-smp 64", AsGiven, Some("8"), Some("at most 8")),
+            ("-smp 2,maxcpus=16", AsGiven, Some("2"), Some("at most 8")),
+        ] {
+            let plan = planned(line, cpus, PlanMode::Adaptive).unwrap();
+            let found = plan.arguments.iter().skip_while(|word| *word != "-smp").nth(1);
+            assert_eq!(found.map(String::as_str), stored, "{line}");
+            let count = stored.map_or(1, |stored| stored[..1].parse().unwrap());
+            assert_eq!(heddle_proto::qemu::cpu_count(&plan.arguments), count, "{line}");
+            let noted = plan.notes.iter().find(|note| note.starts_with("-smp"));
+            assert_eq!(
+                noted.map(|noted| noted.contains(note.unwrap())),
+                note.map(|_| true),
+                "{line}: {noted:?}"
+            );
+            assert_eq!(planned(line, cpus, PlanMode::Strict).is_err(), note.is_some(), "{line}");
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_topologies() {
+        for value in ["two", "0", "2,cores=x", "2,ways=2"] {
+            assert!(planned(&format!("-smp {value}"), AsGiven, PlanMode::Adaptive).is_err(), "{value}");
+        }
+        for value in ["9", "cpus=2", "2,cpus=8", "2,maxcpus=9", "1,cores=16"] {
+            assert!(allowlist::check(&["-smp".into(), value.into()]).is_err(), "{value}");
+        }
+    }
+}
