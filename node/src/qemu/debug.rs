@@ -2,6 +2,7 @@
 
 mod near_snapshot;
 mod session;
+mod threads;
 
 use crate::blocks::BlockCache;
 use crate::bounds::{bounds_before, bounds_from};
@@ -226,21 +227,25 @@ impl Replays {
         Ok(GdbTarget {
             icount: replay.stepper.icount,
             pc: parse_pc(&registers),
-            hart: None,
+            hart: replay.stepper.cpu_for_report(),
             instruction: replay.stepper.instruction(&registers),
             early_end: replay.early_end.clone(),
             address: socket.display().to_string(),
             program: if arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" },
-            commands: commands(arch, board, &registers, socket),
+            commands: commands(arch, board, replay.stepper.turns.cpus, &registers, socket),
             features: "reverse-stepi and reverse-continue",
         })
     }
 }
 
 /// Returns the commands that connect gdb to a guest, given QEMU's dump of its registers.
-fn commands(arch: &str, board: &str, registers: &str, socket: &Path) -> Vec<String> {
+fn commands(arch: &str, board: &str, cpus: u32, registers: &str, socket: &Path) -> Vec<String> {
     let mut commands = Vec::from_iter(gdb_settings(arch, registers).into_iter().map(String::from));
     commands.push(format!("target remote {}", socket.display()));
+    // A step would otherwise end in another CPU that runs the same code.
+    if cpus > 1 {
+        commands.push("set scheduler-locking step".into());
+    }
     // QEMU saves a snapshot when gdb connects. The powernv board cannot resume from that snapshot, so a
     // reverse step would hang.
     if board.starts_with("powernv") {

@@ -12,6 +12,7 @@
 //! QEMU does not always reload its state correctly. On boards that are known for that, and after a stall on any other, the
 //! session starts a new QEMU for each backward move, and searches forwards.
 
+use super::threads::{Resumed, cpu_of, in_any_process, stopped_cpu, with_cpu, without_processes};
 use super::{POLL, Replay, Replays, near_snapshot};
 use crate::gdb_server::ProgressNotes;
 use crate::qemu::gdb_link::{GdbLink, Message};
@@ -54,6 +55,8 @@ pub(super) struct Session<'a> {
     points: Vec<Vec<u8>>,
     /// Whether gdb has asked for an interrupt that no reply has reported yet.
     is_interrupted: bool,
+    /// The only CPU in which gdb expects a backward move to stop.
+    backward_cpu: Option<u32>,
     has_written: bool,
     notes: ProgressNotes,
 }
@@ -67,6 +70,7 @@ impl<'a> Session<'a> {
             settings: vec![],
             points: vec![],
             is_interrupted: false,
+            backward_cpu: None,
             has_written: false,
             notes: ProgressNotes::start(),
         }
@@ -106,8 +110,12 @@ impl<'a> Session<'a> {
     fn answer(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
         let command = packet.strip_prefix(b"vCont;").unwrap_or(packet);
         match command {
-            [b'b' | b'c' | b'C' | b's' | b'S', ..] if self.is_interrupted => Ok(INTERRUPTED.into()),
-            [b'b' | b'c' | b'C' | b's' | b'S', ..] => self.move_or_recover(command),
+            [b'b' | b'c' | b'C' | b's' | b'S', ..] => {
+                let reply =
+                    if self.is_interrupted { INTERRUPTED.into() } else { self.move_or_recover(command)? };
+                self.name_thread(command, reply)
+            }
+            b"?" => self.relay(packet).and_then(|reply| self.name_thread(command, reply)),
             [b'Z', point @ ..] => {
                 // QEMU decides whether it supports the point.
                 let reply = self.replay.stepper.ask_gdb_server(packet)?;
@@ -121,8 +129,48 @@ impl<'a> Session<'a> {
                 self.points.retain(|known| known != point);
                 Ok(b"OK".into())
             }
+            _ if self.replay.stepper.turns.cpus > 1 => self.relay_for_threads(packet),
             _ => self.relay(packet),
         }
+    }
+
+    /// Passes on a packet for a guest with several CPUs.
+    fn relay_for_threads(&mut self, packet: &[u8]) -> Result<Vec<u8>> {
+        if packet.starts_with(b"qSupported") {
+            return Ok(without_processes(&self.relay(&without_processes(packet))?));
+        } else if packet.starts_with(b"qXfer:features:") {
+            // The CPUs of other clusters may have other registers.
+            self.replay.stepper.select_thread('g', self.replay.stepper.cpu())?;
+        } else if let Some(thread) = packet.strip_prefix(b"Hc") {
+            self.backward_cpu = cpu_of(&String::from_utf8_lossy(thread));
+        }
+        self.relay(&in_any_process(packet))
+    }
+
+    /// Names the CPU that has caused a stop in the reply to `command`, and selects that CPU, as gdb then expects.
+    fn name_thread(&mut self, command: &[u8], reply: Vec<u8>) -> Result<Vec<u8>> {
+        if self.replay.stepper.turns.cpus == 1 || !reply.starts_with(b"T") {
+            return Ok(reply);
+        }
+        let running = self.replay.stepper.cpu();
+        let has_hit = reply.starts_with(STOPPED) && reply != AT_BEGINNING;
+        let cpu = match command {
+            b"bc" if has_hit => self.found_cpu()?,
+            [b'b', ..] if !has_hit => self.backward_cpu.unwrap_or(running),
+            [b'b' | b'?', ..] => running,
+            _ => stopped_cpu(&reply)
+                .filter(|_| has_hit)
+                .or(Resumed::from_actions(command).cpu)
+                .unwrap_or(running),
+        };
+        self.replay.stepper.select_thread('g', cpu)?;
+        Ok(with_cpu(&reply, cpu))
+    }
+
+    /// Returns the CPU that has caused the stop of a backward search, which ends after a watched access.
+    fn found_cpu(&mut self) -> Result<u32> {
+        let icount = self.icount().saturating_sub(u64::from(!self.is_at_breakpoint()?));
+        Ok(self.replay.stepper.turns.at(icount))
     }
 
     /// Passes on a packet that does not move the guest.
@@ -176,24 +224,86 @@ impl<'a> Session<'a> {
             self.replay.stepper.resume(b"bs", &mut |_| Ok(false))?;
             self.seek(here)?;
         }
-        match command {
-            b"bc" => self.continue_backward(),
-            b"bs" => self.step_backward(),
-            [b'b', ..] => Ok(vec![]),
-            _ => self.run_forward(matches!(command, [b's' | b'S', ..])),
+        match (command, self.backward_cpu) {
+            (b"bc" | b"bs", Some(cpu)) => self.run_cpu_backward(command == b"bs", cpu),
+            (b"bc", None) => self.continue_backward(),
+            (b"bs", None) => self.step_backward(),
+            ([b'b', ..], _) => Ok(vec![]),
+            _ => self.run_forward(matches!(command, [b's' | b'S', ..]), Resumed::from_actions(command)),
         }
     }
 
-    fn run_forward(&mut self, is_step: bool) -> Result<Vec<u8>> {
+    /// Goes backwards without stopping in the turns of CPUs other than `cpu`.
+    fn run_cpu_backward(&mut self, is_step: bool, cpu: u32) -> Result<Vec<u8>> {
+        // The search has covered every stop from `searched` on, and every instruction of `cpu` from `limit` on.
+        let mut searched = self.icount();
+        let mut limit = searched;
+        loop {
+            let Some(last) = self.replay.stepper.turns.last_of(cpu, self.start()..limit) else {
+                if self.start() <= self.replays.first_icount {
+                    self.seek(self.start())?;
+                    return Ok(AT_BEGINNING.into());
+                } else if self.check_interrupt()? {
+                    return Ok(INTERRUPTED.into());
+                }
+                limit = self.start();
+                self.start_earlier(0)?;
+                continue;
+            };
+            if is_step {
+                let is_previous = last + 1 == self.icount();
+                return if is_previous {
+                    self.step_backward()
+                } else {
+                    self.seek(last).map(|()| STOPPED.into())
+                };
+            }
+            // The stop for an access by the last instruction is at the next one.
+            self.seek(searched.min(last + 2))?;
+            let reply = self.continue_backward()?;
+            if reply == AT_BEGINNING || !reply.starts_with(STOPPED) || self.found_cpu()? == cpu {
+                return Ok(reply);
+            }
+            searched = self.icount();
+            limit = searched;
+        }
+    }
+
+    fn run_forward(&mut self, is_step: bool, Resumed { cpu, is_alone }: Resumed) -> Result<Vec<u8>> {
         let end = self.replay.span.to.icount;
-        if self.icount() >= end {
-            return Ok(AT_END.into());
+        loop {
+            // The other CPUs must run as recorded, even if gdb has not resumed them.
+            let turn = cpu.map(|cpu| self.replay.stepper.turns.next_of(cpu, self.icount()).unwrap_or(end));
+            match turn.filter(|turn| *turn > self.icount()) {
+                Some(turn) if is_alone => self.seek_or_interrupt(turn)?,
+                Some(turn) if is_step => {
+                    let reply = self.run_until(turn)?;
+                    if reply.starts_with(STOPPED) {
+                        return Ok(reply);
+                    }
+                }
+                _ => {}
+            }
+            if self.icount() >= end {
+                return Ok(AT_END.into());
+            } else if self.is_interrupted {
+                return Ok(INTERRUPTED.into());
+            } else if is_step {
+                return self.step(|_| true);
+            }
+            let reply = self.run_until(end)?;
+            if reply.starts_with(INTERRUPTED) && self.icount() >= end {
+                return Ok(AT_END.into());
+            } else if !is_alone || !reply.starts_with(STOPPED) || stopped_cpu(&reply) == cpu {
+                return Ok(reply);
+            }
         }
-        if is_step {
-            return self.run(b"s", |_| true);
-        }
-        let reply = self.run_until(end)?;
-        Ok(if reply.starts_with(INTERRUPTED) && self.icount() >= end { AT_END.into() } else { reply })
+    }
+
+    /// Steps the CPU whose turn it is, with the chosen points.
+    fn step(&mut self, is_chosen: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
+        self.replay.stepper.select_thread('c', self.replay.stepper.cpu())?;
+        self.run(b"s", is_chosen)
     }
 
     /// Runs forwards until the guest stops, gdb interrupts it, or it reaches icount `limit`.
@@ -227,7 +337,7 @@ impl<'a> Session<'a> {
         }
         let pc = self.pc()?;
         self.seek(here - 1)?;
-        self.run(b"s", |_| false)?;
+        self.step(|_| false)?;
         Ok(self.pc()? != pc)
     }
 
@@ -405,7 +515,7 @@ impl<'a> Session<'a> {
         let mut is_watched = false;
         if self.points.iter().any(|point| is_watchpoint(point)) {
             self.seek(icount - 1)?;
-            is_watched = reports_watchpoint(&self.run(b"s", is_watchpoint)?);
+            is_watched = reports_watchpoint(&self.step(is_watchpoint)?);
         }
         self.seek(icount)?;
         Ok(is_watched || self.is_at_breakpoint()?)

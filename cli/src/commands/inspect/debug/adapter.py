@@ -62,9 +62,10 @@ def attach(*, heddle: Sequence[str], commands: Sequence[str] = (), **_: Any) -> 
     # This thread blocks signals, which a child would inherit.
     session = server.send_gdb_with_response(lambda: start_replay(heddle))
     # The adapter connects by itself, and resolves breakpoints before that, so symbols come first.
-    needs_target = ("target ", "frame", "thread ", "monitor ")
+    after_connecting = ("monitor ", "set scheduler-locking ")
+    needs_target = ("target ", "frame", "thread ", *after_connecting)
     early = [command for command in session["gdb_commands"] if not command.startswith(needs_target)]
-    late = [command for command in session["gdb_commands"] if command.startswith("monitor ")]
+    late = [command for command in session["gdb_commands"] if command.startswith(after_connecting)]
 
     def on_first_stop(_: Any) -> None:
         gdb.events.stop.disconnect(on_first_stop)
