@@ -1,6 +1,7 @@
 //! Checks debugging answers against a second way to get each of them, on every architecture and both emulators.
 
 mod cached;
+mod cpus;
 mod cross_check;
 mod idle;
 mod races;
@@ -120,6 +121,11 @@ impl Guest {
 
     /// Builds and records the files in `arguments`. The guest may lock up.
     fn record(&self, arguments: &str) {
+        self.record_with("", arguments);
+    }
+
+    /// Like [`Guest::record`], with further options for `record qemu`.
+    fn record_with(&self, options: &str, arguments: &str) {
         self.build(&format!("{arguments} -o guest.elf"));
         let qemu = self.board.qemu;
         if qemu.ends_with("guest.boot") {
@@ -129,8 +135,8 @@ impl Guest {
         let recorded = self.heddle(&match qemu {
             "" => "record builtin --name guest --timeout 60s --kernel guest.elf".into(),
             _ => format!(
-                "record qemu --name guest --timeout 60s --symbols guest.elf -- {qemu} -display none -nic none -no-reboot \
-                 -icount shift=5"
+                "record qemu {options} --name guest --timeout 60s --symbols guest.elf -- {qemu} -display none -nic none \
+                 -no-reboot -icount shift=5"
             ),
         });
         assert!(recorded.code == 0 || recorded.err.contains("Lockup"), "{}", recorded.err);

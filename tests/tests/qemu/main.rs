@@ -6,6 +6,7 @@ mod architectures;
 mod backends;
 mod chardevs;
 mod command_lines;
+mod cpus;
 mod devices;
 mod differential;
 mod disk_images;
