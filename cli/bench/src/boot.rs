@@ -71,6 +71,25 @@ pub const NVME: Board = Board {
     )),
     ..SHARED_FOLDER
 };
+/// The boards for several CPUs. Their guests use a disk and a network while they wait for a typed line.
+pub const SMP_PC: Board = Board {
+    files: ["smp-amd64/kernel", "smp-amd64/initrd"],
+    script: "tests/foreign-guests smp",
+    device: Some((
+        "-drive file=DIR/smp-amd64/initrd,format=raw,if=none,id=d -device virtio-blk-pci,drive=d \
+         -netdev user,id=n,restrict=on -device virtio-net-pci,netdev=n,romfile=",
+        "ifconfig eth0 10.0.2.15 up; ping -q -c 20 -i 0.01 -s 1400 10.0.2.2 & ping=$!; \
+         for n in 1 2 3; do dd if=/bin/busybox of=/dev/vda bs=64k count=9 seek=${n}0 oflag=direct & done; \
+         md5sum /dev/vda; read line; echo got $line; wait $ping || poweroff -f; wait",
+    )),
+    ..PC
+};
+pub const SMP_ARM_VIRT: Board = Board {
+    files: ["smp-arm64/kernel", "smp-arm64/initrd"],
+    script: SMP_PC.script,
+    device: SMP_PC.device,
+    ..ARM_VIRT
+};
 /// The commands with which a guest prepares to use a device.
 const LOAD_MODULES: &str = "/bin/busybox --install -s /bin; mount -t devtmpfs dev /dev; mkdir /mnt; \
     for module in $(cat /modules/order); do insmod /modules/$module.ko; done";

@@ -187,7 +187,7 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
             return Err(coded(USAGE, message));
         }
     }
-    QemuBuild::probe(Path::new("qemu-system-x86_64"))?;
+    let build = QemuBuild::probe(Path::new("qemu-system-x86_64"))?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let cluster = start_cluster(&dir.path().join("cluster"), 2).await?;
     let client = Cluster::in_dir(cluster.dir())?;
@@ -202,6 +202,13 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     }
     if is_wanted("boot") {
         boot(&mut bench).await?;
+    }
+    if is_wanted("smp") && build.version.starts_with("7.") {
+        eprintln!(
+            "skipping the part smp: plain QEMU 7 does not finish that boot; put a later one on the PATH"
+        );
+    } else if is_wanted("smp") {
+        two_cpus(&mut bench).await?;
     }
     if is_wanted("spans") {
         parallel(&mut bench).await?;
@@ -243,6 +250,17 @@ async fn recording(bench: &mut Bench<'_>) -> Result<()> {
     let count = bench.snapshots("snapshots")?;
     let each = (every - without - last) / (count - 1.0).max(1.0);
     bench.rows.row("each snapshot before", each, PLAIN_RECORD, plain, "CPU s", "for information");
+    Ok(())
+}
+
+/// Compares recording a boot on two CPUs with QEMU's own loop, which cannot record it.
+async fn two_cpus(bench: &mut Bench<'_>) -> Result<()> {
+    let line = [bench.qemu_line(Workload::BOOT, ""), vec!["-smp".into(), "2".into()]].concat();
+    let ours = |run| bench.record_line(&format!("smp-{run}"), line.clone(), &["--smp", "2"]);
+    let plain = || Ok(timed(Command::new("qemu-system-x86_64").args(&line))?.0);
+    let pairs = bench.alternate(ours, plain).await?;
+    let cpu = select(&pairs, |ours, plain| (ours.all.cpu, plain.cpu));
+    bench.rows.pairs("record two CPUs, all CPU", &cpu, "QEMU -icount -smp 2", "CPU s", "<= 1.3");
     Ok(())
 }
 

@@ -6,9 +6,9 @@ mod driver;
 mod load;
 mod variant;
 
-use crate::boot::{ARM_VIRT, Board, NVME, PC, Q35, SHARED_FOLDER};
+use crate::boot::{ARM_VIRT, Board, NVME, PC, Q35, SHARED_FOLDER, SMP_ARM_VIRT, SMP_PC};
 use crate::{Rows, cluster_config};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use driver::{Driver, INCONCLUSIVE, MATCH};
 use heddle_cli::args::{BenchSoak, Format};
 use heddle_cli::exit::{DIVERGED, OK};
@@ -17,7 +17,7 @@ use load::BusyLoops;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::JoinSet;
-use variant::Variant;
+use variant::{Ending, Variant};
 
 /// The outcome of a boot that could not be recorded, or whose replay ended without a conclusion.
 const FAILED: &str = "failed";
@@ -38,7 +38,12 @@ pub async fn soak(command: BenchSoak, format: Format) -> Result<u8> {
     let mut rows = Rows::default();
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     if is_wanted("boots") {
-        boots(&driver, &command, &mut rows).await?;
+        let boards = available_boards(&command);
+        boots(&driver, &command, &mut rows, |seed| Variant::from_seed(seed, &boards)).await?;
+    }
+    if command.part.iter().any(|part| part == "smp") {
+        [SMP_PC, SMP_ARM_VIRT].iter().try_for_each(|board| board.check(&command.guests))?;
+        boots(&driver, &command, &mut rows, Variant::with_several_cpus).await?;
     }
     if is_wanted("checks") {
         checks::known_verdicts(&driver, dir.path(), &mut rows).await;
@@ -49,8 +54,7 @@ pub async fn soak(command: BenchSoak, format: Format) -> Result<u8> {
     Ok(code)
 }
 
-/// Records and replays the boots, `--jobs` at a time, and adds a row for each possible outcome.
-async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Result<()> {
+fn available_boards(command: &BenchSoak) -> Vec<&'static Board> {
     let mut boards: Vec<&'static Board> = vec![&PC, &Q35];
     for board in [&ARM_VIRT, &SHARED_FOLDER, &NVME] {
         match board.check(&command.guests) {
@@ -58,6 +62,16 @@ async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Re
             Err(error) => eprintln!("leaving out the board {}: {error:#}", board.name),
         }
     }
+    boards
+}
+
+/// Records and replays the boots, `--jobs` at a time, and adds a row for each possible outcome. `choose` gets a seed.
+async fn boots(
+    driver: &Arc<Driver>,
+    command: &BenchSoak,
+    rows: &mut Rows,
+    choose: impl Fn(u64) -> Variant,
+) -> Result<()> {
     let seed = command.seed.unwrap_or_else(|| rand::random::<u32>().into());
     eprintln!("seed {seed}, boots: {}, busy loops: {}", command.boots, command.load);
     let mut running = JoinSet::new();
@@ -66,29 +80,44 @@ async fn boots(driver: &Arc<Driver>, command: &BenchSoak, rows: &mut Rows) -> Re
         if running.len() >= command.jobs as usize {
             outcomes.extend(running.join_next().await.transpose()?);
         }
-        let variant = Variant::from_seed(seed.wrapping_add(number.into()), &boards);
+        let variant = choose(seed.wrapping_add(number.into()));
         running.spawn(boot(driver.clone(), command.clone(), variant));
     }
     outcomes.extend(running.join_all().await);
+    let has_several_cpus = choose(seed).cpus > 1;
+    let peer = if has_several_cpus { "all boots with several CPUs" } else { "all boots" };
     for (outcome, target) in [
-        (MATCH, ">= 0.96"),
+        (MATCH, if has_several_cpus { ">= 0.95" } else { ">= 0.96" }),
         ("diverged", "<= 0"),
         ("unreplayable", "for information"),
         (INCONCLUSIVE, "<= 0"),
         (FAILED, "<= 0"),
     ] {
         let count = outcomes.iter().filter(|found| *found == outcome).count() as f64;
-        rows.row(outcome, count, "all boots", command.boots.into(), "boots", target);
+        rows.row(outcome, count, peer, command.boots.into(), "boots", target);
     }
     Ok(())
 }
 
 /// Records and replays one boot, and returns the replay's conclusion or [`FAILED`].
 async fn boot(driver: Arc<Driver>, command: BenchSoak, variant: Variant) -> String {
-    let name = format!("soak-{}", variant.seed);
+    let part = if variant.cpus > 1 { "smp" } else { "boots" };
+    let name = format!("soak-{}{}", if variant.cpus > 1 { "smp-" } else { "" }, variant.seed);
     let started_at = Instant::now();
     let replayed = async {
-        driver.record_boot(&name, &variant).await?;
+        let is_rejected = driver.record_boot(&name, &variant).await?;
+        if variant.cpus > 1 {
+            let whole = driver.replay(&name, &[]).await?;
+            // After a signal, the exit code does not tell the verdict.
+            let is_told = matches!(variant.ending, Ending::PowerOff | Ending::Until);
+            ensure!(
+                !is_told || is_rejected == (whole != MATCH),
+                "--verify disagrees with the verdict {whole}"
+            );
+            if whole != MATCH {
+                return Ok(whole);
+            }
+        }
         driver.replay(&name, variant.snapshots.replay_options()).await
     };
     let outcome = replayed.await.unwrap_or_else(|error| {
@@ -102,7 +131,7 @@ async fn boot(driver: Arc<Driver>, command: BenchSoak, variant: Variant) -> Stri
             Err(error) => eprintln!("    cannot export {name}: {error:#}"),
         }
         eprintln!(
-            "    to repeat this boot: heddle bench soak --part boots --boots 1 --seed {} --load {} --guests {}",
+            "    to repeat this boot: heddle bench soak --part {part} --boots 1 --seed {} --load {} --guests {}",
             variant.seed,
             command.load,
             command.guests.display()

@@ -93,6 +93,7 @@ pub struct BenchQemu {
         PossibleValue::new("recording").help("Overhead of recording, compared with plain QEMU"),
         PossibleValue::new("unrecorded").help("Cost of recording, compared with QEMU without -icount"),
         PossibleValue::new("boot").help("Recording and replay of a Linux boot, compared with plain QEMU"),
+        PossibleValue::new("smp").help("Recording of a boot on two CPUs, compared with QEMU with -icount"),
         PossibleValue::new("spans").help("Speedup from replaying sections of one recording in parallel"),
         PossibleValue::new("many").help("Speedup from replaying several recordings at the same time"),
         PossibleValue::new("stored").help("Stored size of a long log"),
@@ -211,9 +212,10 @@ pub struct BenchArchive {
 /// The arguments of `heddle bench soak`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchSoak {
-    /// Run only this part of the benchmark (repeatable). By default, all parts run.
+    /// Run only this part of the benchmark (repeatable). By default, all parts but smp run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("boots").help("Linux boots with varied boards, shifts, snapshots and endings"),
+        PossibleValue::new("smp").help("Linux boots with 2 and 4 CPUs, a disk, a network and typed input"),
         PossibleValue::new("checks").help("An injected fault, a log that cannot be replayed, and a paused replay"),
     ])]
     pub part: Vec<String>,

@@ -105,6 +105,7 @@ async fn wrong_shift(driver: &Driver, dir: &Path) -> Result<String> {
 
 async fn paused_replay(driver: &Driver) -> Result<String> {
     let variant = Variant {
+        cpus: 1,
         seed: 0,
         board: &PC,
         shift: "5",

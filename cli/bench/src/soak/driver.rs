@@ -3,13 +3,13 @@
 use super::variant::{Ending, Variant};
 use crate::boot::{BOOTED, DONE};
 use anyhow::{Context, Result, ensure};
-use heddle_cli::exit::{INTERRUPTED, TIMEOUT};
+use heddle_cli::exit::{DIVERGED, INTERRUPTED, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
@@ -38,32 +38,42 @@ impl Driver {
         command
     }
 
-    /// Records a boot, and ends the recording as `variant` specifies.
-    pub async fn record_boot(&self, name: &str, variant: &Variant) -> Result<()> {
+    /// Records a boot, and ends the recording as `variant` specifies. Returns whether `--verify`, which a boot with several CPUs
+    /// gets, has rejected the recording.
+    pub async fn record_boot(&self, name: &str, variant: &Variant) -> Result<bool> {
         let mut command = self.heddle(&["record", "qemu", "--name", name]);
         command.args(variant.snapshots.record_options());
+        if variant.cpus > 1 {
+            command.args(["--smp", &variant.cpus.to_string(), "--verify"]);
+        }
         if variant.ending == Ending::Until {
             command.args(["--until", DONE]);
         }
         let idle_seconds = if variant.ending == Ending::PowerOff { 0 } else { IDLE_SECONDS };
         command.arg("--").args(variant.board.command_line(&self.guests, variant.shift, idle_seconds));
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut recorder = command.spawn().context("cannot start heddle record")?;
         let pid =
             recorder.id().and_then(|id| Pid::from_raw(id as i32)).context("heddle record has exited")?;
         let console = recorder.stdout.take().expect("standard output is piped");
+        let mut keyboard = recorder.stdin.take().filter(|_| variant.cpus > 1);
         let signal = match variant.ending {
             Ending::Terminate => Some(Signal::TERM),
             Ending::Interrupt => Some(Signal::INT),
             Ending::PowerOff | Ending::Until => None,
         };
         // The recorder is reaped only after its console has closed, so `pid` cannot name another process.
+        let mut is_done = false;
         let recorded = async {
             let mut lines = BufReader::new(console).split(b'\n');
             let mut has_booted = false;
             while let Some(line) = lines.next_segment().await? {
+                is_done |= String::from_utf8_lossy(&line).contains(DONE);
                 if !has_booted && String::from_utf8_lossy(&line).contains(BOOTED) {
                     has_booted = true;
+                    if let Some(mut keyboard) = keyboard.take() {
+                        keyboard.write_all(b"a typed line\n").await?;
+                    }
                     if let Some(signal) = signal {
                         sleep(variant.signal_delay).await;
                         kill_process(pid, signal)?;
@@ -74,15 +84,18 @@ impl Driver {
         };
         let (has_booted, output) = timeout(COMMAND_LIMIT, recorded).await.context("heddle record hung")??;
         // The recorder reports both signals with the same exit code.
-        let has_ended_well =
-            output.status.success() || (signal.is_some() && output.status.code() == Some(INTERRUPTED.into()));
+        let is_rejected = output.status.code() == Some(DIVERGED.into());
+        let has_ended_well = output.status.success()
+            || is_rejected
+            || (signal.is_some() && output.status.code() == Some(INTERRUPTED.into()));
         ensure!(has_ended_well, "heddle record failed with {}", describe(&output));
         ensure!(
             has_booted,
             "the guest did not print {BOOTED:?}; heddle record ended with {}",
             describe(&output)
         );
-        Ok(())
+        ensure!(is_done || signal.is_some(), "the guest did not print {DONE:?}");
+        Ok(is_rejected)
     }
 
     /// Replays a recording, and returns the conclusion.

@@ -1,6 +1,6 @@
 //! Chooses the board, shift, snapshots and ending of a boot from a seed.
 
-use crate::boot::{Board, NVME};
+use crate::boot::{Board, NVME, SMP_ARM_VIRT, SMP_PC};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fmt;
@@ -51,6 +51,7 @@ pub enum Ending {
 pub struct Variant {
     pub seed: u64,
     pub board: &'static Board,
+    pub cpus: u32,
     pub shift: &'static str,
     pub snapshots: Snapshots,
     pub ending: Ending,
@@ -67,6 +68,7 @@ impl Variant {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut variant = Variant {
             seed,
+            cpus: 1,
             shift: choose(random, &SHIFTS),
             snapshots: choose(random, &[Snapshots::None, Snapshots::Last, Snapshots::Periodic]),
             ending: choose(random, &[Ending::PowerOff, Ending::Until, Ending::Terminate, Ending::Interrupt]),
@@ -78,6 +80,13 @@ impl Variant {
             variant.snapshots = Snapshots::Last;
         }
         variant
+    }
+
+    /// Chooses the settings of a boot with several CPUs. Four consecutive seeds have both boards with both numbers.
+    pub fn with_several_cpus(seed: u64) -> Variant {
+        let board = [&SMP_PC, &SMP_ARM_VIRT][seed as usize % 2];
+        let cpus = [2, 4][seed as usize / 2 % 2];
+        Variant { cpus, snapshots: Snapshots::Periodic, ..Variant::from_seed(seed, &[board]) }
     }
 }
 
@@ -94,7 +103,8 @@ impl fmt::Display for Variant {
             Ending::Terminate => "SIGTERM",
             Ending::Interrupt => "Ctrl-C",
         };
-        write!(f, "{}, shift={}, {snapshots}, {ending}", self.board.name, self.shift)
+        let cpus = if self.cpus > 1 { format!(", {} CPUs", self.cpus) } else { String::new() };
+        write!(f, "{}{cpus}, shift={}, {snapshots}, {ending}", self.board.name, self.shift)
     }
 }
 
