@@ -84,7 +84,7 @@ impl Driver {
         };
         let (has_booted, output) = timeout(COMMAND_LIMIT, recorded).await.context("heddle record hung")??;
         // The recorder reports both signals with the same exit code.
-        let is_rejected = output.status.code() == Some(DIVERGED.into());
+        let is_rejected = variant.cpus > 1 && output.status.code() == Some(DIVERGED.into());
         let has_ended_well = output.status.success()
             || is_rejected
             || (signal.is_some() && output.status.code() == Some(INTERRUPTED.into()));
