@@ -108,7 +108,7 @@ async fn boot(driver: Arc<Driver>, command: BenchSoak, variant: Variant) -> Stri
         let is_rejected = driver.record_boot(&name, &variant).await?;
         if variant.cpus > 1 {
             let whole = driver.replay(&name, &[]).await?;
-            // After a signal, the exit code does not tell the verdict.
+            // After a signal, the exit code reports the signal instead of the verdict.
             let is_told = matches!(variant.ending, Ending::PowerOff | Ending::Until);
             ensure!(
                 !is_told || is_rejected == (whole != MATCH),

@@ -59,7 +59,7 @@ pub struct Root {
     /// The icount up to which QEMU had read the log when it saved the snapshot. If a replay saved the
     /// snapshot between two events, this is greater than the number of instructions executed.
     pub log_icount: u64,
-    /// The CPU whose turn it is. QEMU does not save that, so whoever captures a snapshot for a restore must set it.
+    /// The running CPU. QEMU's state lacks it, so the caller of [`capture`] must set it before storing the snapshot.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub running_cpu: u8,
     /// The digest of the machine's state.

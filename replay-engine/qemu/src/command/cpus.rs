@@ -86,7 +86,7 @@ impl Planner<'_> {
 struct Counts {
     /// The number of CPUs at power-on.
     cpus: u32,
-    /// The number of CPUs that the board has room for.
+    /// The maximum number of CPUs, including those that could be added later.
     places: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Records `cpus.c` on three CPUs, and compares the answers with what the guest knows about each CPU.
+//! Records `cpus.c` on three CPUs, and compares the answers with the guest's own counts for each CPU.
 
 use super::{AARCH64, BUILTIN, Board, Guest, X86_64, functions, number, sources};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ fn check(board: Board) {
     check_gdb(&guest, &claims);
     check_step_into_sleep(&guest);
 
-    // Each snapshot lies in the turn of some CPU, which the replay from it must know.
+    // A replay from a snapshot must continue on the CPU that was running there.
     assert!(guest.index().len() > 3);
     guest.heddle("replay guest --spans 9").expect(0);
     assert_eq!(check_hits(&guest), whole);
