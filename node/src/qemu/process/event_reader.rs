@@ -11,6 +11,9 @@ use heddle_qemu::semihosting::HostCall;
 use std::collections::VecDeque;
 use std::path::Path;
 
+/// The number of events after which a batch ends. A full ring can hold 32 million, which would take gigabytes once decoded.
+const BATCH_EVENTS: usize = 4096;
+
 /// Turns the bytes in the ring into events.
 pub(crate) struct EventReader {
     decoder: Decoder,
@@ -63,16 +66,29 @@ impl EventReader {
         event
     }
 
-    /// Reads new bytes from the ring, and returns the new events up to the last one that is not async.
+    /// Reads new bytes from the ring, and returns all of their batches as one.
     pub(crate) fn take(&mut self, ring: &mut Ring) -> Result<Vec<Event>> {
+        self.read_from(ring)?;
+        Ok(std::iter::from_fn(|| self.next_batch()).flatten().collect())
+    }
+
+    /// Reads new bytes from the ring, for [`Self::next_batch`] to decode.
+    pub(crate) fn read_from(&mut self, ring: &mut Ring) -> Result<()> {
         let bytes = ring.read(self.read)?;
         for (offset, thread) in ring.take_marks()? {
             self.marks.push(offset, thread);
         }
         self.read += bytes.len() as u64;
         self.decoder.push(&bytes);
+        Ok(())
+    }
+
+    /// Decodes the next events, the last of which is not async. Returns `None` if that needs more bytes.
+    pub(crate) fn next_batch(&mut self) -> Option<Vec<Event>> {
         let mut complete = vec![];
-        while let Some(located) = self.decoder.next_event() {
+        while complete.len() < BATCH_EVENTS
+            && let Some(located) = self.decoder.next_event()
+        {
             self.events += 1;
             self.icount = located.icount;
             self.has_shutdown |= matches!(located.body, Body::Qemu(QemuEvent::Shutdown { .. }));
@@ -91,7 +107,7 @@ impl EventReader {
                 complete.append(&mut self.group);
             }
         }
-        Ok(complete)
+        (!complete.is_empty()).then_some(complete)
     }
 
     /// Returns the remaining events at the end of the log. A truncated last record is dropped, but
@@ -155,4 +171,26 @@ pub(crate) fn recover_events(path: &Path, from: u64) -> Result<Vec<Event>> {
     })?;
     events.drain(..(already_stored as usize).min(events.len()));
     Ok(events)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::qemu::process::ring::TapMode;
+    use heddle_qemu::log::{Dialect, encode_body};
+
+    #[test]
+    fn backlog_is_decoded_in_bounded_batches() {
+        let dir = tempfile::tempdir().unwrap();
+        let dialect = Dialect::ALL[0];
+        let mut ring = Ring::create(&dir.path().join("ring"), TapMode::Record, dialect).unwrap();
+        let mut exception = vec![];
+        encode_body(&mut exception, &Body::Qemu(QemuEvent::Exception)).unwrap();
+        ring.push(&exception.repeat(2 * BATCH_EVENTS + 5)).unwrap();
+        let decoder = Decoder::new(dialect, HEADER_BYTES, 0);
+        let mut reader = EventReader::new(decoder, HEADER_BYTES, Position::default(), RoleSource::ByRule);
+        reader.read_from(&mut ring).unwrap();
+        let lengths = Vec::from_iter(std::iter::from_fn(|| reader.next_batch()).map(|batch| batch.len()));
+        assert_eq!(lengths, [BATCH_EVENTS, BATCH_EVENTS, 5]);
+    }
 }

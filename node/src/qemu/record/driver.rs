@@ -495,34 +495,41 @@ impl Driver {
         process.tail()?;
         let input = &self.input_progress;
         input.is_unlogged.store(process.ring.has_unlogged_events()?, Ordering::Relaxed);
-        let events = reader.take(&mut process.ring)?;
-        if !events.is_empty() {
-            self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
-            let before = self.watermarks.icount.swap(reader.icount, Ordering::Relaxed);
-            let is_idle = |event: &Event| {
-                event.icount == reader.icount
-                    && event.body == Body::Checkpoint(CheckpointKind::ClockWarpStart)
-            };
-            let has_gone_idle = events.iter().any(is_idle);
-            if has_gone_idle || reader.icount > before {
-                self.watermarks.is_busy.store(!has_gone_idle, Ordering::Relaxed);
+        reader.read_from(&mut process.ring)?;
+        let mut released = None;
+        loop {
+            if !keep_positions {
+                released = reader.release(self.out.written()).or(released);
             }
-            self.input_progress.bytes.store(reader.char_bytes, Ordering::Relaxed);
-            let mut end_watch = self.end_watch.lock();
-            events.iter().for_each(|event| end_watch.push(event));
-            let mut trap_loop = self.trap_loop.lock();
-            if events.iter().any(|event| trap_loop.push(event)) {
-                let _ = self.stop.compare_exchange(NO_STOP, 1, Ordering::Relaxed, Ordering::Relaxed);
-            }
-            match &self.replies {
-                Some(replies) => replies.push(events),
-                None => self.out.events(events),
-            }
+            let Some(events) = reader.next_batch() else { break };
+            self.pass_on(events, reader);
         }
-        if !keep_positions && let Some((offset, position)) = reader.release(self.out.written()) {
-            process.ring.release(offset, position)?;
+        // Release the ring only now, because that also frees the marks of all bytes that were read.
+        released.map_or(Ok(()), |(offset, position)| process.ring.release(offset, position))
+    }
+
+    /// Notes what the events that `reader` has just decoded say about the guest, and sends them to the outbox.
+    fn pass_on(&self, events: Vec<Event>, reader: &EventReader) {
+        self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
+        let before = self.watermarks.icount.swap(reader.icount, Ordering::Relaxed);
+        let is_idle = |event: &Event| {
+            event.icount == reader.icount && event.body == Body::Checkpoint(CheckpointKind::ClockWarpStart)
+        };
+        let has_gone_idle = events.iter().any(is_idle);
+        if has_gone_idle || reader.icount > before {
+            self.watermarks.is_busy.store(!has_gone_idle, Ordering::Relaxed);
         }
-        Ok(())
+        self.input_progress.bytes.store(reader.char_bytes, Ordering::Relaxed);
+        let mut end_watch = self.end_watch.lock();
+        events.iter().for_each(|event| end_watch.push(event));
+        let mut trap_loop = self.trap_loop.lock();
+        if events.iter().any(|event| trap_loop.push(event)) {
+            let _ = self.stop.compare_exchange(NO_STOP, 1, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        match &self.replies {
+            Some(replies) => replies.push(events),
+            None => self.out.events(events),
+        }
     }
 
     fn pause_if_full(&self, session: &mut Session, qmp: &mut Qmp, process: &mut Process) -> Result<()> {
