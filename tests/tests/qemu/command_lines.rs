@@ -274,24 +274,29 @@ fn read_only_drive_is_read_only_for_the_guest() {
     }
 }
 
-/// The guest fills the log with exceptions so quickly that QEMU has no time to answer monitor commands.
+/// Neither guest leaves QEMU time to answer monitor commands. One fills the log with exceptions, and the other needs
+/// minutes for its budget of instructions.
 #[test]
-fn guest_in_a_trap_loop_can_be_interrupted() {
-    let guests = Guests::new();
-    std::fs::write(guests.path("zero.bin"), [0; 4096]).unwrap();
-    let program = heddle_tests::program().display().to_string();
-    let line = format!(
-        "timeout -s INT 2 {program} record qemu --name trap -- qemu-system-riscv64 -M virt -bios none -kernel zero.bin \
-         -nographic"
-    );
-    let mut command = guests.plain(&line);
-    // Use the environment of the embedded cluster.
-    command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let started = Instant::now();
-    child::output(&mut command, Stdio::null());
-    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
-    let row = guests.run("get recordings -o json").expect(0).json();
-    assert_eq!(row[0]["name"], "trap", "{row}");
+fn guest_that_blocks_the_monitor_ends_promptly() {
+    // The code is `1: sfence.vma; j 1b`.
+    for (code, message) in [([0, 0], "traps for ever"), ([0x1200_0073_u32, 0xffdf_f06f], "truncated")] {
+        let guests = Guests::new();
+        std::fs::write(guests.path("g.bin"), code.map(u32::to_le_bytes).concat()).unwrap();
+        let program = heddle_tests::program().display().to_string();
+        let line = format!(
+            "timeout -s INT 2 {program} record qemu --name g -- qemu-system-riscv64 -M virt -bios none -kernel g.bin \
+             -nographic -icount shift=0"
+        );
+        let mut command = guests.plain(&line);
+        // Use the environment of the embedded cluster.
+        command.envs(guests.heddle.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let started = Instant::now();
+        let output = child::output(&mut command, Stdio::null());
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
+        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
+        let rows = guests.run("get recordings -o json").expect(0).json();
+        assert!(rows[0]["committed_events"].as_u64().unwrap() < 2_000_000, "{rows}");
+    }
 }
 
 /// QEMU pads the kernel's last page with uninitialized heap memory.

@@ -22,7 +22,7 @@ const RECORDING_TIMEOUT: Duration = Duration::from_secs(300);
 /// The response timeout while QEMU saves a snapshot.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(900);
 /// The response timeout after Heddle has been asked to stop the guest. It is short because QEMU's monitor
-/// never responds if the guest is stuck in an endless loop of traps.
+/// may not respond for minutes while the guest is busy.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The socket's read timeout, which determines how often the response timeouts are checked.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);

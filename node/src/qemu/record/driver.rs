@@ -30,6 +30,7 @@ use rustix::process::Signal;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -170,7 +171,7 @@ impl Driver {
         let mut connecting = Some(process.connect_in_background(is_alive.clone()));
         let mut stop_requested_at = None;
         loop {
-            self.read_events(&mut session.reader, process, false)?;
+            self.read_events(session, process, false)?;
             let requested_code = self.stop.load(Ordering::Relaxed);
             if requested_code != NO_STOP && stop_requested_at.is_none() {
                 stop_requested_at = Some(Instant::now());
@@ -250,7 +251,7 @@ impl Driver {
         process: &mut Process,
         scratch: &Scratch,
     ) -> Result<Option<ExitStatus>> {
-        self.read_events(&mut session.reader, process, session.capturing.is_some())?;
+        self.read_events(session, process, session.capturing.is_some())?;
         if let Some(status) = process.try_wait()? {
             return Ok(Some(status));
         }
@@ -336,7 +337,7 @@ impl Driver {
         process.wait_for_disk_io();
         // Saving logs clock reads, for which the ring must have room.
         while self.has_shared_folders && process.ring.is_nearly_full()? && process.try_wait()?.is_none() {
-            self.read_events(&mut session.reader, process, false)?;
+            self.read_events(session, process, false)?;
             std::thread::sleep(READ_INTERVAL);
         }
         // No replay reaches a state that follows unlogged events, and QEMU would also save it in the user's new drives.
@@ -358,7 +359,7 @@ impl Driver {
             saved => saved.context("cannot save the guest's state")?.unwrap_or(false),
         };
         let running_cpu = process.ring.running_cpu()?;
-        self.read_events(&mut session.reader, process, true)?;
+        self.read_events(session, process, true)?;
         let state = qmp.status()?;
         self.end_watch.lock().push_state(&state);
         let stays_stopped = is_guest_off(&state) || session.run_control == RunControl::StoppedByOthers;
@@ -458,40 +459,38 @@ impl Driver {
 
     /// Reads the rest of the log after QEMU has exited.
     fn drain(&self, session: &mut Session, process: &mut Process) -> Result<()> {
-        self.read_events(&mut session.reader, process, session.capturing.is_some())?;
+        self.read_events(session, process, session.capturing.is_some())?;
         while process.has_unread_log()? {
-            self.read_events(&mut session.reader, process, false)?;
+            self.read_events(session, process, false)?;
             std::thread::sleep(READ_INTERVAL);
         }
         Ok(())
     }
 
-    /// Calls `ask`, which waits for QEMU's monitor. Reads the log meanwhile if the guest could fill the ring.
+    /// Calls `ask`, which waits for QEMU's monitor. Reads the log meanwhile, because the guest could fill the ring or
+    /// enter a trap loop, and QEMU would then not answer.
     fn while_reading<T: Send>(
         &self,
         session: &mut Session,
         process: &mut Process,
         ask: impl FnOnce() -> Result<T> + Send,
     ) -> Result<T> {
-        if !self.has_shared_folders {
-            return ask();
-        }
         std::thread::scope(|scope| {
-            let asking = scope.spawn(ask);
-            while !asking.is_finished() {
-                self.read_events(&mut session.reader, process, session.capturing.is_some())?;
-                std::thread::sleep(READ_INTERVAL);
+            // The channel closes when the thread ends, even in a panic.
+            let (sender, receiver) = channel::<()>();
+            let asking = scope.spawn(move || {
+                let _sender = sender;
+                ask()
+            });
+            while receiver.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                self.read_events(session, process, session.capturing.is_some())?;
             }
             asking.join().map_err(|_| anyhow!("the thread that waits for QEMU's monitor panicked"))?
         })
     }
 
-    fn read_events(
-        &self,
-        reader: &mut EventReader,
-        process: &mut Process,
-        keep_positions: bool,
-    ) -> Result<()> {
+    fn read_events(&self, session: &mut Session, process: &mut Process, keep_positions: bool) -> Result<()> {
+        let reader = &mut session.reader;
         process.tail()?;
         let input = &self.input_progress;
         input.is_unlogged.store(process.ring.has_unlogged_events()?, Ordering::Relaxed);
@@ -503,6 +502,11 @@ impl Driver {
             }
             let Some(events) = reader.next_batch() else { break };
             self.pass_on(events, reader);
+            // Such a QEMU answers only once in millions of exceptions, so it cannot be paused in reasonable time.
+            if self.trap_loop.lock().is_frozen() && process.try_wait()?.is_none() {
+                session.stop_code = Some(self.stop.load(Ordering::Relaxed));
+                process.kill();
+            }
         }
         // Release the ring only now, because that also frees the marks of all bytes that were read.
         released.map_or(Ok(()), |(offset, position)| process.ring.release(offset, position))
