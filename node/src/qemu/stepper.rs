@@ -26,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time for which a replay may stay at one icount, in QEMU's own time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most traps to step through at one icount. Only a trap loop has more, and its further rounds change nothing.
+const TRAPS_MAX: usize = 64;
 
 /// Receives the icount that QEMU last reported, and returns whether to interrupt the guest.
 pub(crate) type Interrupts<'a> = &'a mut dyn FnMut(u64) -> Result<bool>;
@@ -126,7 +128,10 @@ impl Stepper {
         let icount = self.icount;
         let Some(&Trap { end, cpu }) = self.last_traps.get(&icount) else { return Ok(()) };
         let mut offset = self.started.process.ring.offset()?;
-        while self.gdb.is_some() && offset <= end {
+        for _ in 0..TRAPS_MAX {
+            if self.gdb.is_none() || offset > end {
+                break;
+            }
             match self.step(cpu) {
                 // If the tap cannot hold QEMU's timers, an idle guest may not resume. It then stays before the trap.
                 Err(error) if error.is::<Stalled>() => return self.qmp.command("stop", json!({})).map(drop),

@@ -44,6 +44,8 @@ fn trap_loop_ends_the_recording() {
     }
     let rerun = bench.heddle("rerun Builtin").expect(3).out;
     assert!(rerun.contains("traps for ever"), "{rerun}");
+    let state = bench.heddle("state Qemu --at end").expect(0).out;
+    assert!(state.contains("\n  pc 0x0"), "{state}");
 }
 
 #[test]
