@@ -512,7 +512,7 @@ impl Driver {
         released.map_or(Ok(()), |(offset, position)| process.ring.release(offset, position))
     }
 
-    /// Notes what the events that `reader` has just decoded say about the guest, and sends them to the outbox.
+    /// Updates the guest's progress from the latest batch of `reader`, checks it for an ending, and sends it to the outbox.
     fn pass_on(&self, events: Vec<Event>, reader: &EventReader) {
         self.watermarks.recorded.fetch_add(events.len() as u64, Ordering::Relaxed);
         let before = self.watermarks.icount.swap(reader.icount, Ordering::Relaxed);
