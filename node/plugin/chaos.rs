@@ -1,4 +1,4 @@
-//! Reports each block that a recorded guest enters to the tap, which aims interrupts at rare code (`tap/chaos.rs`).
+//! Reports each block that a recorded guest enters to the tap, which aims interrupts and switches of CPUs at rare code (`tap/chaos.rs`).
 
 use crate::observe::operands::Operand;
 use crate::qemu::{self, Callback, Handle, Info, NO_REGISTERS, Qemu};
@@ -9,7 +9,9 @@ static mut STATE: Option<Reporter> = None;
 
 struct Reporter {
     report: Callback,
-    must_not_count: &'static AtomicBool,
+    report_fragile: Callback,
+    report_new: extern "C" fn(u32, u64),
+    report_new_fragile: extern "C" fn(),
     qemu: Qemu,
 }
 
@@ -20,7 +22,9 @@ pub fn start(info: &Info) -> Result<(), &'static CStr> {
         let is_reporting: &AtomicBool = qemu::symbol(c"heddle_tap_has_plugin")?;
         STATE = Some(Reporter {
             report: qemu::symbol(c"heddle_tap_block")?,
-            must_not_count: qemu::symbol(c"heddle_tap_must_not_count")?,
+            report_fragile: qemu::symbol(c"heddle_tap_fragile_block")?,
+            report_new: qemu::symbol(c"heddle_tap_new_block")?,
+            report_new_fragile: qemu::symbol(c"heddle_tap_new_fragile_block")?,
             qemu: Qemu::find(info)?,
         });
         is_reporting.store(true, Ordering::Relaxed);
@@ -33,21 +37,31 @@ pub fn instrument(block: Handle) {
     let state = &raw mut STATE;
     // SAFETY: only the vCPU thread translates blocks, and QEMU is translating this one.
     unsafe {
-        let Some(Reporter { report, must_not_count, qemu }) = &mut *state else { return };
+        let Some(Reporter { report, report_fragile, report_new, report_new_fragile, qemu }) = &mut *state
+        else {
+            return;
+        };
+        let register = |callback, data: u64| {
+            qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, callback, NO_REGISTERS, data as Handle)
+        };
         let instructions = qemu.instructions(block);
         if instructions.iter().any(|instruction| qemu.may_corrupt_flags(instruction)) {
-            must_not_count.store(true, Ordering::Relaxed);
+            report_new_fragile();
+            return register(*report_fragile, 0);
         }
         let operands = qemu.operands(&instructions, false);
-        let is_shared = |(operand, _): &(&Operand, u32)| matches!(operand, Operand::Memory | Operand::Frame);
-        let accesses: u64 = operands.iter().zip(0..32).filter(is_shared).map(|(_, index)| 1 << index).sum();
-        let hash =
-            (instructions.first().map_or(0, |first| first.pc) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        qemu::qemu_plugin_register_vcpu_tb_exec_cb(
-            block,
-            *report,
-            NO_REGISTERS,
-            (hash << 32 | accesses) as Handle,
-        );
+        let mask = |kinds: &[Operand]| -> u64 {
+            operands
+                .iter()
+                .zip(0..64)
+                .filter(|(operand, _)| kinds.contains(operand))
+                .map(|(_, index)| 1 << index)
+                .sum()
+        };
+        let accesses = mask(&[Operand::Memory, Operand::Frame]);
+        let pc = instructions.first().map_or(0, |first| first.pc);
+        let hash = (pc.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) | (pc >> 63 << 31);
+        report_new(hash as u32, accesses | mask(&[Operand::Synchronizes]));
+        register(*report, hash << 32 | u64::from(accesses as u32));
     }
 }

@@ -1,303 +1,80 @@
-//! Varies the instruction at which a timer's interrupt arrives, while QEMU records with a chaos seed.
+//! Disturbs a guest while QEMU records it with a chaos seed. [`jumps`] varies its interrupts, and [`turns`] the order of its CPUs.
 //!
-//! At a chosen instruction, the tap moves the guest's clock forward to the next timer, and logs the *jump* as an idle
-//! period. A replay does not check that the CPU is idle, so even plain QEMU replays the log without the seed.
-//!
-//! ```text
-//! the timer is noticed          the window opens                     the timer is due
-//! |------- Watching ------------|--- Aiming ---|- Counting -|= jump =|
-//! ```
-//!
-//! A jump skips at most half of the time from noticing a timer until it is due. The guest therefore gets at least half of
-//! its instructions between any two timers, as it would on a CPU of half the speed.
-//!
-//! A random instruction would nearly always lie in a hot loop. So Heddle's plugin reports each block that the guest
-//! enters, and the tap waits for one from a random subset, in which a rare block is as likely as a hot one. A block
-//! cannot be stopped once it has started. The jump therefore follows a few instructions after it, or the tap waits until the
-//! block's predecessor runs again, and then stops directly after one of the block's accesses.
+//! Heddle's plugin reports the guest's blocks through the functions of this module, on the vCPU thread. It names each by a *hash* of its
+//! address, which keeps the address's highest bit.
 
-use super::exported::any_symbol;
-use super::internals::{
-    ADAPTIVE_ICOUNT, CLOCK_BIAS, EXTERNAL, GUEST_CLOCK, LOGGED_VIRTUAL_RT, Machine, Notifier, Opaque,
-    PENDING_WARP, TIMERS_STATE, Timer, Timers, USE_ICOUNT, WARP_ACCOUNT, WARP_START,
-};
-use super::runtime::SetOnce;
-use super::{IOTHREAD, budget, getenv, on_behalf_of};
-use core::ffi::{CStr, c_int, c_uint};
-use core::ptr::null_mut;
-use core::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering};
+mod jumps;
+mod random;
+pub mod turns;
 
-/// The longest jump.
-const JUMP_NANOSECONDS_MAX: i64 = 1_000_000;
-/// The bounds of the number of instructions between two looks at the guest's timers. It doubles while they do not change.
-const GAP_MIN: i64 = 128;
-const GAP_MAX: i64 = 1 << 20;
-/// The smallest subset has one in 2 to this power of the blocks.
-const RARITY_MAX: u32 = 16;
+pub use jumps::postpone_look;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The window has not opened.
-    Watching,
-    /// The tap waits for a block of the subset. `previous` is the block that has run last.
-    Aiming { aim: Aim, previous: Option<u32> },
-    /// The tap waits for a block after which it knows how many instructions to count.
-    Waiting { block: u32, instructions: i64 },
-    /// The block after which to count is running.
-    Hit { instructions: i64 },
-    /// The jump follows at the alarm.
-    Counting,
-}
+use super::getenv;
+use super::internals::Opaque;
+use core::ffi::{CStr, c_uint};
+use core::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-/// The place at which to interrupt, relative to the chosen block.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Aim {
-    /// Shortly after the block, which may run only once.
-    Behind,
-    /// Directly after one of the block's accesses, when the block runs again.
-    Access,
-}
+/// The number of blocks after a fragile one at which the tap does not stop the guest.
+const FRAGILE_BLOCKS: u8 = 8;
 
-struct Chaos {
-    random: u64,
-    stage: Stage,
-    /// The time at which the guest's next timer is due.
-    due: Option<i64>,
-    /// The time at which the window before that timer opens.
-    opens: i64,
-    gap: i64,
-    /// Selects the subset of blocks, which has one in 2 to the power of the aim's rarity.
-    salt: u32,
-    rarities: [u32; 2],
-    /// The timer that ends the vCPU's run.
-    alarm: Timer,
-    /// The timer whose callback does the work. It is in QEMU's own list, but only until the vCPU's run has ended.
-    visit: Timer,
-}
-
-struct Clock {
-    state: &'static [AtomicI64; PENDING_WARP + 1],
-    mode: &'static AtomicI32,
-}
-
-/// Only the vCPU thread accesses this once the guest has started.
-static mut CHAOS: Option<Chaos> = None;
 /// Heddle's plugin sets this if it reports blocks.
 #[unsafe(export_name = "heddle_tap_has_plugin")]
 static HAS_PLUGIN: AtomicBool = AtomicBool::new(false);
-/// Heddle's plugin sets this if QEMU may corrupt the guest when it stops twice within a few instructions. The tap then counts
-/// no instructions, and jumps at the end of a block or when the window opens.
-#[unsafe(export_name = "heddle_tap_must_not_count")]
-static MUST_NOT_COUNT: AtomicBool = AtomicBool::new(false);
-static CLOCK: SetOnce<Clock> = SetOnce::new();
+/// Whether the guest has a *fragile* block, around which QEMU may corrupt the guest if it stops twice within a few instructions.
+static HAS_FRAGILE_BLOCK: AtomicBool = AtomicBool::new(false);
+/// The number of blocks that are still too close to a fragile one.
+static BLOCKS_TO_SKIP: AtomicU8 = AtomicU8::new(0);
 
-/// Prepares the jumps, if the node has given a seed. Returns `None` otherwise, or if QEMU lacks a function.
+/// Starts chaos scheduling, if the node has given a seed. Returns `None` otherwise, or if QEMU lacks a function.
 pub fn start() -> Option<()> {
-    static mut NOTIFIER: Notifier = Notifier { notify: create_timers, links: [null_mut(); 2] };
-    // SAFETY: the strings are NUL-terminated, the variables have these types, a zeroed timer is valid, and QEMU has no vCPU
-    // thread yet.
-    unsafe {
-        let seed = getenv(c"HEDDLE_TAP_CHAOS".as_ptr()).as_ref()?;
-        let seed = CStr::from_ptr(seed).to_str().ok()?.parse().ok()?;
-        Timers::get()?;
-        CLOCK.set(Clock { state: any_symbol(TIMERS_STATE)?, mode: any_symbol(USE_ICOUNT)? })?;
-        CHAOS = Some(Chaos {
-            random: seed,
-            stage: Stage::Watching,
-            due: None,
-            opens: i64::MAX,
-            gap: GAP_MIN,
-            salt: 0,
-            rarities: [2, 1],
-            alarm: core::mem::zeroed(),
-            visit: core::mem::zeroed(),
-        });
-        (Machine::get()?.qemu_add_machine_init_done_notifier)(&raw mut NOTIFIER);
-    }
-    Some(())
+    // SAFETY: the strings are NUL-terminated.
+    let seed = unsafe { CStr::from_ptr(getenv(c"HEDDLE_TAP_CHAOS".as_ptr()).as_ref()?) };
+    let seed: u64 = seed.to_str().ok()?.parse().ok()?;
+    turns::start(!seed);
+    jumps::start(seed)
 }
 
-fn state() -> Option<&'static mut Chaos> {
-    let state = &raw mut CHAOS;
-    // SAFETY: one thread at a time gets here, and each callback gets the state only once.
-    unsafe { (*state).as_mut() }
+/// Returns whether the tap may stop the guest again a few instructions after a stop, without knowing those instructions.
+fn may_count() -> bool {
+    !HAS_FRAGILE_BLOCK.load(Ordering::Relaxed)
 }
 
-unsafe extern "C" fn create_timers(_: *mut Notifier, _: Opaque) {
-    let Some((qemu, chaos)) = Timers::get().zip(state()) else { return };
-    // SAFETY: this is QEMU's main thread, and the guest has not started.
-    unsafe {
-        budget::add_alarm(qemu, &raw mut chaos.alarm, notified);
-        (qemu.timer_init_full)(
-            &raw mut chaos.visit,
-            null_mut(),
-            GUEST_CLOCK,
-            1,
-            EXTERNAL,
-            Some(visit),
-            null_mut(),
-        );
-    }
-}
-
-/// QEMU calls this if the alarm or one of the guest's timers is due. It also does so for other reasons, even in the middle of an
-/// instruction, where the clock can be neither read nor changed.
-unsafe extern "C" fn notified(_: Opaque, _clock: c_int) {
-    let Some((qemu, machine)) = Timers::get().zip(Machine::get()) else { return };
-    // SAFETY: the vCPU thread may call these functions at any time.
-    unsafe {
-        if (qemu.qemu_in_vcpu_thread)()
-            && (machine.runstate_is_running)()
-            && let Some(chaos) = state()
-        {
-            match (qemu.all_cpu_threads_idle)() {
-                true => chaos.alarm.expire_time = 0,
-                false => (qemu.timer_mod_ns)(&raw mut chaos.visit, 0),
-            }
-        }
-    }
-}
-
-/// QEMU's vCPU thread calls this between two runs, before any of the guest's timers that are due.
-unsafe extern "C" fn visit(_: Opaque) {
-    let Some((qemu, machine)) = Timers::get().zip(Machine::get()) else { return };
-    // SAFETY: a timer's callback holds the replay lock and the main lock.
-    unsafe {
-        if !(qemu.qemu_in_vcpu_thread)() || !(machine.runstate_is_running)() || (qemu.all_cpu_threads_idle)()
-        {
-            return;
-        }
-        let now = (qemu.icount_get)();
-        let left = (qemu.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !EXTERNAL);
-        if state().is_some_and(|chaos| chaos.advance(now, left, (qemu.icount_to_ns)(1))) {
-            jump(qemu, left);
-            // QEMU has read the time before the jump, so it would leave the timer overdue.
-            (qemu.qemu_clock_run_timers)(GUEST_CLOCK);
-        }
-    }
-}
-
-/// Heddle's plugin calls this before each block. The upper half of `block` is a hash of its address, and the lower half has a
-/// bit for each instruction that accesses memory other than the stack.
+/// Notes that a block starts. The upper half of `block` is its hash, and the lower half has a bit for each instruction
+/// that accesses memory other than the stack.
 #[unsafe(no_mangle)]
 pub extern "C" fn heddle_tap_block(_cpu: c_uint, block: Opaque) {
-    if let Some(chaos) = state().filter(|chaos| chaos.stage != Stage::Watching) {
-        chaos.enter((block as u64 >> 32) as u32, block as u32);
+    if let Some(left) = BLOCKS_TO_SKIP.load(Ordering::Relaxed).checked_sub(1) {
+        return BLOCKS_TO_SKIP.store(left, Ordering::Relaxed);
+    }
+    let hash = (block as u64 >> 32) as u32;
+    jumps::enter_block(hash, block as u32);
+    if let Some(turns) = turns::state() {
+        turns.enter_block(hash);
     }
 }
 
-impl Chaos {
-    /// Moves on to the next stage, and sets the alarm. `left` is the time until the guest's next timer, or negative if it has
-    /// none. Returns whether to jump now.
-    fn advance(&mut self, now: i64, left: i64, instruction_ns: i64) -> bool {
-        let due = (left > 0).then(|| now.saturating_add(left));
-        if due != self.due || left == 0 {
-            if let Stage::Aiming { aim, .. } = self.stage {
-                self.rarities[aim as usize] = self.rarities[aim as usize].saturating_sub(1);
-            }
-            self.stage = Stage::Watching;
-            self.due = due;
-            self.gap = GAP_MIN;
-            let window = self.below((left / 2).clamp(1, JUMP_NANOSECONDS_MAX));
-            self.opens = due.map_or(i64::MAX, |due| due - window);
-        } else if now < self.alarm.expire_time {
-            return false;
-        }
-        let may_count = !MUST_NOT_COUNT.load(Ordering::Relaxed);
-        let aim = match self.stage {
-            Stage::Watching if now < self.opens => {
-                self.gap = (self.gap * 2).min(GAP_MAX);
-                self.alarm.expire_time = self.opens.min(now + self.gap * instruction_ns);
-                return false;
-            }
-            Stage::Watching if HAS_PLUGIN.load(Ordering::Relaxed) => {
-                [Some(Aim::Behind), may_count.then_some(Aim::Access)][self.below(2) as usize]
-            }
-            Stage::Hit { instructions } if may_count => {
-                self.stage = Stage::Counting;
-                self.alarm.expire_time = now + instructions * instruction_ns;
-                return false;
-            }
-            Stage::Aiming { .. } | Stage::Waiting { .. } => {
-                self.alarm.expire_time = now.saturating_add(left);
-                return false;
-            }
-            Stage::Watching | Stage::Hit { .. } | Stage::Counting => None,
-        };
-        self.salt = self.next() as u32 | 1;
-        self.stage = aim.map_or(Stage::Counting, |aim| Stage::Aiming { aim, previous: None });
-        // The next look follows the guest's timer.
-        self.alarm.expire_time = now.saturating_add(left).saturating_add(GAP_MIN * instruction_ns);
-        aim.is_none()
-    }
+/// Notes that a fragile block starts.
+#[unsafe(no_mangle)]
+pub extern "C" fn heddle_tap_fragile_block(_cpu: c_uint, _: Opaque) {
+    BLOCKS_TO_SKIP.store(FRAGILE_BLOCKS, Ordering::Relaxed);
+}
 
-    /// Notes that a block starts, and ends the vCPU's run after it if it is the one to wait for.
-    fn enter(&mut self, block: u32, accesses: u32) {
-        if let Stage::Aiming { aim, previous } = self.stage {
-            let rarity = self.rarities[aim as usize];
-            let first = if aim == Aim::Behind { Some(block) } else { previous.filter(|_| accesses != 0) };
-            let Some(first) = first.filter(|_| block.wrapping_mul(self.salt).leading_zeros() >= rarity)
-            else {
-                self.stage = Stage::Aiming { aim, previous: Some(block) };
-                return;
-            };
-            // A window without such a block lowers the rarity, so about four of five windows have one.
-            self.rarities[aim as usize] = (rarity + u32::from(self.below(4) == 0)).min(RARITY_MAX);
-            let skipped = if aim == Aim::Behind {
-                let limit = 4 << self.below(4);
-                self.below(limit)
-            } else {
-                let chosen = self.below(accesses.count_ones().into());
-                (0..32).filter(|index| accesses >> index & 1 == 1).nth(chosen as usize).unwrap_or(0)
-            };
-            self.stage = Stage::Waiting { block: first, instructions: skipped + 1 };
-        }
-        if let Stage::Waiting { block: wanted, instructions } = self.stage
-            && wanted == block
-        {
-            self.stage = Stage::Hit { instructions };
-            self.alarm.expire_time = 0;
-            budget::kick();
-        }
-    }
-
-    /// Returns the next number of SplitMix64.
-    fn next(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ mixed >> 31
-    }
-
-    fn below(&mut self, limit: i64) -> i64 {
-        (self.next() % limit as u64) as i64
+/// Notes that QEMU is translating the block with this hash, which is not fragile and runs next. `accesses` has a bit for each instruction
+/// that may communicate with another CPU.
+#[unsafe(no_mangle)]
+pub extern "C" fn heddle_tap_new_block(hash: u32, accesses: u64) {
+    if let Some(turns) = turns::state().filter(|_| BLOCKS_TO_SKIP.load(Ordering::Relaxed) == 0) {
+        turns.add_block(hash, accesses);
     }
 }
 
-/// Moves the guest's clock forward, and logs that as an idle period. The caller must be the vCPU thread, between two runs.
-unsafe fn jump(qemu: &Timers, nanoseconds: i64) {
-    let Some(Clock { state, mode }) = CLOCK.get() else { return };
-    let bias = &state[CLOCK_BIAS];
-    // SAFETY: the caller holds the replay lock and the main lock.
-    unsafe {
-        let icount = (qemu.icount_get_raw)();
-        let now = (qemu.icount_get)();
-        // The test of the bias also checks the layout.
-        if state[PENDING_WARP].load(Ordering::Relaxed) != -1
-            || bias.load(Ordering::Relaxed) + (qemu.icount_to_ns)(icount) != now
-        {
-            return;
+/// Notes that QEMU is translating a fragile block. If the tap is counting towards a stop, it stops before that block instead.
+#[unsafe(no_mangle)]
+pub extern "C" fn heddle_tap_new_fragile_block() {
+    if !HAS_FRAGILE_BLOCK.swap(true, Ordering::Relaxed) {
+        jumps::end_count();
+        if let Some(turns) = turns::state() {
+            turns.end_count();
         }
-        // With `shift=auto`, an idle period does not move the guest's clock past the logged time.
-        let earliest = if mode.load(Ordering::Relaxed) == ADAPTIVE_ICOUNT { now } else { 0 };
-        let from = (qemu.cpu_get_clock)().max(earliest);
-        let log = |checkpoint, time| {
-            (qemu.replay_checkpoint)(checkpoint);
-            (qemu.replay_save_clock)(LOGGED_VIRTUAL_RT, time, icount);
-        };
-        // In a replay, only the main loop starts an idle period.
-        on_behalf_of(IOTHREAD, || log(WARP_START, from));
-        log(WARP_ACCOUNT, from + nanoseconds);
     }
-    bias.fetch_add(nanoseconds, Ordering::Relaxed);
 }

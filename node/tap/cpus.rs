@@ -10,15 +10,16 @@
 //! A switch empties the next CPU's TLB. Otherwise the guest could see whether the TLB still has an entry that another CPU has changed,
 //! which depends on the host's clock and is in no snapshot.
 
+use super::chaos::turns::{self, Moment};
 use super::exported::{at_stop_and_start, function_bytes, symbol};
 use super::internals::{
     ADD_BLOCKER, CPU_BLOCKERS, CURRENT_CPU, Cpus, ERROR_MESSAGE, EXIT_DEBUG, EXIT_HALTED, EXIT_INTERRUPT,
-    EXIT_YIELD, ExitRequests, IS_STEPPING, Log, Opaque, Timer, Timers, WAIT_HOOK,
+    EXIT_YIELD, ExitRequests, GUEST_CLOCK, IS_STEPPING, Log, Opaque, Timer, Timers, WAIT_HOOK,
 };
 use super::own_records::{self, Tag};
 use super::runtime::fail;
-use super::slices::Slice;
-use super::{AT, VCPU, budget, header, is_recording, thread};
+use super::slices::{REMAINDER_MIN, SLICE, Slice};
+use super::{AT, VCPU, budget, chaos, header, is_recording, thread};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute;
 use core::ptr::null_mut;
@@ -37,6 +38,9 @@ static ON_SWITCH: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
 /// The log offsets of a replay's snapshots, each as `offset << 8 | running CPU`. The oldest is dropped first.
 static SNAPSHOTS: [AtomicU64; 1 << 16] = [const { AtomicU64::new(0) }; _];
 static SNAPSHOT_COUNT: AtomicUsize = AtomicUsize::new(0);
+/// The timer that limits a recording's run to the turn. QEMU reads it through its own pointer, so it cannot be a field of [`Loop`].
+// SAFETY: a zeroed timer is valid.
+static mut ALARM: Timer = unsafe { core::mem::zeroed() };
 
 fn has_several() -> bool {
     header().is_some_and(|header| header.cpus.load(Ordering::Relaxed) > 1)
@@ -98,7 +102,7 @@ unsafe extern "C" fn wait(condition: Opaque, main_lock: Opaque, file: *const c_c
         symbol::<&AtomicPtr<_>>(WAIT_HOOK).inspect(|hook| hook.store(own as Opaque, Ordering::Relaxed));
         let Some(mut cpus) = Loop::new() else { fail(UNSUPPORTED) };
         if is_recording() {
-            budget::add_alarm(cpus.timers, &raw mut cpus.alarm, ignore);
+            budget::add_alarm(cpus.timers, &raw mut ALARM, ignore);
         }
         at_stop_and_start(end_steps);
         loop {
@@ -131,8 +135,6 @@ struct Loop {
     /// This thread's `current_cpu`.
     current: *mut Opaque,
     slice: Slice,
-    /// The timer that limits a recording's run to the slice. It must not move.
-    alarm: Timer,
 }
 
 impl Loop {
@@ -144,9 +146,7 @@ impl Loop {
             timers: Timers::get()?,
             // SAFETY: this is the variable's type.
             current: unsafe { symbol(CURRENT_CPU)? },
-            slice: Slice::starting_at(0),
-            // SAFETY: a zeroed timer is valid.
-            alarm: unsafe { core::mem::zeroed() },
+            slice: Slice::new(0, SLICE),
         })
     }
 
@@ -276,24 +276,63 @@ impl Loop {
                 (qemu.tlb_flush)(self.cpu());
                 exit = self.execute();
             }
-            if next.is_some() || self.slice.is_used_up(icount) {
-                self.slice = Slice::starting_at(icount);
+            if is_recording() {
+                self.set_alarm(icount);
             }
-            self.alarm.expire_time = (timers.icount_get)() + (timers.icount_to_ns)(self.slice.end - icount);
             exit
         }
     }
 
-    /// Returns the CPU to switch to in a recording.
-    unsafe fn choose(&self, icount: i64, exit: c_int) -> Option<u8> {
-        let qemu = self.qemu;
+    /// Starts a turn of a recording if one is due. Returns the CPU to switch to.
+    unsafe fn choose(&mut self, icount: i64, exit: c_int) -> Option<u8> {
+        let Loop { qemu, timers, .. } = *self;
         // SAFETY: the main loop cannot change a CPU without the replay lock.
         let is_ready = |number: &u8| unsafe {
             let cpu = (qemu.qemu_get_cpu)((*number).into());
             !cpu.is_null() && (qemu.cpu_can_run)(cpu) && !(qemu.cpu_thread_is_idle)(cpu)
         };
-        let mut others = (1..CPUS_MAX).map(|distance| (running() + distance) % CPUS_MAX);
-        (exit == EXIT_HALTED || self.slice.gives_way(icount)).then(|| others.find(is_ready))?
+        let mut others = (1..CPUS_MAX).map(|distance| (running() + distance) % CPUS_MAX).filter(is_ready);
+        let is_asleep = exit == EXIT_HALTED;
+        if let Some(turns) = turns::state() {
+            let now = Moment {
+                icount,
+                // SAFETY: the function only reads the shift.
+                instruction_ns: unsafe { (timers.icount_to_ns)(1) },
+                running: running(),
+                others: others.fold(0, |mask, number| mask | 1 << number),
+                is_asleep,
+            };
+            let (next, slice) = turns.choose(&now, &self.slice)?;
+            self.slice = slice;
+            // SAFETY: QEMU's icount is valid outside a run.
+            chaos::postpone_look(unsafe { (timers.icount_get)() } + REMAINDER_MIN * now.instruction_ns);
+            Some(next).filter(|next| *next != running())
+        } else {
+            let is_used_up = self.slice.is_used_up(icount);
+            let next = (is_asleep || is_used_up || self.slice.has_spun()).then(|| others.next()).flatten();
+            if next.is_some() || is_used_up {
+                self.slice = Slice::new(icount, SLICE);
+            }
+            next
+        }
+    }
+
+    /// Limits the next run to the rest of the turn, and avoids two stops in quick succession where it can.
+    unsafe fn set_alarm(&self, icount: i64) {
+        let timers = self.timers;
+        // SAFETY: the caller holds the replay lock, and QEMU's icount is valid outside a run.
+        unsafe {
+            let now = (timers.icount_get)();
+            let remainder = (timers.icount_to_ns)(REMAINDER_MIN);
+            let stop = turns::state().and_then(|turns| turns.stop());
+            let mut left = (timers.icount_to_ns)(stop.unwrap_or(self.slice.end) - icount);
+            if stop.is_none() {
+                ALARM.expire_time = i64::MAX;
+                let timer = (timers.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !0);
+                left = if (left..left + remainder).contains(&timer) { timer } else { left };
+            }
+            ALARM.expire_time = now + left;
+        }
     }
 
     /// Returns the CPU to switch to in a replay, if a switch is the next event.

@@ -1,10 +1,10 @@
 //! Decides when the running CPU's turn ends, while a guest with several CPUs is recorded.
 
-/// The number of instructions in a time slice.
-const SLICE: i64 = 100_000;
+/// The number of instructions in a time slice, without chaos scheduling.
+pub const SLICE: i64 = 100_000;
 /// A slice ends early if a timer stops the CPU within this many instructions of its end. QEMU 7.2 can corrupt an x86's flags if it
 /// stops twice within a few instructions.
-const REMAINDER_MIN: i64 = 256;
+pub const REMAINDER_MIN: i64 = 256;
 /// An x86's `pause` looks like any other end of a run, so a run with fewer instructions may be a round of a spinning loop.
 const SHORT_RUN: i64 = 64;
 /// The number of instructions for which a CPU spins before it gives way. Each switch empties a TLB, so shorter turns would be slow.
@@ -21,8 +21,8 @@ pub struct Slice {
 }
 
 impl Slice {
-    pub fn starting_at(icount: i64) -> Slice {
-        Slice { end: icount + SLICE, spun: 0, is_spinning: false }
+    pub fn new(start: i64, instructions: i64) -> Slice {
+        Slice { end: start + instructions, spun: 0, is_spinning: false }
     }
 
     /// Notes a run of the CPU, after which it is still awake.
@@ -36,8 +36,8 @@ impl Slice {
         self.end - icount < REMAINDER_MIN
     }
 
-    /// Returns whether another CPU should run from `icount` on, although this one is awake.
-    pub fn gives_way(&self, icount: i64) -> bool {
-        self.is_used_up(icount) || self.spun >= SPIN
+    /// Returns whether the CPU has waited long enough to give way to another.
+    pub fn has_spun(&self) -> bool {
+        self.spun >= SPIN
     }
 }
