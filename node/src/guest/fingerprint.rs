@@ -2,6 +2,7 @@
 
 use super::supervisor::Supervised;
 use super::transcript::{End, Transcript};
+use crate::console::GuestEnd;
 use crate::delivery::Recorded;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
@@ -22,11 +23,11 @@ pub async fn fingerprint(
     let mut run = Transcript::read(store, recorded.id).await?;
     run.set_console(supervised.console.clone(), supervised.output_icounts.clone());
     run.end_at(&RunOptions::from_labels(&manifest.labels).until.unwrap_or_default());
-    if run.end != End::ByGuest && recorded.cutoff.is_none() {
+    if run.end != End::ByGuest && recorded.guest_end != GuestEnd::Reset && recorded.cutoff.is_none() {
         run.instructions = run.icounts.last().copied().unwrap_or(0);
     }
     run.inputs.retain(|(icount, _)| *icount <= run.instructions);
-    run.interrupts.retain(|icount| *icount <= run.instructions);
+    run.interruptions.retain(|icount| *icount <= run.instructions);
     // The final state shows differences that change neither the output nor the icounts. With several harts, such
     // differences are so likely that the seed does not matter.
     let has_comparable_state = run.end == End::ByGuest
@@ -35,7 +36,7 @@ pub async fn fingerprint(
     let facts = serde_json::to_vec(&(
         run.instructions,
         &run.inputs,
-        &run.interrupts,
+        &run.interruptions,
         &run.icounts,
         Hash::of(&run.console),
         digest,

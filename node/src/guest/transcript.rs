@@ -41,8 +41,8 @@ pub struct Transcript {
     pub icounts: Vec<u64>,
     /// Each console input, with its icount.
     pub inputs: Vec<(u64, Vec<u8>)>,
-    /// The icount of each interrupt in a log of QEMU.
-    pub interrupts: Vec<u64>,
+    /// The icount of each interrupt and each switch of CPUs in a log of QEMU.
+    pub interruptions: Vec<u64>,
     /// QEMU's numbers of the character devices that received input.
     pub input_devices: BTreeSet<u8>,
     /// The final icount.
@@ -95,9 +95,11 @@ impl Transcript {
         if let Some(data) = input_bytes(&event.body).filter(|data| !data.is_empty()) {
             self.inputs.push((event.icount, data.to_vec()));
         }
+        if event.body == Body::Qemu(QemuEvent::Interrupt) || event.body.next_cpu().is_some() {
+            self.interruptions.push(event.icount);
+        }
         match event.body {
             Body::Async(AsyncEvent::Char { data }) => self.inputs.push((event.icount, data)),
-            Body::Qemu(QemuEvent::Interrupt) => self.interrupts.push(event.icount),
             Body::Qemu(QemuEvent::CharRead { device, data }) => {
                 self.input_devices.insert(device);
                 self.inputs.push((event.icount, data));
