@@ -7,6 +7,7 @@ mod idle;
 mod races;
 mod seeks;
 mod symbols;
+mod turns;
 mod unseen_writes;
 
 use crate::queries::number;
@@ -36,6 +37,8 @@ const BUILTIN: Board = Board {
     layout: [0x8000_0000, 0x8001_0000],
     qemu: "",
 };
+const RISCV64: Board =
+    Board { qemu: "qemu-system-riscv64 -M virt -m 16 -bios none -kernel guest.elf", ..BUILTIN };
 const RISCV32: Board = Board {
     options: "-march=rv32imac_zicsr -mabi=ilp32 -mcmodel=medany",
     qemu: "qemu-system-riscv32 -M virt -m 16 -bios none -kernel guest.elf",
@@ -119,6 +122,15 @@ impl Guest {
         ));
     }
 
+    /// Builds `guest.elf`, and the file that the board boots.
+    fn build_kernel(&self, arguments: &str) {
+        self.build(&format!("{arguments} -o guest.elf"));
+        if self.board.qemu.ends_with("guest.boot") {
+            // QEMU's multiboot loader takes only 32-bit files.
+            self.tool("objcopy -O elf32-i386 -S guest.elf guest.boot");
+        }
+    }
+
     /// Builds and records the files in `arguments`. The guest may lock up.
     fn record(&self, arguments: &str) {
         self.record_with("", arguments);
@@ -126,12 +138,8 @@ impl Guest {
 
     /// Like [`Guest::record`], with further options for `record qemu`.
     fn record_with(&self, options: &str, arguments: &str) {
-        self.build(&format!("{arguments} -o guest.elf"));
+        self.build_kernel(arguments);
         let qemu = self.board.qemu;
-        if qemu.ends_with("guest.boot") {
-            // QEMU's multiboot loader takes only 32-bit files.
-            self.tool("objcopy -O elf32-i386 -S guest.elf guest.boot");
-        }
         let recorded = self.heddle(&match qemu {
             "" => "record builtin --name guest --timeout 60s --kernel guest.elf".into(),
             _ => format!(

@@ -1,10 +1,8 @@
 //! Records `cpus.c` on three CPUs, and compares the answers with the guest's own counts for each CPU.
 
-use super::{AARCH64, BUILTIN, Board, Guest, X86_64, functions, number, sources};
+use super::{AARCH64, Board, Guest, RISCV64, X86_64, functions, number, sources};
 use serde_json::{Value, json};
 
-const RISCV64: Board =
-    Board { qemu: "qemu-system-riscv64 -M virt -m 16 -bios none -kernel guest.elf", ..BUILTIN };
 /// The guest's `ROUNDS` and `UPDATES`.
 const ROUNDS: u64 = 5;
 const UPDATES: u64 = 600;

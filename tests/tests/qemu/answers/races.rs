@@ -6,13 +6,13 @@ use heddle_tests::{CommandOutput, count, multiboot, root};
 use serde_json::{Value, json};
 
 /// Returns the number of the line of a guest's source that contains `text`.
-fn line_of(file: &str, text: &str) -> u64 {
+pub(super) fn line_of(file: &str, text: &str) -> u64 {
     std::fs::read_to_string(sources(file)).unwrap().lines().position(|line| line.contains(text)).unwrap()
         as u64
         + 1
 }
 
-fn column(race: &Value, key: &str) -> Value {
+pub(super) fn column(race: &Value, key: &str) -> Value {
     race["steps"].as_array().unwrap().iter().map(|step| step[key].clone()).collect()
 }
 
@@ -99,7 +99,7 @@ fn record_series(guest: &Guest, defines: &str, options: &str) -> CommandOutput {
 }
 
 /// Runs the `heddle diff` command with which a series has ended, and returns the first interleaving.
-fn first_interleaving(guest: &Guest, series: &CommandOutput) -> Value {
+pub(super) fn first_interleaving(guest: &Guest, series: &CommandOutput) -> Value {
     let (_, diff) = series.out.lines().last().unwrap().split_once(": heddle ").unwrap();
     guest.heddle(&format!("{diff} -o json")).json()["interleavings"][0].clone()
 }
