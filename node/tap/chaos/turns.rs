@@ -18,14 +18,14 @@ use core::sync::atomic::{AtomicU32, Ordering};
 const NEW_CODE_ODDS: [i64; 8] = [2, 3, 3, 4, 6, 8, 16, 128];
 /// The most turns in a burst, and in one that follows a collision.
 const BURST_MAX: i64 = 1 << 9;
-const COLLISION_BURST_MAX: i64 = 1 << 7;
+const COLLISION_BURST_MAX: i64 = 1 << 8;
 /// The longest starvation, in instructions and in the guest's time. The latter is well below the timeouts of operating systems.
 const STARVATION_MAX: i64 = 1 << 21;
 const STARVATION_NANOSECONDS_MAX: i64 = 1 << 25;
 /// QEMU translates a shortened copy of the block in which a slice ends. New code this close to the end is taken for such a copy.
 const COPY_INSTRUCTIONS: i64 = 32;
 
-/// What the loop knows about the guest between two runs. Sets of CPUs are bit masks.
+/// The state of the CPUs between two runs. Sets of CPUs are bit masks.
 pub struct Moment {
     pub icount: i64,
     pub instruction_ns: i64,
@@ -70,10 +70,11 @@ struct Temperament {
     eagerness: u64,
     /// The odds against a starvation at a stop in known code.
     starvation_odds: i64,
-    /// Whether a starvation always runs its course, instead of being replaced by the next one.
+    /// Whether a starvation runs its course, instead of being replaced by the next one from the same half of the address space.
     is_patient: bool,
-    /// Whether to make no stops in the upper half of the address space, where a kernel has far more code than its programs.
-    ignores_kernel: bool,
+    /// The half of the address space whose starvations replace those of the other half, and are never replaced by them. A kernel in
+    /// the upper half has so much code that it would otherwise cut short every starvation in a program.
+    favours_upper_half: bool,
 }
 
 /// A token bucket that refills as the guest executes instructions. It bounds one cost of chaos scheduling.
@@ -102,8 +103,9 @@ impl Allowance {
 #[derive(Clone, Copy)]
 struct Starvation {
     cpu: u8,
-    /// The block at which another CPU collides with this one.
-    block: Option<u32>,
+    /// The block in which the CPU has stopped.
+    block: u32,
+    may_collide: bool,
     from: i64,
     until: i64,
 }
@@ -153,8 +155,8 @@ impl Turns {
                 new_code_odds: random.pick(&NEW_CODE_ODDS),
                 eagerness: random.pick(&[1, 4, 16, 64]),
                 starvation_odds: random.pick(&[1, 2, 8]),
-                is_patient: random.one_in(2),
-                ignores_kernel: random.one_in(2),
+                is_patient: random.one_in(3),
+                favours_upper_half: random.one_in(4),
             },
             random,
             phase: Phase { turns: 0, spread: SLICE },
@@ -199,7 +201,7 @@ impl Turns {
                 running
             }
             // Another CPU has woken up, and may run first.
-            Aim::Off if self.rivals(now.others) != 0 => {
+            Aim::Off if now.others != 0 => {
                 self.served = 0;
                 unstarved | running
             }
@@ -224,7 +226,8 @@ impl Turns {
     /// Notes that a block starts, and may end the run after it.
     pub(super) fn enter_block(&mut self, hash: u32) {
         self.block = Some(hash);
-        let collides = self.starvation.is_some_and(|starvation| starvation.block == self.block);
+        let collides =
+            self.starvation.is_some_and(|starvation| starvation.may_collide && starvation.block == hash);
         self.aim = match self.aim {
             Aim::Off | Aim::Searching if collides => Aim::Collided,
             Aim::Searching => {
@@ -242,7 +245,7 @@ impl Turns {
         if self.aim == Aim::Searching
             && self.block.is_some()
             && self.may_stop_in_new_code
-            && !self.ignores(hash)
+            && self.may_stop_at(hash)
             && let Some(index) = (0..64).find(|index| accesses >> index & 1 == 1 && self.random.one_in(odds))
         {
             self.aim = Aim::Hit { instructions: index + 1, is_new_code: true };
@@ -264,7 +267,7 @@ impl Turns {
         let runs = counter.load(Ordering::Relaxed).saturating_add(1);
         counter.store(runs, Ordering::Relaxed);
         let is_chosen = self.may_stop_in_known_code
-            && !self.ignores(hash)
+            && self.may_stop_at(hash)
             && (self.random.next() >> 36) * (u64::from(runs) + 15) < self.temperament.eagerness << 24;
         is_chosen.then(|| {
             let limit = if super::may_count() { self.random.pick(&[4, 8, 16]) } else { 1 };
@@ -272,24 +275,24 @@ impl Turns {
         })
     }
 
-    fn ignores(&self, hash: u32) -> bool {
-        self.temperament.ignores_kernel && hash >> 31 == 1
+    /// Returns whether a stop in this block is worth more than the current starvation.
+    fn may_stop_at(&self, hash: u32) -> bool {
+        let Temperament { is_patient, favours_upper_half, .. } = self.temperament;
+        self.starvation.is_none_or(|starvation| match [starvation.block, hash].map(|hash| hash >> 31 == 1) {
+            [starved, own] if starved == own => !is_patient,
+            [_, is_upper] => is_upper == favours_upper_half,
+        })
     }
 
     fn starved(&self) -> u8 {
         self.starvation.map_or(0, |starvation| 1 << starvation.cpu)
     }
 
-    /// Returns those of `others` for which it is worth stopping the running CPU.
-    fn rivals(&self, others: u8) -> u8 {
-        if self.temperament.is_patient { others & !self.starved() } else { others }
-    }
-
     /// Decides whether the running CPU is starved at a stop, and for how long.
     fn consider_starving(&mut self, now: &Moment, is_new_code: bool) {
         let icount = now.icount;
-        let may_starve = now.others != 0 && !(self.temperament.is_patient && self.starvation.is_some());
-        if !may_starve || !(is_new_code || self.random.one_in(self.temperament.starvation_odds)) {
+        let Some(block) = self.block.filter(|_| now.others != 0) else { return };
+        if !(is_new_code || self.random.one_in(self.temperament.starvation_odds)) {
             return;
         }
         self.end_starvation(icount);
@@ -299,8 +302,7 @@ impl Turns {
         let limit = longest >> self.random.pick(&[0, 0, 0, 2, 4, 8]);
         let until = icount + REMAINDER_MIN + self.random.below(limit.max(1));
         let may_collide = self.short_turns.available_to(is_new_code, icount) > 0 && !self.random.one_in(4);
-        let block = self.block.filter(|_| may_collide);
-        self.starvation = Some(Starvation { cpu: now.running, block, from: icount, until });
+        self.starvation = Some(Starvation { cpu: now.running, block, may_collide, from: icount, until });
     }
 
     fn end_starvation(&mut self, icount: i64) {
@@ -315,12 +317,12 @@ impl Turns {
         if self.starved() == 1 << cpu {
             self.end_starvation(icount);
         }
-        self.aim = if self.rivals(others) == 0 { Aim::Off } else { Aim::Searching };
+        self.aim = if others == 0 { Aim::Off } else { Aim::Searching };
         self.block = None;
         self.may_stop_in_new_code = self.stops.available_to(true, icount) > 0;
         self.may_stop_in_known_code = self.stops.available_to(false, icount) > 0;
         let mut length = SLICE;
-        if self.aim == Aim::Searching {
+        if others & !self.starved() != 0 {
             if self.phase.turns == 0 {
                 self.start_phase(icount);
             }
