@@ -17,7 +17,7 @@
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
-use layout::{Header, MAGIC, PAGE, PROGRAM_BYTES, Stage, TapMode, VERSION};
+use layout::{Freeze, Header, MAGIC, PAGE, PROGRAM_BYTES, Stage, TapMode, VERSION};
 use libc::{close, lseek64, open64};
 use semihosting::{getpid, records};
 
@@ -350,12 +350,13 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_i
 unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize) -> c_int {
     let status = ticks::clock(clock, time)
         .unwrap_or_else(|| next!(c"clock_gettime", fn(c_int, *mut Timespec) -> c_int, clock, time));
-    let is_frozen = header().is_some_and(|header| header.freezes_clock.load(Ordering::Acquire) != 0);
+    let freeze = header().map_or(0, |header| header.freezes_clock.load(Ordering::Acquire));
+    let is_frozen = freeze != Freeze::Never as u64;
     if let Some(header) = header().filter(|_| is_frozen && clock == CLOCK_MONOTONIC && status == 0) {
         // SAFETY: the C library has just written to `time`.
         let time = unsafe { &mut *time };
         let now = time.seconds as u64 * 1_000_000_000 + time.nanoseconds as u64;
-        let own = now + FREEZE_DELAY_NANOSECONDS;
+        let own = if freeze == Freeze::Soon as u64 { now + FREEZE_DELAY_NANOSECONDS } else { now };
         let first = header.frozen_at.compare_exchange(0, own, Ordering::AcqRel, Ordering::Acquire);
         let at = now.min(first.map_or_else(|known| known, |_| own));
         *time =

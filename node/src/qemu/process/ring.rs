@@ -7,8 +7,8 @@
 
 mod layout;
 
+pub use layout::{Freeze, Semihosting, Stage, TapMode};
 pub(super) use layout::{MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
-pub use layout::{Semihosting, Stage, TapMode};
 
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Position;
@@ -264,12 +264,12 @@ impl Ring {
         Ok(())
     }
 
-    /// Freezes or unfreezes QEMU's monotonic clock.
-    pub fn freeze_clock(&self, is_frozen: bool) -> Result<()> {
-        if is_frozen {
+    /// Freezes or unfreezes QEMU's monotonic clock. A freeze starts with [`Freeze::Soon`].
+    pub fn freeze_clock(&self, freeze: Freeze) -> Result<()> {
+        if freeze == Freeze::Soon {
             self.set(at!(frozen_at), 0)?;
         }
-        self.set(at!(freezes_clock), u64::from(is_frozen))
+        self.set(at!(freezes_clock), freeze as u64)
     }
 
     /// Returns the time at which the clock is frozen, in nanoseconds, or `None` if QEMU has not read the

@@ -1,7 +1,7 @@
 //! Pauses a guest that is being recorded.
 
 use crate::qemu::process::qmp::Qmp;
-use crate::qemu::process::ring::Ring;
+use crate::qemu::process::ring::{Freeze, Ring};
 use anyhow::Result;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
@@ -34,9 +34,9 @@ impl Stopper {
     /// the preloaded tap library freezes QEMU's clock, and QEMU runs the timers that are already due before
     /// it pauses.
     pub fn stop_guest(&self, qmp: &mut Qmp) -> Result<bool> {
-        self.ring.freeze_clock(true)?;
+        self.ring.freeze_clock(Freeze::Soon)?;
         let stopped = self.stop_with_frozen_clock(qmp);
-        self.ring.freeze_clock(false)?;
+        self.ring.freeze_clock(Freeze::Never)?;
         stopped
     }
 
@@ -54,7 +54,9 @@ impl Stopper {
                 Some(_) => std::thread::sleep(FREEZE_POLL),
                 None => {
                     // A second status query ensures that QEMU has run its timers once more. If QEMU has not
-                    // read the clock by then, it has no timers that could fire.
+                    // read the clock by then, it has no timers that could fire. A guest that goes idle later
+                    // starts one, so the clock must then stand still from its first read.
+                    self.ring.freeze_clock(Freeze::AtOnce)?;
                     qmp.status()?;
                     if self.ring.frozen_at()?.is_none() {
                         break;

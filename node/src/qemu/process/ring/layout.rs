@@ -69,7 +69,7 @@ pub struct Header {
     pub dialect: AtomicU64,
     /// Node, for crash recovery: whether QEMU runs without the tap, so that each event's thread must be inferred.
     pub infers_roles: AtomicU64,
-    /// Node: whether the tap must freeze QEMU's monotonic clock.
+    /// Node: whether the tap must freeze QEMU's monotonic clock, as a [`Freeze`].
     pub freezes_clock: AtomicU64,
     /// Tap: the time at which the clock is frozen, in nanoseconds. The node clears it before each freeze.
     pub frozen_at: AtomicU64,
@@ -101,6 +101,18 @@ pub struct Header {
     pub cpus: AtomicU64,
     /// Tap: the CPU whose turn it is. The node sets the first value.
     pub running_cpu: AtomicU64,
+}
+
+/// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u64)]
+pub enum Freeze {
+    /// The clock runs.
+    Never = 0,
+    /// A millisecond later.
+    Soon = 1,
+    /// At that read.
+    AtOnce = 2,
 }
 
 /// The guest has 9p devices.
