@@ -13,6 +13,8 @@ pub enum Operand {
     Memory,
     /// An atomic access, a change of the interrupt mask, or a wait for an interrupt.
     Synchronizes,
+    /// A direct jump of an x86. It accesses no memory, but QEMU 7.2 blames it for the frame of a later interrupt.
+    Jump,
     /// Any other instruction. It seldom accesses memory.
     Unknown,
 }
@@ -154,9 +156,9 @@ fn x86(mut bytes: &[u8]) -> Operand {
         [0xff, mode, ..] if matches!(mode >> 3 & 7, 2 | 6) => return Operand::Frame,
         [0x8f, ..] => return Operand::Frame,
         [0xa0..=0xa7 | 0xaa..=0xaf, ..] => return Operand::Memory,
-        // Jumps, lea and instructions with an immediate in the place of the operands.
-        [0x70..=0x7f | 0x8d | 0xa8 | 0xa9 | 0xb0..=0xbf | 0xe0..=0xeb, ..]
-        | [0x0f, 0x1f | 0x80..=0x8f, ..] => &[][..],
+        [0x70..=0x7f | 0xe0..=0xe3 | 0xe9 | 0xeb, ..] | [0x0f, 0x80..=0x8f, ..] => return Operand::Jump,
+        // lea, nop and instructions with an immediate in the place of the operands.
+        [0x8d | 0xa8 | 0xa9 | 0xb0..=0xbf | 0xe4..=0xea, ..] | [0x0f, 0x1f, ..] => &[][..],
         [0x0f, 0x38 | 0x3a, _, ..] => &bytes[3..],
         [0x0f, _, ..] => &bytes[2..],
         _ => bytes.get(1..).unwrap_or_default(),
@@ -256,6 +258,8 @@ mod tests {
                 ("f0 ff 00", "lock incl (%rax)", Synchronizes),
                 ("87 02", "xchg %eax,(%rdx)", Synchronizes),
                 ("87 ca", "xchg %ecx,%edx", Unknown),
+                ("74 34", "je .+0x36", Jump),
+                ("0f 85 ac 00 00 00", "jne .+0xb2", Jump),
             ],
         );
     }

@@ -165,7 +165,7 @@ impl<W: FnMut(&[u8])> RaceDetector<W> {
             self.current.stack = address;
         }
         match operand {
-            Operand::Stack | Operand::Synchronizes => false,
+            Operand::Stack | Operand::Synchronizes | Operand::Jump => false,
             Operand::Frame => address.abs_diff(self.current.stack) > FRAME_BYTES,
             Operand::Memory | Operand::Unknown => true,
         }
