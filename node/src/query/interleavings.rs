@@ -46,6 +46,11 @@ impl Interleavings {
         Ok(Interleavings { found, describer: Describer::new(recording, symbols.clone()), symbols })
     }
 
+    /// Returns whether the run has a race, rather than only interruptions.
+    pub fn has_races(&self) -> bool {
+        self.found.iter().any(|found| kind(&found.first) != RaceKind::Interrupt)
+    }
+
     /// Returns the interleavings that no good run has, the most suspicious first.
     pub fn without(mut self, good: &[Interleavings], failure_icount: u64) -> Vec<Race> {
         let known: HashSet<_> = good

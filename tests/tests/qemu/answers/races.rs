@@ -86,6 +86,8 @@ fn races_between_threads_match_the_guests_own_count() {
         let found =
             Vec::from_iter(races.iter().map(|race| (column(race, "function"), number(&race["count"]))));
         assert_eq!(found, [(json!(["run", "second_thread", "run"]), lost)], "{races:#?}");
+        let shared = guest.heddle("diff guest guest guest").expect(0);
+        assert!(shared.err.contains("races that a good run has too"), "{}", shared.err);
     }
 }
 

@@ -18,7 +18,7 @@ use heddle_node::query::run_diff::{self, Line, ObservedRun, RunDiff, Suspect};
 use heddle_node::query::{profile, span, symbols};
 use heddle_proto::RecordingId;
 use heddle_proto::query::Coverage;
-use heddle_proto::query::race::Race;
+use heddle_proto::query::race::{Race, RaceKind};
 use serde::Serialize;
 
 /// The maximum number of functions in the text output.
@@ -105,7 +105,16 @@ async fn unique_interleavings(runs: &[Recording], failure_icount: u64) -> Result
     }
     let observe = |index: usize, until| Interleavings::observe(&runs[index], until);
     let (a, b, bad) = tokio::join!(observe(0, u64::MAX), observe(1, u64::MAX), observe(2, failure_icount));
-    Ok(bad?.without(&[a?, b?], failure_icount))
+    let bad = bad?;
+    let has_races = bad.has_races();
+    let unique = bad.without(&[a?, b?], failure_icount);
+    if has_races && unique.iter().all(|race| race.kind == RaceKind::Interrupt) {
+        output::eprint_line(format_args!(
+            "heddle: note: the failed run has races that a good run has too; list them with `heddle query {} races`",
+            runs[2].manifest.id.short()
+        ));
+    }
+    Ok(unique)
 }
 
 fn print_interleavings(unique: &[Race], bad: &str, id: RecordingId) -> Result<()> {
