@@ -180,6 +180,8 @@ fn recording_starts_from_a_saved_state() {
     elsewhere.run("import saved.heddle").expect(0);
     elsewhere.run("replay saved --timeout 60").expect(0);
     elsewhere.run("rerun saved --timeout 60").expect(0);
+    let replaced = guests.run("rerun saved --timeout 60 --with kernel=k.elf").expect(0);
+    assert!(replaced.err.contains("its guest ignores --with kernel"), "{}", replaced.err);
     let refused = guests.run(&format!("record qemu -- {line} -loadvm other")).expect(2);
     assert!(refused.err.contains("no disk has a snapshot other"), "{}", refused.err);
 }

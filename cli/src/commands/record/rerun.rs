@@ -86,6 +86,15 @@ async fn store_replacements(
                 return Err(coded(USAGE, text));
             }
         }
+        let has_state =
+            |recording: &&Recording| recording.manifest.qemu().is_some_and(|spec| spec.state.is_some());
+        if let Some(recording) = selected.iter().find(has_state) {
+            eprintln!(
+                "heddle: warning: {} starts from a saved state, so its guest ignores --with {name} if it had already read that file; \
+                 to test the new file, save the state again and record from that",
+                plain(&recording.manifest.name)
+            );
+        }
         if with.iter().any(|(earlier, _)| earlier == name) {
             eprintln!(
                 "heddle: warning: --with {name} is given more than once, and only the last file is used"
