@@ -110,8 +110,8 @@ pub struct RecordCommon {
     /// Vary the guest's timing to expose races. This is the default with --repeat.
     ///
     /// On the built-in machine, the seed varies the harts' time slices and delays interrupts and I/O. With QEMU, it
-    /// varies the instructions at which timer interrupts arrive, the CPU's speed and the timing of input. The default seed is that of --seed, or a random one. Each
-    /// further run of --repeat uses the next seed.
+    /// varies the instructions at which timer interrupts arrive, the turns of several CPUs, the CPU's speed and the
+    /// timing of input. The default seed is that of --seed, or a random one. Each further run of --repeat uses the next seed.
     ///
     /// A fixed QEMU shift is lowered by one in some runs, and shift=auto alternates with shift=3, at which it starts.
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true, help_heading = REPEAT)]
