@@ -11,6 +11,7 @@ use super::{Machine, RAM_BASE};
 use heddle_jit::Instrumentation;
 pub use heddle_jit::{BlockExit, ExecutedBlock};
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Watches a machine. The machine calls an observer for everything that any of its observers is interested in.
@@ -32,6 +33,12 @@ pub trait Observer: Any + Send {
 
     /// Called before each instruction, unless an observer has stopped the run there.
     fn instruction(&mut self, machine: &Machine) {}
+
+    /// Called before an instruction that has a breakpoint. Any pending interrupt has been taken. Returns the address of a
+    /// further breakpoint, which lasts until any observer's interest changes.
+    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
+        None
+    }
 
     /// Called after the current hart has executed `blocks`, starting at `icount`. Together the blocks cover each
     /// instruction once, even one that traps. A block ends at a jump or a trap, and may end anywhere else.
@@ -58,6 +65,8 @@ pub struct Interest {
     pub instructions: bool,
     /// Whether to call [`Observer::blocks`]. Native code then lists its blocks.
     pub blocks: bool,
+    /// The virtual addresses at which to call [`Observer::breakpoint`]. The code in their pages is interpreted.
+    pub breakpoints: BTreeSet<u64>,
     /// The memory for which to call [`Observer::access`]. Only accesses to its pages become slower.
     pub watches: Vec<Watch>,
     /// Whether to call [`Observer::device_write`] for all addresses, and not only for watched physical memory.
@@ -109,6 +118,12 @@ impl Watch {
 }
 
 impl Interest {
+    /// Returns whether the page of `pc` has a breakpoint.
+    #[inline]
+    pub(super) fn breaks_in_page(&self, pc: u64) -> bool {
+        !self.breakpoints.is_empty() && self.breakpoints.range(pc & !0xfff..=pc | 0xfff).next().is_some()
+    }
+
     /// Returns whether the fast TLB's table for `access` must mark a page as watched. Native code also loads through
     /// the table for stores, so every watch counts for that one.
     #[inline]
@@ -192,6 +207,7 @@ impl Machine {
             all.instructions |= interest.instructions;
             all.blocks |= interest.blocks;
             all.device_writes |= interest.device_writes;
+            all.breakpoints.extend(interest.breakpoints);
             all.watches.extend(interest.watches);
         }
         let instrumentation = Instrumentation {
@@ -203,7 +219,7 @@ impl Machine {
         self.exec.code_cache.native.instrument(instrumentation);
         self.ram.device_writes =
             (all.device_writes || all.watches.iter().any(|watch| watch.is_physical)).then(Vec::new);
-        if !all.watches.is_empty() {
+        if !all.watches.is_empty() || !all.breakpoints.is_empty() {
             self.fast_tlbs().for_each(|tlb| tlb.flush());
         }
         self.observers.interest = all;
@@ -227,6 +243,24 @@ impl Machine {
             self.for_each_observer(|observer, machine| observer.instruction(machine));
         }
         !stops
+    }
+
+    /// Reports a breakpoint at the next instruction, if it has one. Returns the offset in the same page of the following
+    /// breakpoint, or `u16::MAX`.
+    pub(super) fn report_breakpoint(&mut self) -> u16 {
+        let pc = self.hart.pc;
+        let mut added = vec![];
+        if self.interest().breakpoints.contains(&pc) {
+            self.for_each_observer(|observer, machine| added.extend(observer.breakpoint(machine)));
+        }
+        for address in added {
+            // Native code enters another page only through the fast TLB.
+            if self.observers.interest.breakpoints.insert(address) {
+                self.fast_tlbs().for_each(|tlb| tlb.flush());
+            }
+        }
+        let next = self.interest().breakpoints.range(pc..=pc | 0xfff).find(|address| **address > pc);
+        next.map_or(u16::MAX, |address| *address as u16 & 0xfff)
     }
 
     pub(super) fn report_block(&mut self, icount: u64, block: ExecutedBlock) {

@@ -96,6 +96,7 @@ impl Machine {
     fn run_blocks(&mut self, cache: &mut CodeCache, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
         let steps = self.interest().instructions;
         let reports_blocks = self.interest().blocks;
+        let has_breakpoints = !self.interest().breakpoints.is_empty();
         let hashes = self.register_hash.is_some();
         let icount = self.icount;
         let mut at = Cursor { pc: self.hart.pc, bound: icount, budget: 0, next_poll: icount, check_at: 0 };
@@ -112,6 +113,10 @@ impl Machine {
                     return Exit::Stopped;
                 }
             }
+            let next_breakpoint = (has_breakpoints && self.interest().breaks_in_page(at.pc)).then(|| {
+                self.write_back(&at);
+                self.report_breakpoint()
+            });
             // Set if `ops` is a temporary copy instead of a block in the code cache.
             let mut is_uncached = false;
             let mut ops = if at.pc >> 12 == self.exec.code_vpn { cache.block(at.pc) } else { &[] };
@@ -134,7 +139,7 @@ impl Machine {
                     }
                 };
             }
-            let uses_jit = !steps && self.can_run_natively(cache);
+            let uses_jit = !steps && next_breakpoint.is_none() && self.can_run_natively(cache);
             let mut executed = 0;
             if uses_jit && !is_uncached {
                 let length = ops.len() as u64;
@@ -142,7 +147,10 @@ impl Machine {
                 executed = count;
                 ops = &cache.block(at.pc)[executed..];
             }
-            let max_ops = if steps { 1 } else { at.budget };
+            let mut max_ops = if steps { 1 } else { at.budget };
+            if let Some(offset) = next_breakpoint {
+                max_ops = max_ops.min(1 + ops.iter().take_while(|op| op.next < offset).count() as u64);
+            }
             if ops.len() as u64 > max_ops {
                 truncated = code_cache::truncate(ops, max_ops as usize);
                 is_uncached = true;
@@ -152,7 +160,7 @@ impl Machine {
             let pc = at.pc;
             let from = at.icount() - executed as u64;
             // With the JIT, every block must start in this loop, which counts it and looks for its native code.
-            let chains = !(uses_jit || steps || reports_blocks);
+            let chains = !(uses_jit || steps || reports_blocks || next_breakpoint.is_some());
             let result = match hashes {
                 true => self.interpret_hashed(ops, page.at, &mut at, host),
                 false => self.interpret(ops, &page, &mut at, chains, host),
