@@ -17,6 +17,7 @@ mod qemu;
 mod query;
 mod recording;
 mod store;
+mod values;
 
 /// A format with its fuzz check and seed inputs.
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +75,8 @@ pub const FORMATS: &[Format] = &[
     Format { name: "qemu-snapshot", check: qemu::check_snapshot, seeds: qemu::snapshot_seeds, cost: 1 },
     Format { name: "ring", check: qemu::check_ring, seeds: qemu::ring_seeds, cost: 10 },
     Format { name: "symbols", check: query::check_symbols, seeds: query::symbols_seeds, cost: 4 },
+    Format { name: "btf", check: values::check_btf, seeds: values::btf_seeds, cost: 2 },
+    Format { name: "expression", check: values::check_expression, seeds: values::expression_seeds, cost: 1 },
     Format { name: "console", check: query::check_console, seeds: query::console_seeds, cost: 1 },
 ];
 

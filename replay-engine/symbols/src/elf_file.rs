@@ -1,11 +1,14 @@
 //! Reads the symbols, source lines and unwind tables of an ELF file.
 
+use crate::architecture::Architecture;
+use crate::convention::Convention;
 use crate::discarded::{self, Bytes, Section};
+use crate::dwarf::{DebugInfo, Entry};
 use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
 use elf::{ElfBytes, abi};
-use gimli::{BaseAddresses, RunTimeEndian, SectionId};
+use gimli::{BaseAddresses, RunTimeEndian, SectionId, UnwindContext, UnwindSection, UnwindTableRow};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io::Read;
@@ -25,6 +28,11 @@ const NAMES_BYTES_MAX: usize = 512 << 20;
 const LINE_TABLE_BYTES_MAX: usize = 128 << 20;
 /// The maximum nesting of the entries of the debug information, which addr2line parses recursively.
 const ENTRY_DEPTH_MAX: isize = 256;
+
+/// The number of rows of call frame information that stay in memory. Finding one takes a linear search.
+const ROWS_CACHED_MAX: usize = 1024;
+/// The sections that only local variables need. They are read last, and left out if they exceed the limit.
+const LOCATION_LISTS: [SectionId; 2] = [SectionId::DebugLoc, SectionId::DebugLocLists];
 
 /// The reason why a file provides no symbols.
 #[derive(Debug, thiserror::Error)]
@@ -64,9 +72,15 @@ pub struct ElfFile {
     /// The ranges of the file's code.
     pub(crate) code: Vec<Range<u64>>,
     pub(crate) debug_info: Mutex<addr2line::Context<Section>>,
-    pub(crate) eh_frame: gimli::EhFrame<Section>,
-    pub(crate) debug_frame: gimli::DebugFrame<Section>,
-    pub(crate) bases: BaseAddresses,
+    pub(crate) entries: Arc<DebugInfo>,
+    /// The calling convention, if the architecture is a supported one.
+    pub(crate) convention: Option<Convention>,
+    /// The address in the file of a Linux kernel's per-CPU variables.
+    pub(crate) per_cpu_section: Option<u64>,
+    eh_frame: gimli::EhFrame<Section>,
+    debug_frame: gimli::DebugFrame<Section>,
+    bases: BaseAddresses,
+    unwind_rows: Mutex<HashMap<u64, Option<UnwindTableRow<usize>>>>,
 }
 
 impl ElfFile {
@@ -84,21 +98,18 @@ impl ElfFile {
         }
         let headers: Vec<SectionHeader> = file.section_headers().into_iter().flatten().collect();
         let mut symbols = read_symbols(&file, &headers)?;
-        if symbols.iter().any(|symbol| &*symbol.raw_name == LINUX_MARK) {
-            mark_per_cpu(&mut symbols);
-        }
+        let is_linux = symbols.iter().any(|symbol| &*symbol.raw_name == LINUX_MARK);
+        let per_cpu_section = is_linux.then(|| mark_per_cpu(&mut symbols)).flatten();
         let segments = file.segments().into_iter().flatten().filter(|segment| segment.p_type == abi::PT_LOAD);
         let linked_at = segments.map(|segment| segment.p_vaddr).min().unwrap_or(0);
 
         let mut sections = Sections { file: &file, bytes_left: FILE_BYTES_MAX };
         let mut loaded = HashMap::new();
         let plain = gimli::Dwarf::load(|id| {
-            // Location lists are large, and describe only variables.
-            let is_needed = !matches!(id, SectionId::DebugLoc | SectionId::DebugLocLists);
-            let bytes = sections.read(if is_needed { id.name() } else { "" })?;
+            let bytes = sections.read(if LOCATION_LISTS.contains(&id) { "" } else { id.name() })?;
             Ok(loaded.entry(id).or_insert(bytes).clone())
         })?;
-        let units = Arc::from(check_limits(&plain)?);
+        let units: Arc<[_]> = Arc::from(check_limits(&plain)?);
         let address_size = if file.ehdr.class == elf::file::Class::ELF64 { 8 } else { 4 };
         // If code at address 0 shares that address with discarded code, it is better to have no lines than wrong ones.
         let is_at_zero = |symbol: &Symbol| {
@@ -109,10 +120,11 @@ impl ElfFile {
         let hides = !symbols.iter().any(is_at_zero)
             || discarded::has_several_at_zero(&loaded[&SectionId::DebugLine], address_size);
         let hide = |id, bytes| discarded::hide(id, bytes, hides.then_some(&units));
-        let dwarf = gimli::Dwarf::load(|id| Ok::<_, ElfError>(hide(id, loaded[&id].clone())))?;
         let mut eh_frame = gimli::EhFrame::from(hide(SectionId::EhFrame, sections.read(".eh_frame")?));
         let mut debug_frame =
             gimli::DebugFrame::from(hide(SectionId::DebugFrame, sections.read(".debug_frame")?));
+        loaded.extend(LOCATION_LISTS.into_iter().filter_map(|id| Some((id, sections.read(id.name()).ok()?))));
+        let dwarf = Arc::new(gimli::Dwarf::load(|id| Ok::<_, ElfError>(hide(id, loaded[&id].clone())))?);
         eh_frame.set_address_size(address_size);
         debug_frame.set_address_size(address_size);
         if file.ehdr.e_machine == abi::EM_AARCH64 {
@@ -129,9 +141,13 @@ impl ElfFile {
             lacks_address: file.ehdr.e_type == abi::ET_DYN && linked_at == 0 && address.is_none(),
             bias: address.map_or(0, |address| address.wrapping_sub(linked_at)),
             code: code.map(|header| header.sh_addr..header.sh_addr.saturating_add(header.sh_size)).collect(),
-            debug_info: Mutex::new(addr2line::Context::from_dwarf(dwarf).map_err(corrupt)?),
+            entries: DebugInfo::new(dwarf.clone(), units.iter().map(|unit| unit.start).collect()),
+            convention: convention(&file.ehdr),
+            per_cpu_section,
+            debug_info: Mutex::new(addr2line::Context::from_arc_dwarf(dwarf).map_err(corrupt)?),
             eh_frame,
             debug_frame,
+            unwind_rows: Mutex::default(),
             bases: BaseAddresses::default().set_eh_frame(start(".eh_frame")).set_text(start(".text")),
         })
     }
@@ -149,6 +165,32 @@ impl ElfFile {
     /// Returns the address in the file of the symbol with exactly this name.
     pub(crate) fn address_of(&self, name: &str) -> Option<u64> {
         self.symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address)
+    }
+
+    /// Returns the first entry of the compilation unit that has code at an address in the file.
+    pub(crate) fn unit_at(&self, address: u64) -> Option<Entry> {
+        let start = self.debug_info.lock().find_dwarf_and_unit(address).skip_all_loads()?.header.offset().0;
+        self.entries.root(start)
+    }
+
+    /// Returns the call frame information for an address in the file.
+    pub(crate) fn unwind_row(&self, address: u64) -> Option<UnwindTableRow<usize>> {
+        fn row<S: UnwindSection<Section>>(
+            section: &S,
+            bases: &BaseAddresses,
+            address: u64,
+        ) -> Option<UnwindTableRow<usize>> {
+            let mut context = Box::new(UnwindContext::new());
+            section.unwind_info_for_address(bases, &mut context, address, S::cie_from_offset).ok().cloned()
+        }
+        let mut rows = self.unwind_rows.lock();
+        if rows.len() >= ROWS_CACHED_MAX {
+            rows.clear();
+        }
+        let find = || {
+            row(&self.debug_frame, &self.bases, address).or_else(|| row(&self.eh_frame, &self.bases, address))
+        };
+        rows.entry(address).or_insert_with(find).clone()
     }
 
     /// Converts a guest address to an address in the file, if the file has code there.
@@ -187,6 +229,21 @@ fn check_limits(dwarf: &gimli::Dwarf<Bytes>) -> Result<Vec<Range<usize>>, ElfErr
         }
     }
     Ok(units)
+}
+
+fn convention(header: &elf::file::FileHeader<AnyEndian>) -> Option<Convention> {
+    let riscv_float_bytes = [0, 4, 8, 16][header.e_flags as usize >> 1 & 3];
+    let (architecture, float_bytes) = match (header.e_machine, header.class) {
+        (abi::EM_386, _) => (Architecture::X86, 8),
+        (abi::EM_X86_64, _) => (Architecture::X86_64, 8),
+        (abi::EM_ARM, _) if header.e_flags & abi::EF_ARM_ABI_FLOAT_HARD == 0 => (Architecture::Arm, 0),
+        (abi::EM_ARM, _) => (Architecture::Arm, 8),
+        (abi::EM_AARCH64, _) => (Architecture::Aarch64, 8),
+        (abi::EM_RISCV, elf::file::Class::ELF32) => (Architecture::Riscv32, riscv_float_bytes),
+        (abi::EM_RISCV, elf::file::Class::ELF64) => (Architecture::Riscv64, riscv_float_bytes),
+        _ => return None,
+    };
+    Some(Convention { architecture, float_bytes, is_c: true })
 }
 
 fn is_code(header: &SectionHeader) -> bool {

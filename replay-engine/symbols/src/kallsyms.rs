@@ -18,10 +18,13 @@ mod encoding;
 mod image;
 mod modules;
 mod paging;
+mod syscalls;
 
+use crate::btf::Btf;
 use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
+use image::Image;
 pub use paging::PhysicalMemory;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 /// The tokens for the digits. Every kernel has them, at the token numbers that equal their ASCII codes.
 const DIGITS: &[u8] = b"0\x001\x002\x003\x004\x005\x006\x007\x008\x009\x00";
@@ -42,12 +45,18 @@ const SYMBOL_BYTES_MAX: u64 = 1 << 20;
 /// The maximum distance from the start of the kernel's code to its table.
 const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// The symbols of a running Linux and of its loaded modules.
+/// The symbols of a running Linux and of its loaded modules, and the types that the kernel describes.
 #[derive(Default)]
 pub struct Kallsyms {
     pub(crate) symbols: Vec<Symbol>,
     /// The address of each CPU's copy of the per-CPU variables, if the kernel names the array that holds them.
     pub(crate) per_cpu_areas: Vec<u64>,
+    /// The address that the linker has given to the per-CPU variables, if the kernel names it.
+    pub(crate) per_cpu_section: Option<u64>,
+    /// The kernel's BTF, or nothing.
+    pub(crate) btf: Vec<u8>,
+    /// The type and the name of each parameter, by system call.
+    pub(crate) syscall_parameters: BTreeMap<String, Vec<[String; 2]>>,
 }
 
 impl Kallsyms {
@@ -68,27 +77,43 @@ impl Kallsyms {
         };
         let running = if tables.len() > 1 { tables.iter().position(is_mapped).unwrap_or(0) } else { 0 };
         let (at, mut symbols) = tables.into_iter().nth(running)?;
-        let per_cpu_areas = find_per_cpu_areas(memory, at, &mut symbols).unwrap_or_default();
-        symbols.extend(modules::find(memory));
-        Some(Kallsyms { symbols, per_cpu_areas })
+        let mut kernel =
+            Kallsyms { per_cpu_section: mark_per_cpu(&mut symbols), symbols, ..Kallsyms::default() };
+        if let Some(image) = kernel.find_image(memory, at) {
+            kernel.per_cpu_areas = kernel.find_per_cpu_areas(&image).unwrap_or_default();
+            kernel.btf = Btf::find(image.data).unwrap_or_default().to_vec();
+            kernel.syscall_parameters = syscalls::find(&image);
+        }
+        kernel.symbols.extend(modules::find(memory));
+        Some(kernel)
     }
-}
 
-/// Marks the per-CPU variables among the symbols of the table at the physical address `table`, and finds their areas.
-fn find_per_cpu_areas(memory: &PhysicalMemory, table: u64, symbols: &mut [Symbol]) -> Option<Vec<u64>> {
-    let section = mark_per_cpu(symbols)?;
-    let address_of =
-        |name: &str| symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address);
-    let offsets = address_of("__per_cpu_offset")?;
-    let code = address_of("_stext")?;
-    let (base, ram) = memory.regions.iter().rfind(|(base, _)| *base <= table)?;
-    let is_image =
-        |distance: &u64| (table - base).wrapping_add(*distance).wrapping_sub(code) < IMAGE_BYTES_MAX;
-    let distance = image::distances(ram, (table - base) as usize).into_iter().find(is_image)?;
-    let at = |address: u64| address.wrapping_sub(distance) as usize;
-    let cpus = address_of("nr_cpu_ids").map_or(Some(1), |count| u32_at(ram, at(count)));
-    let area = |cpu: u64| Some(section.wrapping_add(u64_at(ram, at(offsets.wrapping_add(8 * cpu)))?));
-    (0..cpus.filter(|cpus| *cpus <= CPUS_MAX)?.into()).map(area).collect()
+    /// Describes a kernel by its symbols and its BTF.
+    pub fn with_btf(symbols: Vec<Symbol>, btf: Vec<u8>) -> Kallsyms {
+        Kallsyms { symbols, btf, ..Kallsyms::default() }
+    }
+
+    fn address_of(&self, name: &str) -> Option<u64> {
+        self.symbols.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address)
+    }
+
+    /// Finds the image whose symbol table is at the physical address `table`.
+    fn find_image<'a>(&self, memory: &PhysicalMemory<'a>, table: u64) -> Option<Image<'a>> {
+        let code = self.address_of("_stext")?;
+        let (base, ram) = memory.regions.iter().rfind(|(base, _)| *base <= table)?;
+        Image::find(ram, (table - base) as usize, |address| address.wrapping_sub(code) < IMAGE_BYTES_MAX)
+    }
+
+    fn find_per_cpu_areas(&self, image: &Image) -> Option<Vec<u64>> {
+        let section = self.per_cpu_section?;
+        let offsets = self.address_of("__per_cpu_offset")?;
+        let cpus =
+            self.address_of("nr_cpu_ids").map_or(Some(1), |count| u32_at(image.ram, image.offset(count)));
+        let area = |cpu: u64| {
+            Some(section.wrapping_add(u64_at(image.ram, image.offset(offsets.wrapping_add(8 * cpu)))?))
+        };
+        (0..cpus.filter(|cpus| *cpus <= CPUS_MAX)?.into()).map(area).collect()
+    }
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {

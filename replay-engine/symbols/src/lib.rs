@@ -1,4 +1,4 @@
-//! Names the code and data of a guest, and unwinds its stack.
+//! Names the code and data of a guest, unwinds its stack, and evaluates [expressions](Expression) in it.
 //!
 //! Symbols come from ELF files ([`ElfFile`]) and from the tables that a running Linux keeps in memory ([`Kallsyms`]).
 //! [`Symbols`] combines them. This crate does no I/O, and treats files and guest memory as untrusted.
@@ -6,19 +6,32 @@
 #![forbid(unsafe_code)]
 
 mod architecture;
+mod btf;
+mod convention;
 mod discarded;
+mod dwarf;
 mod elf_file;
+mod expression;
 mod kallsyms;
 mod kernel_elf;
+mod scope;
+mod source_line;
 mod stale;
 mod symbol;
 mod table;
+mod types;
 mod unwind;
+mod value;
 
 pub use architecture::Architecture;
+pub use convention::ReturnPoint;
 pub use elf_file::{ElfError, ElfFile, FILE_BYTES_MAX};
+pub use expression::{Expression, ExpressionError, split_list};
 pub use kallsyms::{Kallsyms, PhysicalMemory};
+pub use scope::{Globals, Scope, Syscall};
+pub use source_line::LineCode;
 pub use stale::is_other_build;
 pub use symbol::{Symbol, SymbolKind};
 pub use table::{LookupError, Statement, Symbols};
 pub use unwind::{Backtrace, CortexM, Cpu, Stack, is_thunk};
+pub use value::{Guest, Missing, NoGuest, Register};

@@ -1,5 +1,6 @@
 //! Combines the symbols of all of a guest's programs, and looks up names, addresses and source lines.
 
+use crate::btf::Btf;
 use crate::elf_file::ElfFile;
 use crate::kallsyms::Kallsyms;
 use crate::symbol::{Symbol, SymbolKind, demangle};
@@ -7,6 +8,7 @@ use heddle_proto::query::{Frame, split_file};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
 /// The maximum number of inlined frames at one address.
 const INLINED_MAX: usize = 64;
@@ -26,8 +28,11 @@ pub struct Symbols {
     functions: Vec<(Range<u64>, usize)>,
     /// The index in `all` of the first symbol of a running Linux.
     first_of_kernel: usize,
-    /// The address of each CPU's copy of Linux's per-CPU variables.
-    per_cpu_areas: Vec<u64>,
+    /// The facts about a running Linux, without its symbols.
+    pub(crate) kernel: Kallsyms,
+    btf: OnceLock<Option<Arc<Btf>>>,
+    /// The indices of `all`, in the order of the names.
+    by_name: OnceLock<Vec<usize>>,
 }
 
 /// The reason why a name does not identify a symbol.
@@ -50,6 +55,9 @@ pub enum LookupError {
          has not set them up; add __per_cpu_offset[CPU] to its address yourself"
     )]
     PerCpu(String),
+    /// A source line starts at more places than the limit in the second field.
+    #[error("{0} is inlined at more than {1} places; choose a line of one of its callers")]
+    TooManyCopies(String, usize),
 }
 
 /// The instructions of one statement.
@@ -66,9 +74,9 @@ impl Symbols {
     /// Combines ELF files with the symbols of a running Linux, and moves a Linux among the files to its randomized
     /// address. Leaves out such a file if it is another build than the running kernel; see [`Symbols::file`].
     pub fn new(files: Vec<ElfFile>, kernel: Option<Kallsyms>) -> Symbols {
-        let Kallsyms { symbols: kernel, per_cpu_areas } = kernel.unwrap_or_default();
+        let mut kernel = kernel.unwrap_or_default();
         let files: Vec<Option<ElfFile>> =
-            files.into_iter().map(|file| align_with_kernel(file, &kernel)).collect();
+            files.into_iter().map(|file| align_with_kernel(file, &kernel.symbols)).collect();
         let mut all: Vec<Symbol> = vec![];
         for file in files.iter().flatten() {
             let moved = |symbol: &Symbol| Symbol {
@@ -82,14 +90,21 @@ impl Symbols {
             all.extend(file.symbols.iter().map(moved));
         }
         let first_of_kernel = all.len();
-        all.extend(kernel);
-        Symbols { functions: function_ranges(&all), files, all, first_of_kernel, per_cpu_areas }
+        all.extend(std::mem::take(&mut kernel.symbols));
+        Symbols {
+            functions: function_ranges(&all),
+            files,
+            all,
+            first_of_kernel,
+            kernel,
+            ..Symbols::default()
+        }
     }
 
     /// Returns an ELF file for gdb with those symbols of a running Linux that no other file has, if there are any.
     /// `qemu_target` is the architecture as QEMU names it.
     pub fn kernel_elf(&self, qemu_target: &str) -> Option<Vec<u8>> {
-        let has_vmlinux = self.files.iter().flatten().any(ElfFile::is_linux);
+        let has_vmlinux = self.files().any(ElfFile::is_linux);
         let symbols =
             self.all[self.first_of_kernel..].iter().filter(|symbol| !has_vmlinux || symbol.module.is_some());
         crate::kernel_elf::write(&symbols.collect::<Vec<_>>(), qemu_target)
@@ -116,7 +131,7 @@ impl Symbols {
             let bases: &[u64] = match symbol.kind {
                 SymbolKind::Function => &[],
                 SymbolKind::Variable => &[0],
-                SymbolKind::PerCpu => &self.per_cpu_areas,
+                SymbolKind::PerCpu => &self.kernel.per_cpu_areas,
             };
             let starts = bases.iter().map(|base| base.wrapping_add(symbol.address));
             starts
@@ -175,7 +190,7 @@ impl Symbols {
                 choices.push((symbol.clone(), label));
                 continue;
             }
-            choices.extend(self.per_cpu_areas.iter().enumerate().map(|(cpu, area)| {
+            choices.extend(self.kernel.per_cpu_areas.iter().enumerate().map(|(cpu, area)| {
                 (
                     Symbol { address: area.wrapping_add(symbol.address), ..symbol.clone() },
                     format!("{label} of CPU {cpu}"),
@@ -183,7 +198,7 @@ impl Symbols {
             }));
         }
         let (first, _) = choices.first().ok_or_else(|| LookupError::PerCpu(name.into()))?;
-        let biases = || self.files.iter().flatten().map(ElfFile::bias);
+        let biases = || self.files().map(ElfFile::bias);
         let is_copy = |other: &Symbol| {
             let distance = other.address.wrapping_sub(first.address);
             distance == 0 || biases().any(|a| biases().any(|b| a.wrapping_sub(b) == distance))
@@ -278,19 +293,17 @@ impl Symbols {
                 "; a hexadecimal address starts with 0x".into()
             }
             (true, "function") if name.replace("::", "").contains(':') => {
-                "; Heddle takes a function here, not a source line".into()
+                "; a source line has the form FILE:LINE".into()
             }
             (true, "function") => "; a function that is always inlined has no symbol".into(),
-            (true, _) => {
-                "; only global and static variables have symbols, and NAME+OFFSET:LEN selects a field".into()
-            }
+            (true, _) => "; only global and static variables have symbols, and macros have none".into(),
         };
         Err(LookupError::Unknown(format!("{noun} {name}"), hint))
     }
 
     /// Returns the file that has code at `pc`, and the address in that file.
     pub(crate) fn file_at(&self, pc: u64) -> Option<(&ElfFile, u64)> {
-        self.files.iter().flatten().find_map(|file| Some((file, file.code_address(pc)?)))
+        self.files().find_map(|file| Some((file, file.code_address(pc)?)))
     }
 
     /// Returns the innermost function and the source line at `pc`.
@@ -340,7 +353,7 @@ impl Symbols {
     /// Returns the paths of the source files that have code.
     pub fn source_files(&self) -> BTreeSet<String> {
         let mut paths = BTreeSet::new();
-        for file in self.files.iter().flatten() {
+        for file in self.files() {
             let debug_info = file.debug_info.lock();
             let rows = file
                 .code
@@ -360,16 +373,55 @@ impl Symbols {
 
     /// Returns whether `pc` is in the code of a running Linux.
     pub(crate) fn is_in_linux(&self, pc: u64) -> bool {
-        pc >> 56 == 0xff && self.first_of_kernel < self.all.len()
+        pc >> 56 == 0xff && self.has_running_linux()
     }
 
-    pub(crate) fn is_big_endian(&self) -> bool {
-        self.files.iter().flatten().next().is_some_and(|file| file.is_big_endian)
+    pub(crate) fn has_running_linux(&self) -> bool {
+        self.first_of_kernel < self.all.len()
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &ElfFile> {
+        self.files.iter().flatten()
+    }
+
+    pub(crate) fn all(&self) -> &[Symbol] {
+        &self.all
+    }
+
+    pub(crate) fn btf(&self) -> Option<&Arc<Btf>> {
+        self.btf.get_or_init(|| Btf::parse(&self.kernel.btf)).as_ref()
+    }
+
+    /// Returns the address of the section with Linux's per-CPU variables, or 0 if that is unknown. KASLR does not move a
+    /// section that is linked at 0.
+    pub(crate) fn per_cpu_section(&self) -> u64 {
+        let moved =
+            |file: &ElfFile| Some(file.per_cpu_section.filter(|at| *at != 0)?.wrapping_add(file.bias));
+        self.kernel.per_cpu_section.or_else(|| self.files().find_map(moved)).unwrap_or(0)
+    }
+
+    /// Returns the symbols with exactly this name.
+    pub(crate) fn named(&self, name: &str) -> impl Iterator<Item = &Symbol> {
+        let order = self.by_name.get_or_init(|| {
+            let mut order = Vec::from_iter(0..self.all.len());
+            order.sort_by_key(|index| &self.all[*index].raw_name);
+            order
+        });
+        let first = order.partition_point(|index| &*self.all[*index].raw_name < name);
+        order[first..]
+            .iter()
+            .map(|index| &self.all[*index])
+            .take_while(move |symbol| &*symbol.raw_name == name)
+    }
+
+    /// Returns whether the first ELF file is big-endian.
+    pub fn is_big_endian(&self) -> bool {
+        self.files().next().is_some_and(|file| file.is_big_endian)
     }
 
     /// Returns the address of a symbol with exactly this name.
     pub(crate) fn address_of(&self, name: &str) -> Option<u64> {
-        self.all.iter().find(|symbol| &*symbol.raw_name == name).map(|symbol| symbol.address)
+        self.named(name).next().map(|symbol| symbol.address)
     }
 }
 

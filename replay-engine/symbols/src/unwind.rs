@@ -11,11 +11,10 @@ mod cortex_m;
 mod orc;
 
 use crate::architecture::Architecture;
-use crate::discarded::Section;
 use crate::table::Symbols;
 pub use cortex_m::CortexM;
 use cortex_m::is_exception_return;
-use gimli::{CfaRule, RegisterRule, UnwindContext, UnwindSection};
+use gimli::{CfaRule, RegisterRule};
 use heddle_proto::query::{Frame, Hex};
 use std::ops::Range;
 
@@ -307,17 +306,8 @@ impl Unwinder<'_> {
     }
 
     fn by_cfi(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {
-        fn row<S: UnwindSection<Section>>(
-            section: &S,
-            bases: &gimli::BaseAddresses,
-            address: u64,
-        ) -> Option<gimli::UnwindTableRow<usize>> {
-            let mut context = Box::new(UnwindContext::new());
-            section.unwind_info_for_address(bases, &mut context, address, S::cie_from_offset).ok().cloned()
-        }
         let (file, address) = self.symbols.file_at(pc)?;
-        let row = row(&file.debug_frame, &file.bases, address)
-            .or_else(|| row(&file.eh_frame, &file.bases, address))?;
+        let row = file.unwind_row(address)?;
         let CfaRule::RegisterAndOffset { register, offset } = row.cfa() else { return None };
         let value = |register: &gimli::Register| *cpu.registers.get(usize::from(register.0))?;
         let frame = value(register)?.wrapping_add_signed(*offset);

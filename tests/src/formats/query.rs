@@ -1,16 +1,17 @@
 //! Fuzz checks and seed inputs for the files that queries read: symbol files and the console index.
 
+use super::values::evaluate;
 use crate::run;
 use heddle_proto::compress::{compress, decompress};
 use heddle_proto::query::console::ConsolePiece;
 use heddle_proto::query::{Search, Subject};
 use heddle_proto::v1;
-use heddle_symbols::{Architecture, Cpu, ElfFile, Stack, Symbols};
+use heddle_symbols::{Architecture, Cpu, ElfFile, Globals, Scope, Stack, Symbols};
 use std::process::Command;
 
 /// A program with a variable, an inlined function, and names that C++ and Rust have mangled.
 const PROGRAM: &str = r#"
-volatile int counter;
+volatile int counter; struct loom { enum { OFF } mode : 2; char rows[2][3]; struct loom *next; } loom;
 static inline __attribute__((always_inline)) void count(int step) { counter += step; }
 void weave(int) __asm__("_ZN4loom5weaveEi");
 void spin(void) __asm__("_ZN4loom4spin17h0123456789abcdefE");
@@ -46,7 +47,12 @@ pub(super) fn check_symbols(bytes: &[u8]) -> bool {
         let Ok(file) = ElfFile::parse(bytes, address) else { return false };
         let symbols = Symbols::new(vec![file], None);
         let _ = (symbols.find_variable("counter"), symbols.find_functions("weave"));
+        let globals = Globals::new(&symbols, Architecture::X86_64);
+        for start in symbols.find_line("loom.c", 3).unwrap_or_default().starts.iter().take(FUNCTIONS_MAX) {
+            evaluate(&Scope::of_line(&globals, start.pc.0, "loom.c", 3), "counter + OFF, *loom.next");
+        }
         for range in symbols.function_ranges().take(FUNCTIONS_MAX) {
+            evaluate(&Scope::of_call(&globals, range.start), "(struct loom *)arg0 + 1");
             let middle = range.start.midpoint(range.end);
             let _ = symbols.function_at(middle).map(|function| symbols.find_functions(&function.name()));
             assert_eq!(symbols.frame(middle).pc.0, middle);

@@ -12,15 +12,26 @@ impl Kallsyms {
     /// Encodes the symbols. The result is not empty.
     pub fn encode(&self) -> Vec<u8> {
         let symbols = Vec::from_iter(self.symbols.iter().map(to_fields));
-        postcard::to_extend(&(symbols, &self.per_cpu_areas), vec![]).expect("a vector can always grow")
+        let fields =
+            (symbols, &self.per_cpu_areas, self.per_cpu_section, &self.btf, &self.syscall_parameters);
+        postcard::to_extend(&fields, vec![]).expect("a vector can always grow")
     }
 
     /// Decodes the result of [`Kallsyms::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Kallsyms> {
-        let (symbols, per_cpu_areas): (Vec<Fields>, _) = postcard::from_bytes(bytes).ok()?;
+        let (symbols, per_cpu_areas, per_cpu_section, btf, syscall_parameters): (
+            Vec<Fields>,
+            _,
+            _,
+            &[u8],
+            _,
+        ) = postcard::from_bytes(bytes).ok()?;
         Some(Kallsyms {
             symbols: symbols.into_iter().map(from_fields).collect::<Option<_>>()?,
             per_cpu_areas,
+            per_cpu_section,
+            btf: btf.to_vec(),
+            syscall_parameters,
         })
     }
 }

@@ -11,11 +11,38 @@ const DATA_BYTES_MAX: usize = 64 << 20;
 const CONSTANTS_BYTES_MAX: usize = 8 << 20;
 const CANDIDATES_MAX: usize = 8;
 
+/// The RAM around a kernel's image.
+pub(super) struct Image<'a> {
+    pub ram: &'a [u8],
+    /// The part of `ram` after the symbol table in which the kernel's data lies.
+    pub data: &'a [u8],
+    distance: u64,
+}
+
+impl Image<'_> {
+    /// Finds the image whose symbol table is at the offset `table`, and at a virtual address that `is_table` accepts.
+    pub fn find(ram: &[u8], table: usize, is_table: impl Fn(u64) -> bool) -> Option<Image<'_>> {
+        let distance = distances(ram, table)
+            .into_iter()
+            .find(|distance| is_table(distance.wrapping_add(table as u64)))?;
+        Some(Image { ram, data: data(ram, table), distance })
+    }
+
+    /// Converts a virtual address to an offset, which need not lie in `ram`.
+    pub fn offset(&self, address: u64) -> usize {
+        address.wrapping_sub(self.distance) as usize
+    }
+}
+
+fn data(ram: &[u8], table: usize) -> &[u8] {
+    &ram[table / 8 * 8..ram.len().min(table + DATA_BYTES_MAX)]
+}
+
 /// Returns likely distances from an offset in `ram` to its virtual address, the most frequent first. `table` is the
 /// offset of the symbol table.
-pub(super) fn distances(ram: &[u8], table: usize) -> Vec<u64> {
+fn distances(ram: &[u8], table: usize) -> Vec<u64> {
     let start = table / 8 * 8;
-    let (words, _) = ram[start..ram.len().min(start + DATA_BYTES_MAX)].as_chunks();
+    let (words, _) = data(ram, table).as_chunks();
     let mut counts: HashMap<u64, u32> = HashMap::new();
     for (pair, offset) in words.windows(2).zip((start as u64..).step_by(8)) {
         let address = u64::from_le_bytes(pair[0]);

@@ -1,0 +1,119 @@
+//! Finds the functions and blocks around an address, and their variables.
+
+use super::{Entry, ORIGINS_MAX};
+use crate::types::Signature;
+use gimli::DwLang;
+use std::collections::HashMap;
+
+/// The maximum number of variables that are read for one block.
+const VARIABLES_MAX: usize = 4096;
+
+impl Entry {
+    /// Returns the function below this entry that contains `address`, followed by the inlined functions and the blocks
+    /// that do, the outermost first.
+    pub fn blocks_at(&self, address: u64) -> Vec<Entry> {
+        // The nesting was limited when the file was loaded.
+        for child in self.children() {
+            let blocks = match child.tag() {
+                gimli::DW_TAG_subprogram | gimli::DW_TAG_inlined_subroutine | gimli::DW_TAG_lexical_block
+                    if child.contains(address) =>
+                {
+                    [vec![child.clone()], child.blocks_at(address)].concat()
+                }
+                gimli::DW_TAG_namespace | gimli::DW_TAG_structure_type => child.blocks_at(address),
+                _ => continue,
+            };
+            if !blocks.is_empty() {
+                return blocks;
+            }
+        }
+        vec![]
+    }
+
+    pub fn is_block(&self) -> bool {
+        self.tag() == gimli::DW_TAG_lexical_block
+    }
+
+    pub fn is_parameter(&self) -> bool {
+        self.tag() == gimli::DW_TAG_formal_parameter
+    }
+
+    /// Returns the parameters and variables of a function or block, in the order of the source. An inlined or cloned
+    /// function may reorder or omit them, so the list follows its origin.
+    pub fn variables(&self) -> Vec<Entry> {
+        let list = |block: &Entry| {
+            let is_variable = |child: &Entry| {
+                child.is_parameter() || child.tag() == gimli::DW_TAG_variable && !child.is_declaration()
+            };
+            Vec::from_iter(block.children().filter(is_variable).take(VARIABLES_MAX))
+        };
+        let mut all = list(&self.origin());
+        let positions: HashMap<usize, usize> = all.iter().map(|one| one.origin().offset()).zip(0..).collect();
+        for own in list(self) {
+            match positions.get(&own.origin().offset()) {
+                Some(position) => all[*position] = own,
+                None => all.push(own),
+            }
+        }
+        all
+    }
+
+    pub fn signature(&self) -> Signature {
+        let parameters = self.variables().into_iter().filter(Entry::is_parameter);
+        Signature {
+            parameters: parameters.map(|one| (one.name().unwrap_or_default(), one.value_type())).collect(),
+            result: self.value_type(),
+            is_variadic: self
+                .origin()
+                .children()
+                .any(|child| child.tag() == gimli::DW_TAG_unspecified_parameters),
+        }
+    }
+
+    /// Returns whether the compiler says that a function does not follow the standard calling convention.
+    pub fn has_own_convention(&self) -> bool {
+        let name = gimli::DW_AT_calling_convention;
+        self.owner_of(name).and_then(|owner| owner.number(name)).is_some_and(|convention| convention != 1)
+    }
+
+    pub fn is_c(&self) -> bool {
+        /// The code that GCC uses for C23 and later.
+        const C23: DwLang = DwLang(0x3e);
+        let dialects = [
+            gimli::DW_LANG_C,
+            gimli::DW_LANG_C89,
+            gimli::DW_LANG_C99,
+            gimli::DW_LANG_C11,
+            gimli::DW_LANG_C17,
+            C23,
+        ];
+        self.language().is_some_and(|language| dialects.contains(&language))
+    }
+
+    /// Returns whether an assembler has made the entry. It knows nothing about parameters.
+    pub fn is_assembly(&self) -> bool {
+        self.language() == Some(gimli::DW_LANG_Mips_Assembler)
+    }
+
+    fn language(&self) -> Option<DwLang> {
+        Some(DwLang(self.at(self.unit.header.root_offset())?.number(gimli::DW_AT_language)? as u16))
+    }
+
+    fn origin(&self) -> Entry {
+        let origins =
+            std::iter::successors(Some(self.clone()), |entry| entry.follow(gimli::DW_AT_abstract_origin));
+        origins.take(ORIGINS_MAX).last().expect("the list starts with the entry itself")
+    }
+
+    fn contains(&self, address: u64) -> bool {
+        // Adding a length to the address of discarded code would overflow.
+        let start =
+            self.raw.attr_value(gimli::DW_AT_low_pc).and_then(|low| self.unit().attr_address(low).ok()?);
+        let length = self.raw.attr_value(gimli::DW_AT_high_pc).and_then(|high| high.udata_value());
+        if let (Some(start), Some(length)) = (start, length) {
+            return address.checked_sub(start).is_some_and(|offset| offset < length);
+        }
+        let Ok(mut ranges) = self.unit().die_ranges(&self.raw) else { return false };
+        std::iter::from_fn(|| ranges.next().ok()?).any(|range| (range.begin..range.end).contains(&address))
+    }
+}

@@ -1,0 +1,264 @@
+//! Parses an expression by recursive descent, and resolves its names on the way.
+
+use super::tokens::{self, is_name, next_token};
+use super::{Expression, ExpressionError, Operator, invalid};
+use crate::architecture::Architecture;
+use crate::types::{Namespace, Style, Type};
+use crate::value::Value;
+
+/// The maximum number of tokens in an expression, which also limits its depth.
+const TOKENS_MAX: usize = 256;
+/// The binary operators, from the lowest precedence to the highest.
+const LEVELS: [&str; 10] = ["||", "&&", "|", "^", "&", "== !=", "< <= > >=", "<< >>", "+ -", "* / %"];
+const TYPE_WORDS: [&str; 10] =
+    ["void", "bool", "char", "short", "int", "long", "float", "double", "signed", "unsigned"];
+
+type Result<T = Expression> = std::result::Result<T, ExpressionError>;
+
+/// The names that an expression can use.
+pub(crate) trait Names {
+    fn architecture(&self) -> Architecture;
+    fn value(&self, name: &str) -> Result;
+    fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type>;
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    names: &'a dyn Names,
+    /// The size of a pointer.
+    word: u64,
+}
+
+pub(crate) fn parse(text: &str, names: &dyn Names) -> Result {
+    let mut parser = Parser::new(text, names)?;
+    let expression = parser.binary(0)?;
+    parser.expect("")?;
+    Ok(expression)
+}
+
+/// Parses the name of a type, such as `const char *`.
+pub(crate) fn parse_type(text: &str, names: &dyn Names) -> Option<Type> {
+    Parser::new(text, names).ok()?.type_name().ok()?
+}
+
+impl<'a> Parser<'a> {
+    fn new(text: &'a str, names: &'a dyn Names) -> Result<Parser<'a>> {
+        let mut rest = text;
+        if std::iter::from_fn(|| next_token(&mut rest)).nth(TOKENS_MAX).is_some() {
+            return invalid(format!("an expression can have at most {TOKENS_MAX} tokens"));
+        }
+        Ok(Parser { rest: text, names, word: names.architecture().word_bytes() })
+    }
+
+    /// Returns the next token, which is empty at the end.
+    fn peek(&self) -> &'a str {
+        next_token(&mut { self.rest }).unwrap_or_default()
+    }
+
+    fn next(&mut self) -> &'a str {
+        next_token(&mut self.rest).unwrap_or_default()
+    }
+
+    fn accept(&mut self, token: &str) -> bool {
+        self.peek() == token && self.next() == token
+    }
+
+    fn expect(&mut self, token: &str) -> Result<()> {
+        match token {
+            _ if self.accept(token) => Ok(()),
+            "" => self.unexpected("an operator"),
+            _ => self.unexpected(&format!("`{token}`")),
+        }
+    }
+
+    fn unexpected<T>(&self, expected: &str) -> Result<T> {
+        invalid(match self.peek() {
+            "" => format!("expected {expected} at the end"),
+            "=" | "++" | "--" => "an expression cannot change the guest; to compare values, use ==".into(),
+            token => format!("expected {expected} before `{token}`"),
+        })
+    }
+
+    fn name(&mut self) -> Result<&'a str> {
+        if is_name(self.peek()) { Ok(self.next()) } else { self.unexpected("a name") }
+    }
+
+    fn binary(&mut self, lowest: usize) -> Result {
+        let mut left = self.unary()?;
+        while let Some(level) =
+            (lowest..LEVELS.len()).find(|level| LEVELS[*level].split(' ').any(|one| one == self.peek()))
+        {
+            let operator = self.next();
+            left = left.binary(operator, self.binary(level + 1)?, self.word)?;
+        }
+        Ok(left)
+    }
+
+    fn unary(&mut self) -> Result {
+        if let Some(ty) = self.type_in_parentheses()? {
+            return self.unary()?.cast(ty, self.word);
+        }
+        if self.accept("sizeof") {
+            let ty =
+                self.type_in_parentheses()?.map_or_else(|| self.unary().map(|operand| operand.ty), Ok)?;
+            let Some(bytes) = ty.bytes() else { return invalid(format!("{} has no size", ty.noun())) };
+            return Ok(Expression::constant(
+                Type::integer(self.word, false, Style::Decimal),
+                Value::of_integer(bytes),
+            ));
+        }
+        if !matches!(self.peek(), "*" | "&" | "-" | "~" | "!") {
+            return self.postfix();
+        }
+        let operator = self.next();
+        let operand = self.unary()?;
+        let int = |value: i32| Expression::constant(Type::INT, Value::of_integer(value));
+        match operator {
+            "*" => operand.dereference(self.word),
+            "&" => Ok(operand.address(self.word)),
+            "-" => operand.binary("*", int(-1), self.word),
+            "~" => operand.binary("^", int(-1), self.word),
+            _ => operand.scalar(self.word)?.binary("==", int(0), self.word),
+        }
+    }
+
+    fn postfix(&mut self) -> Result {
+        let mut value = self.primary()?;
+        loop {
+            if self.accept(".") || self.accept("->") {
+                value = value.field(self.name()?, self.word)?;
+            } else if self.accept("[") {
+                value = value.element(self.binary(0)?, self.word)?;
+                self.expect("]")?;
+            } else {
+                return Ok(value);
+            }
+        }
+    }
+
+    fn primary(&mut self) -> Result {
+        match self.peek().bytes().next() {
+            Some(b'0'..=b'9') => tokens::number(self.next(), self.word),
+            Some(b'"' | b'\'') => tokens::quoted(self.next()),
+            _ if self.accept("(") => {
+                let inner = self.binary(0)?;
+                self.expect(")").map(|()| inner)
+            }
+            _ if !is_name(self.peek()) => self.unexpected("a value"),
+            _ => match self.next() {
+                name if self.accept("(") => {
+                    let result = self.call(name)?;
+                    self.expect(")").map(|()| result)
+                }
+                name @ ("NULL" | "false" | "true") => {
+                    Ok(Expression::constant(Type::INT, Value::of_integer(name == "true")))
+                }
+                name => self.names.value(name),
+            },
+        }
+    }
+
+    /// Parses the arguments of a built-in function.
+    fn call(&mut self, name: &str) -> Result {
+        match name {
+            "str" => {
+                let start = self.binary(0)?;
+                start.text(self.accept(",").then(|| self.binary(0)).transpose()?, self.word)
+            }
+            "strcontains" => {
+                let whole = self.binary(0)?.text(None, self.word)?;
+                self.expect(",")?;
+                Ok(Expression::new(
+                    Type::INT,
+                    Operator::Contains,
+                    [whole, self.binary(0)?.text(None, self.word)?],
+                ))
+            }
+            "hex" => {
+                let number = self.binary(0)?.scalar(self.word)?;
+                let ty = Type::integer(number.ty.bytes().unwrap_or(self.word), false, Style::Hex);
+                number.cast(ty, self.word)
+            }
+            _ => invalid(format!(
+                "cannot call {name}; the functions are str, strcontains and hex, and == compares strings"
+            )),
+        }
+    }
+
+    fn type_in_parentheses(&mut self) -> Result<Option<Type>> {
+        let start = self.rest;
+        // A variable hides a type of the same name.
+        if self.accept("(")
+            && let first = self.peek()
+            && let Some(ty) = self.type_name()?
+            && (TYPE_WORDS.contains(&first) || self.names.value(first).is_err())
+        {
+            return self.expect(")").map(|()| Some(ty));
+        }
+        self.rest = start;
+        Ok(None)
+    }
+
+    fn type_name(&mut self) -> Result<Option<Type>> {
+        self.skip_qualifiers();
+        let ty = match self.peek() {
+            keyword @ ("struct" | "union" | "enum") => {
+                self.next();
+                let name = self.name()?;
+                let missing = || {
+                    ExpressionError::Invalid(format!("the guest's debug information has no {keyword} {name}"))
+                };
+                Some(self.names.find_type(Namespace::Tag, name).ok_or_else(missing)?)
+            }
+            word if TYPE_WORDS.contains(&word) => Some(self.basic_type()),
+            name if is_name(name) => {
+                self.next();
+                let find = |namespace| self.names.find_type(namespace, name);
+                sized_integer(name).or_else(|| find(Namespace::Typedef))
+            }
+            _ => None,
+        };
+        let Some(mut ty) = ty else { return Ok(None) };
+        self.skip_qualifiers();
+        while self.accept("*") {
+            ty = ty.pointer(self.word);
+            self.skip_qualifiers();
+        }
+        Ok(Some(ty))
+    }
+
+    fn skip_qualifiers(&mut self) {
+        while self.accept("const") || self.accept("volatile") {}
+    }
+
+    fn basic_type(&mut self) -> Type {
+        let words =
+            Vec::from_iter(std::iter::from_fn(|| TYPE_WORDS.contains(&self.peek()).then(|| self.next())));
+        let integer = |bytes| Type::integer(bytes, !words.contains(&"unsigned"), Style::Decimal);
+        match words[..] {
+            ["void"] => Type::Void,
+            ["bool"] => Type::integer(1, false, Style::Bool),
+            ["char"] => Type::integer(
+                1,
+                matches!(self.names.architecture(), Architecture::X86 | Architecture::X86_64),
+                Style::Char,
+            ),
+            ["float"] => Type::float(4),
+            ["double"] => Type::float(8),
+            _ if words.contains(&"double") => Type::Unknown,
+            _ if words.contains(&"char") => integer(1),
+            _ if words.contains(&"short") => integer(2),
+            _ => integer([4, self.word, 8][words.iter().filter(|word| **word == "long").count().min(2)]),
+        }
+    }
+}
+
+/// Recognizes names such as `uint32_t` and `s8`, which work without debug information.
+fn sized_integer(name: &str) -> Option<Type> {
+    let bits = match name.strip_suffix("_t") {
+        Some(name) => name.strip_prefix("uint").or(name.strip_prefix("int"))?,
+        None => name.strip_prefix(['u', 's', 'i'])?,
+    };
+    let bytes = 1 << ["8", "16", "32", "64"].iter().position(|known| *known == bits)?;
+    Some(Type::integer(bytes, !name.starts_with('u'), Style::Decimal))
+}

@@ -1,0 +1,206 @@
+//! Applies C's rules for the types of operators. In all functions, `word` is the size of a pointer.
+
+use super::{Expression, ExpressionError, Operator, invalid};
+use crate::types::{Style, Type};
+use crate::value::Value;
+use std::cmp::Ordering;
+
+/// The maximum number of fields that an error suggests.
+const SUGGESTIONS_MAX: usize = 8;
+const LONG_LONG: Type = Type::Integer { bytes: 8, is_signed: true, style: Style::Decimal };
+
+type Result<T = Expression> = std::result::Result<T, ExpressionError>;
+
+impl Expression {
+    /// Returns the expression as a number or a pointer. An array or a function becomes its address.
+    pub(crate) fn scalar(self, word: u64) -> Result {
+        match &self.ty {
+            Type::Array { element, .. } => Ok(Expression { ty: (**element).clone(), ..self }.address(word)),
+            Type::Function => Ok(self.address(word)),
+            Type::Unknown => invalid(
+                "the type of a variable is unknown; cast it, as in (long)jiffies or (struct task_struct)init_task",
+            ),
+            ty if ty.is_scalar() => Ok(self),
+            ty => invalid(format!("expected a number or a pointer, but found {}", ty.noun())),
+        }
+    }
+
+    /// Selects a field of a structure, or of the structure to which a pointer points.
+    pub(crate) fn field(self, name: &str, word: u64) -> Result {
+        let base = if matches!(self.ty, Type::Struct(_)) { self } else { self.dereference(word)? };
+        let Type::Struct(structure) = &base.ty else {
+            return invalid(format!("{} has no field {name}", base.ty.noun()));
+        };
+        let mut fields = base.ty.fields();
+        if let Some(field) = fields.iter().find(|field| field.name == name) {
+            let operator = Operator::Field { offset_bits: field.offset_bits, bits: field.bits };
+            return Ok(Expression::new(field.ty.clone(), operator, [base]));
+        }
+        fields.sort_by_cached_key(|field| {
+            (!field.name.contains(name), strsim::osa_distance(&field.name, name))
+        });
+        let similar = Vec::from_iter(fields.iter().take(SUGGESTIONS_MAX).map(|field| field.name.as_str()));
+        let owner = if structure.name.is_empty() { "the structure" } else { &structure.name };
+        invalid(match similar.join(", ").as_str() {
+            "" => format!("the debug information lists no fields of {owner}"),
+            similar => format!("{owner} has no field {name}; the most similar are {similar}"),
+        })
+    }
+
+    pub(super) fn address(self, word: u64) -> Expression {
+        Expression::new(self.ty.clone().pointer(word), Operator::AddressOf, [self])
+    }
+
+    pub(super) fn dereference(self, word: u64) -> Result {
+        let pointer = self.scalar(word)?;
+        match &pointer.ty {
+            Type::Pointer { target, .. } if !matches!(**target, Type::Void) => {
+                Ok(Expression::new((**target).clone(), Operator::Dereference, [pointer]))
+            }
+            Type::Pointer { .. } => invalid("cannot follow a void pointer; cast it, as in *(int *)data"),
+            ty => invalid(format!(
+                "{} is neither a pointer nor a structure; cast it, as in *(int *)arg0",
+                ty.noun()
+            )),
+        }
+    }
+
+    pub(super) fn element(self, index: Expression, word: u64) -> Result {
+        match &self.ty {
+            Type::Array { element, .. } => {
+                let operator = Operator::Element { bytes: stride(element)? };
+                Ok(Expression::new((**element).clone(), operator, [self, index.cast(LONG_LONG, word)?]))
+            }
+            _ => self.binary("+", index, word)?.dereference(word),
+        }
+    }
+
+    pub(super) fn cast(self, ty: Type, word: u64) -> Result {
+        match (&self.ty, ty.is_scalar()) {
+            (Type::Unknown, _) => Ok(Expression { ty, ..self }),
+            (_, true) => Ok(self.scalar(word)?.convert(ty)),
+            (_, false) => invalid(format!("cannot cast to {}; cast to a pointer instead", ty.noun())),
+        }
+    }
+
+    /// Reads the string in an array or at an address. Without a length, it ends at a zero byte.
+    pub(super) fn text(self, length: Option<Expression>, word: u64) -> Result {
+        let start = match self.ty {
+            Type::Text if length.is_none() => return Ok(self),
+            Type::Array { .. } => self,
+            _ => Expression::new(Type::Unknown, Operator::Dereference, [self.scalar(word)?]),
+        };
+        let limit = start.ty.bytes().filter(|bytes| *bytes > 0).unwrap_or(u32::MAX.into());
+        let operator = Operator::Text { is_terminated: length.is_none() };
+        let length = length.unwrap_or_else(|| long_long(limit)).cast(LONG_LONG, word)?;
+        Ok(Expression::new(Type::Text, operator, [start, length]))
+    }
+
+    pub(super) fn binary(self, operator: &str, right: Expression, word: u64) -> Result {
+        let comparison = comparison(operator);
+        if let Some(holds) =
+            comparison.filter(|_| matches!(self.ty, Type::Text) || matches!(right.ty, Type::Text))
+        {
+            if [&self, &right].iter().any(|side| matches!(side.ty, Type::Integer { .. } | Type::Float { .. }))
+            {
+                return invalid("cannot compare a string with a number; str(ADDRESS) reads a string");
+            }
+            return Ok(Expression::new(
+                Type::INT,
+                Operator::Compare(holds),
+                [self.text(None, word)?, right.text(None, word)?],
+            ));
+        }
+        let left = self.scalar(word)?.promote();
+        let right = right.scalar(word)?.promote();
+        let arithmetic = Operator::Arithmetic(operator.as_bytes()[0]);
+        let common =
+            common_type(&left.ty, if matches!(operator, "<<" | ">>") { &Type::INT } else { &right.ty });
+        match (operator, left.ty.clone(), &right.ty) {
+            ("&&" | "||", ..) => Ok(Expression::new(
+                Type::INT,
+                Operator::Logical { decisive: operator == "||" },
+                [left, right],
+            )),
+            _ if common.bytes() > Some(8) => {
+                invalid("cannot compute with 128-bit integers; cast them to a smaller type")
+            }
+            _ if let Some(holds) = comparison => Ok(Expression::new(
+                Type::INT,
+                Operator::Compare(holds),
+                [left, right].map(|side| side.convert(common.clone())),
+            )),
+            ("-", Type::Pointer { target, .. }, Type::Pointer { .. }) => Expression::new(
+                LONG_LONG,
+                arithmetic,
+                [left, right],
+            )
+            .binary("/", long_long(stride(&target)?), word),
+            ("+" | "-", Type::Pointer { target, .. }, Type::Integer { .. }) => {
+                let distance = right.binary("*", long_long(stride(&target)?), word)?;
+                Ok(Expression::new(left.ty.clone(), arithmetic, [left, distance]))
+            }
+            ("+", Type::Integer { .. }, Type::Pointer { .. }) => right.binary("+", left, word),
+            _ if matches!(common, Type::Float { .. }) && !"+-*/".contains(operator) => {
+                invalid(format!("{operator} needs integers"))
+            }
+            _ => Ok(Expression::new(
+                common.clone(),
+                arithmetic,
+                [left, right].map(|side| side.convert(common.clone())),
+            )),
+        }
+    }
+
+    /// Converts a narrow bit field to `int`, even if it is unsigned.
+    fn promote(self) -> Expression {
+        if matches!(self.operator, Operator::Field { bits: Some(..32), .. }) {
+            self.convert(Type::INT)
+        } else {
+            self
+        }
+    }
+
+    fn convert(self, ty: Type) -> Expression {
+        Expression::new(ty, Operator::Convert, [self])
+    }
+}
+
+fn long_long(value: u64) -> Expression {
+    Expression::constant(LONG_LONG, Value::of_integer(value))
+}
+
+/// Returns the distance between two elements of this type. As in GNU C, it is 1 for `void`.
+fn stride(element: &Type) -> Result<u64> {
+    match element.bytes() {
+        _ if matches!(element, Type::Void | Type::Function) => Ok(1),
+        Some(bytes @ 1..) => Ok(bytes),
+        _ => invalid("the size of the elements is unknown; cast the pointer, as in (char *)data"),
+    }
+}
+
+fn comparison(operator: &str) -> Option<fn(Option<Ordering>) -> bool> {
+    Some(match operator {
+        "==" => |order| order.is_some_and(Ordering::is_eq),
+        "!=" => |order| order.is_none_or(Ordering::is_ne),
+        "<" => |order| order.is_some_and(Ordering::is_lt),
+        "<=" => |order| order.is_some_and(Ordering::is_le),
+        ">" => |order| order.is_some_and(Ordering::is_gt),
+        ">=" => |order| order.is_some_and(Ordering::is_ge),
+        _ => return None,
+    })
+}
+
+/// Returns the type to which C converts two scalar operands. A pointer counts as an unsigned integer.
+fn common_type(left: &Type, right: &Type) -> Type {
+    let floats = [left, right].into_iter().filter(|ty| matches!(ty, Type::Float { .. }));
+    if let Some(bytes) = floats.filter_map(Type::bytes).max() {
+        return Type::Float { bytes };
+    }
+    let bytes = left.bytes().max(right.bytes()).unwrap_or(0).max(4);
+    let is_signed = [left, right].iter().all(|ty| ty.is_signed() || ty.bytes() < Some(bytes));
+    let is_hex = [left, right]
+        .iter()
+        .any(|ty| matches!(ty, Type::Pointer { .. } | Type::Integer { style: Style::Hex, .. }));
+    Type::integer(bytes, is_signed, if is_hex { Style::Hex } else { Style::Decimal })
+}

@@ -1,0 +1,305 @@
+//! Resolves the names in an expression at one instruction of the guest.
+//!
+//! A name is first looked up among the parameters and local variables, then among the built-in names such as `retval`,
+//! and last among the global ones. With a `$` in front, it is always a built-in name.
+
+mod globals;
+mod linux;
+
+pub use globals::Globals;
+pub use linux::Syscall;
+
+use crate::architecture::Architecture;
+use crate::convention::{Assignment, Convention, ResultLocation};
+use crate::dwarf::lines::own_blocks;
+use crate::dwarf::locations::CodePoint;
+use crate::dwarf::{Entry, Index, Key};
+use crate::elf_file::ElfFile;
+use crate::expression::parse::{Names, parse};
+use crate::expression::{Expression, ExpressionError, Operator, invalid};
+use crate::types::{Namespace, Signature, Style, Type};
+use crate::value::{Missing, fixed};
+use std::cell::OnceCell;
+
+/// The number of words that `arg0` and its successors can name without a signature.
+const RAW_ARGUMENTS: usize = 12;
+/// The maximum number of variables that are shown by default, or listed in an error.
+const LISTED_MAX: usize = 32;
+
+type Result<T = Expression> = std::result::Result<T, ExpressionError>;
+
+/// The names that are visible at one instruction.
+pub struct Scope<'a> {
+    globals: &'a Globals<'a>,
+    convention: Convention,
+    /// The parameters in their order, followed by the variables from the outermost block to the innermost.
+    locals: Vec<(String, Expression)>,
+    call: Option<Call>,
+    unit: Option<Unit<'a>>,
+    is_syscall: bool,
+}
+
+/// The further names at the start of a function.
+struct Call {
+    has_signature: bool,
+    /// The result, unless the function is void.
+    result: Option<Expression>,
+    raw_arguments: Vec<Expression>,
+    raw_result: Expression,
+}
+
+/// The compilation unit of an instruction.
+struct Unit<'a> {
+    file: &'a ElfFile,
+    root: Entry,
+    index: OnceCell<Index>,
+    point: CodePoint,
+    blocks: Vec<Entry>,
+}
+
+impl<'a> Scope<'a> {
+    /// Returns the scope that has only global names.
+    pub fn anywhere(globals: &'a Globals<'a>) -> Scope<'a> {
+        let convention = Convention { architecture: globals.architecture, float_bytes: 0, is_c: true };
+        Scope { globals, convention, locals: vec![], call: None, unit: None, is_syscall: false }
+    }
+
+    /// Returns the scope before the first instruction of a function, which has its arguments and its result.
+    pub fn of_call(globals: &'a Globals<'a>, pc: u64) -> Scope<'a> {
+        let mut scope = Scope::at(globals, pc);
+        let function = scope.unit.as_ref().and_then(|unit| unit.point.function.clone());
+        let signature = function.as_ref().map(Entry::signature).or_else(|| globals.kernel_signature(pc));
+        let mut call = Call { has_signature: signature.is_some(), ..scope.untyped_call() };
+        if let Some(signature) = signature {
+            let Assignment { arguments, result } = scope.assign(pc, &signature);
+            let locations = arguments.into_iter().chain(std::iter::repeat(fixed(Err(Missing::Unavailable))));
+            let typed = signature.parameters.into_iter().zip(locations);
+            scope.locals =
+                typed.map(|((name, ty), location)| (name, Expression::variable(ty, location))).collect();
+            call.result =
+                (!matches!(signature.result, Type::Void)).then(|| scope.result(signature.result, result));
+        } else {
+            let shown = &call.raw_arguments[..scope.convention.argument_registers().len().clamp(4, 6)];
+            scope.locals = shown.iter().map(|raw| (String::new(), raw.clone())).collect();
+        }
+        if let (Some(function), Some(Unit { point, .. })) = (function, &scope.unit) {
+            let parameters = function.variables().into_iter().filter(Entry::is_parameter);
+            for (parameter, (_, value)) in
+                parameters.zip(&mut scope.locals).filter(|(one, _)| !one.needs_prologue(point))
+            {
+                value.operator = Operator::Variable(parameter.location(point));
+            }
+        }
+        Scope { call: Some(call), ..scope }
+    }
+
+    /// Returns the scope before an instruction at which a source line starts.
+    pub fn of_line(globals: &'a Globals<'a>, pc: u64, file: &str, line: u32) -> Scope<'a> {
+        let mut scope = Scope::at(globals, pc);
+        let Some(Unit { point, blocks, .. }) = &scope.unit else { return scope };
+        let arguments = if point.is_entry { Scope::of_call(globals, pc).locals } else { vec![] };
+        for variable in own_blocks(blocks, file, line.into()).iter().flat_map(Entry::variables) {
+            let Some(name) = variable.name() else { continue };
+            let is_unmoved = variable.is_parameter() && variable.needs_prologue(point);
+            let argument = arguments.iter().find(|(other, _)| is_unmoved && *other == name).cloned();
+            let located = || (name, Expression::variable(variable.value_type(), variable.location(point)));
+            scope.locals.push(argument.unwrap_or_else(located));
+        }
+        scope
+    }
+
+    /// Returns the instruction set of the code.
+    pub fn architecture(&self) -> Architecture {
+        self.convention.architecture
+    }
+
+    /// Returns whether this is a call whose arguments are known only as registers.
+    pub fn lacks_signature(&self) -> bool {
+        self.call.as_ref().is_some_and(|call| !call.has_signature)
+    }
+
+    /// Returns the values to show if the user names none: Linux's process, the variables and the result.
+    pub fn default_values(&self) -> Vec<(String, Expression)> {
+        let built_in = |name: &str| {
+            let is_hidden = self.locals.iter().any(|(local, _)| local == name);
+            Some((if is_hidden { format!("${name}") } else { name.into() }, self.built_in(name)?.ok()?))
+        };
+        let mut values = Vec::from_iter(["comm", "pid"].into_iter().filter_map(built_in));
+        for (index, (name, value)) in self.locals.iter().enumerate().take(LISTED_MAX) {
+            values.retain(|(outer, _)| outer != name);
+            values.push((if name.is_empty() { format!("arg{index}") } else { name.clone() }, value.clone()));
+        }
+        values.extend(built_in("retval"));
+        values
+    }
+
+    /// Parses an expression whose value will be printed.
+    pub fn parse(&self, text: &str) -> Result {
+        let expression = parse(text, self)?;
+        match expression.ty {
+            Type::Function | Type::Unknown | Type::Void => expression.scalar(self.word()),
+            _ => Ok(expression),
+        }
+    }
+
+    /// Parses a condition.
+    pub fn parse_condition(&self, text: &str) -> Result {
+        parse(text, self)?.scalar(self.word())
+    }
+
+    fn at(globals: &'a Globals<'a>, pc: u64) -> Scope<'a> {
+        let mut scope = Scope::anywhere(globals);
+        let Some((file, address)) = globals.symbols.file_at(pc) else { return scope };
+        scope.convention = file.convention.unwrap_or(scope.convention);
+        let Some(root) = file.unit_at(address).filter(|root| !root.is_assembly()) else { return scope };
+        scope.convention.is_c = root.is_c();
+        let blocks = root.blocks_at(address);
+        let frame = file.unwind_row(address).and_then(|row| match row.cfa() {
+            gimli::CfaRule::RegisterAndOffset { register, offset } => Some((register.0, *offset)),
+            gimli::CfaRule::Expression(_) => None,
+        });
+        let symbol = globals.symbols.function_at(pc);
+        let point = CodePoint {
+            architecture: scope.architecture(),
+            address,
+            bias: file.bias,
+            function: blocks.first().cloned(),
+            frame,
+            is_entry: symbol.is_some_and(|symbol| symbol.address == pc && !symbol.raw_name.contains(".cold")),
+        };
+        Scope { unit: Some(Unit { file, root, index: OnceCell::new(), point, blocks }), ..scope }
+    }
+
+    fn word(&self) -> u64 {
+        self.architecture().word_bytes()
+    }
+
+    fn untyped_call(&self) -> Call {
+        let word = Type::integer(self.word(), true, Style::Hex);
+        let parameters = vec![(String::new(), word.clone()); RAW_ARGUMENTS];
+        let raw = self.convention.assign(&Signature { parameters, result: word.clone(), is_variadic: false });
+        let raw_arguments =
+            raw.arguments.into_iter().map(|one| Expression::variable(word.clone(), one)).collect();
+        let raw_result = self.result(word, raw.result);
+        Call { has_signature: false, result: Some(raw_result.clone()), raw_arguments, raw_result }
+    }
+
+    /// Applies the calling convention to the function at `pc`, as far as the function follows it.
+    fn assign(&self, pc: u64, signature: &Signature) -> Assignment {
+        // The compiler may remove parameters and the result from its own copy of a function.
+        let name = self.globals.symbols.function_at(pc).map_or("", |symbol| &symbol.raw_name);
+        let is_copy =
+            [".isra", ".constprop", ".part", ".cold", ".specialized"].iter().any(|mark| name.contains(mark));
+        let function = self.unit.as_ref().and_then(|unit| unit.point.function.as_ref());
+        if is_copy || function.is_some_and(Entry::has_own_convention) {
+            return Assignment::default();
+        }
+        let mut assignment = self.convention.assign(signature);
+        // Nothing says which of its conventions a 32-bit x86 function uses for arguments.
+        assignment.arguments.retain(|_| self.architecture() != Architecture::X86);
+        assignment
+    }
+
+    fn result(&self, ty: Type, location: Option<ResultLocation>) -> Expression {
+        match location {
+            Some(ResultLocation::Registers(location)) => {
+                Expression::new(ty, Operator::Result(Some(location)), [])
+            }
+            Some(ResultLocation::Pointer(location)) => Expression::new(
+                ty,
+                Operator::Result(None),
+                [Expression::variable(Type::Void.pointer(self.word()), location)],
+            ),
+            None => Expression { ty, ..Expression::missing(Missing::Unavailable) },
+        }
+    }
+
+    /// Looks up a built-in name. The result is an error if the name has no value here.
+    fn built_in(&self, name: &str) -> Option<Result> {
+        let plain = name.strip_prefix('$').unwrap_or(name);
+        let index = plain.strip_prefix("arg").and_then(|digits| digits.parse::<usize>().ok());
+        if index.is_none() && plain != "retval" {
+            return self.globals.process_value(plain);
+        }
+        let Some(call) = &self.call else {
+            return Some(invalid(format!("only `calls` and `syscalls` have {name}")));
+        };
+        let is_raw = plain != name;
+        let value = match index {
+            Some(index) if is_raw || !call.has_signature => call.raw_arguments.get(index),
+            Some(index) => self.locals.get(index).map(|(_, value)| value),
+            None if is_raw => Some(&call.raw_result),
+            None => call.result.as_ref(),
+        };
+        Some(value.cloned().ok_or_else(|| {
+            ExpressionError::Invalid(format!("the function has no {plain}; ${plain} is the raw register"))
+        }))
+    }
+
+    /// Looks up a global name. Those of the instruction's own source file hide the others.
+    fn global(&self, name: &str) -> Result {
+        if let Some(unit) = self.unit.as_ref().filter(|_| self.globals.per_cpu(name).is_none()) {
+            let in_function =
+                unit.point.function.iter().flat_map(Entry::variables).filter(|_| self.call.is_some());
+            if let Some(variable) = in_function.into_iter().find(|one| one.name().as_deref() == Some(name)) {
+                if variable.static_address().is_none() {
+                    return invalid(format!(
+                        "{name} has no value yet when the function starts; use `line FILE:LINE`"
+                    ));
+                }
+                return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
+            }
+            if let Some(variable) = unit.find(Namespace::Variable, name) {
+                return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
+            }
+            if let Some(value) = unit
+                .find(Namespace::Enumerator, name)
+                .and_then(|entry| globals::enumerator(entry.to_type(), name))
+            {
+                return Ok(value);
+            }
+        }
+        if self.is_syscall && self.globals.is_syscall_parameter(name) {
+            return Err(ExpressionError::OtherArgument(name.into()));
+        }
+        self.globals.value(name)
+    }
+}
+
+impl Names for Scope<'_> {
+    fn architecture(&self) -> Architecture {
+        self.convention.architecture
+    }
+
+    fn value(&self, name: &str) -> Result {
+        if let Some((_, value)) = self.locals.iter().rfind(|(local, _)| local == name) {
+            return Ok(value.clone());
+        }
+        if let Some(built_in) = self.built_in(name) {
+            return built_in.or_else(|error| self.global(name).or(Err(error)));
+        }
+        self.global(name).or_else(|error| {
+            let names = Vec::from_iter(self.default_values().into_iter().map(|(name, _)| name));
+            match self.locals.is_empty() || self.is_syscall {
+                true => Err(error),
+                false => invalid(format!("{error}; the names here are {}", names.join(", "))),
+            }
+        })
+    }
+
+    fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
+        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name));
+        own.map(|entry| entry.to_type()).or_else(|| self.globals.find_type(namespace, name))
+    }
+}
+
+impl Unit<'_> {
+    fn find(&self, namespace: Namespace, name: &str) -> Option<Entry> {
+        let index = self.index.get_or_init(|| {
+            let mut index = Index::new();
+            self.root.add_to(&mut index);
+            index
+        });
+        self.file.entries.entry(*index.get(&Key::Name(namespace, name.into()))?)
+    }
+}

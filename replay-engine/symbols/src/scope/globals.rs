@@ -1,0 +1,124 @@
+//! Looks up the global variables, enumerators and types of all of a guest's programs.
+
+use crate::architecture::Architecture;
+use crate::dwarf::Key;
+use crate::expression::{Expression, ExpressionError};
+use crate::symbol::{Symbol, SymbolKind};
+use crate::table::Symbols;
+use crate::types::{Namespace, Signature, Style, Type};
+use crate::value::{Missing, Value, fixed};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+type Result = std::result::Result<Expression, ExpressionError>;
+
+/// The global names of a guest. Lookups are remembered, because one expression may be parsed in hundreds of scopes.
+pub struct Globals<'a> {
+    pub(super) symbols: &'a Symbols,
+    pub(super) architecture: Architecture,
+    known: RefCell<HashMap<String, Result>>,
+}
+
+impl<'a> Globals<'a> {
+    /// Prepares lookups for a guest whose emulator has this architecture. A bare-metal guest may run 32-bit code on it.
+    pub fn new(symbols: &'a Symbols, emulated: Architecture) -> Globals<'a> {
+        let of_file =
+            symbols.files().find_map(|file| file.convention).filter(|_| !symbols.has_running_linux());
+        let architecture = of_file.map_or(emulated, |convention| convention.architecture);
+        Globals { symbols, architecture, known: RefCell::default() }
+    }
+
+    pub(super) fn value(&self, name: &str) -> Result {
+        self.remember(name, || {
+            if let Some(symbol) = self.per_cpu(name) {
+                let offset = symbol.address;
+                let areas = self.symbols.kernel.per_cpu_areas.clone();
+                return Ok(Expression::variable(
+                    self.type_of(symbol),
+                    Arc::new(move |guest| {
+                        let area = if let [only] = &areas[..] {
+                            Some(only)
+                        } else {
+                            areas.get(usize::from(guest.cpu()))
+                        };
+                        Ok(Value::Memory(area.ok_or(Missing::Unavailable)?.wrapping_add(offset)))
+                    }),
+                ));
+            }
+            match self.symbols.find_variable(name) {
+                Ok(found) => Ok(Expression::variable(
+                    self.type_of(&found[0]),
+                    fixed(Ok(Value::Memory(found[0].address))),
+                )),
+                Err(error) => {
+                    let found =
+                        self.find_type(Namespace::Enumerator, name).and_then(|ty| enumerator(ty, name));
+                    found.ok_or_else(|| ExpressionError::Invalid(error.to_string()))
+                }
+            }
+        })
+    }
+
+    pub(super) fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
+        let key = Key::Name(namespace, name.into());
+        let in_files = || self.symbols.files().find_map(|file| Some(file.entries.find(&key)?.to_type()));
+        self.symbols.btf().and_then(|btf| btf.find_type(namespace, name)).or_else(in_files)
+    }
+
+    /// Returns the signature of a function from BTF, which can identify a function only by its name.
+    pub(super) fn kernel_signature(&self, pc: u64) -> Option<Signature> {
+        let function = self
+            .symbols
+            .function_at(pc)
+            .filter(|symbol| symbol.module.is_none() && self.symbols.is_in_linux(pc))?;
+        let is_other = |other: &Symbol| {
+            other.kind == SymbolKind::Function
+                && other.address != pc
+                && other.module.is_none()
+                && self.symbols.is_in_linux(other.address)
+        };
+        self.symbols
+            .btf()
+            .filter(|_| !self.symbols.named(&function.raw_name).any(is_other))?
+            .signature(&function.raw_name)
+    }
+
+    pub(super) fn per_cpu(&self, name: &str) -> Option<&Symbol> {
+        self.symbols.named(name).next().filter(|symbol| symbol.kind == SymbolKind::PerCpu)
+    }
+
+    pub(super) fn remember(&self, name: &str, find: impl FnOnce() -> Result) -> Result {
+        let known = self.known.borrow().get(name).cloned();
+        let found = known.unwrap_or_else(find);
+        self.known.borrow_mut().insert(name.into(), found.clone());
+        found
+    }
+
+    fn type_of(&self, symbol: &Symbol) -> Type {
+        let in_files = |key: &dyn Fn(u64) -> Key| {
+            self.symbols.files().find_map(|file| Some(file.entries.find(&key(file.bias))?.value_type()))
+        };
+        let described = match symbol.kind {
+            SymbolKind::Function => Some(Type::Function),
+            SymbolKind::Variable => in_files(&|bias| Key::Address(symbol.address.wrapping_sub(bias))),
+            SymbolKind::PerCpu => {
+                let in_btf =
+                    self.symbols.btf().and_then(|btf| btf.find_type(Namespace::Variable, &symbol.raw_name));
+                in_btf.or_else(|| in_files(&|_| Key::Name(Namespace::Variable, symbol.raw_name.to_string())))
+            }
+        };
+        let is_word = !symbol.is_size_estimated && matches!(symbol.bytes, 1 | 2 | 4 | 8);
+        described.unwrap_or(if is_word {
+            Type::integer(symbol.bytes, false, Style::Hex)
+        } else {
+            Type::Unknown
+        })
+    }
+}
+
+/// Returns the constant with this name in an enumeration.
+pub(super) fn enumerator(ty: Type, name: &str) -> Option<Expression> {
+    let value = ty.enumerator(name)?;
+    Some(Expression::constant(ty, Value::of_integer(value)))
+}

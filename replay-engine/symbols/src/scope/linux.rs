@@ -1,0 +1,198 @@
+//! Finds the current process and the system calls of a 64-bit Linux.
+
+use super::globals::Globals;
+use super::{Result, Scope};
+use crate::architecture::Architecture;
+use crate::expression::parse::parse_type;
+use crate::expression::{Expression, invalid};
+use crate::symbol::SymbolKind;
+use crate::table::{LookupError, Symbols};
+use crate::types::{Namespace, Style, Type};
+use crate::value::{Guest, Location, Missing, Register, Value, read_register};
+use std::sync::Arc;
+
+/// The prefixes of the functions that take a system call's arguments from the saved registers.
+const WRAPPERS: [&str; 3] = ["__x64_sys_", "__arm64_sys_", "__riscv_sys_"];
+/// The system calls whose functions have other names, each after that name.
+const RENAMED: [(&str, &str); 8] = [
+    ("newstat", "stat"),
+    ("newlstat", "lstat"),
+    ("newfstat", "fstat"),
+    ("newuname", "uname"),
+    ("umount", "umount2"),
+    ("sendfile64", "sendfile"),
+    ("fadvise64_64", "fadvise64"),
+    ("arm64_personality", "personality"),
+];
+/// The parameters of type `char *` that are not strings.
+const BUFFERS: [&str; 7] = ["buf", "ubuf", "buffer", "optval", "list", "shmaddr", "u_msg_ptr"];
+
+/// A system call that the kernel implements.
+pub struct Syscall<'a> {
+    /// The name that programs use.
+    pub name: &'a str,
+    /// The address of the function that handles the call.
+    pub address: u64,
+    kernel_name: &'a str,
+}
+
+impl Symbols {
+    /// Returns the ascending addresses of the system calls with these names, or of all if there are no names.
+    pub fn find_syscalls(&self, names: &[&str]) -> std::result::Result<Vec<u64>, LookupError> {
+        let all = self.syscalls();
+        let unknown = |what: String, hint: String| Err(LookupError::Unknown(what, hint));
+        if all.is_empty() {
+            let hint = "; this needs Linux on x86-64 or aarch64, or Linux 6.6 or later on riscv64";
+            return unknown("system calls that Heddle can find".into(), hint.into());
+        }
+        for name in names {
+            let nearest = all
+                .iter()
+                .map(|one| one.name)
+                .min_by_key(|one| (!one.contains(name), strsim::osa_distance(one, name)));
+            if let Some(nearest) = nearest.filter(|nearest| nearest != name) {
+                return unknown(format!("system call {name}"), format!("; the most similar is {nearest}"));
+            }
+        }
+        Ok(all
+            .iter()
+            .filter(|one| names.is_empty() || names.contains(&one.name))
+            .map(|one| one.address)
+            .collect())
+    }
+
+    /// Returns the system calls of the guest's Linux, in the order of their addresses.
+    pub fn syscalls(&self) -> Vec<Syscall<'_>> {
+        let functions = self.all().iter().filter(|symbol| symbol.kind == SymbolKind::Function);
+        let mut found = Vec::from_iter(functions.filter_map(|symbol| {
+            let kernel_name = WRAPPERS.iter().find_map(|prefix| symbol.raw_name.strip_prefix(prefix))?;
+            let name =
+                RENAMED.iter().find(|(old, _)| *old == kernel_name).map_or(kernel_name, |(_, new)| new);
+            (!name.contains('.')).then_some(Syscall { name, address: symbol.address, kernel_name })
+        }));
+        found.sort_by_key(|syscall| syscall.address);
+        found.dedup_by_key(|syscall| syscall.address);
+        found
+    }
+}
+
+impl<'a> Scope<'a> {
+    /// Returns the scope at the start of a system call, which has its arguments and its result.
+    pub fn of_syscall(globals: &'a Globals<'a>, syscall: &Syscall) -> Scope<'a> {
+        let mut scope = Scope { is_syscall: true, ..Scope::anywhere(globals) };
+        let architecture = scope.architecture();
+        let first = scope.convention.argument_registers().first().copied().unwrap_or(0);
+        // These are the indices of the arguments among the words of `struct pt_regs`.
+        let slots: [u64; 6] = match architecture {
+            Architecture::X86_64 => [14, 13, 12, 7, 9, 8],
+            Architecture::Aarch64 => [0, 1, 2, 3, 4, 5],
+            _ => [35, 11, 12, 13, 14, 15],
+        };
+        let saved = |slot: u64| -> Location {
+            Arc::new(
+                move |guest| Ok(Value::Memory(read_register(guest, architecture, first)?).skip(8 * slot)),
+            )
+        };
+        let mut call = scope.untyped_call();
+        call.raw_arguments =
+            slots.map(|slot| Expression::variable(call.raw_result.ty.clone(), saved(slot))).into();
+        let style = if ["brk", "mmap", "mremap", "shmat"].contains(&syscall.name) {
+            Style::Hex
+        } else {
+            Style::Decimal
+        };
+        let result = Expression { ty: Type::integer(8, true, style), ..call.raw_result.clone() };
+        let exits = matches!(syscall.name, "exit" | "exit_group");
+        call.result = Some(if exits { result.without_result(Missing::NoReturn) } else { result });
+        let declared = globals.symbols.kernel.syscall_parameters.get(syscall.kernel_name);
+        call.has_signature = declared.is_some();
+        for (index, raw) in call.raw_arguments.iter().enumerate().take(declared.map_or(slots.len(), Vec::len))
+        {
+            let [ty, name] = declared.map(|declared| declared[index].clone()).unwrap_or_default();
+            let ty = match ty.as_str() {
+                // Most arguments of this type are addresses or flags.
+                "unsigned long" => Some(Type::integer(8, false, Style::Hex)),
+                "char *" | "const char *" if BUFFERS.contains(&name.as_str()) => parse_type("u8 *", &scope),
+                other => parse_type(other, &scope).filter(Type::is_scalar),
+            };
+            // In a list of many system calls, `pid` must always mean the caller.
+            let name = if name == "pid" { "target_pid".into() } else { name };
+            scope.locals.push((name, Expression { ty: ty.unwrap_or(raw.ty.clone()), ..raw.clone() }));
+        }
+        Scope { call: Some(call), ..scope }
+    }
+}
+
+impl Globals<'_> {
+    /// Looks up a built-in name that describes the current process.
+    pub(super) fn process_value(&self, name: &str) -> Option<Result> {
+        let current = || self.remember("the current task", || self.current());
+        let field = match name {
+            "current" => return Some(current()),
+            "comm" => "comm",
+            "pid" => "tgid",
+            "tid" => "pid",
+            _ => return None,
+        };
+        Some(self.remember(&format!("the task's {name}"), || current()?.field(field, 8)))
+    }
+
+    pub(super) fn is_syscall_parameter(&self, name: &str) -> bool {
+        self.symbols.kernel.syscall_parameters.values().flatten().any(|[_, parameter]| parameter == name)
+            || name == "target_pid"
+    }
+
+    fn current(&self) -> Result {
+        let architecture = self.architecture;
+        let is_linux = self.symbols.address_of("start_kernel").is_some_and(is_in_kernel);
+        let Some(task) = is_linux.then(|| self.find_type(Namespace::Tag, "task_struct")).flatten() else {
+            return invalid(
+                "processes are known only for a 64-bit Linux that has BTF, or whose vmlinux is given with --symbols",
+            );
+        };
+        // `current_task` is the first field of `pcpu_hot` in the versions that have that structure.
+        let variable = ["current_task", "pcpu_hot", "__entry_task"].into_iter().find_map(|name| {
+            let offset = self.per_cpu(name).map(|symbol| symbol.address);
+            let offset = offset.or_else(|| self.symbols.btf()?.per_cpu_offset(name))?;
+            Some(offset.wrapping_add(self.symbols.per_cpu_section()))
+        });
+        let location: Location =
+            Arc::new(move |guest| current_task(guest, architecture, variable).map(Value::of_integer));
+        Ok(Expression::variable(task.pointer(8), location))
+    }
+}
+
+fn is_in_kernel(address: u64) -> bool {
+    address >> 56 == 0xff
+}
+
+/// Returns the address of the running task. `variable` is the address that the linker has given to the per-CPU variable
+/// which holds it. The kernel moves its register elsewhere while a program runs.
+fn current_task(
+    guest: &mut dyn Guest,
+    architecture: Architecture,
+    variable: Option<u64>,
+) -> std::result::Result<u64, Missing> {
+    use Register::{Dwarf, System};
+    let (direct, bases): (&[Register], &[Register]) = match architecture {
+        Architecture::X86_64 => (&[], &[System("gs_base"), System("k_gs_base")]),
+        Architecture::Aarch64 => (&[System("SP_EL0")], &[System("TPIDR_EL2"), System("TPIDR_EL1")]),
+        _ => (&[Dwarf(4), System("sscratch")], &[]),
+    };
+    let mut first = |registers: &[Register], is_valid: fn(&u64) -> bool| {
+        registers.iter().find_map(|register| guest.register(architecture, *register).filter(is_valid))
+    };
+    if let Some(task) = first(direct, |task| is_in_kernel(*task)) {
+        return Ok(task);
+    }
+    let is_base = if architecture == Architecture::X86_64 {
+        |base: &u64| is_in_kernel(*base)
+    } else {
+        |base: &u64| *base != 0
+    };
+    // Only x86-64 has linked its per-CPU variables at 0. Elsewhere, that means that their address is not known.
+    let variable = variable.filter(|address| architecture == Architecture::X86_64 || is_in_kernel(*address));
+    let (base, variable) = first(bases, is_base).zip(variable).ok_or(Missing::Unavailable)?;
+    let task = Value::Memory(base.wrapping_add(variable)).unsigned(8, guest)? as u64;
+    if is_in_kernel(task) { Ok(task) } else { Err(Missing::Unavailable) }
+}

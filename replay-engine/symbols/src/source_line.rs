@@ -1,0 +1,54 @@
+//! Finds the instructions at which a source line starts, in all of a guest's programs.
+
+use crate::dwarf::lines::STARTS_MAX;
+use crate::table::{LookupError, Symbols};
+use heddle_proto::query::{Frame, Hex};
+
+/// The code of a source line.
+#[derive(Default)]
+pub struct LineCode {
+    /// The places at which the line starts, in ascending order.
+    pub starts: Vec<Frame>,
+    /// Whether one function has several of these, because the compiler has copied or split the line.
+    pub has_copies: bool,
+}
+
+impl Symbols {
+    /// Finds a line in the source files whose paths end with `file`.
+    pub fn find_line(&self, file: &str, line: u32) -> Result<LineCode, LookupError> {
+        let mut code = LineCode::default();
+        let mut hint = "; no debug information names that file, so check its name, and pass a build with -g to --symbols".into();
+        for elf in self.files() {
+            let found = elf.entries.find_line(file, line.into());
+            if found.starts.len() > STARTS_MAX {
+                return Err(LookupError::TooManyCopies(format!("{file}:{line}"), STARTS_MAX));
+            }
+            let moved = found
+                .starts
+                .into_iter()
+                .map(|start| Frame { pc: Hex(start.pc.0.wrapping_add(elf.bias)), ..start });
+            code.starts.extend(moved.filter(|start| elf.code_address(start.pc.0).is_some()).map(|start| {
+                match start.inlined {
+                    true => start,
+                    false => Frame {
+                        function: self.function_at(start.pc.0).map(|symbol| symbol.name().into()),
+                        ..start
+                    },
+                }
+            }));
+            code.has_copies |= found.has_copies;
+            if found.has_file {
+                hint = found
+                    .next_line
+                    .map_or(", or after it".into(), |next| format!("; the next line with code is {next}"));
+            }
+        }
+        code.starts.sort_by_key(|start| start.pc);
+        code.starts.dedup_by_key(|start| start.pc);
+        if code.starts.is_empty() {
+            Err(LookupError::Unknown(format!("code at {file}:{line}"), hint))
+        } else {
+            Ok(code)
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The types of a guest's values, whether they come from DWARF, from BTF or from a cast.
+
+use std::sync::{Arc, LazyLock};
+
+/// The maximum nesting of types. A deeper or cyclic type becomes [`Type::Unknown`].
+pub(crate) const DEPTH_MAX: u32 = 24;
+/// The maximum number of fields that one search of a structure visits.
+const VISITS_MAX: usize = 1 << 16;
+
+/// A type without its typedefs and qualifiers.
+#[derive(Clone)]
+pub(crate) enum Type {
+    Void,
+    Function,
+    /// The type of a symbol without debug information, or a type that Heddle cannot interpret.
+    Unknown,
+    /// A string that an expression has read or spelled out.
+    Text,
+    /// An integer of 1 to 16 bytes.
+    Integer {
+        bytes: u64,
+        is_signed: bool,
+        style: Style,
+    },
+    /// A floating-point number of 4 or 8 bytes.
+    Float {
+        bytes: u64,
+    },
+    Pointer {
+        bytes: u64,
+        target: Arc<Type>,
+    },
+    /// An array, whose count is 0 if it is not known.
+    Array {
+        element: Arc<Type>,
+        count: u64,
+    },
+    /// A structure, a class or a union.
+    Struct(Arc<Struct>),
+}
+
+/// The way in which an integer is printed.
+#[derive(Clone, PartialEq)]
+pub(crate) enum Style {
+    Decimal,
+    Hex,
+    Char,
+    Bool,
+    Enum(Arc<[(String, i128)]>),
+}
+
+/// A structure. Its layout is read on first use, because structures point to each other.
+pub(crate) struct Struct {
+    pub name: String,
+    /// The layout, or `None` if the structure is only declared.
+    pub layout: LazyLock<Option<Layout>, Box<dyn FnOnce() -> Option<Layout> + Send>>,
+}
+
+pub(crate) struct Layout {
+    pub bytes: u64,
+    pub fields: Vec<Field>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Field {
+    /// The name, which is empty for a base class or an anonymous member.
+    pub name: String,
+    pub offset_bits: u64,
+    /// The width of a bit field.
+    pub bits: Option<u64>,
+    pub ty: Type,
+}
+
+/// The parameters and the result of a function.
+#[derive(Clone)]
+pub(crate) struct Signature {
+    pub parameters: Vec<(String, Type)>,
+    pub result: Type,
+    pub is_variadic: bool,
+}
+
+/// The kinds of names that debug information defines.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Namespace {
+    /// Structures, unions and enumerations.
+    Tag,
+    Typedef,
+    Enumerator,
+    Variable,
+    Function,
+}
+
+impl Type {
+    pub const INT: Type = Type::Integer { bytes: 4, is_signed: true, style: Style::Decimal };
+
+    pub fn integer(bytes: u64, is_signed: bool, style: Style) -> Type {
+        if (1..=16).contains(&bytes) { Type::Integer { bytes, is_signed, style } } else { Type::Unknown }
+    }
+
+    pub fn float(bytes: u64) -> Type {
+        if matches!(bytes, 4 | 8) { Type::Float { bytes } } else { Type::Unknown }
+    }
+
+    pub fn structure(name: String, read: impl FnOnce() -> Option<Layout> + Send + 'static) -> Type {
+        Type::Struct(Arc::new(Struct { name, layout: LazyLock::new(Box::new(read)) }))
+    }
+
+    /// Returns a pointer of this size to the type.
+    pub fn pointer(self, bytes: u64) -> Type {
+        Type::Pointer { bytes, target: Arc::new(self) }
+    }
+
+    /// Returns the size, if it is known.
+    pub fn bytes(&self) -> Option<u64> {
+        match self {
+            Type::Integer { bytes, .. } | Type::Float { bytes } | Type::Pointer { bytes, .. } => Some(*bytes),
+            Type::Array { element, count } => element.bytes()?.checked_mul(*count),
+            Type::Struct(structure) => structure.layout.as_ref().map(|layout| layout.bytes),
+            Type::Void | Type::Function | Type::Unknown | Type::Text => None,
+        }
+    }
+
+    pub fn is_scalar(&self) -> bool {
+        matches!(self, Type::Integer { .. } | Type::Float { .. } | Type::Pointer { .. })
+    }
+
+    pub fn is_char(&self) -> bool {
+        matches!(self, Type::Integer { bytes: 1, style: Style::Char, .. })
+    }
+
+    pub fn is_signed(&self) -> bool {
+        matches!(self, Type::Integer { is_signed: true, .. })
+    }
+
+    /// Returns the named fields of a structure, including those of its anonymous members and base classes. Its own
+    /// fields come first.
+    pub fn fields(&self) -> Vec<Field> {
+        let mut fields = vec![Field { name: String::new(), offset_bits: 0, bits: None, ty: self.clone() }];
+        let mut level = 0..1;
+        for _ in 0..DEPTH_MAX {
+            for index in level.clone() {
+                let Field { name, offset_bits, ty, .. } = fields[index].clone();
+                if let (Type::Struct(inner), "", true) = (ty, name.as_str(), fields.len() < VISITS_MAX) {
+                    let moved = |field: &Field| Field {
+                        offset_bits: field.offset_bits.wrapping_add(offset_bits),
+                        ..field.clone()
+                    };
+                    fields.extend(inner.layout.iter().flat_map(|layout| &layout.fields).map(moved));
+                }
+            }
+            level = level.end..fields.len();
+        }
+        fields.retain(|field| !field.name.is_empty());
+        fields
+    }
+
+    /// Returns the value of one of an enumeration's names.
+    pub fn enumerator(&self, name: &str) -> Option<i128> {
+        let Type::Integer { style: Style::Enum(names), .. } = self else { return None };
+        names.iter().find(|(other, _)| other == name).map(|(_, value)| *value)
+    }
+
+    /// Names the kind of type in an error message.
+    pub fn noun(&self) -> &'static str {
+        match self {
+            Type::Void => "void",
+            Type::Function => "a function",
+            Type::Unknown => "a value of unknown type",
+            Type::Text => "a string",
+            Type::Integer { .. } => "an integer",
+            Type::Float { .. } => "a floating-point number",
+            Type::Pointer { .. } => "a pointer",
+            Type::Array { .. } => "an array",
+            Type::Struct(_) => "a structure",
+        }
+    }
+}
