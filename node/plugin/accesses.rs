@@ -1,10 +1,11 @@
 //! Finds the reads or writes of a range of memory.
 
-use crate::Hits;
 use crate::changes::{Changes, Step};
 use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit};
+use crate::observe::probe_messages::Reason;
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
+use crate::{Hits, probe};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::cell::Cell;
@@ -173,7 +174,10 @@ impl Accesses {
             flush(&mut self.pending, &mut self.hits);
         }
         match site.has_doubtful_run {
-            Some(has_run) => self.pending.push((hit, has_run)),
+            Some(has_run) => {
+                probe::report(Reason::EarlyHit, hit);
+                self.pending.push((hit, has_run));
+            }
             None => self.hits.push(hit),
         }
     }

@@ -12,9 +12,9 @@ use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
 use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
-use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu};
+use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu, READS_REGISTERS};
 use crate::runtime::GrowingFile;
-use crate::{HitWriter, Hits};
+use crate::{HitWriter, Hits, probe};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -31,7 +31,7 @@ const BRANCH_BYTES: u64 = 256;
 
 static mut STATE: *mut Blocks = null_mut();
 
-/// The part of a translated block that lies in one function. It is never freed, because QEMU does not say when it
+/// The part of a translated block that lies in one function, and has no point of the job after its start. It is never freed, because QEMU does not say when it
 /// discards a block.
 #[derive(Default)]
 struct Segment {
@@ -49,6 +49,9 @@ struct Segment {
     left: u64,
     /// The segment of the block's last instruction, if that is doubtful and this is another segment.
     doubtful: Option<&'static Segment>,
+    is_point: Cell<bool>,
+    /// Whether the segment starts after the first instruction of its block.
+    is_inner: Cell<bool>,
 }
 
 impl Segment {
@@ -189,23 +192,24 @@ impl Blocks {
         while let Some(first) = rest.first() {
             let FunctionAt { function, boundary } = self.job.function_at(first.pc);
             let count = rest.partition_point(|instruction| instruction.pc < boundary).max(1);
+            let count = (1..count).find(|index| self.job.is_point(rest[*index].pc)).unwrap_or(count);
             let exit = if count == rest.len() && doubtful.is_none() { exit } else { Exit::Jump };
             parts.push((first, segment(&rest[..count], function, exit, rest.len() as u64, doubtful)));
             rest = &rest[count..];
         }
+        let flags = if probe::state().is_some() { READS_REGISTERS } else { NO_REGISTERS };
         for (first, segment) in parts {
+            segment.is_point.set(self.job.is_point(first.pc));
+            segment.is_inner.set(first.handle != all[0].handle);
             self.segments.push(segment);
             let data = ptr::from_ref(segment).cast_mut().cast();
             // SAFETY: the handles belong to the block that is being translated, and the segment is never freed.
             unsafe {
-                match first.handle == all[0].handle {
-                    true => qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, executing, NO_REGISTERS, data),
-                    false => qemu::qemu_plugin_register_vcpu_insn_exec_cb(
-                        first.handle,
-                        executing,
-                        NO_REGISTERS,
-                        data,
-                    ),
+                match segment.is_inner.get() {
+                    false => qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, executing, flags, data),
+                    true => {
+                        qemu::qemu_plugin_register_vcpu_insn_exec_cb(first.handle, executing, flags, data)
+                    }
                 }
             }
         }
@@ -291,7 +295,13 @@ impl Blocks {
             }
             self.leave(next.pc);
         }
+        if let Some(probe) = probe::state() {
+            probe.arrive(next.pc, next.is_inner.get());
+        }
         self.arrive(next.pc, next.function);
+        if next.is_point.get() {
+            self.hits.push(RawHit::new(Kind::Point, self.icount, running(), next.pc));
+        }
         if next.count.replace(next.count.get() + 1) == 0 {
             next.first_icount.set(self.icount);
         }
@@ -309,7 +319,7 @@ impl Blocks {
         {
             races.leave_handler(pc, pc == function, self.icount);
         }
-        if !self.cursor.continues_in(function) {
+        if !self.cursor.continues_in(function) && !matches!(self.job.goal, Goal::Points(_)) {
             self.enter(pc, function);
         }
     }
@@ -525,6 +535,7 @@ fn segment(
         sizes: instructions.iter().map(|instruction| instruction.bytes as u8).collect(),
         left,
         doubtful,
+        ..Segment::default()
     }))
 }
 

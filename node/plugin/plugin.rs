@@ -11,6 +11,9 @@
 //! observer-counts  the profile, which is empty for a search         written last, and only if all went well
 //! ```
 //!
+//! For a search with values, the node also creates the pipes `observer-stops` and `observer-commands`, which then carry
+//! the hits.
+//!
 //! A recording with a chaos seed has no job. The node then sets `HEDDLE_PLUGIN_API`, and the plugin only serves the tap.
 //!
 //! Like the tap, the plugin has no standard library, so that it loads with any glibc. One thread runs all CPUs, and QEMU
@@ -25,8 +28,10 @@ mod blocks;
 mod changes;
 mod chaos;
 mod cpus;
+mod probe;
 mod qemu;
 mod races;
+mod registers;
 mod runtime;
 mod summarizer;
 mod switches;
@@ -40,6 +45,7 @@ mod observe {
     pub mod instructions;
     pub mod job;
     pub mod operands;
+    pub mod probe_messages;
     pub mod races;
     pub mod ranges;
     pub mod shadow;
@@ -129,7 +135,10 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     let qemu = Qemu::find(info)?;
     switches::start(span.first_cpu)?;
     runtime::create_output(c"observer-hits");
-    let hits: Hits = HitLog::new(job.window, runtime::write_output);
+    let hits = match probe::start(Qemu::find(info)?, job.window, span.is_qemu_7)? {
+        true => Hits::direct(probe::write_hits),
+        false => Hits::new(job.window, runtime::write_output),
+    };
     let api_version = span.api_version;
     if let Some(variables) = &job.summarized {
         summarizer::start(Box::leak(Box::new(Summarizer::new(Qemu::find(info)?, variables, &span))));

@@ -35,6 +35,7 @@ struct AccessedValue {
 
 /// The flag for a callback that reads no registers.
 pub const NO_REGISTERS: c_int = 0;
+pub const READS_REGISTERS: c_int = 1;
 pub const READS: c_int = 1;
 pub const WRITES: c_int = 2;
 const INSTRUCTION_BYTES_MAX: usize = 16;
@@ -163,6 +164,10 @@ impl Qemu {
         }
     }
 
+    pub fn running_cpu(&self) -> Handle {
+        (self.cpu)(running().into())
+    }
+
     /// Returns the instructions of a block that QEMU is translating.
     pub fn instructions(&mut self, block: Handle) -> Vec<Instruction> {
         // SAFETY: QEMU has passed `block` to the current callback, which runs on the vCPU thread.
@@ -280,13 +285,13 @@ impl Qemu {
         // SAFETY: the CPU is paused or this is its thread, and `current_cpu` is restored before QEMU can read it again.
         unsafe {
             if let Some(physical_page) = self.physical_page {
-                let page = physical_page((self.cpu)(running().into()), address / PAGE * PAGE);
+                let page = physical_page(self.running_cpu(), address / PAGE * PAGE);
                 return (page != u64::MAX).then_some((page / PAGE * PAGE) | (address % PAGE));
             }
             let physical_address = self.physical_address?;
             let mut physical = 0;
             let current_cpu: *mut Handle = symbol(c"current_cpu").ok()?;
-            let previous = current_cpu.replace((self.cpu)(running().into()));
+            let previous = current_cpu.replace(self.running_cpu());
             let is_mapped = physical_address(address, &mut physical);
             current_cpu.write(previous);
             is_mapped.then_some(physical)
@@ -307,9 +312,7 @@ impl Qemu {
     pub fn system_register(&self, address: u64) -> u32 {
         let mut value = [0; 4];
         // SAFETY: the buffer has the given length.
-        unsafe {
-            (self.read_virtual)((self.cpu)(running().into()), address, value.as_mut_ptr(), value.len(), false)
-        };
+        unsafe { (self.read_virtual)(self.running_cpu(), address, value.as_mut_ptr(), value.len(), false) };
         u32::from_le_bytes(value)
     }
 

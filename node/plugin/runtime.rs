@@ -19,6 +19,7 @@ mod libc {
         pub fn write(file: c_int, buffer: *const u8, bytes: usize) -> isize;
         pub safe fn ftruncate64(file: c_int, bytes: i64) -> c_int;
         pub fn getenv(name: *const c_char) -> *const c_char;
+        pub fn __errno_location() -> *mut c_int;
         pub fn close(file: c_int) -> c_int;
     }
 }
@@ -26,6 +27,7 @@ mod libc {
 /// `O_WRONLY | O_CREAT | O_TRUNC`.
 const CREATE: c_int = 0o1101;
 const READ_WRITE: c_int = 2;
+const INTERRUPTED: c_int = 4;
 const STANDARD_ERROR: c_int = 2;
 
 static OUTPUT: AtomicI32 = AtomicI32::new(-1);
@@ -108,6 +110,31 @@ impl GrowingFile {
             self.kept_bytes = 0;
         }
         added
+    }
+}
+
+/// A named pipe whose messages are never split. QEMU's signals can interrupt a call, which is then repeated.
+pub struct Pipe(c_int);
+
+impl Pipe {
+    pub fn open(path: &CStr) -> Option<Pipe> {
+        // SAFETY: `path` is NUL-terminated.
+        Some(unsafe { libc::open64(path.as_ptr(), READ_WRITE) }).filter(|file| *file >= 0).map(Pipe)
+    }
+
+    pub fn read<const N: usize>(&self) -> Option<[u8; N]> {
+        let mut message = [0; N];
+        loop {
+            // SAFETY: the length is that of the buffer, and `errno` belongs to this thread.
+            match unsafe { (libc::read(self.0, message.as_mut_ptr(), N), *libc::__errno_location()) } {
+                (-1, INTERRUPTED) => {}
+                (count, _) => return (count == N as isize).then_some(message),
+            }
+        }
+    }
+
+    pub fn write(&self, message: &[u8]) -> Option<()> {
+        write_all(self.0, message)
     }
 }
 

@@ -19,6 +19,7 @@ use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
+use crate::probe::Probe;
 use anyhow::{Context, Result};
 use heddle_proto::verdict::{Finding, Overrides};
 use heddle_proto::{EmulatorSpec, Manifest, RecordingId, v1};
@@ -69,14 +70,16 @@ pub trait Backend: Sync {
     /// Replays up to `icount`, pauses there, and starts a gdb server.
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer>;
 
-    /// Replays a span on the recorded build, and collects the hits or the profile that `job` describes.
+    /// Replays a span on the recorded build, and collects the hits or the profile that `job` describes. If there is a
+    /// probe, it gets the hits, and is returned.
     async fn observe(
         &self,
         recording: &Recording,
         bounds: v1::SpanBounds,
         job: Arc<Job>,
+        probe: Option<Probe>,
         control: Control,
-    ) -> Result<Observed>;
+    ) -> Result<(Observed, Option<Probe>)>;
 
     /// Replays past some moments, which must be in order, and unwinds the stack at each. Also returns the last one's CPU.
     async fn unwind(

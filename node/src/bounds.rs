@@ -46,6 +46,17 @@ pub(crate) fn growing_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanB
     split(row, first, usize::is_power_of_two)
 }
 
+/// Like [`growing_spans`], for the part of a recording that follows `bounds`.
+pub(crate) fn growing_spans_after(row: &v1::RecordingRow, bounds: &v1::SpanBounds) -> Vec<v1::SpanBounds> {
+    let is_end = |snapshot: &&v1::SnapshotRow| {
+        (snapshot.icount, snapshot.event) == (bounds.to_icount, bounds.to_event)
+    };
+    let Some(start) = usable_snapshots(row).find(is_end) else { return vec![] };
+    let mut spans = growing_spans(row, start.icount);
+    spans[0] = starting_at(spans[0].clone(), start);
+    spans
+}
+
 /// Splits a recording that starts at icount `first` at every snapshot.
 pub(crate) fn shortest_spans(row: &v1::RecordingRow, first: u64) -> Vec<v1::SpanBounds> {
     split(row, first, |_| true)
@@ -77,6 +88,10 @@ pub(crate) fn with_start_snapshot(
     let first = manifest.beginning(&row.snapshots);
     let first =
         first.context("the recording has no start snapshot: the recorder stopped before storing it")?;
+    Ok(starting_at(bounds, first))
+}
+
+fn starting_at(bounds: v1::SpanBounds, snapshot: &v1::SnapshotRow) -> v1::SpanBounds {
     let v1::SpanBounds { to_icount, to_event, to_digest, .. } = bounds;
-    Ok(v1::SpanBounds { to_icount, to_event, to_digest, ..bounds_from(Some(first)) })
+    v1::SpanBounds { to_icount, to_event, to_digest, ..bounds_from(Some(snapshot)) }
 }

@@ -9,6 +9,7 @@ pub mod hits;
 pub mod instructions;
 pub mod job;
 pub mod operands;
+pub mod probe_messages;
 pub mod races;
 pub mod ranges;
 pub mod shadow;

@@ -3,6 +3,7 @@
 mod backtrace;
 pub mod cached;
 pub mod console;
+mod describe;
 pub mod gdb_symbols;
 pub mod interleavings;
 pub mod location;
@@ -19,6 +20,8 @@ mod search;
 pub mod span;
 pub(crate) mod span_question;
 pub mod state;
+mod subject;
 mod summaries;
 pub mod symbols;
 mod trap_cause;
+mod values;

@@ -8,9 +8,10 @@ pub mod profile;
 pub mod race;
 mod stitch;
 mod symbol_file;
+pub mod values;
 
 pub use frame::{Frame, Hex};
-pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number, split_file};
+pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number, split_file, split_line};
 pub use stitch::{InvalidProfile, Link, SpanNode, SpanProfile, Stitcher};
 pub use symbol_file::SymbolFile;
 
@@ -55,6 +56,8 @@ pub struct QueryOptions {
     pub lines: Option<console::LineWindow>,
     /// Makes [`Subject::Traps`] answer with a list of [`race::Race`]s for each span, as JSON in [`Answer::Output`].
     pub races: Option<race::RaceSearch>,
+    /// Makes a search evaluate expressions, and add [`values::HitValues`] to each hit.
+    pub values: Option<values::ValueRequest>,
 }
 
 impl Query {
@@ -133,7 +136,7 @@ pub enum Subject {
         /// The only value to report. A negative number matches its two's complement in the size of the access.
         value: Option<i128>,
     },
-    /// Calls of the function with this name.
+    /// Calls of the function with this name, or executions of a source line such as `uart.c:88`.
     Calls(String),
     /// Interrupts and exceptions.
     Traps,

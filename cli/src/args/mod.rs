@@ -311,17 +311,19 @@ pub enum Command {
     ///
     /// For the built-in machine, also prints a hash of each component of the machine state.
     State(State),
-    /// Find memory accesses, calls, traps, races or console text
+    /// Find memory accesses, calls, source lines, traps, races or console text
     ///
     /// Replays the spans of a recording in parallel, and prints each hit with its source line and the command that
     /// opens gdb there. Exits with 4 if there is no hit. The questions are:
     ///
-    ///   writes MEMORY   Writes to a variable (counter, table+16:8) or to an address (0x80001000:8)
-    ///   reads MEMORY    Reads of a variable or an address
-    ///   calls FUNCTION  Calls of a function
-    ///   traps           Interrupts and exceptions
-    ///   races [MEMORY]  Pairs of accesses with a conflicting access of another CPU, thread or handler in between
-    ///   console TEXT    Console lines that contain the text
+    ///   writes MEMORY     Writes to a variable (counter, config.limit) or to an address (0x80001000:8)
+    ///   reads MEMORY      Reads of a variable or an address
+    ///   calls FUNCTION    Calls of a function, with their arguments and results
+    ///   line FILE:LINE    Executions of a source line, with the variables there
+    ///   syscalls [NAMES]  Linux's system calls, or only some of them (openat,execve)
+    ///   traps             Interrupts and exceptions
+    ///   races [MEMORY]    Pairs of accesses with a conflicting access of another CPU, thread or handler in between
+    ///   console TEXT      Console lines that contain the text
     #[command(
         verbatim_doc_comment,
         override_usage = "heddle query [OPTIONS] <RECORDING> <QUESTION>\n       \

@@ -6,6 +6,7 @@ use clap::Args as ClapArgs;
 use heddle_proto::selector::Selector;
 use std::path::PathBuf;
 
+const VALUES: &str = "Values";
 const FILES: &str = "Output files";
 
 /// The option that gives a command more symbols.
@@ -60,6 +61,24 @@ pub struct Query {
     /// System calls count as exceptions. The PSCI calls that QEMU answers itself do not.
     #[arg(long)]
     pub exceptions: bool,
+    /// Print these C expressions with each hit, such as 'len, dev->state, str(name), retval' (repeatable).
+    ///
+    /// The default is the arguments and the result of a call, or the variables at a line. On Linux, `comm` and `pid`
+    /// name the current process.
+    #[arg(long, value_name = "EXPRESSIONS", help_heading = VALUES)]
+    pub print: Vec<String>,
+    /// List only the hits at which this C expression is true, such as 'retval < 0' (repeatable).
+    #[arg(long = "if", id = "if", value_name = "CONDITION", help_heading = VALUES)]
+    pub conditions: Vec<String>,
+    /// List only the hits in the Linux process with this name or process id.
+    #[arg(long, value_name = "PROCESS", help_heading = VALUES)]
+    pub process: Option<String>,
+    /// Print the stack with each hit.
+    #[arg(long, help_heading = VALUES)]
+    pub backtrace: bool,
+    /// Print no arguments, results or variables, which is faster.
+    #[arg(long, conflicts_with = "print", help_heading = VALUES)]
+    pub no_values: bool,
     /// Replay each recording in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub spans: Option<u32>,

@@ -154,8 +154,8 @@ macro_rules! position_help {
         concat!(
             $summary,
             ".\n\nPOSITION is an instruction count (400M), a distance from the end (end, end-1M), a time on the \
-             guest's clock (7.5s, 20ms), the first call of a function (start_kernel), or the moment when the console \
-             prints some text ('text:Run /init')."
+             guest's clock (7.5s, 20ms), the first call of a function (start_kernel), the first execution of a source \
+             line (uart.c:88), or the moment when the console prints some text ('text:Run /init')."
         )
     };
 }
@@ -204,6 +204,7 @@ impl FromStr for PositionArg {
         }
         if text.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c))
             || heddle_proto::query::split_file(text).is_some()
+            || heddle_proto::query::split_line(text).is_some()
         {
             return Ok(PositionArg::Function(text.into()));
         }
@@ -303,6 +304,7 @@ mod tests {
             ("20ms", PositionArg::Clock(Duration::from_millis(20))),
             ("text:Run /init", PositionArg::Text("Run /init".into())),
             ("start_kernel", PositionArg::Function("start_kernel".into())),
+            ("8250.c:88", PositionArg::Function("8250.c:88".into())),
             ("ending", PositionArg::Function("ending".into())),
         ];
         for (text, expected) in positions {

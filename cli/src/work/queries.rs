@@ -12,7 +12,7 @@ use heddle_coordinator_client::JobSpec;
 use heddle_coordinator_client::queries::RunningQuery;
 use heddle_link::channel::connect;
 use heddle_proto::query::profile::Profile;
-use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile};
+use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile, split_line};
 use heddle_proto::{RecordingId, v1};
 use heddle_qemu::command::has_nvme;
 use std::collections::HashSet;
@@ -173,6 +173,9 @@ async fn resolve(
         PositionArg::Text(text) => {
             (Subject::Console(text.clone()), format!("prints {text:?} on its console"))
         }
+        PositionArg::Function(line) if split_line(line).is_some() => {
+            (Subject::Calls(line.clone()), format!("reaches {line}"))
+        }
         PositionArg::Function(name) => (Subject::Calls(name.clone()), format!("calls {name}")),
         _ => return local_replay::icount(cluster, recording, position).await,
     };
@@ -180,18 +183,12 @@ async fn resolve(
     let query = Query { question, symbol_files: symbol_files.to_vec() };
     // A search with a range fails if the icounts of the console output are unknown.
     let target = v1::QueryTarget { before_icount: Some(u64::MAX), ..whole(recording.id()) };
-    let icount = first_hit(cluster, query, target, spans).await?;
+    let icount = first_hit(start(cluster, query, vec![target], spans)?).await?;
     icount.ok_or_else(|| coded(NOTHING, format!("the guest never {missing}")))
 }
 
 /// Returns the icount of the first hit of a search.
-pub async fn first_hit(
-    cluster: &Cluster,
-    query: Query,
-    target: v1::QueryTarget,
-    spans: Option<u32>,
-) -> Result<Option<u64>> {
-    let mut answers = start(cluster, query, vec![target], spans)?;
+pub async fn first_hit(mut answers: RunningQuery) -> Result<Option<u64>> {
     let mut first = None;
     while let Some((id, answer)) = answers.next().await? {
         match answer {

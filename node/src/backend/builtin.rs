@@ -14,6 +14,7 @@ use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
+use crate::probe::Probe;
 use anyhow::Result;
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::v1::SpanBounds;
@@ -97,11 +98,12 @@ impl Backend for BuiltinBackend {
         recording: &Recording,
         bounds: SpanBounds,
         job: Arc<Job>,
+        probe: Option<Probe>,
         control: Control,
-    ) -> Result<Observed> {
+    ) -> Result<(Observed, Option<Probe>)> {
         let (span, build) = fetch(recording, &SpanRequest { bounds, ..SpanRequest::default() }).await?;
         let _slot = control.acquire_slot().await;
-        observe::observe(span, build, job, control).instrument(run_span()).await
+        observe::observe(span, build, job, probe, control).instrument(run_span()).await
     }
 
     async fn unwind(

@@ -12,6 +12,7 @@ use crate::error::{QueryError, Unsupported};
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
+use crate::probe::Probe;
 use crate::qemu::compare::{self, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
 use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
@@ -188,11 +189,12 @@ impl Backend for QemuBackend {
         recording: &Recording,
         bounds: SpanBounds,
         job: Arc<Job>,
+        probe: Option<Probe>,
         control: Control,
-    ) -> Result<Observed> {
+    ) -> Result<(Observed, Option<Probe>)> {
         in_slot(control.clone(), async {
             let (span, build) = fetch_to_inspect(recording, bounds, &control).await?;
-            spawn_blocking(move || observe::observe(span, &build, &job, &control)).await?
+            spawn_blocking(move || observe::observe(span, &build, &job, probe, &control)).await?
         })
         .await
     }

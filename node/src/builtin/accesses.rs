@@ -56,7 +56,7 @@ impl AccessFinder {
         let since = std::mem::replace(&mut self.compared_at, icount);
         self.shadow.remap(&ram, since);
         let comparison = Comparison { icount, since, cause: None, includes_unmapped: false };
-        self.shadow.compare(&ram, comparison, self.job.window, |hit| self.hits.push(hit));
+        self.shadow.compare(&ram, comparison, self.job.window, |hit| _ = self.hits.push(machine, hit));
 
         self.aliases.clear();
         for (_, address, bytes, _) in self.shadow.parts().filter(|_| !self.filter.is_physical) {
@@ -102,7 +102,7 @@ impl AccessFinder {
         let read =
             |_, bytes: usize| Some(number(machine.ram().slice(written.start - RAM_BASE, bytes)?, false));
         let selected = AccessFilter { clips: true, ..self.filter }.select(hit, access, read);
-        selected.into_iter().for_each(|hit| self.hits.push(hit));
+        selected.into_iter().for_each(|hit| _ = self.hits.push(machine, hit));
     }
 }
 
@@ -131,7 +131,7 @@ impl Observer for AccessFinder {
         }
         self.shadow.accept(&self.ram(machine), (address, bytes), hit.icount);
         let selected = self.filter.select(hit, (address, bytes), |skipped, _| Some(value >> (8 * skipped)));
-        selected.into_iter().for_each(|hit| self.hits.push(hit));
+        selected.into_iter().for_each(|hit| _ = self.hits.push(machine, hit));
     }
 
     fn device_write(&mut self, machine: &Machine, written: Range<u64>) {

@@ -10,34 +10,43 @@ use super::replay::{INCONSISTENT, Span};
 use super::summarizer::Summarizer;
 use crate::control::Control;
 use crate::observe::call_tree::SpanCounts;
-use crate::observe::hits::{HitLog, Kind, RawHit, Window};
+use crate::observe::hits::{Kind, RawHit, Window};
 use crate::observe::job::Goal;
 use crate::observe::{Job, Observed};
+use crate::probe::Probe;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
 use heddle_replay_engine::machine::{Execution, Machine};
 use heddle_replay_engine::{Build, Emulator};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
-/// Replays `span` and collects what `job` describes. The interpreter confirms a divergence.
-pub(crate) async fn observe(span: Span, build: Build, job: Arc<Job>, control: Control) -> Result<Observed> {
+/// Replays `span` and collects what `job` describes. A probe gets the hits. The interpreter confirms a divergence.
+pub(crate) async fn observe(
+    span: Span,
+    build: Build,
+    job: Arc<Job>,
+    probe: Option<Probe>,
+    control: Control,
+) -> Result<(Observed, Option<Probe>)> {
     let id = span.manifest().id;
     let attempt = move |execution| {
         let span = span.clone();
         let job = job.clone();
+        let probe = probe.clone();
         let control = control.clone();
         let run = move || {
             let emulator = span.emulator_with(build, execution).map_err(|error| anyhow!(error))?;
-            run(emulator, &span, job, &control)
+            run(emulator, &span, job, probe, &control)
         };
         async move { tokio::task::spawn_blocking(run).await? }
     };
-    let (observed, is_consistent) = replay_confirmed(id, attempt).await?;
+    let (observed, probe, is_consistent) = replay_confirmed(id, attempt).await?;
     ensure!(is_consistent, INCONSISTENT);
-    Ok(observed)
+    Ok((observed, probe))
 }
 
 /// Replays once. The result also says whether the final state is that of the next span's snapshot.
@@ -45,8 +54,9 @@ fn run(
     mut emulator: Emulator,
     span: &Span,
     job: Arc<Job>,
+    probe: Option<Probe>,
     control: &Control,
-) -> Result<Attempt<(Observed, bool)>> {
+) -> Result<Attempt<(Observed, Option<Probe>, bool)>> {
     let file = tempfile::tempfile().context("cannot create a temporary file for the hits")?;
     let mut output = file.try_clone()?;
     let written = Arc::new(Mutex::new(Ok(())));
@@ -56,7 +66,7 @@ fn run(
             *failure.lock() = Err(error);
         }
     };
-    let hits: Hits = HitLog::new(job.window, Box::new(write));
+    let hits = Hits::new(job.window, Box::new(write), probe);
     let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
     let window = if job.goal == Goal::Profile { job.window } else { Window::ALL };
     let machine = emulator.machine_mut();
@@ -68,7 +78,7 @@ fn run(
                 machine.attach(Profiler::new(
                     job.clone(),
                     machine,
-                    HitLog::new(job.window, Box::new(|_| {})),
+                    Hits::new(job.window, Box::new(|_| {}), None),
                 ));
             }
             machine.attach(AccessFinder::new(filter, job.clone(), machine, hits));
@@ -79,6 +89,11 @@ fn run(
             lists_call: vec![true; machine.all_harts().count()],
         }),
         Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job.clone(), machine, hits)),
+        Goal::Points(ref points) => {
+            let returns = hits.probe.iter().flat_map(Probe::awaited).map(|point| point.pc);
+            let breakpoints = points.iter().copied().chain(returns).collect();
+            machine.attach(PointFinder { job: job.clone(), hits, breakpoints });
+        }
         Goal::Races => {
             // Native code would return to the interpreter for every access.
             machine.set_execution(Execution::Interpreter);
@@ -105,12 +120,12 @@ fn run(
     let verdict = emulator.verdict().map_err(|error| anyhow!(error))?;
     let machine = emulator.machine_mut();
     let hits = machine.detach::<AccessFinder>().map(|finder| finder.hits);
-    if let Some(mut hits) = hits.or(machine.detach::<TrapFinder>().map(|finder| finder.hits)) {
-        hits.flush();
-    }
+    let hits = hits.or(machine.detach::<TrapFinder>().map(|finder| finder.hits));
+    let mut hits = hits.or(machine.detach::<PointFinder>().map(|finder| finder.hits));
     machine.update_observer(|finder: &mut RaceFinder, _| finder.finish());
     let mut profiler = machine.detach::<Profiler>();
     let mut counts = profiler.as_mut().map_or_else(SpanCounts::default, |profiler| profiler.finish(machine));
+    let probe = hits.as_mut().or(profiler.as_mut().map(|profiler| &mut profiler.hits)).and_then(Hits::finish);
     let shift = span.manifest().builtin().map_or(0, |(spec, _)| spec.shift);
     let last = last.unwrap_or_else(|| clocks(machine));
     counts.guest_ns = last.guest_ns.abs_diff(first.guest_ns);
@@ -130,7 +145,7 @@ fn run(
         Observed::diverged(verdict)
     };
     Ok(Attempt {
-        result: (observed, is_consistent),
+        result: (observed, probe, is_consistent),
         is_match,
         native_instructions: Some(machine.native_instructions()),
     })
@@ -144,6 +159,24 @@ struct Clocks {
 
 fn clocks(machine: &Machine) -> Clocks {
     Clocks { guest_ns: machine.virtual_now(), instructions: machine.icount() - machine.faults() }
+}
+
+/// An observer that lists the executions of the job's points, and completes the calls for which a probe waits.
+struct PointFinder {
+    job: Arc<Job>,
+    hits: Hits,
+    breakpoints: BTreeSet<u64>,
+}
+
+impl Observer for PointFinder {
+    fn interest(&self) -> Interest {
+        Interest { breakpoints: self.breakpoints.clone(), ..Interest::default() }
+    }
+
+    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
+        self.hits.arrive(machine);
+        self.job.is_point(machine.hart().pc).then(|| self.hits.push(machine, hit_at(machine, Kind::Point)))?
+    }
 }
 
 /// An observer that lists traps and, if the job asks for them, the events in their handlers.
@@ -170,7 +203,7 @@ impl Observer for TrapFinder {
             };
             self.lists_call[hart] = kind != Kind::Call;
             let related = block.pc.wrapping_add(block.bytes.into());
-            self.hits.push(RawHit { related, ..RawHit::new(kind, icount - 1, hart as u8, block.pc) });
+            self.hits.push_past(RawHit { related, ..RawHit::new(kind, icount - 1, hart as u8, block.pc) });
         }
     }
 
@@ -178,12 +211,15 @@ impl Observer for TrapFinder {
         let kind = if trap.cause >> 63 == 1 { Kind::Interrupt } else { Kind::Exception };
         self.lists_call[machine.current_hart()] = true;
         if kind == Kind::Exception || self.job.goal != Goal::Exceptions {
-            self.hits.push(RawHit {
-                address: trap.tval,
-                has_address: true,
-                value: Some(trap.cause),
-                ..hit_at(machine, kind)
-            });
+            self.hits.push(
+                machine,
+                RawHit {
+                    address: trap.tval,
+                    has_address: true,
+                    value: Some(trap.cause),
+                    ..hit_at(machine, kind)
+                },
+            );
         }
     }
 }

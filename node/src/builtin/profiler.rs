@@ -1,6 +1,6 @@
 //! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
 
-use super::hits::Hits;
+use super::hits::{Hits, hit_at};
 use crate::observe::Job;
 use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
@@ -36,7 +36,7 @@ pub(super) struct Profiler {
     /// The cursor of each hart, and the address after its last block.
     harts: Vec<(Cursor, u64)>,
     job: Arc<Job>,
-    hits: Hits,
+    pub(super) hits: Hits,
     /// The calls, if the job asks for a summary.
     pub(super) calls: Option<CallList>,
 }
@@ -69,23 +69,12 @@ impl Profiler {
 
     /// Ends the span, and returns its counts without the guest's time.
     pub(super) fn finish(&mut self, machine: &Machine) -> SpanCounts {
-        for (number, hart) in machine.all_harts().enumerate() {
+        for number in 0..self.harts.len() {
             // Count a call that the hart's last instruction has made, because the next span cannot see it.
-            let (mut cursor, end) = self.harts[number];
-            if cursor.end().is_some() {
-                let function = self.job.function_at(hart.pc).function;
-                self.enter(
-                    &mut cursor,
-                    function,
-                    RawHit {
-                        related: end,
-                        ..RawHit::new(Kind::Call, machine.icount(), number as u8, hart.pc)
-                    },
-                );
-                self.harts[number].0 = cursor;
+            if self.harts[number].0.end().is_some() {
+                self.enter_next(machine, number);
             }
         }
-        self.hits.flush();
         if self.job.goal != Goal::Profile {
             return SpanCounts::default();
         }
@@ -98,19 +87,29 @@ impl Profiler {
         }
     }
 
-    /// Moves a cursor to the block of `function` that `call` describes, and reports `call` if it is a wanted one.
+    /// Moves a hart's cursor to its next instruction. Returns the result of [`Hits::push`] if that is a wanted call.
+    fn enter_next(&mut self, machine: &Machine, number: usize) -> Option<u64> {
+        let (mut cursor, end) = self.harts[number];
+        let pc = machine.hart_view(number)?.hart().pc;
+        let function = self.job.function_at(pc).function;
+        let call = RawHit { related: end, cpu: number as u8, pc, ..hit_at(machine, Kind::Call) };
+        let call = (!cursor.continues_in(function)).then(|| self.enter(&mut cursor, function, call));
+        self.harts[number].0 = cursor;
+        self.hits.push(machine, call??)
+    }
+
+    /// Moves a cursor to the block of `function` that `call` describes. Returns `call` if it is a wanted one.
     #[inline(always)]
-    fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) {
+    fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) -> Option<RawHit> {
         let related = cursor.call_site(call.related);
         if !self.tree.enter(cursor, call.pc, function, call.icount) || function == NO_FUNCTION {
-            return;
+            return None;
         }
         if let Some(calls) = &mut self.calls {
             calls.push(function, RawHit { related, ..call });
         }
-        if matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)) {
-            self.hits.push(RawHit { related, ..call });
-        }
+        matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
+            .then_some(RawHit { related, ..call })
     }
 
     fn evict(&mut self, slot: usize) {
@@ -174,7 +173,16 @@ fn split(machine: &Machine, block: &ExecutedBlock, boundary: u64) -> Option<[Exe
 
 impl Observer for Profiler {
     fn interest(&self) -> Interest {
-        Interest { blocks: true, ..Interest::default() }
+        let breakpoints = match &self.job.goal {
+            Goal::Calls(functions) if self.hits.probe.is_some() => &functions[..],
+            _ => &[],
+        };
+        Interest { blocks: true, breakpoints: breakpoints.iter().copied().collect(), ..Interest::default() }
+    }
+
+    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
+        self.hits.arrive(machine);
+        self.enter_next(machine, machine.current_hart())
     }
 
     fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
@@ -207,7 +215,9 @@ impl Observer for Profiler {
                     related: end_before(self, index),
                     ..RawHit::new(Kind::Call, icount, hart as u8, block.pc)
                 };
-                self.enter(&mut cursor, function, call);
+                if let Some(call) = self.enter(&mut cursor, function, call) {
+                    self.hits.push_past(call);
+                }
             }
             cursor.exit = exit;
             icount += u64::from(block.instructions);

@@ -25,7 +25,7 @@ pub(super) struct RaceFinder {
 impl RaceFinder {
     pub(super) fn new(machine: &Machine, hits: Hits) -> RaceFinder {
         let masks = vec![None; machine.all_harts().count()];
-        RaceFinder { detector: RaceDetector::new(hits), icount: machine.icount(), masks }
+        RaceFinder { detector: RaceDetector::new(hits.log), icount: machine.icount(), masks }
     }
 
     pub(super) fn finish(&mut self) {

@@ -32,6 +32,8 @@ pub enum Kind {
     LateWrite,
     /// A return from a trap handler.
     TrapReturn,
+    /// The execution of a chosen instruction.
+    Point,
 }
 
 /// A hit without symbols. A field that does not apply is 0.
@@ -101,6 +103,7 @@ impl RawHit {
             UnseenWrite,
             LateWrite,
             TrapReturn,
+            Point,
         ];
         let kind = *kinds.get(usize::from(bytes[0]))?;
         let cpu = bytes[1];
@@ -224,18 +227,27 @@ pub struct HitLog<W> {
     count: u64,
     /// The icount of the last hit within the limit.
     last_icount: u64,
+    is_direct: bool,
     write: W,
 }
 
 impl<W: FnMut(&[u8])> HitLog<W> {
     /// Creates an empty log.
     pub fn new(window: Window, write: W) -> HitLog<W> {
-        HitLog { window, buffer: VecDeque::new(), count: 0, last_icount: 0, write }
+        HitLog { window, buffer: VecDeque::new(), count: 0, last_icount: 0, is_direct: false, write }
+    }
+
+    /// Creates a log that passes on every hit at once.
+    pub fn direct(write: W) -> HitLog<W> {
+        HitLog { is_direct: true, ..HitLog::new(Window::ALL, write) }
     }
 
     /// Adds a hit, unless it is outside the window. The log keeps one hit more than [`SPAN_HITS_MAX`], so that the
     /// reader sees that the limit was exceeded.
     pub fn push(&mut self, hit: RawHit) {
+        if self.is_direct {
+            return (self.write)(&to_bytes(&hit.encode()));
+        }
         let Window { from, before, limit, keeps_last } = self.window;
         let is_full = !keeps_last && self.count >= limit.min(SPAN_HITS_MAX + 1);
         // A change that is noticed late may precede the hits that have filled the log.

@@ -15,6 +15,8 @@ pub enum Goal {
     Accesses(AccessFilter),
     /// The calls of the functions at these addresses.
     Calls(Vec<u64>),
+    /// The executions of the instructions at these ascending addresses.
+    Points(Vec<u64>),
     /// All interrupts and exceptions.
     Traps,
     /// The exceptions that the guest handles itself.
@@ -66,6 +68,8 @@ pub struct SpanFacts {
     pub is_big_endian: bool,
     /// Whether QEMU can translate any virtual address without changing the guest's page tables.
     pub can_translate: bool,
+    /// Whether QEMU has version 7.2, whose internal structures the plugin knows.
+    pub is_qemu_7: bool,
     /// The icount at the start of the span.
     pub from: u64,
     /// The icount at the end of the span.
@@ -99,13 +103,19 @@ impl Job {
         }
     }
 
+    /// Returns whether the job lists the executions of the instruction at `pc`.
+    pub fn is_point(&self, pc: u64) -> bool {
+        matches!(&self.goal, Goal::Points(points) if points.binary_search(&pc).is_ok())
+    }
+
     /// Encodes the job for the plugin.
     pub fn encode(&self, span: &SpanFacts) -> Vec<u8> {
         let Window { from, before, limit, keeps_last } = self.window;
         let mut words =
             Vec::from([span.api_version, span.from, span.to, from, before, limit, keeps_last.into()]);
         words.extend(
-            [span.is_cortex_m, span.has_riscv_cpu, span.is_big_endian, span.can_translate].map(u64::from),
+            [span.is_cortex_m, span.has_riscv_cpu, span.is_big_endian, span.can_translate, span.is_qemu_7]
+                .map(u64::from),
         );
         for list in [&span.traps, &self.functions, &self.doubts] {
             words.push(list.len() as u64);
@@ -134,6 +144,7 @@ impl Job {
             Goal::Exceptions => words.push(4),
             Goal::Handlers => words.push(5),
             Goal::Races => words.push(6),
+            Goal::Points(points) => words.extend([7].iter().chain(points)),
         }
         to_bytes(&words)
     }
@@ -144,7 +155,8 @@ impl Job {
         let (&[api_version, span_from, to, from, before, limit, keeps_last], rest) =
             words.split_first_chunk()?;
         let (flags, mut rest) = rest.split_first_chunk()?;
-        let [is_cortex_m, has_riscv_cpu, is_big_endian, can_translate] = flags.map(|flag| flag != 0);
+        let [is_cortex_m, has_riscv_cpu, is_big_endian, can_translate, is_qemu_7] =
+            flags.map(|flag| flag != 0);
         let traps = split_list(&mut rest)?.to_vec();
         let functions = split_list(&mut rest)?.to_vec();
         let doubts = split_list(&mut rest)?.to_vec();
@@ -167,6 +179,7 @@ impl Job {
             [4] => Goal::Exceptions,
             [5] => Goal::Handlers,
             [6] => Goal::Races,
+            [7, ref points @ ..] => Goal::Points(points.to_vec()),
             _ => return None,
         };
         let window = Window { from, before, limit, keeps_last: keeps_last != 0 };
@@ -176,6 +189,7 @@ impl Job {
             has_riscv_cpu,
             is_big_endian,
             can_translate,
+            is_qemu_7,
             from: span_from,
             to,
             traps,

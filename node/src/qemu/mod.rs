@@ -14,6 +14,7 @@ pub mod log_file;
 pub(crate) mod observe;
 pub(crate) mod paused;
 pub(crate) mod plugin;
+mod probe;
 pub mod process;
 pub mod record;
 pub(crate) mod registers;

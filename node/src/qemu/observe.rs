@@ -7,8 +7,11 @@ use crate::observe::instructions::InstructionSet;
 use crate::observe::job::{Goal, SpanFacts};
 use crate::observe::summary::Summary;
 use crate::observe::{Job, Observed};
+use crate::probe::Probe;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::{Plugin, api_version};
+use crate::qemu::probe::link::{Closing, Link};
+use crate::qemu::probe::serve;
 use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
@@ -17,16 +20,39 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, Event, QemuEvent, Verdict};
 use std::fs::File;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The time that QEMU may take to exit, during which a plugin writes its results.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Replays `span` and collects what `job` describes. This call blocks until the replay ends.
+/// Replays `span` and collects what `job` describes. A probe gets the hits. This call blocks until the replay ends.
 pub(crate) fn observe(
+    span: QemuSpan,
+    build: &QemuBuild,
+    job: &Job,
+    probe: Option<Probe>,
+    control: &Control,
+) -> Result<(Observed, Option<Probe>)> {
+    let Some(probe) = probe else { return Ok((run_job(span, build, job, None, control)?, None)) };
+    let link = Arc::new(Link::new()?);
+    let manifest = span.manifest.clone();
+    std::thread::scope(|scope| {
+        let server = scope.spawn(|| serve(Closing(&link).0, probe, &manifest));
+        let closing = Closing(&link);
+        let observed = run_job(span, build, job, Some(link.clone()), control);
+        drop(closing);
+        let probe =
+            server.join().map_err(|_| anyhow!("the thread that evaluates expressions panicked"))??;
+        Ok((observed?, Some(probe)))
+    })
+}
+
+fn run_job(
     mut span: QemuSpan,
     build: &QemuBuild,
     job: &Job,
+    link: Option<Arc<Link>>,
     control: &Control,
 ) -> Result<Observed> {
     span.ensure_restorable(build)?;
@@ -47,6 +73,7 @@ pub(crate) fn observe(
     let spec = span.spec()?;
     let logs_traps = match job.goal {
         Goal::Accesses(_) if job.summarized.is_none() => false,
+        Goal::Points(_) => false,
         Goal::Traps | Goal::Exceptions => instruction_set(&span.manifest) != InstructionSet::Other,
         // On these two, not every trap of the replay log enters a handler.
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
@@ -57,6 +84,7 @@ pub(crate) fn observe(
         has_riscv_cpu: build.arch.starts_with("riscv"),
         is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
         can_translate: can_translate(&span.manifest),
+        is_qemu_7: build.version.starts_with("7.2."),
         from: span.from.icount,
         to: span.to.icount,
         traps,
@@ -64,7 +92,7 @@ pub(crate) fn observe(
         switches,
         inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
     });
-    span.plugin = Some(Plugin::observer(job.into(), logs_traps));
+    span.plugin = Some(Plugin::observer(job.into(), logs_traps, link));
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => anyhow!(Unsupported(format!(
             "{} cannot run queries, which need a QEMU that is built with plugins and modules, as those of Linux \

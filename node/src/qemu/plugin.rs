@@ -1,10 +1,12 @@
 //! Loads a plugin into QEMU: Heddle's own (`node/plugin`), or a user's.
 
 use super::install::builds::QemuBuild;
+use super::probe::link::Link;
 use super::process::Launch;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use std::path::Path;
+use std::sync::Arc;
 
 /// The shared library of Heddle's own plugin.
 pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_plugin.so"));
@@ -19,17 +21,25 @@ pub(crate) struct Plugin {
     job: Option<Bytes>,
     /// Whether QEMU logs the cause of each trap for Heddle's own plugin.
     logs_traps: bool,
+    /// The connection to a probe.
+    pub(crate) link: Option<Arc<Link>>,
 }
 
 impl Plugin {
     /// Returns Heddle's own plugin with an encoded job.
-    pub(crate) fn observer(job: Bytes, logs_traps: bool) -> Plugin {
-        Plugin { library: Bytes::from_static(OBSERVER), arguments: String::new(), job: Some(job), logs_traps }
+    pub(crate) fn observer(job: Bytes, logs_traps: bool, link: Option<Arc<Link>>) -> Plugin {
+        Plugin {
+            library: Bytes::from_static(OBSERVER),
+            arguments: String::new(),
+            job: Some(job),
+            logs_traps,
+            link,
+        }
     }
 
     /// Returns a user's plugin with its options.
     pub(crate) fn from_user(library: Bytes, arguments: String) -> Plugin {
-        Plugin { library, arguments, job: None, logs_traps: false }
+        Plugin { library, arguments, job: None, logs_traps: false, link: None }
     }
 
     /// Writes the plugin's files into QEMU's working directory, and returns QEMU's arguments.
@@ -40,6 +50,7 @@ impl Plugin {
                 .transpose()
                 .context("cannot write the plugin")?;
         }
+        self.link.iter().try_for_each(|link| link.install(dir))?;
         let plugin = format!("./plugin.so,{}", self.arguments);
         let log: &[&str] = if self.logs_traps { &["int", "-D", "observer-traps"] } else { &["plugin"] };
         Ok(["-plugin", plugin.trim_end_matches(','), "-d"]

@@ -3,6 +3,7 @@
 use crate::observe::instructions::InstructionSet;
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
+use heddle_symbols::Architecture;
 
 /// The targets that are big-endian by default.
 pub(super) const BIG_ENDIAN: [&str; 11] =
@@ -11,6 +12,19 @@ pub(super) const BIG_ENDIAN: [&str; 11] =
 /// Returns the architecture of a recording's guest, as QEMU names it.
 pub(crate) fn target(manifest: &Manifest) -> &str {
     manifest.qemu().map_or("riscv64", |_| manifest.build.split('-').nth(1).unwrap_or_default())
+}
+
+/// Returns the architecture of a recording's emulator, if Heddle can read its registers.
+pub(crate) fn architecture(manifest: &Manifest) -> Option<Architecture> {
+    Some(match target(manifest) {
+        "i386" => Architecture::X86,
+        "x86_64" => Architecture::X86_64,
+        "arm" => Architecture::Arm,
+        "aarch64" => Architecture::Aarch64,
+        "riscv32" => Architecture::Riscv32,
+        "riscv64" => Architecture::Riscv64,
+        _ => return None,
+    })
 }
 
 /// Returns the instruction set of a recording's guest.

@@ -1,7 +1,7 @@
 //! Finds the races and the interrupted places that only a bad run has.
 
+use super::describe::Describer;
 use super::races::{self, Occurrences, describe, kind};
-use super::search::Describer;
 use super::symbols;
 use crate::backend::Recording;
 use crate::bounds::{ending_at, usable_snapshots};

@@ -9,7 +9,7 @@ use crate::control::Control;
 use crate::error::QueryError;
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
-use heddle_proto::query::{Answer, QueryOptions, Question, Search, Subject};
+use heddle_proto::query::{Answer, QueryOptions, Question, Search, Subject, split_line};
 use heddle_proto::v1;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub enum Location {
     Clock(Duration),
     /// The point at which the console first finishes printing this text, which must not be empty.
     Text(String),
-    /// The point at which this function is first called.
+    /// The point at which this function is first called, or this source line first runs.
     Function(String),
 }
 
@@ -132,7 +132,10 @@ async fn find_call(recording: &Recording, name: &str, control: &Control) -> Resu
             return Ok(icount);
         }
     }
-    bail!(QueryError::NotFound(format!("the guest never calls {name}")))
+    bail!(QueryError::NotFound(format!(
+        "the guest never {} {name}",
+        if split_line(name).is_some() { "reaches" } else { "calls" }
+    )))
 }
 
 fn first_hit(answers: Answers) -> Result<Option<u64>> {

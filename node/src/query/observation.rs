@@ -8,6 +8,7 @@ use crate::observe::hits::Window;
 use crate::observe::job::{Goal, Variables};
 use crate::observe::ranges::{PAGE, Ranges, WORD};
 use crate::observe::{Job, Observed};
+use crate::probe::Probe;
 use crate::qemu::span::BrokenSnapshot;
 use anyhow::{Result, bail};
 use heddle_proto::v1;
@@ -23,7 +24,7 @@ const LISTED_BYTES_MAX: u64 = 64;
 /// Returns the job that collects the data of `goal` within `window`.
 pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
     let functions = match goal {
-        Goal::Accesses(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
+        Goal::Accesses(_) | Goal::Points(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
         Goal::Calls(_) | Goal::Profile | Goal::Races => functions(symbols),
     };
     Job { goal, window, functions, doubts: vec![], summarized: None }
@@ -57,12 +58,23 @@ pub(super) async fn observe(
     job: Job,
     control: Control,
 ) -> Result<Observed> {
-    let observed = recording.backend().observe(recording, bounds, Arc::new(job), control).await;
+    Ok(probe(recording, bounds, job, None, control).await?.0)
+}
+
+/// Like [`observe`], but a probe gets the hits, and is returned.
+pub(super) async fn probe(
+    recording: &Recording,
+    bounds: v1::SpanBounds,
+    job: Job,
+    probe: Option<Probe>,
+    control: Control,
+) -> Result<(Observed, Option<Probe>)> {
+    let observed = recording.backend().observe(recording, bounds, Arc::new(job), probe, control).await;
     let reason = match observed {
         Err(error) if error.is::<BrokenSnapshot>() => format!("the replay from a snapshot failed: {error:#}"),
-        Ok(observed) => match observed.verdict.divergence() {
+        Ok((observed, probe)) => match observed.verdict.divergence() {
             Some(divergence) => format!("the replay diverged: {divergence}"),
-            None => return Ok(observed),
+            None => return Ok((observed, probe)),
         },
         Err(error) => return Err(error),
     };

@@ -1,8 +1,9 @@
 //! Lists the races of a span, with symbols and backtraces.
 
+use super::describe::Describer;
 use super::observation::{job, observe};
 use super::raw_hits::HitFile;
-use super::search::{Answers, Describer};
+use super::search::Answers;
 use super::symbols;
 use crate::backend::Recording;
 use crate::control::Control;

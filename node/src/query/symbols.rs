@@ -8,11 +8,13 @@ use crate::guest_symbols::{GuestSymbols, UsedFile};
 use crate::symbol_files::{self, LocalSymbolFile};
 use anyhow::Result;
 use heddle_link::boxed;
-use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile};
+use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile, split_file};
 use heddle_proto::run::slots;
 use heddle_proto::{Body, CheckpointKind, Hash};
 use heddle_store::StoreError;
-use heddle_symbols::{ElfError, ElfFile, Kallsyms, LookupError, SymbolKind, Symbols};
+use heddle_symbols::{
+    Architecture, ElfError, ElfFile, Globals, Kallsyms, LookupError, Scope, SymbolKind, Symbols,
+};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -192,9 +194,14 @@ impl GuestSymbols {
         let (base, size) = match &memory.base {
             MemoryBase::Address(address) => (*address, None),
             MemoryBase::Symbol(name) => {
-                let symbol =
-                    self.table.find_variable(name).map_err(|error| self.explain(&error))?.swap_remove(0);
-                (symbol.address, Some(symbol.bytes.saturating_sub(memory.offset)).filter(|bytes| *bytes > 0))
+                let is_part =
+                    split_file(name).map_or(&name[..], |(_, name)| name).contains(['.', '[', '-', '*']);
+                let (address, bytes) = match self.table.find_variable(name) {
+                    Ok(found) => (found[0].address, found[0].bytes),
+                    Err(LookupError::Unknown(..)) if is_part => self.part(name)?,
+                    Err(error) => return Err(self.explain(&error)),
+                };
+                (address, Some(bytes.saturating_sub(memory.offset)).filter(|bytes| *bytes > 0))
             }
         };
         let address = base.checked_add(memory.offset);
@@ -227,7 +234,28 @@ impl GuestSymbols {
         self.table.find_functions(name).map_err(|error| self.explain(&error))
     }
 
-    fn explain(&self, error: &LookupError) -> QueryError {
+    /// Returns the addresses of the system calls in a list with commas, or of all if it is empty.
+    pub(super) fn syscalls(&self, names: &str) -> Result<Vec<u64>, QueryError> {
+        let names = Vec::from_iter(names.split(',').map(str::trim).filter(|name| !name.is_empty()));
+        self.table.find_syscalls(&names).map_err(|error| self.explain(&error))
+    }
+
+    /// Returns the address and the size of a field or an element, such as `table[2].count`.
+    fn part(&self, text: &str) -> Result<(u64, u64), QueryError> {
+        // Without an ELF file, the symbols are those of a 64-bit Linux, and no register is read here.
+        let globals = Globals::new(&self.table, Architecture::X86_64);
+        let parsed = Scope::anywhere(&globals).parse(text);
+        let parsed =
+            parsed.map_err(|error| QueryError::Invalid(format!("cannot evaluate `{text}`: {error}")))?;
+        let (address, bytes) = parsed.fixed_range().ok_or_else(|| {
+            QueryError::Invalid(format!(
+                "{text} is not at a fixed address; find its address with `heddle query` and --print '&{text}'"
+            ))
+        })?;
+        Ok((address, bytes.unwrap_or(0)))
+    }
+
+    pub(super) fn explain(&self, error: &LookupError) -> QueryError {
         QueryError::Invalid(self.notes.iter().fold(error.to_string(), |text, note| format!("{text}; {note}")))
     }
 }

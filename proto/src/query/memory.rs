@@ -21,7 +21,7 @@ pub struct MemoryRef {
 pub enum MemoryBase {
     /// An address.
     Address(u64),
-    /// The name of a variable.
+    /// The name of a variable, or an expression such as `table[2].count` that selects a part of one.
     Symbol(String),
 }
 
@@ -48,6 +48,12 @@ pub fn parse_number(text: &str) -> Option<u64> {
 pub fn split_file(name: &str) -> Option<(&str, &str)> {
     let is_symbol = |symbol: &str| symbol.starts_with(|c: char| c.is_alphabetic() || "_<".contains(c));
     name.split_once(':').filter(|(file, symbol)| file.contains('.') && is_symbol(symbol))
+}
+
+/// Splits a name such as `uart.c:88` into a file and a line. Returns `None` if it does not have both.
+pub fn split_line(name: &str) -> Option<(&str, u32)> {
+    let (file, line) = name.rsplit_once(':').filter(|(file, _)| file.contains(char::is_alphabetic))?;
+    Some((file, line.parse().ok()?))
 }
 
 /// Splits a number off the end of `text`, if `separator` precedes it.

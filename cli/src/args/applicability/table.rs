@@ -371,7 +371,8 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "query",
-        effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols",
+        effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols \
+                    --print --if --process --backtrace --no-values",
         rules: &[
             warn("--output=yaml", ALWAYS, "each hit is printed as a line of JSON"),
             warn("--output=wide", ALWAYS, "the output has no more columns"),

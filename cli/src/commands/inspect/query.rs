@@ -14,8 +14,9 @@ use crate::work::batch::with_events;
 use crate::work::locate::{self, Point};
 use crate::work::queries::{self, Notes};
 use anyhow::Result;
+use heddle_proto::query::values::{HitValues, ValueRequest};
 use heddle_proto::query::{
-    Answer, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile,
+    Answer, Hit, HitKind, MemoryBase, Query, QueryOptions, Question, Search, Subject, SymbolFile, split_line,
 };
 use heddle_proto::{RecordingId, v1};
 use std::collections::HashMap;
@@ -47,7 +48,7 @@ impl Failures {
 
 /// Prints the hits as they arrive. Returns exit code 4 if there are none.
 pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Result<u8> {
-    let (name, search, options) = question::parse(&command)?;
+    let (name, search, options) = question::parse(&command, format)?;
     let race_search = options.races.clone();
     let recordings = match &command.selector {
         Some(selector) => with_events(recordings::selected(cluster, selector).await?, selector)?,
@@ -82,7 +83,13 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         && command.before.is_none()
         && command.value.is_none()
         && !recordings.iter().any(|recording| recording.manifest.is_tail);
+    let request = options.values.clone();
+    let is_line = matches!(&search.subject, Subject::Calls(name) if split_line(name).is_some());
     let no_hits = match &search.subject {
+        _ if command.process.is_some() || !command.conditions.is_empty() => {
+            "no hits meet the conditions".into()
+        }
+        _ if is_line || request.as_ref().is_some_and(|request| request.syscalls) => "no hits".into(),
         Subject::Accesses { memory, .. }
             if is_whole && memory.offset == 0 && matches!(memory.base, MemoryBase::Symbol(_)) =>
         {
@@ -125,9 +132,15 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
             Answer::Finished if let Some(search) = &race_search => {
                 count += std::mem::take(&mut races).print(search, recording, is_selection, format)?;
             }
-            Answer::Hits(hits) => {
+            Answer::Hits(mut hits) => {
+                let values = detach_values(&mut hits, request.as_ref())?;
                 count += hits.len();
-                hit::print(&hits, recording, is_selection, format)?;
+                hit::print(
+                    &hits,
+                    &values,
+                    recording,
+                    hit::Layout { shows_recording: is_selection, is_line, format },
+                )?;
                 // After a jump to a bad address, only the stack shows which code is at fault.
                 if let [hit] = &hits[..]
                     && shows_callers
@@ -157,7 +170,22 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     }
 }
 
-/// Fails if the search names an unknown symbol, so that a typo is reported before the recording is indexed.
+/// Takes the values out of hits. An older node ignores the request, which matters unless it asks only for the defaults.
+fn detach_values(hits: &mut [Hit], request: Option<&ValueRequest>) -> Result<Vec<HitValues>> {
+    let is_optional = request.is_none_or(|request| *request == ValueRequest::default());
+    let detach =
+        |hit| request.and_then(|_| HitValues::detach(hit)).or_else(|| is_optional.then(HitValues::default));
+    let values: Option<_> = hits.iter_mut().map(detach).collect();
+    values.ok_or_else(|| {
+        coded(
+            INCOMPATIBLE,
+            "--print, --if, --process and --backtrace need nodes of release 0.7.0 or later; upgrade them",
+        )
+    })
+}
+
+/// Fails if the search has an unknown name or an invalid expression, so that a typo is reported before the recording is
+/// indexed.
 async fn check_names(
     cluster: &Cluster,
     recording: &Recording,
@@ -171,5 +199,9 @@ async fn check_names(
     }
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.to_vec() };
     let empty = v1::QueryTarget { before_icount: Some(0), ..queries::whole(recording.id()) };
-    queries::first_hit(cluster, query, empty, None).await.map(drop)
+    let mut checked = QueryOptions::default();
+    checked.values = options.values.clone();
+    queries::first_hit(queries::start(cluster, query, vec![empty], None)?.with_options(checked))
+        .await
+        .map(drop)
 }

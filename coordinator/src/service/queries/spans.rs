@@ -14,7 +14,7 @@ use heddle_proto::manifest::Manifest;
 use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Question, Search, Stitcher, Subject};
 use heddle_proto::v1;
 use heddle_proto::v1::span_queries_client::SpanQueriesClient;
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -30,6 +30,10 @@ const SEARCH_SPANS_MIN: usize = 32;
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of attempts at a span whose replay is inconclusive, for example because QEMU stalls.
 const ATTEMPTS_MAX: usize = 3;
+
+/// The number of replays after which a span's calls count as long. A node replays later spans until these calls return,
+/// so the remaining spans are merged to keep the cost linear.
+const REPLAYS_PER_SPAN_MAX: usize = 3;
 
 /// A query on one recording.
 pub(super) struct RecordingQuery {
@@ -48,6 +52,19 @@ pub(super) struct RecordingQuery {
 /// The first answer for a span, and the stream of the others. The node has finished its replay.
 type SpanAnswers = (Answer, AnswerStream);
 type StartedSpans = ordered::Prefetched<(Span, Task<Result<SpanAnswers, Status>>)>;
+
+/// Merges adjacent spans, which may be in any order, into at most one.
+fn merged(spans: &[Span]) -> Vec<Span> {
+    let first = spans.iter().min_by_key(|span| span.from_icount).cloned();
+    let last = spans.iter().max_by_key(|span| span.from_icount).cloned();
+    let join = |(Span { snapshot_root, from_icount, from_event, .. }, last)| Span {
+        snapshot_root,
+        from_icount,
+        from_event,
+        ..last
+    };
+    first.zip(last).map(join).into_iter().collect()
+}
 
 impl RecordingQuery {
     /// Sends the answers for the recording.
@@ -117,6 +134,16 @@ impl RecordingQuery {
             if search.is_backward {
                 spans.reverse();
             }
+            // Some process always waits in a system call, so each span would replay most of the later ones.
+            let waits = self
+                .asked
+                .options
+                .values
+                .as_ref()
+                .is_some_and(|values| values.syscalls && values.may_need_results());
+            if waits && self.asked.spans == 0 && search.limit.is_none() {
+                return merged(&spans);
+            }
         }
         spans
     }
@@ -151,6 +178,7 @@ impl RecordingQuery {
             _ => None,
         };
         let mut wanted = search.and_then(|search| search.limit).unwrap_or(u64::MAX);
+        let mut unanswered = VecDeque::from(spans.clone());
         let mut started = self.start(spans, self.target.clone(), wanted < u64::MAX);
         let mut has_fallen_back = false;
         let mut stitcher = Stitcher::default();
@@ -178,7 +206,9 @@ impl RecordingQuery {
             }
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
             let mut neighbour = last_hit.clone();
+            let mut replays = 0;
             while answer != Answer::Finished {
+                replays += usize::from(matches!(answer, Answer::Replayed(_)));
                 let forwarded = match answer {
                     Answer::SpanProfile(profile) => {
                         stitcher.add(*profile).map_err(|error| Status::data_loss(error.to_string()))?;
@@ -203,6 +233,15 @@ impl RecordingQuery {
                     return Ok(());
                 }
                 answer = stream.next().await?.1;
+            }
+            unanswered.pop_front();
+            if replays > REPLAYS_PER_SPAN_MAX
+                && unanswered.len() > 1
+                && self.asked.spans == 0
+                && !has_fallen_back
+            {
+                unanswered = merged(unanswered.make_contiguous()).into();
+                started = self.start(unanswered.clone().into(), self.target.clone(), false);
             }
         }
         if matches!(self.asked.query.question, Question::Profile(_)) {

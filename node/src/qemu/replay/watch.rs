@@ -4,6 +4,7 @@
 
 use crate::control::Control;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::probe::link::Link;
 use crate::qemu::process::Process;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::stopwatch::Stopwatch;
@@ -60,6 +61,8 @@ pub(crate) struct Watch {
     /// Measures the time since the last progress.
     idle: Stopwatch,
     offset: u64,
+    /// The connection to a probe, which holds the guest at each hit.
+    link: Option<Arc<Link>>,
     /// The icount that QEMU last reported.
     icount: Option<u64>,
     /// The idle time at which QEMU was last asked for its icount, or `None` if it has made progress since.
@@ -90,6 +93,7 @@ impl Watch {
             progress: control.progress.clone(),
             idle: process.stopwatch(),
             offset: 0,
+            link: span.and_then(|span| span.plugin.as_ref()?.link.clone()),
             icount: None,
             queried_at: None,
             query: None,
@@ -111,7 +115,10 @@ impl Watch {
         if let Some(status) = status {
             return Ok(Some(End::Exited(format!("{} ({status})", process.read_stderr()))));
         }
-        if offset != self.offset || tracer.is_waiting(offset) {
+        if offset != self.offset
+            || tracer.is_waiting(offset)
+            || self.link.as_deref().is_some_and(Link::take_activity)
+        {
             self.offset = offset;
             self.note_progress(tracer.icount);
         }

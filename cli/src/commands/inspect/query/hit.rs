@@ -3,11 +3,15 @@
 use crate::args::Format;
 use crate::catalog::recordings::Recording;
 use crate::output::divergence::debug_command;
+use crate::output::source::backtrace_lines;
 use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
 use heddle_proto::RecordingId;
+use heddle_proto::query::values::HitValues;
 use heddle_proto::query::{Frame, Hex, Hit, HitKind};
 use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// One line of the JSON output. A key is null if it is unknown or does not apply.
 #[derive(Serialize)]
@@ -18,8 +22,8 @@ pub(super) struct HitView<'a> {
     id: RecordingId,
     /// The number of instructions before the event. For console text, the position at which the text is complete.
     icount: u64,
-    /// `read`, `write`, `device-write`, `call`, `interrupt`, `exception` or `console`.
-    kind: HitKind,
+    /// `read`, `write`, `device-write`, `call`, `line`, `syscall`, `interrupt`, `exception` or `console`.
+    kind: Value,
     /// The number of the CPU. Like `pc`, it is `None` for a write that no instruction has caused.
     cpu: Option<u32>,
     /// The address of the instruction. For a call, this is the function's first instruction.
@@ -39,12 +43,19 @@ pub(super) struct HitView<'a> {
     /// The value that was read or written, in the guest's byte order, or the cause of a trap: `mcause`
     /// on RISC-V, the vector on x86, the ESR or fault status on Arm, and the exception number on a Cortex-M.
     value: Option<Hex>,
-    /// The console line, the cause of a trap, or the source of a write that is not a store.
+    /// The console line, the name of a system call, the cause of a trap, or the source of a write that is not a store.
     text: Option<&'a str>,
     /// The frame of a call's caller.
     caller: Option<&'a Frame>,
     /// The frame of a trap's handler.
     handler: Option<&'a Frame>,
+    /// The value of each expression, argument or variable. A decimal number below 2^53 is a JSON number, and a string has no
+    /// quotes. Any other value is its printed text.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    values: BTreeMap<&'a str, Value>,
+    /// The frames of the stack with `--backtrace`, innermost first.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    backtrace: &'a [Frame],
     /// The command that opens gdb at the hit.
     next: String,
     /// The page in the web UI, if the cluster has a public URL.
@@ -52,32 +63,44 @@ pub(super) struct HitView<'a> {
     url: Option<String>,
 }
 
-/// Prints hits of one recording. With `shows_recording`, each line of text starts with the recording's name.
-pub(super) fn print(
-    hits: &[Hit],
-    recording: &Recording,
-    shows_recording: bool,
-    format: Format,
-) -> Result<()> {
+/// The way in which hits are printed.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    /// Whether each line of text starts with the recording's name.
+    pub shows_recording: bool,
+    /// Whether the hits are executions of a source line, which arrive as calls.
+    pub is_line: bool,
+    pub format: Format,
+}
+
+/// Prints hits of one recording, each with its values.
+pub(super) fn print(hits: &[Hit], values: &[HitValues], recording: &Recording, layout: Layout) -> Result<()> {
+    let Layout { shows_recording, is_line, format } = layout;
     let id = recording.id();
     let name = &recording.manifest.name;
     let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
     let width = grouped(recording.row.committed_icount).len();
-    let line = |hit: &Hit| {
+    let line = |(hit, values): (&Hit, &HitValues)| {
         Ok(match format {
-            Format::Json | Format::Yaml => serde_json::to_string(&view(hit, id, name))?,
+            Format::Json | Format::Yaml => {
+                serde_json::to_string(&view(hit, id, name).with_values(values, is_line))?
+            }
             Format::Name => format!("{prefix}{}", hit.icount),
             Format::Table | Format::Wide => {
+                let frames = backtrace_lines(&values.backtrace)
+                    .into_iter()
+                    .map(|frame| format!("\n{:width$}    {frame}", ""));
                 format!(
-                    "{prefix}{:>width$}  {}  [{}]",
+                    "{prefix}{:>width$}  {}  [{}]{}",
                     grouped(hit.icount),
-                    text(hit),
-                    debug_command(id, hit.icount)
+                    text_with_values(hit, values, is_line),
+                    debug_command(id, hit.icount),
+                    String::from_iter(frames)
                 )
             }
         })
     };
-    output::line(hits.iter().map(line).collect::<Result<Vec<String>>>()?.join("\n"))
+    output::line(hits.iter().zip(values).map(line).collect::<Result<Vec<String>>>()?.join("\n"))
 }
 
 pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
@@ -87,7 +110,7 @@ pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> Hit
         recording,
         id,
         icount: hit.icount,
-        kind: hit.kind,
+        kind: json!(hit.kind),
         cpu: hit.cpu,
         pc: at.map(|at| at.pc),
         function: at.and_then(|at| at.function.as_deref()),
@@ -100,13 +123,55 @@ pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> Hit
         text: hit.text.as_deref(),
         caller: related.filter(|_| hit.kind == HitKind::Call),
         handler: related.filter(|_| hit.kind != HitKind::Call),
+        values: BTreeMap::new(),
+        backtrace: &[],
         next: debug_command(id, hit.icount),
         url: crate::output::links::moment(id, hit.icount),
     }
 }
 
+impl<'a> HitView<'a> {
+    fn with_values(self, values: &'a HitValues, is_line: bool) -> HitView<'a> {
+        let kind = values.syscall.as_ref().map(|_| "syscall").or(is_line.then_some("line"));
+        HitView {
+            kind: kind.map_or(self.kind, Value::from),
+            text: values.syscall.as_deref().or(self.text),
+            values: values.values.iter().map(|(name, text)| (name.as_str(), json_value(text))).collect(),
+            backtrace: &values.backtrace,
+            ..self
+        }
+    }
+}
+
+fn json_value(text: &str) -> Value {
+    let unquoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    match serde_json::from_str(text) {
+        Ok(Value::Number(number))
+            if number.as_f64().is_some_and(|number| number.abs() < (1u64 << 53) as f64) =>
+        {
+            Value::Number(number)
+        }
+        Ok(plain @ (Value::String(_) | Value::Bool(_))) => plain,
+        _ => unquoted.unwrap_or(text).into(),
+    }
+}
+
+fn text_with_values(hit: &Hit, values: &HitValues, is_line: bool) -> String {
+    let cpu = hit.cpu.unwrap_or(0);
+    let event = match (&values.syscall, &hit.at) {
+        (Some(name), _) => format!("cpu {cpu} syscall {}", plain(name)),
+        (None, Some(at)) if is_line => format!("cpu {cpu} reaches {}", place(at)),
+        _ => text(hit),
+    };
+    let list = Vec::from_iter(values.values.iter().map(|(name, value)| format!("{name} = {value}")));
+    if list.is_empty() { event } else { format!("{event}  {}", plain(&list.join(", "))) }
+}
+
+fn place(frame: &Frame) -> String {
+    frame.source().unwrap_or_else(|| frame.pc.to_string())
+}
+
 pub(super) fn text(hit: &Hit) -> String {
-    let place = |frame: &Frame| frame.source().unwrap_or_else(|| frame.pc.to_string());
     let optional =
         |prefix: &str, text: Option<String>| text.map_or_else(String::new, |text| format!("{prefix}{text}"));
     let at = hit.at.as_ref().map(place);

@@ -1,17 +1,20 @@
 //! Turns the words and options of `heddle query` into a search.
 
-use crate::args::Query;
+use crate::args::{Format, Query};
 use crate::exit::{USAGE, coded};
 use anyhow::Result;
 use heddle_proto::query::race::RaceSearch;
-use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject};
+use heddle_proto::query::values::ValueRequest;
+use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject, split_line};
 
-const QUESTIONS: [&str; 6] = ["writes", "reads", "calls", "traps", "races", "console"];
-const EXPECTED: &str =
-    "expected writes MEMORY, reads MEMORY, calls FUNCTION, traps, races [MEMORY] or console TEXT";
+const QUESTIONS: [&str; 8] = ["writes", "reads", "calls", "line", "syscalls", "traps", "races", "console"];
+const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, line FILE:LINE, syscalls [NAMES], traps, \
+     races [MEMORY] or console TEXT";
+/// The number of bytes that Linux keeps of the name of a process.
+const PROCESS_NAME_BYTES: usize = 15;
 
 /// Returns the name of the recording, which is empty with a selector, the search and its options.
-pub(super) fn parse(command: &Query) -> Result<(&str, Search, QueryOptions)> {
+pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, QueryOptions)> {
     let usage = |text: String| coded(USAGE, text);
     let words = Vec::from_iter(command.words.iter().map(String::as_str));
     let is_question = |word: &&str| QUESTIONS.contains(word);
@@ -36,7 +39,14 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search, QueryOptions)> {
             is_physical: command.physical,
             value: command.value,
         },
-        ["calls", function] => Subject::Calls(function.to_string()),
+        ["calls", line] if split_line(line).is_some() => {
+            return Err(usage(format!("`calls` takes a function, not a source line; use `line {line}`")));
+        }
+        ["line", line] if split_line(line).is_none() => {
+            return Err(usage(format!("invalid source line {line:?}; expected FILE:LINE, as in uart.c:88")));
+        }
+        ["calls" | "line", name] => Subject::Calls(name.to_string()),
+        ["syscalls", names @ ..] => Subject::Calls(names.join(",")),
         ["traps"] | ["races"] | ["races", _] => Subject::Traps,
         ["console", ""] => return Err(usage("the console text to search for is empty".into())),
         ["console", text] => Subject::Console(text.to_string()),
@@ -56,6 +66,7 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search, QueryOptions)> {
     }
     let mut options = QueryOptions::default();
     options.only_exceptions = command.exceptions;
+    options.values = value_request(command, question[0], format)?;
     if let ["races", memory @ ..] = question {
         let memory = memory.first().map(|memory| parse_memory(memory)).transpose()?;
         options.races = Some(RaceSearch { memory, is_backward: command.last, limit });
@@ -63,4 +74,40 @@ pub(super) fn parse(command: &Query) -> Result<(&str, Search, QueryOptions)> {
         return Ok((name, Search { subject, limit: None, is_backward: false }, options));
     }
     Ok((name, Search { subject, limit, is_backward: command.last }, options))
+}
+
+/// Returns the expressions to evaluate at each hit of a question, if there are any.
+fn value_request(command: &Query, question: &str, format: Format) -> Result<Option<ValueRequest>> {
+    let mut request = ValueRequest::default();
+    request.conditions =
+        command.process.iter().map(|process| is_process(process)).chain(command.conditions.clone()).collect();
+    request.backtrace = command.backtrace;
+    request.syscalls = question == "syscalls";
+    let is_explicit = request != ValueRequest::default() || !command.print.is_empty();
+    if is_explicit && matches!(question, "races" | "console") {
+        return Err(coded(
+            USAGE,
+            format!("--print, --if, --process and --backtrace do not apply to `{question}`"),
+        ));
+    }
+    if command.backtrace && question == "traps" {
+        return Err(coded(
+            USAGE,
+            "--backtrace does not apply to `traps`; use `heddle state --at ICOUNT` for a hit",
+        ));
+    }
+    let shows_defaults = command.print.is_empty() && !command.no_values && format != Format::Name;
+    request.print = (!shows_defaults).then(|| command.print.clone());
+    Ok((is_explicit || (shows_defaults && matches!(question, "calls" | "line"))).then_some(request))
+}
+
+/// Returns the condition for `--process`.
+fn is_process(process: &str) -> String {
+    match process.parse::<u32>() {
+        Ok(pid) => format!("$pid == {pid}"),
+        Err(_) => format!(
+            "$comm == \"{}\"",
+            process.as_bytes()[..process.len().min(PROCESS_NAME_BYTES)].escape_ascii()
+        ),
+    }
 }

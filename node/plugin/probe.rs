@@ -1,0 +1,151 @@
+//! Holds the guest at each hit, and lets the node read its registers and memory (`observe/probe_messages.rs`).
+
+use crate::cpus::running;
+use crate::observe::hits::{Kind, RawHit, Window, number};
+use crate::observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
+use crate::qemu::Qemu;
+use crate::registers::Registers;
+use crate::runtime::{self, Pipe};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::ffi::CStr;
+use core::ptr::null_mut;
+
+const FILTER_SLOTS: usize = 4096;
+
+static mut STATE: *mut Probe = null_mut();
+
+pub struct Probe {
+    qemu: Qemu,
+    registers: Registers,
+    stops: Pipe,
+    commands: Pipe,
+    window: Window,
+    wants_hits: bool,
+    /// The number of the stack pointer, for each watched address and value of that register.
+    watches: BTreeMap<(u64, u64), u64>,
+    /// The number of watches by the low bits of their address. It is checked before every block.
+    filter: Box<[u32; FILTER_SLOTS]>,
+    /// Whether the CPU is in the middle of a translated block.
+    is_inside_block: bool,
+}
+
+/// Connects to the node, if it has created the pipes. Returns whether it has.
+pub fn start(qemu: Qemu, window: Window, is_qemu_7: bool) -> Result<bool, &'static CStr> {
+    let Some(stops) = Pipe::open(c"observer-stops") else { return Ok(false) };
+    let probe = Box::leak(Box::new(Probe {
+        qemu,
+        registers: Registers::new(is_qemu_7)?,
+        stops,
+        commands: Pipe::open(c"observer-commands").ok_or(c"its pipe")?,
+        window,
+        wants_hits: true,
+        watches: BTreeMap::new(),
+        filter: Box::new([0; FILTER_SLOTS]),
+        is_inside_block: false,
+    }));
+    probe.stop(Reason::Start, RawHit::new(Kind::Point, 0, 0, 0));
+    // SAFETY: QEMU has no vCPU thread yet.
+    unsafe { STATE = probe };
+    Ok(true)
+}
+
+#[inline(always)]
+pub fn state() -> Option<&'static mut Probe> {
+    // SAFETY: QEMU calls the plugin on one thread at a time, and no caller keeps the state across another call.
+    unsafe { STATE.as_mut() }
+}
+
+/// Passes encoded hits to the node.
+pub fn write_hits(bytes: &[u8]) {
+    bytes.as_chunks().0.iter().filter_map(RawHit::decode).for_each(|hit| report(Reason::Hit, hit));
+}
+
+/// Passes a hit to the node, if there is a probe. The node applies the exact window, because an early hit may still move.
+pub fn report(reason: Reason, hit: RawHit) {
+    if let Some(probe) = state()
+        && probe.wants_hits
+        && (probe.window.from.saturating_sub(1)..=probe.window.before).contains(&hit.icount)
+    {
+        probe.stop(reason, hit);
+    }
+}
+
+#[inline(always)]
+fn slot(pc: u64) -> usize {
+    pc as usize % FILTER_SLOTS
+}
+
+impl Probe {
+    /// Notes that the instruction at `pc` is about to run, and stops if a call has returned there.
+    #[inline(always)]
+    pub fn arrive(&mut self, pc: u64, is_inside_block: bool) {
+        self.is_inside_block = is_inside_block;
+        if !is_inside_block && self.filter[slot(pc)] > 0 {
+            self.check_return(pc);
+        }
+    }
+
+    #[inline(never)]
+    fn check_return(&mut self, pc: u64) {
+        let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
+        let sp = number(self.registers.read(self.qemu.running_cpu(), register), false);
+        if self.watches.remove(&(pc, sp)).is_some() {
+            self.filter[slot(pc)] -= 1;
+            self.stop(Reason::Return, RawHit::new(Kind::Point, 0, running(), pc));
+        }
+    }
+
+    fn stop(&mut self, reason: Reason, hit: RawHit) {
+        let mut stop = Stop { reason, hit, register_bytes: 0, registers: Vec::new() };
+        // QEMU stores all registers before a memory access, because that may fault.
+        let is_stale = self.is_inside_block
+            && !self.registers.are_exact_inside_blocks
+            && matches!(hit.kind, Kind::Call | Kind::Point);
+        if reason != Reason::Start && !is_stale {
+            let cpu = self.qemu.running_cpu();
+            stop.register_bytes = self.registers.read(cpu, 0).len() as u64;
+            let count = if stop.register_bytes == 8 { 32 } else { 16 };
+            stop.registers
+                .extend((0..count).map(|register| number(self.registers.read(cpu, register), false)));
+        }
+        if self.stops.write(&stop.encode()).and_then(|()| self.obey()).is_none() {
+            runtime::fail(b"Heddle's plugin has lost its connection to the node\n");
+        }
+    }
+
+    fn obey(&mut self) -> Option<()> {
+        loop {
+            let found = match Command::decode(&self.commands.read::<COMMAND_BYTES>()?)? {
+                Command::Resume { wants_hits } => {
+                    self.wants_hits = wants_hits;
+                    return Some(());
+                }
+                Command::Watch { pc, sp, register } => {
+                    self.filter[slot(pc)] += u32::from(self.watches.insert((pc, sp), register).is_none());
+                    continue;
+                }
+                Command::Register(number) => Ok(self.registers.read(self.qemu.running_cpu(), number)),
+                Command::NamedRegister(name) => Ok(self
+                    .registers
+                    .read_named(self.qemu.running_cpu(), CStr::from_bytes_until_nul(&name).ok()?)),
+                Command::Read { address, is_virtual } => self.piece(address, is_virtual),
+            };
+            let reply = match found {
+                Ok([]) => Vec::from([Reply::Absent as u8]),
+                Ok(bytes) => [&[Reply::Found as u8], bytes].concat(),
+                Err(reply) => Vec::from([reply as u8]),
+            };
+            self.stops.write(&reply)?;
+        }
+    }
+
+    fn piece(&self, address: u64, is_virtual: bool) -> Result<&[u8], Reply> {
+        let physical =
+            if is_virtual { self.qemu.translate(address).ok_or(Reply::Untranslated)? } else { address };
+        let host = self.qemu.host_address(physical, PIECE_BYTES).ok_or(Reply::Absent)?;
+        // SAFETY: QEMU has confirmed that this many bytes of the guest's RAM or ROM are there.
+        Ok(unsafe { core::slice::from_raw_parts(host as *const u8, PIECE_BYTES) })
+    }
+}

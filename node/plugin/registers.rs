@@ -1,0 +1,111 @@
+//! Reads a CPU's registers through the functions of QEMU's gdb server.
+//!
+//! Since version 9, QEMU exports one function for all registers. Earlier versions export only that of the core registers.
+
+mod qemu_7;
+
+use crate::qemu::{Handle, symbol};
+use alloc::collections::BTreeMap;
+use alloc::ffi::CString;
+use core::ffi::{CStr, c_char, c_int, c_uint};
+use core::mem::transmute;
+use core::slice::from_raw_parts;
+
+/// The values of `gdb_read_register` in the class of a CPU.
+const CORE_READERS: [&CStr; 4] = [
+    c"x86_cpu_gdb_read_register",
+    c"aarch64_cpu_gdb_read_register",
+    c"arm_cpu_gdb_read_register",
+    c"riscv_cpu_gdb_read_register",
+];
+/// The number of words of a `CPUClass` among which that function lies.
+const CLASS_WORDS: usize = 40;
+
+type Reader = unsafe extern "C" fn(Handle, *mut Array<u8>, c_int) -> c_int;
+
+/// The public part of glib's `GArray` and `GByteArray`.
+#[repr(C)]
+struct Array<T> {
+    data: *const T,
+    length: c_uint,
+}
+
+/// `GDBRegDesc`.
+#[repr(C)]
+struct Description {
+    number: c_int,
+    name: *const c_char,
+    feature: *const c_char,
+}
+
+pub struct Registers {
+    /// Whether QEMU stores the registers before it calls the plugin in the middle of a block.
+    pub are_exact_inside_blocks: bool,
+    is_qemu_7: bool,
+    reader: Option<Reader>,
+    list: Option<unsafe extern "C" fn(Handle) -> *const Array<Description>>,
+    buffer: *mut Array<u8>,
+    numbers: BTreeMap<(Handle, CString), Option<c_int>>,
+}
+
+/// Returns the addresses of the functions `get_pc` and `gdb_read_register` in the class of a CPU.
+pub fn class_functions(cpu: Handle) -> Option<[usize; 2]> {
+    // SAFETY: an object starts with a pointer to its class, and the search stays within a `CPUClass`.
+    unsafe {
+        let class = *cpu.cast::<&[usize; CLASS_WORDS]>();
+        let readers = CORE_READERS.map(|name| symbol::<usize>(name).ok());
+        class.windows(2).find(|pair| readers.contains(&Some(pair[1])))?.try_into().ok()
+    }
+}
+
+impl Registers {
+    /// Looks up the functions. QEMU must not have translated any code yet.
+    pub fn new(is_qemu_7: bool) -> Result<Registers, &'static CStr> {
+        // SAFETY: these are the types that QEMU and glib declare.
+        unsafe {
+            let has_api = symbol::<Handle>(c"qemu_plugin_read_register").is_ok();
+            Ok(Registers {
+                are_exact_inside_blocks: has_api || (is_qemu_7 && qemu_7::store_registers_for_callbacks()),
+                is_qemu_7,
+                reader: symbol(c"gdb_read_register").ok(),
+                list: symbol(c"gdb_get_register_list").ok(),
+                buffer: symbol::<extern "C" fn() -> *mut Array<u8>>(c"g_byte_array_new")?(),
+                numbers: BTreeMap::new(),
+            })
+        }
+    }
+
+    /// Returns up to 8 bytes of the register with this gdb number, or none if there is no such register.
+    pub fn read(&mut self, cpu: Handle, number: u64) -> &[u8] {
+        let number = number as c_int;
+        // SAFETY: each reader appends to the buffer, and returns 0 for a number that it does not know.
+        unsafe {
+            self.reader = self
+                .reader
+                .or_else(|| class_functions(cpu).map(|[_, reader]| transmute::<usize, Reader>(reader)));
+            (*self.buffer).length = 0;
+            if self.reader.is_some_and(|read| read(cpu, self.buffer, number) == 0) && self.is_qemu_7 {
+                qemu_7::read(cpu, self.buffer, number);
+            }
+            match (*self.buffer).length {
+                0 => &[],
+                length => from_raw_parts((*self.buffer).data, length.min(8) as usize),
+            }
+        }
+    }
+
+    /// Like [`Registers::read`], for a system register.
+    pub fn read_named(&mut self, cpu: Handle, name: &CStr) -> &[u8] {
+        // SAFETY: the list has the given length, and each name in it is null or NUL-terminated.
+        let find = || unsafe {
+            let Some(list) = self.list else { return self.is_qemu_7.then(|| qemu_7::find(cpu, name))? };
+            let list = &*list(cpu);
+            let is_wanted = |one: &&Description| !one.name.is_null() && CStr::from_ptr(one.name) == name;
+            from_raw_parts(list.data, list.length as usize).iter().find(is_wanted).map(|one| one.number)
+        };
+        match *self.numbers.entry((cpu, name.into())).or_insert_with(find) {
+            Some(number) => self.read(cpu, number as u64),
+            None => &[],
+        }
+    }
+}

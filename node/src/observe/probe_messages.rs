@@ -1,0 +1,109 @@
+//! The messages with which the node inspects the guest while QEMU's plugin holds it at a hit.
+//!
+//! The plugin writes a [`Stop`] to one pipe, and then obeys the [`Command`]s from another until it may resume. It answers
+//! each command that asks for something with a [`Reply`]. Every message fits one atomic write.
+
+use super::hits::RawHit;
+use super::words::{to_bytes, to_words};
+use alloc::vec::Vec;
+
+/// The size and the alignment of the pieces in which memory is read.
+pub const PIECE_BYTES: usize = 512;
+/// The maximum size of a message from the plugin.
+pub const MESSAGE_BYTES_MAX: usize = 1 + PIECE_BYTES;
+/// The size of a command.
+pub const COMMAND_BYTES: usize = 32;
+
+/// The reason why the plugin has stopped the guest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// The replay has not started, and there is no CPU yet.
+    Start,
+    /// The search has a hit.
+    Hit,
+    /// The search has a hit whose icount is not known yet. The same hit follows later with [`Reason::Hit`].
+    EarlyHit,
+    /// The CPU has reached a watched address with the watched stack pointer. That watch has been removed.
+    Return,
+}
+
+/// The plugin's first message at a stop.
+pub struct Stop {
+    /// The reason.
+    pub reason: Reason,
+    /// The hit, or the position of a return.
+    pub hit: RawHit,
+    /// The size of a general register, or 0 if the registers cannot be read here.
+    pub register_bytes: u64,
+    /// The first registers, in gdb's order.
+    pub registers: Vec<u64>,
+}
+
+/// A message from the node.
+#[allow(missing_docs)]
+pub enum Command {
+    /// Lets the guest run on.
+    Resume { wants_hits: bool },
+    /// Asks for a stop before the instruction at `pc`, once the register with this gdb number holds `sp`.
+    Watch { pc: u64, sp: u64, register: u64 },
+    /// Asks for the register with this gdb number.
+    Register(u64),
+    /// Asks for the register with this name, which is padded with zeros.
+    NamedRegister([u8; COMMAND_BYTES - 8]),
+    /// Asks for a piece of RAM or ROM.
+    Read { address: u64, is_virtual: bool },
+}
+
+/// The first byte of a reply.
+#[derive(Clone, Copy)]
+pub enum Reply {
+    /// The bytes of the register or of the memory follow.
+    Found,
+    /// There is no such register, or no RAM or ROM at that physical address.
+    Absent,
+    /// QEMU cannot translate the virtual address.
+    Untranslated,
+}
+
+impl Stop {
+    /// Encodes the message.
+    pub fn encode(&self) -> Vec<u8> {
+        to_bytes(
+            &[&[self.reason as u64, self.register_bytes][..], &self.hit.encode(), &self.registers].concat(),
+        )
+    }
+
+    /// Decodes the result of [`Stop::encode`].
+    pub fn decode(bytes: &[u8]) -> Option<Stop> {
+        let words = to_words(bytes);
+        let (&[reason, register_bytes], rest) = words.split_first_chunk()?;
+        let (hit, registers) = rest.split_first_chunk()?;
+        let reason = *[Reason::Start, Reason::Hit, Reason::EarlyHit, Reason::Return].get(reason as usize)?;
+        Some(Stop { reason, hit: RawHit::from_words(*hit)?, register_bytes, registers: registers.to_vec() })
+    }
+}
+
+impl Command {
+    /// Encodes the message.
+    pub fn encode(&self) -> Vec<u8> {
+        match *self {
+            Command::Resume { wants_hits } => to_bytes(&[0, wants_hits.into(), 0, 0]),
+            Command::Watch { pc, sp, register } => to_bytes(&[1, pc, sp, register]),
+            Command::Register(number) => to_bytes(&[2, number, 0, 0]),
+            Command::NamedRegister(name) => [&to_bytes(&[3])[..], &name].concat(),
+            Command::Read { address, is_virtual } => to_bytes(&[4, address, is_virtual.into(), 0]),
+        }
+    }
+
+    /// Decodes the result of [`Command::encode`].
+    pub fn decode(bytes: &[u8; COMMAND_BYTES]) -> Option<Command> {
+        Some(match to_words(bytes)[..] {
+            [0, wants_hits, ..] => Command::Resume { wants_hits: wants_hits != 0 },
+            [1, pc, sp, register] => Command::Watch { pc, sp, register },
+            [2, number, ..] => Command::Register(number),
+            [3, ..] => Command::NamedRegister(*bytes.last_chunk()?),
+            [4, address, is_virtual, _] => Command::Read { address, is_virtual: is_virtual != 0 },
+            _ => return None,
+        })
+    }
+}

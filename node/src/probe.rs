@@ -1,0 +1,285 @@
+//! Evaluates a search's expressions at each hit, while the emulator waits. Both emulators use the same probe.
+//!
+//! A hit that needs the result of its call stays *open* until a CPU reaches the call's return address with the caller's
+//! stack pointer. That may happen in a later span, whose replay then continues with the same probe.
+
+pub mod plan;
+pub mod store;
+
+use crate::error::QueryError;
+use crate::observe::hits::{Kind, RawHit, Window};
+use anyhow::{Result, bail};
+use heddle_proto::query::Frame;
+use heddle_proto::query::values::HitValues;
+use heddle_symbols::{
+    Architecture, CortexM, Cpu, Expression, Guest, Missing, NoGuest, Register, ReturnPoint,
+};
+use plan::{Plan, Site};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use store::Store;
+
+/// The maximum number of open calls. The search fails if there are more.
+const OPEN_CALLS_MAX: usize = 100_000;
+/// The maximum number of changes without an exact position that are kept for another replay.
+const LATE_WRITES_MAX: usize = 1_000_000;
+
+/// The state of a search with values. A clone can repeat a replay, which invalidates the other clones.
+#[derive(Clone)]
+pub struct Probe {
+    plan: Arc<Plan>,
+    window: Window,
+    store: Store,
+    open: BTreeMap<ReturnPoint, Vec<OpenCall>>,
+    open_count: usize,
+    /// The reasons why conditions could not be evaluated.
+    undecided: BTreeSet<Missing>,
+    late_writes: Vec<RawHit>,
+}
+
+/// The parts of a hit's expressions that have been evaluated at the hit itself.
+#[derive(Clone)]
+pub struct Capture {
+    site: Arc<Site>,
+    /// The conditions that are not known to hold.
+    conditions: Vec<Expression>,
+    values: Vec<Captured>,
+    backtrace: Vec<Frame>,
+    /// The return to wait for.
+    awaited: Option<ReturnPoint>,
+    /// Linux's address space, if there is a return to wait for.
+    address_space: Option<i128>,
+}
+
+#[derive(Clone)]
+enum Captured {
+    Formatted(String),
+    Waiting(Expression),
+}
+
+#[derive(Clone)]
+struct OpenCall {
+    slot: usize,
+    hit: RawHit,
+    capture: Capture,
+}
+
+impl Probe {
+    /// Creates a probe without hits.
+    pub fn new(plan: Arc<Plan>, window: Window) -> Result<Probe> {
+        let store = Store::new()?;
+        Ok(Probe {
+            plan,
+            window,
+            store,
+            open: BTreeMap::new(),
+            open_count: 0,
+            undecided: BTreeSet::new(),
+            late_writes: vec![],
+        })
+    }
+
+    /// Returns whether a further hit can change the answer.
+    pub fn wants_hits(&self) -> bool {
+        self.store.failure().is_none() && (self.window.keeps_last || self.store.certain() < self.window.limit)
+    }
+
+    /// Evaluates the expressions at a hit. Returns `None` if the hit is not wanted. [`Probe::add`] must follow.
+    pub fn capture(&self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
+        let site = self.plan.site(hit).filter(|_| self.wants_hits())?.clone();
+        let mut conditions = vec![];
+        for condition in site.conditions.iter().map(|condition| condition.capture(guest)) {
+            match condition.early_truth() {
+                Ok(holds) => holds.then_some(())?,
+                Err(_) => conditions.push(condition),
+            }
+        }
+        let may_page_in = self.plan.has_calls && self.plan.address_space.is_some();
+        let must_wait = |rest: &Expression, guest: &mut dyn Guest| {
+            rest.uses_result() || (may_page_in && rest.lacks_page(guest))
+        };
+        let capture = |(_, expression): &(String, Expression)| match expression.capture(guest) {
+            rest if must_wait(&rest, guest) => Captured::Waiting(rest),
+            known => Captured::Formatted(known.format(guest)),
+        };
+        let values = Vec::from_iter(site.values.iter().map(capture));
+        let waits = values.iter().any(|value| matches!(value, Captured::Waiting(_)))
+            || conditions.iter().any(|condition| must_wait(condition, guest));
+        Some(Capture {
+            backtrace: self.backtrace(hit, site.architecture, guest),
+            awaited: waits.then(|| ReturnPoint::of_call(guest, site.architecture)).flatten(),
+            address_space: waits.then(|| self.address_space(guest)).flatten(),
+            site,
+            conditions,
+            values,
+        })
+    }
+
+    /// Adds a hit. Returns the point at which the emulator must call [`Probe::arrive`], if the hit stays open.
+    pub fn add(&mut self, hit: RawHit, capture: Option<Capture>) -> Option<ReturnPoint> {
+        self.window.contains(hit.icount).then_some(())?;
+        if hit.kind == Kind::LateWrite && self.late_writes.len() < LATE_WRITES_MAX {
+            self.late_writes.push(hit);
+        }
+        let capture = capture?;
+        let call = OpenCall { slot: self.store.reserve(capture.conditions.is_empty())?, hit, capture };
+        let Some(point) = call.capture.awaited else {
+            self.close(call, Err(Missing::Unavailable));
+            return None;
+        };
+        // A new frame shows that earlier calls in its place were abandoned. After a tail call, they all return together.
+        if hit.related == point.pc || call.capture.site.syscall.is_some() {
+            for abandoned in self.take_open(point, call.capture.address_space) {
+                self.close(abandoned, Err(Missing::NoReturn));
+            }
+        }
+        self.open.entry(point).or_default().push(call);
+        self.open_count += 1;
+        if self.open_count > OPEN_CALLS_MAX {
+            self.store.fail(format!(
+                "more than {OPEN_CALLS_MAX} calls have not returned; use --print without retval"
+            ));
+        }
+        Some(point)
+    }
+
+    /// Closes the calls that return to the instruction at `pc`. Returns that point if other processes still wait for it.
+    pub fn arrive(&mut self, pc: u64, guest: &mut dyn Guest) -> Option<ReturnPoint> {
+        let architecture = self.architecture_at(pc)?;
+        let point = ReturnPoint {
+            pc,
+            sp: guest.register(architecture, Register::Dwarf(architecture.stack_pointer()))?,
+        };
+        let address_space = self.open.contains_key(&point).then(|| self.address_space(guest))?;
+        for call in self.take_open(point, address_space) {
+            match call.capture.address_space == address_space {
+                true => self.close(call, Ok(guest)),
+                false => self.close(call, Ok(&mut KernelOnly(guest))),
+            }
+        }
+        self.open.contains_key(&point).then_some(point)
+    }
+
+    /// Returns the points at which open calls will return.
+    pub fn awaited(&self) -> impl Iterator<Item = ReturnPoint> {
+        self.open.keys().copied()
+    }
+
+    /// Returns the architecture of the code at `pc`, if an open call returns there.
+    pub fn architecture_at(&self, pc: u64) -> Option<Architecture> {
+        let (_, calls) =
+            self.open.range(ReturnPoint { pc, sp: 0 }..=ReturnPoint { pc, sp: u64::MAX }).next()?;
+        Some(calls[0].capture.site.architecture)
+    }
+
+    /// Returns whether the answer depends on a call that has not returned.
+    pub fn needs_next_span(&self) -> bool {
+        let wanted = self.store.wanted_slots(self.window);
+        self.store.failure().is_none() && self.open.values().flatten().any(|call| wanted.contains(&call.slot))
+    }
+
+    /// Returns the hits of kind [`Kind::LateWrite`], whether or not their conditions hold.
+    pub fn late_writes(&self) -> &[RawHit] {
+        &self.late_writes
+    }
+
+    /// Gives up on the open calls. Returns the hits, and notes on those that may be missing.
+    pub fn finish(mut self) -> Result<(Store, Vec<String>)> {
+        for call in std::mem::take(&mut self.open).into_values().flatten() {
+            self.close(call, Err(Missing::NoReturn));
+        }
+        if let Some(reason) = self.store.failure() {
+            bail!(QueryError::Invalid(reason.into()));
+        }
+        let note =
+            |missing| format!("some hits are left out, because a value in their condition is {missing}");
+        Ok((
+            self.store,
+            self.undecided.into_iter().filter(|missing| *missing != Missing::NoReturn).map(note).collect(),
+        ))
+    }
+
+    /// Removes the calls that return at `point`. Processes can have their stacks at the same address.
+    fn take_open(&mut self, point: ReturnPoint, address_space: Option<i128>) -> Vec<OpenCall> {
+        let is_own = |call: &OpenCall| point.pc >> 63 == 1 || call.capture.address_space == address_space;
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.open.remove(&point).into_iter().flatten().partition(is_own);
+        self.open.extend((!others.is_empty()).then_some((point, others)));
+        self.open_count -= own.len();
+        own
+    }
+
+    /// Completes a hit, given the guest after its call or the reason why the call has no result.
+    fn close(
+        &mut self,
+        OpenCall { slot, hit, capture }: OpenCall,
+        returned: Result<&mut dyn Guest, Missing>,
+    ) {
+        let missing = returned.as_ref().err().copied();
+        let rest = |expression: Expression| {
+            missing.map(|missing| expression.without_result(missing)).unwrap_or(expression)
+        };
+        let guest: &mut dyn Guest = match returned {
+            Ok(guest) => guest,
+            Err(_) => &mut NoGuest,
+        };
+        let truths =
+            Vec::from_iter(capture.conditions.into_iter().map(|condition| rest(condition).is_true(guest)));
+        if truths.iter().any(|truth| *truth != Ok(true)) {
+            self.undecided.extend(
+                truths.iter().filter(|_| !truths.contains(&Ok(false))).filter_map(|truth| truth.err()),
+            );
+            return self.store.release(slot);
+        }
+        let texts = capture.values.into_iter().map(|value| match value {
+            Captured::Formatted(text) => text,
+            Captured::Waiting(expression) => rest(expression).format(guest),
+        });
+        let mut values = HitValues::default();
+        values.values = capture.site.values.iter().map(|(name, _)| name.clone()).zip(texts).collect();
+        values.backtrace = capture.backtrace;
+        values.syscall = capture.site.syscall.clone();
+        self.store.fill(slot, hit, &values);
+    }
+
+    fn address_space(&self, guest: &mut dyn Guest) -> Option<i128> {
+        self.plan.address_space.as_ref()?.integer(guest).ok()
+    }
+
+    fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> Vec<Frame> {
+        if !self.plan.has_backtraces
+            || !matches!(hit.kind, Kind::Call | Kind::Point | Kind::Read | Kind::Write)
+        {
+            return vec![];
+        }
+        let xpsr = guest.register(architecture, Register::System("xpsr"));
+        let cortex_m = xpsr.map(|xpsr| CortexM {
+            is_in_handler: xpsr & 0x1ff != 0,
+            process_sp: guest.register(architecture, Register::System("psp")),
+        });
+        let registers = (0..architecture.general_registers())
+            .map(|number| guest.register(architecture, Register::Dwarf(number)));
+        let cpu = Cpu { cortex_m, ..Cpu::new(architecture, hit.pc, registers) };
+        let mut found =
+            crate::observe::backtrace(&self.plan.symbols.table, cpu, |address, out| guest.read(address, out));
+        found.frames.truncate(found.handler.unwrap_or(usize::MAX));
+        found.frames
+    }
+}
+
+/// A guest whose call has replaced the process's memory, as `execve` does, so that its arguments point to nothing.
+struct KernelOnly<'a>(&'a mut dyn Guest);
+
+impl Guest for KernelOnly<'_> {
+    fn cpu(&self) -> u8 {
+        self.0.cpu()
+    }
+
+    fn register(&mut self, architecture: Architecture, register: Register) -> Option<u64> {
+        self.0.register(architecture, register)
+    }
+
+    fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {
+        (address >> 63 == 1).then(|| self.0.read(address, out))?
+    }
+}

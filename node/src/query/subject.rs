@@ -1,0 +1,174 @@
+//! Resolves the names and expressions of a search, and notes what its answer may miss.
+
+use crate::error::QueryError;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::hits::AccessFilter;
+use crate::observe::instructions::InstructionSet;
+use crate::observe::job::Goal;
+use crate::observe::shadow::SHADOW_BYTES_MAX;
+use crate::probe::plan::Plan;
+use crate::qemu::target::{architecture, can_translate, instruction_set, is_cortex_m};
+use anyhow::{Result, bail};
+use heddle_proto::Manifest;
+use heddle_proto::query::values::ValueRequest;
+use heddle_proto::query::{Frame, MemoryBase, QueryOptions, Subject, split_line};
+use std::sync::Arc;
+
+/// The Cortex-M boards whose RAM the plugin cannot find, because it lies behind protection controllers.
+const TRUSTZONE_BOARDS: [&str; 5] = ["mps2-an505", "mps2-an521", "mps3-an524", "mps3-an547", "musca"];
+/// The physical addresses at which RISC-V boards have their RAM.
+const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
+
+/// A search without names.
+pub(super) struct Resolved {
+    pub goal: Goal,
+    pub notes: Vec<String>,
+    /// The places at which the searched source line starts.
+    pub frames: Vec<Frame>,
+    /// The expressions, if the search has any.
+    pub plan: Option<Arc<Plan>>,
+}
+
+/// Resolves a search on a blocking thread, because that may read all of a kernel's debug information.
+pub(super) async fn resolve(
+    manifest: &Manifest,
+    subject: &Subject,
+    options: &QueryOptions,
+    symbols: &Arc<GuestSymbols>,
+) -> Result<Resolved> {
+    let manifest = manifest.clone();
+    let subject = subject.clone();
+    let options = options.clone();
+    let symbols = symbols.clone();
+    let resolve = move || {
+        let mut resolved = goal(&manifest, &subject, &options, &symbols)?;
+        if let Some(request) = &options.values {
+            add_plan(&mut resolved, &manifest, &subject, request, &symbols)?;
+        }
+        Ok(resolved)
+    };
+    tokio::task::spawn_blocking(resolve).await?
+}
+
+/// Returns whether the hits of a search are executions of chosen instructions, which no summary has.
+pub(super) fn has_points(subject: &Subject, options: &QueryOptions) -> bool {
+    line(subject).is_some() || has_syscalls(options)
+}
+
+fn has_syscalls(options: &QueryOptions) -> bool {
+    options.values.as_ref().is_some_and(|request| request.syscalls)
+}
+
+fn line(subject: &Subject) -> Option<(&str, u32)> {
+    if let Subject::Calls(name) = subject { split_line(name) } else { None }
+}
+
+/// Resolves the names in `subject`. Also returns notes on the hits that the emulator cannot see.
+fn goal(
+    manifest: &Manifest,
+    subject: &Subject,
+    options: &QueryOptions,
+    symbols: &GuestSymbols,
+) -> Result<Resolved> {
+    let mut frames = vec![];
+    let mut notes = symbols.notes.clone();
+    let goal = match subject {
+        Subject::Calls(names) if has_syscalls(options) => Goal::Points(symbols.syscalls(names)?),
+        Subject::Calls(name) if let Some((file, line)) = split_line(name) => {
+            let code = symbols.table.find_line(file, line).map_err(|error| symbols.explain(&error))?;
+            if code.has_copies {
+                notes.push(format!(
+                    "the compiler has copied or split {name}, so one execution may have several hits"
+                ));
+            }
+            frames = code.starts;
+            Goal::Points(frames.iter().map(|frame| frame.pc.0).collect())
+        }
+        Subject::Calls(name) => Goal::Calls(symbols.functions(name)?),
+        Subject::Traps if options.only_exceptions => Goal::Exceptions,
+        Subject::Traps => Goal::Traps,
+        Subject::Console(_) => bail!("a console search needs no observer"),
+        &Subject::Accesses { ref memory, is_write, is_physical, value } => {
+            if is_physical && matches!(memory.base, MemoryBase::Symbol(_)) {
+                bail!(QueryError::Invalid(format!(
+                    "--physical needs an address, because {memory} has a virtual one"
+                )));
+            }
+            let (address, bytes) = symbols.resolve(memory)?;
+            notes.extend(symbols.note_on(memory));
+            let qemu = manifest.qemu();
+            if qemu.is_some_and(|spec| {
+                ["7.", "8.", "9.0", "9.1"].iter().any(|old| spec.version.starts_with(old))
+            }) && value.is_some()
+            {
+                notes.push(
+                    "this QEMU does not show the values of device registers, so --value matches only memory"
+                        .into(),
+                );
+            }
+            let clips = bytes.is_some();
+            let bytes = bytes.unwrap_or(1).max(1);
+            let filter = AccessFilter { address, bytes, clips, is_write, is_physical, value };
+            notes.extend(blind_spot(manifest, &filter).map(String::from));
+            Goal::Accesses(filter)
+        }
+    };
+    Ok(Resolved { goal, notes, frames, plan: None })
+}
+
+fn add_plan(
+    resolved: &mut Resolved,
+    manifest: &Manifest,
+    subject: &Subject,
+    request: &ValueRequest,
+    symbols: &Arc<GuestSymbols>,
+) -> Result<()> {
+    let Some(architecture) = architecture(manifest).filter(|_| !symbols.table.is_big_endian()) else {
+        if *request == ValueRequest::default() {
+            return Ok(());
+        }
+        bail!(QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into()));
+    };
+    let plan = Plan::new(symbols, architecture, &resolved.goal, line(subject), request)?;
+    resolved.notes.extend(plan.notes.clone());
+    // A summary can answer for a function without arguments and result.
+    resolved.plan = (*request != ValueRequest::default() || plan.has_values()).then(|| plan.into());
+    if has_trustzone(manifest) {
+        resolved
+            .notes
+            .push("on this board, Heddle cannot read most RAM, so values in memory are <unmapped>".into());
+    }
+    if line(subject).is_some() && manifest.qemu().is_some_and(|spec| spec.version.starts_with("8.")) {
+        resolved.notes.push("QEMU 8 shows no registers at most lines, so local variables are <unavailable>; record with QEMU 7.2 or 9.2 and later".into());
+    }
+    Ok(())
+}
+
+fn has_trustzone(manifest: &Manifest) -> bool {
+    manifest
+        .qemu()
+        .is_some_and(|spec| TRUSTZONE_BOARDS.iter().any(|board| spec.machine_type.starts_with(board)))
+}
+
+/// Describes the accesses that a search cannot see.
+fn blind_spot(manifest: &Manifest, filter: &AccessFilter) -> Option<&'static str> {
+    if !filter.is_write {
+        return Some("the reads of devices (DMA) are not listed");
+    }
+    if filter.bytes > SHADOW_BYTES_MAX && (manifest.qemu().is_some() || !filter.is_physical) {
+        return Some(
+            "for a range of more than 1 MiB, only the CPU's ordinary stores are listed, and not DMA or trap frames",
+        );
+    }
+    if has_trustzone(manifest) {
+        return Some(
+            "on this board, only the CPU's ordinary stores are listed, and not DMA or exception frames",
+        );
+    }
+    let is_riscv = matches!(instruction_set(manifest), InstructionSet::Riscv32 | InstructionSet::Riscv64);
+    let is_identity = is_cortex_m(manifest.qemu()?) || (is_riscv && RISCV_RAM.contains(&filter.address));
+    (!filter.is_physical && !is_identity && !can_translate(manifest)).then_some(
+        "this QEMU cannot follow a virtual address, so only the CPU's ordinary stores are listed; use --physical to \
+         see DMA too",
+    )
+}

@@ -1,0 +1,57 @@
+//! Completes the hits of a search with values: waits for the calls that return in later spans, and reads the results.
+
+use super::describe::Describer;
+use super::observation::{job, probe};
+use crate::backend::Recording;
+use crate::bounds::growing_spans_after;
+use crate::control::Control;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::hits::Window;
+use crate::observe::job::Goal;
+use crate::probe::Probe;
+use anyhow::{Context, Result};
+use heddle_proto::query::{Answer, HITS_PER_ANSWER};
+use heddle_proto::{Verdict, v1};
+
+/// Replays the spans after `bounds` until the wanted calls have returned. Adds their verdicts to `verdicts`.
+pub(super) async fn await_results(
+    recording: &Recording,
+    bounds: &v1::SpanBounds,
+    mut state: Probe,
+    verdicts: &mut Vec<Verdict>,
+    control: &Control,
+) -> Result<Probe> {
+    for bounds in growing_spans_after(&recording.row, bounds) {
+        if !state.needs_next_span() {
+            break;
+        }
+        let job = job(Goal::Points(vec![]), Window::ALL, &GuestSymbols::default());
+        let (observed, continued) = probe(recording, bounds, job, Some(state), control.clone()).await?;
+        verdicts.push(observed.verdict);
+        state = continued.context("the emulator returned no values")?;
+    }
+    Ok(state)
+}
+
+/// Returns the notes and the hits of a probe.
+pub(super) fn answers(
+    probe: Probe,
+    window: Window,
+    mut describer: Describer,
+) -> Result<impl Iterator<Item = Result<Answer>>> {
+    let (store, notes) = probe.finish()?;
+    let mut hits = store
+        .into_hits(window)
+        .map(move |stored| {
+            let (raw, values) = stored?;
+            let mut hit = describer.describe(raw);
+            values.attach(&mut hit);
+            Ok(hit)
+        })
+        .peekable();
+    let batches = std::iter::from_fn(move || {
+        hits.peek()?;
+        Some(hits.by_ref().take(HITS_PER_ANSWER).collect::<Result<_>>().map(Answer::Hits))
+    });
+    Ok(notes.into_iter().map(Answer::Note).map(Ok).chain(batches))
+}

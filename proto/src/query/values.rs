@@ -1,0 +1,59 @@
+//! The values that a search prints with each hit, and the conditions that select the hits.
+
+use super::{Frame, Hit};
+use serde::{Deserialize, Serialize};
+
+/// The expressions to evaluate at each hit of a search.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ValueRequest {
+    /// Lists of expressions, separated by commas. The default is the arguments or variables of a call or a line.
+    pub print: Option<Vec<String>>,
+    /// The conditions that must all hold.
+    pub conditions: Vec<String>,
+    /// Whether to unwind the stack.
+    pub backtrace: bool,
+    /// Makes [`Subject::Calls`](super::Subject::Calls) name Linux's system calls, separated by commas. An empty name
+    /// selects all of them.
+    pub syscalls: bool,
+}
+
+impl ValueRequest {
+    /// Returns whether a hit may have to wait until its call has returned.
+    pub fn may_need_results(&self) -> bool {
+        let mut expressions = self.print.iter().flatten().chain(&self.conditions);
+        self.print.is_none() || expressions.any(|text| text.contains("retval"))
+    }
+}
+
+/// The answer to a [`ValueRequest`] for one hit. It travels as JSON in [`Hit::text`], because a new field would break
+/// programs that construct a [`Hit`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct HitValues {
+    /// The text of each expression, and its formatted value.
+    pub values: Vec<(String, String)>,
+    /// The stack, innermost frame first.
+    pub backtrace: Vec<Frame>,
+    /// The name of the system call.
+    pub syscall: Option<String>,
+    /// The hit's own text.
+    text: Option<String>,
+}
+
+impl HitValues {
+    /// Stores the values in a hit.
+    pub fn attach(self, hit: &mut Hit) {
+        let whole = HitValues { text: hit.text.take(), ..self };
+        hit.text = Some(serde_json::to_string(&whole).expect("the values have only string keys"));
+    }
+
+    /// Removes the values from a hit of a search with a [`ValueRequest`]. A node of release 0.6.0 sends none.
+    pub fn detach(hit: &mut Hit) -> Option<HitValues> {
+        let mut values: HitValues = serde_json::from_str(hit.text.as_ref()?).ok()?;
+        hit.text = values.text.take();
+        Some(values)
+    }
+}
