@@ -9,6 +9,7 @@ mod seeks;
 mod symbols;
 mod turns;
 mod unseen_writes;
+mod values;
 
 use crate::queries::number;
 use heddle_tests::gdb::Session;

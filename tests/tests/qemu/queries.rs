@@ -3,6 +3,7 @@
 mod bare_metal;
 mod linux;
 mod plugins;
+mod syscalls;
 
 use heddle_tests::{CommandOutput, Embedded, run};
 use serde_json::Value;

@@ -43,7 +43,8 @@ fn question(rng: &mut ChaCha8Rng, end: u64) -> String {
         0 => return format!("state guest --at f{} --memory {variable}", rng.gen_range(0..FUNCTIONS)),
         1 => format!("reads {variable}"),
         2 => format!("calls {}", ["never", "spin"].choose(rng).unwrap()),
-        3..6 => format!("calls f{}", rng.gen_range(0..FUNCTIONS)),
+        3 => format!("calls f{}", rng.gen_range(0..FUNCTIONS)),
+        4..6 => format!("calls f{} --no-values", rng.gen_range(0..FUNCTIONS)),
         _ => format!("writes {variable}"),
     };
     let limit = ["", "--first", "--last", "--last", "--last --limit 2"].choose(rng).unwrap();

@@ -1,0 +1,91 @@
+//! Compares the system calls that a query lists with those that strace prints in the guest. Linux runs with KASLR, and
+//! without a symbol file.
+
+use super::hits;
+use heddle_tests::{Embedded, is_installed, leave_out, root, run, skip};
+use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
+
+/// Appends strace, its libraries and an init program to the initramfs in `$0`.
+const BUILD_INITRD: &str = r#"set -e; mkdir root; cd root
+cp --parents -L /usr/bin/strace $(ldd /usr/bin/strace | grep -o '/[^ ]*') .
+printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin' \
+    '/usr/bin/strace -f -e raw=all -o /trace /bin/ls -l /modules /missing' 'sed s/^/@/ /trace' 'poweroff -f' > traced
+chmod +x traced; (cat "$0"; find . | cpio --quiet -o -H newc) > ../initrd"#;
+const APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/traced";
+
+#[test]
+fn system_calls_agree_with_strace() {
+    check("qemu-system-x86_64".as_ref());
+}
+
+#[test]
+fn system_calls_agree_with_strace_on_qemu_10() {
+    if std::env::var_os("HEDDLE_FULL").is_none() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    check(&root().join("target/qemu10/qemu-system-x86_64"));
+}
+
+fn check(qemu: &Path) {
+    if !is_installed("strace") {
+        return skip("strace is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let guests = root().join("target/guests");
+    run(Command::new("sh").args(["-c", BUILD_INITRD]).arg(guests.join("initrd")).current_dir(&dir), b"")
+        .expect(0);
+    let embedded = Embedded::default();
+    let heddle = |line: &str| {
+        let mut command = embedded.command();
+        command
+            .env("PATH", format!("{}:{}", qemu.parent().unwrap().display(), std::env::var("PATH").unwrap()));
+        command.current_dir(&dir).args(line.split(' '));
+        command
+    };
+    let mut record = heddle("record qemu --name boot --snapshot-every 100000000 --");
+    record.arg(qemu).args("-m 256 -nographic -no-reboot -nic none -initrd initrd -kernel".split(' '));
+    let console = run(record.arg(guests.join("vmlinuz")).args(["-append", APPEND]), b"").expect(0).out;
+    let query = |question: &str| {
+        hits(run(&mut heddle(&format!("query boot {question} --after end-300M -o json")), b""))
+    };
+
+    // The first line is the `execve`, which the process makes under its old name.
+    let traced =
+        Vec::from_iter(console.lines().filter_map(|line| line.strip_prefix('@')?.split_once(" = ")).skip(1));
+    let question = "syscalls --process ls --print pid,$arg0,$arg1,$arg2,$arg3,$arg4,$arg5,retval,hex(retval)";
+    let listed = query(question);
+    assert!(traced.len() > 20 && traced.len() == listed.len(), "{listed:?}\n{console}");
+    for ((call, result), hit) in traced.iter().zip(&listed) {
+        let values = &hit["values"];
+        let raw = |value: &Value| value.as_str().unwrap().replace("0x0", "0");
+        let mut expected = vec![values["pid"].to_string(), raw(&hit["text"])];
+        expected.extend((0..6).map(|index| raw(&values[format!("$arg{index}")])));
+        let words = Vec::from_iter(call.split([' ', '(', ',', ')']).filter(|word| !word.is_empty()));
+        assert_eq!(words, expected[..words.len()]);
+        match values["retval"].as_i64() {
+            Some(error @ ..0) => {
+                let message = std::io::Error::from_raw_os_error(-error as i32).to_string();
+                assert!(result.contains(message.split(" (").next().unwrap()), "{result}: {hit}");
+            }
+            _ => assert_eq!(result.trim(), raw(&values["hex(retval)"]).replace("<no return>", "?"), "{hit}"),
+        }
+    }
+
+    // The path is a constant of the program, whose page may be absent when the call starts.
+    let pid = &listed[0]["values"]["pid"];
+    let opens = query(
+        "calls do_sys_openat2 --print comm,pid,dfd,how->flags&3,retval --if filename==\"/etc/passwd\" --first",
+    );
+    assert_eq!(
+        opens[0]["values"],
+        json!({"comm": "ls", "pid": pid, "dfd": -100, "how->flags&3": 0, "retval": -2})
+    );
+    let failed = query("syscalls --if filename==\"/missing\"");
+    assert_eq!(
+        (&failed[0]["text"], &failed[0]["values"]["retval"]),
+        (&json!("newfstatat"), &json!(-2)),
+        "{failed:?}"
+    );
+}
