@@ -55,6 +55,7 @@ struct CommandCosts {
     query: Cost,
     query_on_one_slot: Cost,
     profile: Cost,
+    syscalls: Cost,
 }
 
 /// Runs the query benchmark.
@@ -145,6 +146,7 @@ impl Bench<'_> {
         let peer = "a plain replay";
         row("write query, all CPU", peer, "CPU s", "<= 1.5", |run| (run.query.cpu, run.replay.cpu));
         row("profile, all CPU", peer, "CPU s", "<= 2", |run| (run.profile.cpu, run.replay.cpu));
+        row("system calls, all CPU", peer, "CPU s", "<= 2", |run| (run.syscalls.cpu, run.replay.cpu));
         row("write query on one slot", "two slots", "s", ">= 1.6", |run| {
             (run.query_on_one_slot.wall, run.query.wall)
         });
@@ -160,7 +162,9 @@ impl Bench<'_> {
             run.query = self.repeat_writes(self.two_slots, hits).await?;
             run.replay = self.replay("replay").await?;
             run.profile = self.replay("profile").await?;
+            run.syscalls = self.syscalls().await?;
         } else {
+            run.syscalls = self.syscalls().await?;
             run.profile = self.replay("profile").await?;
             run.replay = self.replay("replay").await?;
             run.query = self.repeat_writes(self.two_slots, hits).await?;
@@ -197,6 +201,11 @@ impl Bench<'_> {
     /// Replays the recording on two slots with `subcommand`, which is `replay` or `profile`.
     async fn replay(&self, subcommand: &str) -> Result<Cost> {
         Ok(run_in_spans(self.two_slots, &[subcommand, self.emulator]).await?.0)
+    }
+
+    /// Lists all system calls with their arguments and results, in the spans that the coordinator chooses.
+    async fn syscalls(&self) -> Result<Cost> {
+        Ok(run_on_cluster(heddle(self.two_slots).args(["query", self.emulator, "syscalls"])).await?.0)
     }
 
     /// Lists the writes to the variable, and fails if there are none.

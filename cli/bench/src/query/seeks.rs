@@ -35,7 +35,7 @@ impl Seeks<'_> {
         let end = self.state("boot", "end-10")?;
         let mut pairs = vec![];
         for _ in 0..self.runs {
-            let query = self.seconds(&["query", "boot", "calls", FUNCTION, "--last"]).await?;
+            let query = self.seconds(&["query", "boot", "calls", FUNCTION, "--last", "--no-values"]).await?;
             let session = Session::start(self.cluster, "boot", end.icount)?;
             let stops =
                 session.stops(&format!("break *{}", call.pc), &["echo", "reverse-continue"], "$pc")?;
