@@ -366,11 +366,12 @@ impl Blocks {
 
     #[inline(never)]
     fn enter(&mut self, pc: u64, function: u64) {
+        let is_handler = self.cursor.exit == Exit::Trap;
         let related = self.cursor.call_site(self.current.end);
         if !self.tree.enter(&mut self.cursor, pc, function, self.icount) || function == NO_FUNCTION {
             return;
         }
-        let call = || RawHit { related, ..RawHit::new(Kind::Call, self.icount, running(), pc) };
+        let call = || RawHit { related, is_handler, ..RawHit::new(Kind::Call, self.icount, running(), pc) };
         if let Some(calls) = &mut self.calls {
             calls.push(function, call());
         }

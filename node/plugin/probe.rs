@@ -63,11 +63,11 @@ pub fn write_hits(bytes: &[u8]) {
 }
 
 /// Passes a hit to the node, if there is a probe. The node applies the exact window, because an early hit may still move.
+/// While it waits for a return, it needs every call, to notice that a frame has been reused.
 pub fn report(reason: Reason, hit: RawHit) {
-    if let Some(probe) = state()
-        && probe.wants_hits
-        && (probe.window.from.saturating_sub(1)..=probe.window.before).contains(&hit.icount)
-    {
+    let Some(probe) = state() else { return };
+    let is_near_window = (probe.window.from.saturating_sub(1)..=probe.window.before).contains(&hit.icount);
+    if (probe.wants_hits && is_near_window) || !probe.watches.is_empty() {
         probe.stop(reason, hit);
     }
 }

@@ -3,11 +3,13 @@
 //! A hit that needs the result of its call stays *open* until a CPU reaches the call's return address with the caller's
 //! stack pointer. That may happen in a later span, whose replay then continues with the same probe.
 
+mod address_space;
 pub mod plan;
 pub mod store;
 
 use crate::error::QueryError;
 use crate::observe::hits::{Kind, RawHit, Window};
+use address_space::{AddressSpace, KernelOnly};
 use anyhow::{Result, bail};
 use heddle_proto::query::Frame;
 use heddle_proto::query::values::HitValues;
@@ -19,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Store;
 
-/// The maximum number of open calls. The search fails if there are more.
+/// The maximum number of open calls. Further calls get no result.
 const OPEN_CALLS_MAX: usize = 100_000;
 /// The maximum number of changes without an exact position that are kept for another replay.
 const LATE_WRITES_MAX: usize = 1_000_000;
@@ -47,8 +49,8 @@ pub struct Capture {
     backtrace: Vec<Frame>,
     /// The return to wait for.
     awaited: Option<ReturnPoint>,
-    /// Linux's address space, if there is a return to wait for.
-    address_space: Option<i128>,
+    /// The address space, if there is a return to wait for.
+    address_space: AddressSpace,
 }
 
 #[derive(Clone)]
@@ -84,9 +86,28 @@ impl Probe {
         self.store.failure().is_none() && (self.window.keeps_last || self.store.certain() < self.window.limit)
     }
 
+    /// Ignores all further hits, because they belong to another span. They can still show that a call was abandoned.
+    pub fn end_window(&mut self) {
+        self.window.before = 0;
+    }
+
     /// Evaluates the expressions at a hit. Returns `None` if the hit is not wanted. [`Probe::add`] must follow.
-    pub fn capture(&self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
-        let site = self.plan.site(hit).filter(|_| self.wants_hits())?.clone();
+    pub fn capture(&mut self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
+        let site = self.plan.site(hit)?.clone();
+        let return_point = |guest: &mut dyn Guest| {
+            (!hit.is_handler).then(|| ReturnPoint::of_call(guest, site.architecture))?
+        };
+        // A new frame shows that earlier calls in its place were abandoned. After a tail call, they all return together.
+        if !self.open.is_empty()
+            && let Some(point) = return_point(guest).filter(|point| self.open.contains_key(point))
+            && (hit.related == point.pc || site.syscall.is_some())
+        {
+            for abandoned in self.take_open(point, AddressSpace::of(guest, site.architecture)) {
+                self.close(abandoned, Err(Missing::NoReturn));
+            }
+        }
+        // An early hit may yet move back by one instruction.
+        (self.wants_hits() && (self.window.from..=self.window.before).contains(&hit.icount)).then_some(())?;
         let mut conditions = vec![];
         for condition in site.conditions.iter().map(|condition| condition.capture(guest)) {
             match condition.early_truth() {
@@ -94,7 +115,7 @@ impl Probe {
                 Err(_) => conditions.push(condition),
             }
         }
-        let may_page_in = self.plan.has_calls && self.plan.address_space.is_some();
+        let may_page_in = self.plan.has_calls && self.plan.symbols.table.has_running_linux();
         let must_wait = |rest: &Expression, guest: &mut dyn Guest| {
             rest.uses_result() || (may_page_in && rest.lacks_page(guest))
         };
@@ -107,8 +128,12 @@ impl Probe {
             || conditions.iter().any(|condition| must_wait(condition, guest));
         Some(Capture {
             backtrace: self.backtrace(hit, site.architecture, guest),
-            awaited: waits.then(|| ReturnPoint::of_call(guest, site.architecture)).flatten(),
-            address_space: waits.then(|| self.address_space(guest)).flatten(),
+            awaited: waits.then(|| return_point(guest)).flatten(),
+            address_space: if waits {
+                AddressSpace::of(guest, site.architecture)
+            } else {
+                AddressSpace::default()
+            },
             site,
             conditions,
             values,
@@ -123,23 +148,12 @@ impl Probe {
         }
         let capture = capture?;
         let call = OpenCall { slot: self.store.reserve(capture.conditions.is_empty())?, hit, capture };
-        let Some(point) = call.capture.awaited else {
+        let Some(point) = call.capture.awaited.filter(|_| self.open_count < OPEN_CALLS_MAX) else {
             self.close(call, Err(Missing::Unavailable));
             return None;
         };
-        // A new frame shows that earlier calls in its place were abandoned. After a tail call, they all return together.
-        if hit.related == point.pc || call.capture.site.syscall.is_some() {
-            for abandoned in self.take_open(point, call.capture.address_space) {
-                self.close(abandoned, Err(Missing::NoReturn));
-            }
-        }
         self.open.entry(point).or_default().push(call);
         self.open_count += 1;
-        if self.open_count > OPEN_CALLS_MAX {
-            self.store.fail(format!(
-                "more than {OPEN_CALLS_MAX} calls have not returned; use --print without retval"
-            ));
-        }
         Some(point)
     }
 
@@ -150,9 +164,9 @@ impl Probe {
             pc,
             sp: guest.register(architecture, Register::Dwarf(architecture.stack_pointer()))?,
         };
-        let address_space = self.open.contains_key(&point).then(|| self.address_space(guest))?;
+        let address_space = self.open.contains_key(&point).then(|| AddressSpace::of(guest, architecture))?;
         for call in self.take_open(point, address_space) {
-            match call.capture.address_space == address_space {
+            match call.capture.address_space.root == address_space.root || pc >> 63 == 0 {
                 true => self.close(call, Ok(guest)),
                 false => self.close(call, Ok(&mut KernelOnly(guest))),
             }
@@ -200,8 +214,10 @@ impl Probe {
     }
 
     /// Removes the calls that return at `point`. Processes can have their stacks at the same address.
-    fn take_open(&mut self, point: ReturnPoint, address_space: Option<i128>) -> Vec<OpenCall> {
-        let is_own = |call: &OpenCall| point.pc >> 63 == 1 || call.capture.address_space == address_space;
+    fn take_open(&mut self, point: ReturnPoint, address_space: AddressSpace) -> Vec<OpenCall> {
+        let is_own = |call: &OpenCall| {
+            !address_space.is_in_user_mode || call.capture.address_space.root == address_space.root
+        };
         let (own, others): (Vec<_>, Vec<_>) =
             self.open.remove(&point).into_iter().flatten().partition(is_own);
         self.open.extend((!others.is_empty()).then_some((point, others)));
@@ -242,10 +258,6 @@ impl Probe {
         self.store.fill(slot, hit, &values);
     }
 
-    fn address_space(&self, guest: &mut dyn Guest) -> Option<i128> {
-        self.plan.address_space.as_ref()?.integer(guest).ok()
-    }
-
     fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> Vec<Frame> {
         if !self.plan.has_backtraces
             || !matches!(hit.kind, Kind::Call | Kind::Point | Kind::Read | Kind::Write)
@@ -264,22 +276,5 @@ impl Probe {
             crate::observe::backtrace(&self.plan.symbols.table, cpu, |address, out| guest.read(address, out));
         found.frames.truncate(found.handler.unwrap_or(usize::MAX));
         found.frames
-    }
-}
-
-/// A guest whose call has replaced the process's memory, as `execve` does, so that its arguments point to nothing.
-struct KernelOnly<'a>(&'a mut dyn Guest);
-
-impl Guest for KernelOnly<'_> {
-    fn cpu(&self) -> u8 {
-        self.0.cpu()
-    }
-
-    fn register(&mut self, architecture: Architecture, register: Register) -> Option<u64> {
-        self.0.register(architecture, register)
-    }
-
-    fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()> {
-        (address >> 63 == 1).then(|| self.0.read(address, out))?
     }
 }

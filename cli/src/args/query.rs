@@ -65,15 +65,15 @@ pub struct Query {
     ///
     /// The default is the arguments and the result of a call, or the variables at a line. On Linux, `comm` and `pid`
     /// name the current process.
-    #[arg(long, value_name = "EXPRESSIONS", help_heading = VALUES)]
+    #[arg(long, value_name = "EXPRESSIONS", allow_hyphen_values = true, help_heading = VALUES)]
     pub print: Vec<String>,
     /// List only the hits at which this C expression is true, such as 'retval < 0' (repeatable).
-    #[arg(long = "if", id = "if", value_name = "CONDITION", help_heading = VALUES)]
+    #[arg(long = "if", id = "if", value_name = "CONDITION", allow_hyphen_values = true, help_heading = VALUES)]
     pub conditions: Vec<String>,
-    /// List only the hits in the Linux process with this name or process id.
+    /// List only the hits in the Linux process with this name or process id, or in the threads with this name.
     #[arg(long, value_name = "PROCESS", help_heading = VALUES)]
     pub process: Option<String>,
-    /// Print the stack with each hit.
+    /// Print the stack with each hit, except for `traps`.
     #[arg(long, help_heading = VALUES)]
     pub backtrace: bool,
     /// Print no arguments, results or variables, which is faster.

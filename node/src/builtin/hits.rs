@@ -3,7 +3,8 @@
 use crate::observe::hits::{HitLog, Kind, RawHit, Window};
 use crate::probe::Probe;
 use heddle_replay_engine::machine::{Machine, MemoryView};
-use heddle_symbols::{Architecture, Guest, Register};
+use heddle_symbols::{Architecture, Guest, NoGuest, Register};
+use std::collections::BTreeSet;
 
 pub(super) type HitWriter = Box<dyn FnMut(&[u8]) + Send>;
 
@@ -11,7 +12,6 @@ pub(super) type HitWriter = Box<dyn FnMut(&[u8]) + Send>;
 pub(super) struct Hits {
     pub(super) log: HitLog<HitWriter>,
     pub(super) probe: Option<Probe>,
-    window: Window,
 }
 
 /// A hart, as a probe sees it.
@@ -27,12 +27,22 @@ pub(super) fn hit_at(machine: &Machine, kind: Kind) -> RawHit {
 
 impl Hits {
     pub(super) fn new(window: Window, write: HitWriter, probe: Option<Probe>) -> Hits {
-        Hits { log: HitLog::new(window, write), probe, window }
+        Hits { log: HitLog::new(window, write), probe }
+    }
+
+    /// Returns the addresses of the hits, together with those at which calls from an earlier span will return.
+    pub(super) fn breakpoints(&self, addresses: &[u64]) -> BTreeSet<u64> {
+        self.probe
+            .iter()
+            .flat_map(Probe::awaited)
+            .map(|point| point.pc)
+            .chain(addresses.iter().copied())
+            .collect()
     }
 
     /// Adds a hit. Returns the address at which the probe needs a call of [`Hits::arrive`], if there is one.
     pub(super) fn push(&mut self, machine: &Machine, hit: RawHit) -> Option<u64> {
-        let Some(probe) = self.probe.as_mut().filter(|_| self.window.contains(hit.icount)) else {
+        let Some(probe) = &mut self.probe else {
             self.log.push(hit);
             return None;
         };
@@ -44,7 +54,10 @@ impl Hits {
     /// Adds a hit at an instruction that the machine has already passed.
     pub(super) fn push_past(&mut self, hit: RawHit) {
         match &mut self.probe {
-            Some(probe) => _ = probe.add(hit, probe.capture(&hit, &mut heddle_symbols::NoGuest)),
+            Some(probe) => {
+                let capture = probe.capture(&hit, &mut NoGuest);
+                probe.add(hit, capture);
+            }
             None => self.log.push(hit),
         }
     }
@@ -75,7 +88,10 @@ impl Guest for Hart<'_> {
         let hart = self.view.hart();
         match register {
             Register::Dwarf(number) => hart.x[..32].iter().chain(&hart.f).nth(number.into()).copied(),
-            Register::System(name) => (name == "sscratch").then_some(hart.sscratch),
+            Register::System("sscratch") => Some(hart.sscratch),
+            Register::System("satp") => Some(hart.satp),
+            Register::System("priv") => Some(hart.mode as u64),
+            Register::System(_) => None,
         }
     }
 

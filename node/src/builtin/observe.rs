@@ -90,9 +90,7 @@ fn run(
         }),
         Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job.clone(), machine, hits)),
         Goal::Points(ref points) => {
-            let returns = hits.probe.iter().flat_map(Probe::awaited).map(|point| point.pc);
-            let breakpoints = points.iter().copied().chain(returns).collect();
-            machine.attach(PointFinder { job: job.clone(), hits, breakpoints });
+            machine.attach(PointFinder { job: job.clone(), breakpoints: hits.breakpoints(points), hits })
         }
         Goal::Races => {
             // Native code would return to the interpreter for every access.

@@ -101,15 +101,15 @@ impl Profiler {
     /// Moves a cursor to the block of `function` that `call` describes. Returns `call` if it is a wanted one.
     #[inline(always)]
     fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) -> Option<RawHit> {
-        let related = cursor.call_site(call.related);
+        let call =
+            RawHit { is_handler: cursor.exit == Exit::Trap, related: cursor.call_site(call.related), ..call };
         if !self.tree.enter(cursor, call.pc, function, call.icount) || function == NO_FUNCTION {
             return None;
         }
         if let Some(calls) = &mut self.calls {
-            calls.push(function, RawHit { related, ..call });
+            calls.push(function, call);
         }
-        matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function))
-            .then_some(RawHit { related, ..call })
+        matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)).then_some(call)
     }
 
     fn evict(&mut self, slot: usize) {
@@ -177,7 +177,7 @@ impl Observer for Profiler {
             Goal::Calls(functions) if self.hits.probe.is_some() => &functions[..],
             _ => &[],
         };
-        Interest { blocks: true, breakpoints: breakpoints.iter().copied().collect(), ..Interest::default() }
+        Interest { blocks: true, breakpoints: self.hits.breakpoints(breakpoints), ..Interest::default() }
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {

@@ -53,6 +53,8 @@ pub struct RawHit {
     pub address: u64,
     /// Whether a trap has an address, which may be 0.
     pub has_address: bool,
+    /// Whether a trap has entered the function of a call, which then has no return address.
+    pub is_handler: bool,
     /// The size of an access, or a further number that describes the cause of a trap.
     pub bytes: u32,
     /// The value of an access of at most 8 bytes, or the cause of a trap, if the emulator provides it.
@@ -67,7 +69,18 @@ impl RawHit {
 
     /// Creates a hit without details.
     pub fn new(kind: Kind, icount: u64, cpu: u8, pc: u64) -> RawHit {
-        RawHit { kind, icount, cpu, pc, related: 0, address: 0, has_address: false, bytes: 0, value: None }
+        RawHit {
+            kind,
+            icount,
+            cpu,
+            pc,
+            related: 0,
+            address: 0,
+            has_address: false,
+            is_handler: false,
+            bytes: 0,
+            value: None,
+        }
     }
 
     /// Encodes the hit as words.
@@ -76,7 +89,7 @@ impl RawHit {
             self.kind as u8,
             self.cpu,
             self.value.is_some().into(),
-            self.has_address.into(),
+            u8::from(self.has_address) | u8::from(self.is_handler) << 1,
         ]);
         let sizes = u64::from(self.bytes) << 32 | u64::from(small);
         [sizes, self.icount, self.pc, self.related, self.address, self.value.unwrap_or(0)]
@@ -115,7 +128,8 @@ impl RawHit {
             pc,
             related,
             address,
-            has_address: bytes[3] != 0,
+            has_address: bytes[3] & 1 != 0,
+            is_handler: bytes[3] & 2 != 0,
             bytes: (sizes >> 32) as u32,
             value,
         })

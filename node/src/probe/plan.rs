@@ -20,8 +20,6 @@ pub struct Plan {
     /// Whether the sites are the first instructions of functions.
     pub(super) has_calls: bool,
     pub(super) has_backtraces: bool,
-    /// The value that identifies the memory of Linux's current process.
-    pub(super) address_space: Option<Expression>,
     /// The limits of the answer that the user should know about.
     pub notes: Vec<String>,
 }
@@ -82,6 +80,13 @@ impl Plan {
             )));
         }
         let mut notes = vec![];
+        if symbols.table.has_running_linux()
+            && drafts.iter().any(|draft| draft.pc.is_some_and(|pc| pc >> 63 == 0))
+        {
+            notes.push(
+                "other programs with code at the same address have hits too; --process selects one".into(),
+            );
+        }
         let missing = || Expression::missing(Missing::Unavailable);
         for text in &request.conditions {
             let mut parsed = parse_everywhere(&drafts, text, Scope::parse_condition)?.into_iter();
@@ -108,7 +113,6 @@ impl Plan {
             sites: drafts.into_iter().map(|draft| (draft.pc, Arc::new(draft.site))).collect(),
             has_calls: matches!(goal, Goal::Calls(_)) || request.syscalls,
             has_backtraces: request.backtrace,
-            address_space: Scope::anywhere(globals).parse_condition("$current->mm").ok(),
             notes,
         })
     }
@@ -146,8 +150,9 @@ fn parse_everywhere<'a>(
     let best = parsed
         .iter()
         .take(own)
-        .min_by_key(|one| one.as_ref().err().map(|error| matches!(error, ExpressionError::OtherArgument(_))));
+        .min_by_key(|one| one.as_ref().err().map(|error| matches!(error, ExpressionError::OtherArgument)));
     match best {
+        Some(Err(error @ ExpressionError::NoProcesses)) => Err(QueryError::Invalid(error.to_string())),
         Some(Err(error)) => Err(QueryError::Invalid(format!("cannot evaluate `{text}`: {error}"))),
         _ => Ok(parsed.into_iter().map(Result::ok).collect()),
     }

@@ -133,6 +133,9 @@ impl Stopped<'_> {
 impl paging::Mmu for Stopped<'_> {
     fn system_register(&mut self, name: &'static str) -> Option<u64> {
         let read = || match name {
+            "cs" | "cr3" if self.target.architecture != X86_64 => None,
+            "cs" => self.numbered(18),
+            "cr3" => self.numbered(29),
             "gs_base" => self.numbered(25),
             "k_gs_base" => self.numbered(26),
             "xpsr" => self.target.is_cortex_m.then(|| self.numbered(25))?,

@@ -141,7 +141,9 @@ impl Searcher<'_> {
     async fn evaluate(&self, bounds: v1::SpanBounds, window: Window, plan: Arc<Plan>) -> Result<Found> {
         let mut found = self.replay(&bounds, window, Some(&plan)).await?;
         let Some(probe) = found.probe.take() else { return Ok(found) };
-        match values::await_results(self.recording, &bounds, probe, &mut found.verdicts, &self.control).await
+        let job = job(self.goal.clone(), Window { before: 0, ..window }, &self.symbols);
+        match values::await_results(self.recording, &bounds, job, probe, &mut found.verdicts, &self.control)
+            .await
         {
             // QEMU does not restore the state of every device from a snapshot.
             Err(error) if matches!(error.downcast_ref(), Some(QueryError::Diverged(_))) => {

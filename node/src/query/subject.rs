@@ -81,6 +81,11 @@ fn goal(
                     "the compiler has copied or split {name}, so one execution may have several hits"
                 ));
             }
+            if !code.has_instructions {
+                notes.push(format!(
+                    "{name} has no instruction of its own, so paths that skip it may have hits too"
+                ));
+            }
             frames = code.starts;
             Goal::Points(frames.iter().map(|frame| frame.pc.0).collect())
         }

@@ -13,7 +13,7 @@ use heddle_proto::run::slots;
 use heddle_proto::{Body, CheckpointKind, Hash};
 use heddle_store::StoreError;
 use heddle_symbols::{
-    Architecture, ElfError, ElfFile, Globals, Kallsyms, LookupError, Scope, SymbolKind, Symbols,
+    Architecture, ElfError, ElfFile, Expression, Globals, Kallsyms, LookupError, Scope, SymbolKind, Symbols,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -213,10 +213,16 @@ impl GuestSymbols {
         ))
     }
 
-    /// Returns a note if a variable has copies that [`GuestSymbols::resolve`] leaves out.
+    /// Returns a note if a variable has copies that [`GuestSymbols::resolve`] leaves out, or shares its bytes.
     pub fn note_on(&self, memory: &MemoryRef) -> Option<String> {
         let MemoryBase::Symbol(name) = &memory.base else { return None };
-        match &self.table.find_variable(name).ok()?[..] {
+        let Ok(found) = self.table.find_variable(name) else {
+            let note = format!(
+                "{name} is a bit field, so its bytes include its neighbours; --print and --if see the field itself"
+            );
+            return self.parse(name).ok()?.is_bit_field().then_some(note);
+        };
+        match &found[..] {
             [first, second, ..] => Some(format!(
                 "using the copy of {name} at {:#x}; its program also runs at another address, with the copy {:#x}:{}",
                 first.address, second.address, second.bytes
@@ -240,14 +246,16 @@ impl GuestSymbols {
         self.table.find_syscalls(&names).map_err(|error| self.explain(&error))
     }
 
-    /// Returns the address and the size of a field or an element, such as `table[2].count`.
-    fn part(&self, text: &str) -> Result<(u64, u64), QueryError> {
+    fn parse(&self, text: &str) -> Result<Expression, QueryError> {
         // Without an ELF file, the symbols are those of a 64-bit Linux, and no register is read here.
         let globals = Globals::new(&self.table, Architecture::X86_64);
         let parsed = Scope::anywhere(&globals).parse(text);
-        let parsed =
-            parsed.map_err(|error| QueryError::Invalid(format!("cannot evaluate `{text}`: {error}")))?;
-        let (address, bytes) = parsed.fixed_range().ok_or_else(|| {
+        parsed.map_err(|error| QueryError::Invalid(format!("cannot evaluate `{text}`: {error}")))
+    }
+
+    /// Returns the address and the size of a field or an element, such as `table[2].count`.
+    fn part(&self, text: &str) -> Result<(u64, u64), QueryError> {
+        let (address, bytes) = self.parse(text)?.fixed_range().ok_or_else(|| {
             QueryError::Invalid(format!(
                 "{text} is not at a fixed address; find its address with `heddle query` and --print '&{text}'"
             ))

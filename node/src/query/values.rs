@@ -1,13 +1,12 @@
 //! Completes the hits of a search with values: waits for the calls that return in later spans, and reads the results.
 
 use super::describe::Describer;
-use super::observation::{job, probe};
+use super::observation::probe;
 use crate::backend::Recording;
 use crate::bounds::growing_spans_after;
 use crate::control::Control;
-use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::Window;
-use crate::observe::job::Goal;
+use crate::observe::job::Job;
 use crate::probe::Probe;
 use anyhow::{Context, Result};
 use heddle_proto::query::{Answer, HITS_PER_ANSWER};
@@ -17,16 +16,18 @@ use heddle_proto::{Verdict, v1};
 pub(super) async fn await_results(
     recording: &Recording,
     bounds: &v1::SpanBounds,
+    job: Job,
     mut state: Probe,
     verdicts: &mut Vec<Verdict>,
     control: &Control,
 ) -> Result<Probe> {
+    state.end_window();
     for bounds in growing_spans_after(&recording.row, bounds) {
         if !state.needs_next_span() {
             break;
         }
-        let job = job(Goal::Points(vec![]), Window::ALL, &GuestSymbols::default());
-        let (observed, continued) = probe(recording, bounds, job, Some(state), control.clone()).await?;
+        let (observed, continued) =
+            probe(recording, bounds, job.clone(), Some(state), control.clone()).await?;
         verdicts.push(observed.verdict);
         state = continued.context("the emulator returned no values")?;
     }

@@ -65,7 +65,7 @@ pub struct Interest {
     pub instructions: bool,
     /// Whether to call [`Observer::blocks`]. Native code then lists its blocks.
     pub blocks: bool,
-    /// The virtual addresses at which to call [`Observer::breakpoint`]. The code in their pages is interpreted.
+    /// The virtual addresses at which to call [`Observer::breakpoint`]. The blocks that contain one are interpreted.
     pub breakpoints: BTreeSet<u64>,
     /// The memory for which to call [`Observer::access`]. Only accesses to its pages become slower.
     pub watches: Vec<Watch>,
@@ -118,10 +118,9 @@ impl Watch {
 }
 
 impl Interest {
-    /// Returns whether the page of `pc` has a breakpoint.
-    #[inline]
-    pub(super) fn breaks_in_page(&self, pc: u64) -> bool {
-        !self.breakpoints.is_empty() && self.breakpoints.range(pc & !0xfff..=pc | 0xfff).next().is_some()
+    /// Returns the offsets of the breakpoints in the page of `pc`, in ascending order.
+    pub(super) fn breakpoints_in_page(&self, pc: u64) -> impl Iterator<Item = u16> {
+        self.breakpoints.range(pc & !0xfff..=pc | 0xfff).map(|address| *address as u16 & 0xfff)
     }
 
     /// Returns whether the fast TLB's table for `access` must mark a page as watched. Native code also loads through
@@ -245,22 +244,16 @@ impl Machine {
         !stops
     }
 
-    /// Reports a breakpoint at the next instruction, if it has one. Returns the offset in the same page of the following
-    /// breakpoint, or `u16::MAX`.
-    pub(super) fn report_breakpoint(&mut self) -> u16 {
-        let pc = self.hart.pc;
+    /// Reports a breakpoint at the next instruction.
+    pub(super) fn report_breakpoint(&mut self) {
         let mut added = vec![];
-        if self.interest().breakpoints.contains(&pc) {
-            self.for_each_observer(|observer, machine| added.extend(observer.breakpoint(machine)));
-        }
+        self.for_each_observer(|observer, machine| added.extend(observer.breakpoint(machine)));
         for address in added {
-            // Native code enters another page only through the fast TLB.
+            // Native code enters another page only through the fast TLB, so the run loop sees that page first.
             if self.observers.interest.breakpoints.insert(address) {
                 self.fast_tlbs().for_each(|tlb| tlb.flush());
             }
         }
-        let next = self.interest().breakpoints.range(pc..=pc | 0xfff).find(|address| **address > pc);
-        next.map_or(u16::MAX, |address| *address as u16 & 0xfff)
     }
 
     pub(super) fn report_block(&mut self, icount: u64, block: ExecutedBlock) {

@@ -233,6 +233,6 @@ impl Btf {
             ty: self.convert(ty, 0, budget),
         };
         let fields = record.extra.as_chunks().0.iter().map(field).collect();
-        Some(Layout { bytes: record.size_or_type.into(), fields })
+        Some(Layout { bytes: record.size_or_type.into(), fields, is_aligned: false })
     }
 }

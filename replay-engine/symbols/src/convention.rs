@@ -71,7 +71,11 @@ impl ReturnPoint {
                 pc: Value::Memory(sp).unsigned(word, guest).ok()? as u64,
                 sp: sp.wrapping_add(word),
             },
-            _ => ReturnPoint { pc: read_register(guest, architecture, link).ok()? & !1, sp },
+            _ => match read_register(guest, architecture, link).ok()? {
+                // A handler on a Cortex-M returns to no address.
+                0xffff_ff00.. if architecture == Arm => return None,
+                address => ReturnPoint { pc: address & !1, sp },
+            },
         })
     }
 }
@@ -133,18 +137,21 @@ impl Convention {
         })
     }
 
-    /// Returns the alignment of a part of a structure, unless it is packed or may use floating-point registers.
+    /// Returns the alignment of a part of a structure, unless it is packed, is aligned or may use floating-point registers.
     fn alignment(self, ty: &Type, offset: u64, fields_left: &mut u64) -> Option<u64> {
         *fields_left = fields_left.checked_sub(1)?;
         match ty {
             Type::Float { .. } if self.float_bytes > 0 => None,
             Type::Array { element, .. } => self.alignment(element, offset, fields_left),
             Type::Struct(structure) => {
-                structure.layout.as_ref()?.fields.iter().try_fold(1, |largest, field| {
-                    let offset =
-                        if field.bits.is_some() { 0 } else { offset.wrapping_add(field.offset_bits / 8) };
-                    Some(self.alignment(&field.ty, offset, fields_left)?.max(largest))
-                })
+                structure.layout.as_ref().filter(|layout| !layout.is_aligned)?.fields.iter().try_fold(
+                    1,
+                    |largest, field| {
+                        let offset =
+                            if field.bits.is_some() { 0 } else { offset.wrapping_add(field.offset_bits / 8) };
+                        Some(self.alignment(&field.ty, offset, fields_left)?.max(largest))
+                    },
+                )
             }
             scalar => scalar.bytes().filter(|bytes| offset.checked_rem(*bytes) == Some(0)),
         }

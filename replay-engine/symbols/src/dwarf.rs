@@ -6,7 +6,7 @@ pub(crate) mod locations;
 mod types;
 
 use crate::discarded::Section;
-use crate::types::Namespace;
+use crate::types::{Namespace, Type};
 use gimli::{AttributeValue, DebugInfoOffset, DwAt, DwTag, Operation, Reader, UnitOffset};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -16,7 +16,8 @@ use std::sync::{Arc, OnceLock};
 const UNITS_CACHED_MAX: usize = 64;
 /// The maximum number of entries through which an entry inherits attributes.
 const ORIGINS_MAX: usize = 8;
-const NAME_BYTES_MAX: usize = 4096;
+const NAME_CHARS_MAX: usize = 256;
+const STRING_BYTES_MAX: usize = 4096;
 
 type Unit = gimli::Unit<Section>;
 
@@ -27,10 +28,12 @@ pub(crate) struct DebugInfo {
     starts: Vec<usize>,
     units: Mutex<HashMap<usize, Arc<Unit>>>,
     index: OnceLock<Index>,
+    /// The enumerations by their offsets. Many fields may share a large one.
+    enumerations: Mutex<HashMap<usize, Type>>,
 }
 
-/// The offset of the first definition with each key.
-pub(crate) type Index = HashMap<Key, usize>;
+/// The offset of the first definition with each key, or `None` if its unit has several values of that name.
+pub(crate) type Index = HashMap<Key, Option<usize>>;
 
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) enum Key {
@@ -50,7 +53,13 @@ pub(crate) struct Entry {
 
 impl DebugInfo {
     pub fn new(dwarf: Arc<gimli::Dwarf<Section>>, starts: Vec<usize>) -> Arc<DebugInfo> {
-        Arc::new(DebugInfo { dwarf, starts, units: Mutex::default(), index: OnceLock::new() })
+        Arc::new(DebugInfo {
+            dwarf,
+            starts,
+            units: Mutex::default(),
+            index: OnceLock::new(),
+            enumerations: Mutex::default(),
+        })
     }
 
     /// Looks up a definition in all units. The first call reads the whole file.
@@ -60,7 +69,7 @@ impl DebugInfo {
             self.roots().for_each(|root| root.add_to(&mut index));
             index
         });
-        self.entry(*index.get(key)?)
+        self.entry((*index.get(key)?)?)
     }
 
     /// Returns the entry at an offset in the section.
@@ -119,18 +128,18 @@ impl Entry {
             }
             let name = outer.is_none().then(|| entry.name()).flatten().map(|name| Key::Name(namespace, name));
             for key in name.into_iter().chain(entry.static_address().map(Key::Address)) {
-                index.entry(key).or_insert(if namespace == Namespace::Enumerator {
-                    enumeration
-                } else {
-                    entry.offset()
-                });
+                let is_value = matches!(key, Key::Name(Namespace::Variable | Namespace::Enumerator, _));
+                let own = if namespace == Namespace::Enumerator { enumeration } else { entry.offset() };
+                let is_duplicate =
+                    |first: &mut usize| is_value && (self.unit.header.offset().0..own).contains(first);
+                index.entry(key).or_insert(Some(own)).take_if(is_duplicate);
             }
         }
     }
 
     pub fn name(&self) -> Option<String> {
         let owner = self.owner_of(gimli::DW_AT_name)?;
-        owner.string(owner.raw.attr_value(gimli::DW_AT_name)?)
+        Some(owner.string(owner.raw.attr_value(gimli::DW_AT_name)?)?.chars().take(NAME_CHARS_MAX).collect())
     }
 
     /// Returns the offset in the section, which identifies the entry.
@@ -152,6 +161,17 @@ impl Entry {
 
     fn at(&self, offset: UnitOffset) -> Option<Entry> {
         Some(Entry { info: self.info.clone(), unit: self.unit.clone(), raw: self.unit.entry(offset).ok()? })
+    }
+
+    fn root(&self) -> Option<Entry> {
+        self.at(self.unit.header.root_offset())
+    }
+
+    /// Returns whether the entry's unit is optimized, if GCC has compiled it.
+    fn is_optimized_by_gcc(&self) -> Option<bool> {
+        let producer = self.string(self.root()?.raw.attr_value(gimli::DW_AT_producer)?)?;
+        let level = producer.strip_prefix("GNU ")?.split(' ').rfind(|word| word.starts_with("-O"));
+        Some(level.is_some_and(|level| level != "-O0"))
     }
 
     fn children(&self) -> impl Iterator<Item = Entry> {
@@ -199,7 +219,7 @@ impl Entry {
     fn string(&self, value: AttributeValue<Section>) -> Option<String> {
         let string = self.unit().attr_string(value).ok()?;
         let bytes = string.to_slice().ok()?;
-        Some(String::from_utf8_lossy(&bytes[..bytes.len().min(NAME_BYTES_MAX)]).into())
+        Some(String::from_utf8_lossy(&bytes[..bytes.len().min(STRING_BYTES_MAX)]).into())
     }
 
     /// Returns the operation of an attribute whose expression has exactly one.

@@ -170,7 +170,7 @@ impl ElfFile {
     /// Returns the first entry of the compilation unit that has code at an address in the file.
     pub(crate) fn unit_at(&self, address: u64) -> Option<Entry> {
         let start = self.debug_info.lock().find_dwarf_and_unit(address).skip_all_loads()?.header.offset().0;
-        self.entries.root(start)
+        Some(self.entries.root(start)?.or_live_unit(address))
     }
 
     /// Returns the call frame information for an address in the file.

@@ -17,9 +17,14 @@ use std::cmp::Ordering;
 pub enum ExpressionError {
     /// The expression names an argument that only other system calls have.
     #[error(
-        "the selected system calls lack the argument {0}, or none has it together with the other arguments"
+        "no selected system call has all of these arguments; list the calls without expressions to see the names"
     )]
-    OtherArgument(String),
+    OtherArgument,
+    /// The expression needs the current process.
+    #[error(
+        "processes are known only for a 64-bit Linux that has BTF, or whose vmlinux is given with --symbols"
+    )]
+    NoProcesses,
     /// The expression has any other mistake.
     #[error("{0}")]
     Invalid(String),
@@ -125,6 +130,11 @@ impl Expression {
     /// Evaluates an integer or a pointer.
     pub fn integer(&self, guest: &mut dyn Guest) -> Result<i128, Missing> {
         self.evaluate(guest)?.integer(&self.ty, guest)
+    }
+
+    /// Returns whether the expression selects a bit field.
+    pub fn is_bit_field(&self) -> bool {
+        matches!(self.operator, Operator::Field { bits: Some(_), .. })
     }
 
     /// Returns the address and the size of the memory that the expression names, if they do not depend on the guest.

@@ -67,7 +67,8 @@ impl<'a> Scope<'a> {
     /// Returns the scope before the first instruction of a function, which has its arguments and its result.
     pub fn of_call(globals: &'a Globals<'a>, pc: u64) -> Scope<'a> {
         let mut scope = Scope::at(globals, pc);
-        let function = scope.unit.as_ref().and_then(|unit| unit.point.function.clone());
+        let function =
+            scope.unit.as_ref().and_then(|unit| unit.point.function.clone()).filter(Entry::has_types);
         let signature = function.as_ref().map(Entry::signature).or_else(|| globals.kernel_signature(pc));
         let mut call = Call { has_signature: signature.is_some(), ..scope.untyped_call() };
         if let Some(signature) = signature {
@@ -151,7 +152,7 @@ impl<'a> Scope<'a> {
         let mut scope = Scope::anywhere(globals);
         let Some((file, address)) = globals.symbols.file_at(pc) else { return scope };
         scope.convention = file.convention.unwrap_or(scope.convention);
-        let Some(root) = file.unit_at(address).filter(|root| !root.is_assembly()) else { return scope };
+        let Some(root) = file.unit_at(address) else { return scope };
         scope.convention.is_c = root.is_c();
         let blocks = root.blocks_at(address);
         let frame = file.unwind_row(address).and_then(|row| match row.cfa() {
@@ -249,18 +250,18 @@ impl<'a> Scope<'a> {
                 }
                 return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
             }
-            if let Some(variable) = unit.find(Namespace::Variable, name) {
+            if let Some(variable) = unit.find(Namespace::Variable, name)? {
                 return Ok(Expression::variable(variable.value_type(), variable.location(&unit.point)));
             }
             if let Some(value) = unit
-                .find(Namespace::Enumerator, name)
+                .find(Namespace::Enumerator, name)?
                 .and_then(|entry| globals::enumerator(entry.to_type(), name))
             {
                 return Ok(value);
             }
         }
         if self.is_syscall && self.globals.is_syscall_parameter(name) {
-            return Err(ExpressionError::OtherArgument(name.into()));
+            return Err(ExpressionError::OtherArgument);
         }
         self.globals.value(name)
     }
@@ -275,8 +276,17 @@ impl Names for Scope<'_> {
         if let Some((_, value)) = self.locals.iter().rfind(|(local, _)| local == name) {
             return Ok(value.clone());
         }
+        let object = self.locals.first().filter(|(first, _)| first == "this" && !self.convention.is_c);
+        if let Some(member) = object.and_then(|(_, this)| this.clone().field(name, self.word()).ok()) {
+            return Ok(member);
+        }
         if let Some(built_in) = self.built_in(name) {
             return built_in.or_else(|error| self.global(name).or(Err(error)));
+        }
+        if name.starts_with('$') {
+            return invalid(
+                "the names with a $ are $arg0, $arg1 and so on, $retval, $comm, $pid, $tid and $current",
+            );
         }
         self.global(name).or_else(|error| {
             let names = Vec::from_iter(self.default_values().into_iter().map(|(name, _)| name));
@@ -288,18 +298,23 @@ impl Names for Scope<'_> {
     }
 
     fn find_type(&self, namespace: Namespace, name: &str) -> Option<Type> {
-        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name));
+        let own = self.unit.as_ref().and_then(|unit| unit.find(namespace, name).ok()?);
         own.map(|entry| entry.to_type()).or_else(|| self.globals.find_type(namespace, name))
     }
 }
 
 impl Unit<'_> {
-    fn find(&self, namespace: Namespace, name: &str) -> Option<Entry> {
+    fn find(&self, namespace: Namespace, name: &str) -> Result<Option<Entry>> {
         let index = self.index.get_or_init(|| {
             let mut index = Index::new();
             self.root.add_to(&mut index);
             index
         });
-        self.file.entries.entry(*index.get(&Key::Name(namespace, name.into()))?)
+        match index.get(&Key::Name(namespace, name.into())) {
+            Some(None) => invalid(format!(
+                "{name} has several definitions here; add the namespace of a variable, or use a number"
+            )),
+            found => Ok(found.and_then(|offset| self.file.entries.entry((*offset)?))),
+        }
     }
 }

@@ -11,6 +11,8 @@ pub struct LineCode {
     pub starts: Vec<Frame>,
     /// Whether one function has several of these, because the compiler has copied or split the line.
     pub has_copies: bool,
+    /// Whether any instruction belongs to the line itself.
+    pub has_instructions: bool,
 }
 
 impl Symbols {
@@ -36,17 +38,18 @@ impl Symbols {
                     },
                 }
             }));
+            code.has_instructions |= found.has_instructions;
             code.has_copies |= found.has_copies;
             if found.has_file {
                 hint = found
                     .next_line
-                    .map_or(", or after it".into(), |next| format!("; the next line with code is {next}"));
+                    .map_or(", or after it".into(), |next| format!("; the next line with one is {next}"));
             }
         }
         code.starts.sort_by_key(|start| start.pc);
         code.starts.dedup_by_key(|start| start.pc);
         if code.starts.is_empty() {
-            Err(LookupError::Unknown(format!("code at {file}:{line}"), hint))
+            Err(LookupError::Unknown(format!("statement that starts at {file}:{line}"), hint))
         } else {
             Ok(code)
         }

@@ -295,7 +295,9 @@ impl Symbols {
             (true, "function") if name.replace("::", "").contains(':') => {
                 "; a source line has the form FILE:LINE".into()
             }
-            (true, "function") => "; a function that is always inlined has no symbol".into(),
+            (true, "function") => {
+                "; a function that is always inlined has no symbol, so name one of its lines".into()
+            }
             (true, _) => "; only global and static variables have symbols, and macros have none".into(),
         };
         Err(LookupError::Unknown(format!("{noun} {name}"), hint))
@@ -376,7 +378,8 @@ impl Symbols {
         pc >> 56 == 0xff && self.has_running_linux()
     }
 
-    pub(crate) fn has_running_linux(&self) -> bool {
+    /// Returns whether some symbols come from the memory of a running Linux.
+    pub fn has_running_linux(&self) -> bool {
         self.first_of_kernel < self.all.len()
     }
 

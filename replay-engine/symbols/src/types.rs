@@ -59,6 +59,8 @@ pub(crate) struct Struct {
 pub(crate) struct Layout {
     pub bytes: u64,
     pub fields: Vec<Field>,
+    /// Whether the source gives the structure an alignment.
+    pub is_aligned: bool,
 }
 
 #[derive(Clone)]
@@ -122,6 +124,12 @@ impl Type {
 
     pub fn is_scalar(&self) -> bool {
         matches!(self, Type::Integer { .. } | Type::Float { .. } | Type::Pointer { .. })
+    }
+
+    /// Returns whether this is a function, or a pointer to one.
+    pub fn is_code(&self) -> bool {
+        matches!(self, Type::Function)
+            || matches!(self, Type::Pointer { target, .. } if matches!(**target, Type::Function))
     }
 
     pub fn is_char(&self) -> bool {

@@ -13,7 +13,7 @@ NOINLINE long long many(signed char a, long long b, _Bool c, struct pair d, unsi
     return b - 1;
 }
 
-NOINLINE struct triple large(int a, struct pair b) {
+NOINLINE struct triple large(register int a, struct pair b) {
     return (struct triple){a, b.a, b.b};
 }
 

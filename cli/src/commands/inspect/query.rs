@@ -89,7 +89,10 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         _ if command.process.is_some() || !command.conditions.is_empty() => {
             "no hits meet the conditions".into()
         }
-        _ if is_line || request.as_ref().is_some_and(|request| request.syscalls) => "no hits".into(),
+        _ if is_line => "no hits".into(),
+        _ if request.as_ref().is_some_and(|request| request.syscalls) => {
+            "no hits; a C library may make a different system call, such as openat for open".into()
+        }
         Subject::Accesses { memory, .. }
             if is_whole && memory.offset == 0 && matches!(memory.base, MemoryBase::Symbol(_)) =>
         {

@@ -108,6 +108,11 @@ impl CodeCache {
         self.native.is_compiled(slot)
     }
 
+    /// Keeps the instruction at this offset of the current page out of native code.
+    pub(super) fn keep_interpreted(&mut self, offset: u16) {
+        self.native.exclude(self.current / SLOTS, self.current_page, offset);
+    }
+
     #[cold]
     fn add_page(&mut self, ram_page: u32) {
         let pages = self.blocks.len() / SLOTS;

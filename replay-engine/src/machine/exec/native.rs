@@ -9,6 +9,7 @@ use super::page::SLOTS;
 use crate::machine::isa::op::Op;
 use crate::machine::ram::PAGE;
 use heddle_jit::{Instrumentation, Jit};
+use std::collections::BTreeSet;
 
 /// The capacity for native code. When it is used up, all native code is discarded.
 const CODE_BYTES: u32 = 64 << 20;
@@ -49,6 +50,9 @@ pub(in crate::machine) struct NativeCode {
     heat: Vec<u8>,
     /// For each block table, the number of warm blocks to interpret before its page is compiled.
     countdowns: Vec<u32>,
+    /// The RAM page and the offset of each instruction that has had a breakpoint. Its blocks are not compiled, even if
+    /// they become warm at another virtual address.
+    excluded: BTreeSet<(u32, u16)>,
 }
 
 impl NativeCode {
@@ -87,6 +91,14 @@ impl NativeCode {
     pub(super) fn remove_page(&mut self, ram_page: u32) {
         if let Some(jit) = &mut self.jit {
             jit.remove(ram_page);
+        }
+    }
+
+    /// Keeps an instruction of `ram_page`, which has the block table `table`, out of native code.
+    pub(super) fn exclude(&mut self, table: usize, ram_page: u32, offset: u16) {
+        if self.excluded.insert((ram_page, offset)) {
+            self.remove_page(ram_page);
+            self.reset_table(table);
         }
     }
 
@@ -140,7 +152,12 @@ impl NativeCode {
     #[cold]
     pub(super) fn compile<'a>(&mut self, table: usize, ram_page: u32, block_at: impl Fn(usize) -> &'a [Op]) {
         let first = table * SLOTS;
-        let warm: Vec<usize> = (0..SLOTS).filter(|slot| self.heat[first + slot] >= WARM).collect();
+        let is_allowed = |slot: &usize| {
+            let next = self.excluded.range((ram_page, 2 * *slot as u16)..).next();
+            next.is_none_or(|next| block_at(*slot).last().is_none_or(|op| *next >= (ram_page, op.next)))
+        };
+        let warm: Vec<usize> =
+            (0..SLOTS).filter(|slot| self.heat[first + slot] >= WARM).filter(is_allowed).collect();
         let blocks: Vec<_> = warm.iter().map(|slot| lower_block(2 * *slot as u16, block_at(*slot))).collect();
         let instructions: usize = blocks.iter().map(|block| block.instructions.len()).sum();
         self.countdowns[table] = PAGE_COST + INSTRUCTION_COST * instructions as u32;

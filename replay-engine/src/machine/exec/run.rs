@@ -113,10 +113,10 @@ impl Machine {
                     return Exit::Stopped;
                 }
             }
-            let next_breakpoint = (has_breakpoints && self.interest().breaks_in_page(at.pc)).then(|| {
+            if has_breakpoints && self.interest().breakpoints.contains(&at.pc) {
                 self.write_back(&at);
-                self.report_breakpoint()
-            });
+                self.report_breakpoint();
+            }
             // Set if `ops` is a temporary copy instead of a block in the code cache.
             let mut is_uncached = false;
             let mut ops = if at.pc >> 12 == self.exec.code_vpn { cache.block(at.pc) } else { &[] };
@@ -139,18 +139,21 @@ impl Machine {
                     }
                 };
             }
-            let uses_jit = !steps && next_breakpoint.is_none() && self.can_run_natively(cache);
+            let before_breakpoint = has_breakpoints.then(|| self.ops_before_breakpoint(at.pc, ops)).flatten();
+            let uses_jit = !steps && before_breakpoint.is_none() && self.can_run_natively(cache);
             let mut executed = 0;
             if uses_jit && !is_uncached {
                 let length = ops.len() as u64;
+                if has_breakpoints {
+                    self.interest()
+                        .breakpoints_in_page(at.pc)
+                        .for_each(|offset| cache.keep_interpreted(offset));
+                }
                 let Some(count) = self.start_natively(cache, &mut at, length) else { continue };
                 executed = count;
                 ops = &cache.block(at.pc)[executed..];
             }
-            let mut max_ops = if steps { 1 } else { at.budget };
-            if let Some(offset) = next_breakpoint {
-                max_ops = max_ops.min(1 + ops.iter().take_while(|op| op.next < offset).count() as u64);
-            }
+            let max_ops = if steps { 1 } else { at.budget.min(before_breakpoint.unwrap_or(u64::MAX)) };
             if ops.len() as u64 > max_ops {
                 truncated = code_cache::truncate(ops, max_ops as usize);
                 is_uncached = true;
@@ -160,7 +163,7 @@ impl Machine {
             let pc = at.pc;
             let from = at.icount() - executed as u64;
             // With the JIT, every block must start in this loop, which counts it and looks for its native code.
-            let chains = !(uses_jit || steps || reports_blocks || next_breakpoint.is_some());
+            let chains = !(uses_jit || steps || reports_blocks || has_breakpoints);
             let result = match hashes {
                 true => self.interpret_hashed(ops, page.at, &mut at, host),
                 false => self.interpret(ops, &page, &mut at, chains, host),
@@ -176,6 +179,17 @@ impl Machine {
             }
             at.pc = result.unwrap_or_else(|trap| self.trap(trap, at.icount()));
         }
+    }
+
+    /// If the block at `pc` contains a breakpoint, returns the number of its operations that may run now.
+    #[inline(never)]
+    fn ops_before_breakpoint(&self, pc: u64, ops: &[Op]) -> Option<u64> {
+        let block = pc as u16 & 0xfff..ops.last()?.next;
+        let mut inside =
+            self.interest().breakpoints_in_page(pc).filter(|offset| block.contains(offset)).peekable();
+        inside.peek()?;
+        let end = inside.find(|offset| *offset > block.start).unwrap_or(block.end);
+        Some(1 + ops.iter().take_while(|op| op.next < end).count() as u64)
     }
 
     fn write_back(&mut self, at: &Cursor) {

@@ -1,7 +1,7 @@
 //! Finds the functions and blocks around an address, and their variables.
 
 use super::{Entry, ORIGINS_MAX};
-use crate::types::Signature;
+use crate::types::{Signature, Type};
 use gimli::DwLang;
 use std::collections::HashMap;
 
@@ -28,6 +28,15 @@ impl Entry {
             }
         }
         vec![]
+    }
+
+    /// Returns this unit, or a better one for `address`. A unit that the linker has discarded seems to start at 0, where it
+    /// overlaps the code of many microcontrollers.
+    pub fn or_live_unit(self, address: u64) -> Entry {
+        let is_suspect = |root: &Entry| root.unit.low_pc == 0 && root.raw.has_attr(gimli::DW_AT_high_pc);
+        let other = is_suspect(&self)
+            .then(|| self.info.roots().find(|root| !is_suspect(root) && root.contains(address)));
+        other.flatten().unwrap_or(self)
     }
 
     pub fn is_block(&self) -> bool {
@@ -70,10 +79,17 @@ impl Entry {
         }
     }
 
-    /// Returns whether the compiler says that a function does not follow the standard calling convention.
+    /// Returns whether a function does not follow the standard calling convention for its signature.
     pub fn has_own_convention(&self) -> bool {
         let name = gimli::DW_AT_calling_convention;
-        self.owner_of(name).and_then(|owner| owner.number(name)).is_some_and(|convention| convention != 1)
+        // Without a prototype, C passes a `float` as a `double`.
+        let has_float =
+            || self.signature().parameters.iter().any(|(_, ty)| matches!(ty, Type::Float { bytes: 4 }));
+        (self.is_c() && self.owner_of(gimli::DW_AT_prototyped).is_none() && has_float())
+            || self
+                .owner_of(name)
+                .and_then(|owner| owner.number(name))
+                .is_some_and(|convention| convention != 1)
     }
 
     pub fn is_c(&self) -> bool {
@@ -90,13 +106,16 @@ impl Entry {
         self.language().is_some_and(|language| dialects.contains(&language))
     }
 
-    /// Returns whether an assembler has made the entry. It knows nothing about parameters.
-    pub fn is_assembly(&self) -> bool {
-        self.language() == Some(gimli::DW_LANG_Mips_Assembler)
+    /// Returns whether a function's entry describes its types, which one from an assembler or from `-g1` does not.
+    pub fn has_types(&self) -> bool {
+        let has_base_type = |root: Entry| root.children().any(|child| child.tag() == gimli::DW_TAG_base_type);
+        self.owner_of(gimli::DW_AT_prototyped).is_some()
+            || !self.variables().is_empty()
+            || self.origin().root().is_some_and(has_base_type)
     }
 
     fn language(&self) -> Option<DwLang> {
-        Some(DwLang(self.at(self.unit.header.root_offset())?.number(gimli::DW_AT_language)? as u16))
+        Some(DwLang(self.root()?.number(gimli::DW_AT_language)? as u16))
     }
 
     fn origin(&self) -> Entry {

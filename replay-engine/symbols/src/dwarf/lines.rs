@@ -16,6 +16,8 @@ pub(crate) struct LineStarts {
     pub starts: Vec<Frame>,
     /// Whether one function has several of the places.
     pub has_copies: bool,
+    /// Whether any instruction belongs to the line itself.
+    pub has_instructions: bool,
     /// Whether the source file has any code.
     pub has_file: bool,
     /// The nearest later line that has code.
@@ -38,7 +40,7 @@ impl DebugInfo {
             rows.sort_by_key(|row| row.address);
             // An optimizing GCC marks the start of each statement, also in each copy of an unrolled loop. Otherwise the
             // table has a row for each part of a statement, and only the first counts.
-            let marks_statements = !rows.is_empty() && root.is_optimized_by_gcc();
+            let marks_statements = !rows.is_empty() && root.is_optimized_by_gcc() == Some(true);
             let first_column = rows.iter().map(|row| row.column).min();
             rows.retain(|row| !marks_statements || Some(row.column) == first_column);
             rows.dedup_by_key(|row| row.address);
@@ -88,10 +90,14 @@ impl Entry {
             indices.filter(|index| self.matching_path(*index, file).is_some()).collect();
         let mut statements = vec![];
         let mut previous = None;
+        let mut own_address = None;
         let mut rows = program.clone().rows();
         while !indices.is_empty()
             && let Ok(Some((_, row))) = rows.next_row()
         {
+            found.has_instructions |= own_address.is_some_and(|address| address < row.address());
+            let is_own = row.line().map(u64::from) == Some(line) && indices.contains(&row.file_index());
+            own_address = (is_own && !row.end_sequence()).then(|| row.address());
             previous.take_if(|_| row.end_sequence());
             let Some(number) = row.line().map(u64::from).filter(|_| row.is_stmt() && !row.end_sequence())
             else {
@@ -113,16 +119,6 @@ impl Entry {
             }
         }
         statements
-    }
-
-    fn is_optimized_by_gcc(&self) -> bool {
-        let producer = self
-            .raw
-            .attr_value(gimli::DW_AT_producer)
-            .and_then(|value| self.string(value))
-            .unwrap_or_default();
-        producer.starts_with("GNU ")
-            && producer.split(' ').rfind(|word| word.starts_with("-O")).is_some_and(|level| level != "-O0")
     }
 
     /// Returns the path of one of the unit's source files, if it ends with `wanted`.

@@ -71,7 +71,9 @@ impl Entry {
         let frame_base =
             point.function.as_ref().and_then(|function| function.only_operation(gimli::DW_AT_frame_base));
         match self.only_operation(gimli::DW_AT_location) {
-            Some(Operation::Register { register }) => point.architecture.is_preserved(register.0),
+            Some(Operation::Register { register }) => {
+                point.architecture.is_preserved(register.0) || self.is_optimized_by_gcc() == Some(false)
+            }
             Some(Operation::FrameOffset { offset: 0.. }) if point.architecture == Architecture::X86 => {
                 !matches!(frame_base, Some(Operation::CallFrameCFA))
             }
@@ -106,9 +108,10 @@ impl Entry {
                 }
             },
         };
-        match code.0.is_empty() {
-            true => Err(Missing::OptimizedOut),
-            false => Ok(Program { owner: self.clone(), code, point: point.clone(), frame_base: None }),
+        match (Program { owner: self.clone(), code, point: point.clone(), frame_base: None }) {
+            program if program.code.0.is_empty() => Err(Missing::OptimizedOut),
+            program if program.mixes_signed_and_float() => Err(Missing::Unavailable),
+            program => Ok(program),
         }
     }
 }
@@ -227,6 +230,24 @@ impl Program {
                 _ => return Err(Missing::Unavailable),
             }?;
         }
+    }
+
+    /// Returns whether the expression may convert between signed and floating-point numbers, where gimli loses the sign.
+    fn mixes_signed_and_float(&self) -> bool {
+        use {Operation::*, ValueType::*};
+        let mut operations = self.code.clone().operations(self.owner.unit.encoding());
+        let types = Vec::from_iter(std::iter::from_fn(|| operations.next().ok()?).filter_map(|operation| {
+            match operation {
+                Convert { base_type }
+                | Reinterpret { base_type }
+                | RegisterOffset { base_type, .. }
+                | Deref { base_type, .. }
+                | TypedLiteral { base_type, .. } => self.value_type(base_type).ok(),
+                _ => None,
+            }
+        }));
+        types.iter().any(|ty| matches!(ty, F32 | F64))
+            && types.iter().any(|ty| matches!(ty, I8 | I16 | I32 | I64))
     }
 
     fn value_type(&self, offset: UnitOffset) -> Result<ValueType, Missing> {

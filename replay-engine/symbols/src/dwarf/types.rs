@@ -61,11 +61,16 @@ impl Entry {
                     .rfold(innermost, |element, count| Type::Array { element: element.into(), count })
             }
             gimli::DW_TAG_enumeration_type => {
+                if let Some(known) = self.info.enumerations.lock().get(&self.offset()) {
+                    return known.clone();
+                }
                 let item = |item: Entry| Some((item.name()?, item.number(gimli::DW_AT_const_value)?));
                 let names = Vec::from_iter(self.children().take(ITEMS_MAX).filter_map(item));
                 let is_signed =
                     self.inner_type(depth).is_signed() || names.iter().any(|(_, value)| *value < 0);
-                Type::integer(bytes, is_signed, Style::Enum(names.into()))
+                let ty = Type::integer(bytes, is_signed, Style::Enum(names.into()));
+                self.info.enumerations.lock().insert(self.offset(), ty.clone());
+                ty
             }
             gimli::DW_TAG_structure_type | gimli::DW_TAG_class_type | gimli::DW_TAG_union_type => {
                 let entry = self.clone();
@@ -96,7 +101,11 @@ impl Entry {
             }
         };
         let fields = self.children().filter(is_field).take(ITEMS_MAX).map(field).collect();
-        Some(Layout { bytes: self.number(gimli::DW_AT_byte_size)? as u64, fields })
+        Some(Layout {
+            bytes: self.number(gimli::DW_AT_byte_size)? as u64,
+            fields,
+            is_aligned: self.raw.has_attr(gimli::DW_AT_alignment),
+        })
     }
 
     /// Returns the position of a member. That of a virtual base class is not fixed.

@@ -89,7 +89,17 @@ impl<'a> Parser<'a> {
             (lowest..LEVELS.len()).find(|level| LEVELS[*level].split(' ').any(|one| one == self.peek()))
         {
             let operator = self.next();
-            left = left.binary(operator, self.binary(level + 1)?, self.word)?;
+            let mut right = self.binary(level + 1)?;
+            // A pointer to Thumb code has its lowest bit set, but the address of a symbol has not.
+            if self.names.architecture() == Architecture::Arm
+                && matches!(operator, "==" | "!=")
+                && left.ty.is_code()
+                && right.ty.is_code()
+            {
+                left = left.binary("|", int(1), self.word)?;
+                right = right.binary("|", int(1), self.word)?;
+            }
+            left = left.binary(operator, right, self.word)?;
         }
         Ok(left)
     }
@@ -101,7 +111,9 @@ impl<'a> Parser<'a> {
         if self.accept("sizeof") {
             let ty =
                 self.type_in_parentheses()?.map_or_else(|| self.unary().map(|operand| operand.ty), Ok)?;
-            let Some(bytes) = ty.bytes() else { return invalid(format!("{} has no size", ty.noun())) };
+            let Some(bytes) = ty.bytes().filter(|bytes| *bytes > 0) else {
+                return invalid(format!("{} has no known size", ty.noun()));
+            };
             return Ok(Expression::constant(
                 Type::integer(self.word, false, Style::Decimal),
                 Value::of_integer(bytes),
@@ -112,7 +124,6 @@ impl<'a> Parser<'a> {
         }
         let operator = self.next();
         let operand = self.unary()?;
-        let int = |value: i32| Expression::constant(Type::INT, Value::of_integer(value));
         match operator {
             "*" => operand.dereference(self.word),
             "&" => Ok(operand.address(self.word)),
@@ -150,9 +161,7 @@ impl<'a> Parser<'a> {
                     let result = self.call(name)?;
                     self.expect(")").map(|()| result)
                 }
-                name @ ("NULL" | "false" | "true") => {
-                    Ok(Expression::constant(Type::INT, Value::of_integer(name == "true")))
-                }
+                name @ ("NULL" | "false" | "true") => Ok(int((name == "true").into())),
                 name => self.names.value(name),
             },
         }
@@ -251,6 +260,10 @@ impl<'a> Parser<'a> {
             _ => integer([4, self.word, 8][words.iter().filter(|word| **word == "long").count().min(2)]),
         }
     }
+}
+
+fn int(value: i32) -> Expression {
+    Expression::constant(Type::INT, Value::of_integer(value))
 }
 
 /// Recognizes names such as `uint32_t` and `s8`, which work without debug information.

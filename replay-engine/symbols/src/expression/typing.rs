@@ -2,7 +2,7 @@
 
 use super::{Expression, ExpressionError, Operator, invalid};
 use crate::types::{Style, Type};
-use crate::value::Value;
+use crate::value::{NoGuest, Value};
 use std::cmp::Ordering;
 
 /// The maximum number of fields that an error suggests.
@@ -124,6 +124,11 @@ impl Expression {
             )),
             _ if common.bytes() > Some(8) => {
                 invalid("cannot compute with 128-bit integers; cast them to a smaller type")
+            }
+            ("<", Type::Pointer { .. } | Type::Integer { is_signed: false, .. }, Type::Integer { .. })
+                if right.integer(&mut NoGuest) == Ok(0) =>
+            {
+                invalid("a pointer or an unsigned value is never negative; cast it to int or long")
             }
             _ if let Some(holds) = comparison => Ok(Expression::new(
                 Type::INT,

@@ -120,5 +120,10 @@ impl<'a> Globals<'a> {
 /// Returns the constant with this name in an enumeration.
 pub(super) fn enumerator(ty: Type, name: &str) -> Option<Expression> {
     let value = ty.enumerator(name)?;
+    // In C, an enumerator is an `int`, even if its enumeration is unsigned.
+    let ty = match ty {
+        Type::Integer { style, .. } if i32::try_from(value).is_ok() => Type::integer(4, true, style),
+        other => other,
+    };
     Some(Expression::constant(ty, Value::of_integer(value)))
 }

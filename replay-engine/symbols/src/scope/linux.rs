@@ -4,7 +4,7 @@ use super::globals::Globals;
 use super::{Result, Scope};
 use crate::architecture::Architecture;
 use crate::expression::parse::parse_type;
-use crate::expression::{Expression, invalid};
+use crate::expression::{Expression, ExpressionError};
 use crate::symbol::SymbolKind;
 use crate::table::{LookupError, Symbols};
 use crate::types::{Namespace, Style, Type};
@@ -110,13 +110,18 @@ impl<'a> Scope<'a> {
         {
             let [ty, name] = declared.map(|declared| declared[index].clone()).unwrap_or_default();
             let ty = match ty.as_str() {
+                "unsigned int" | "unsigned long" if name.ends_with("fd") => Some(Type::INT),
                 // Most arguments of this type are addresses or flags.
                 "unsigned long" => Some(Type::integer(8, false, Style::Hex)),
                 "char *" | "const char *" if BUFFERS.contains(&name.as_str()) => parse_type("u8 *", &scope),
                 other => parse_type(other, &scope).filter(Type::is_scalar),
             };
-            // In a list of many system calls, `pid` must always mean the caller.
-            let name = if name == "pid" { "target_pid".into() } else { name };
+            // In a list of many system calls, the built-in names must keep their meanings.
+            let name = match name.as_str() {
+                "pid" => "target_pid".into(),
+                "arg1" | "arg2" | "arg3" | "arg4" | "arg5" => String::new(),
+                _ => name,
+            };
             scope.locals.push((name, Expression { ty: ty.unwrap_or(raw.ty.clone()), ..raw.clone() }));
         }
         Scope { call: Some(call), ..scope }
@@ -146,9 +151,7 @@ impl Globals<'_> {
         let architecture = self.architecture;
         let is_linux = self.symbols.address_of("start_kernel").is_some_and(is_in_kernel);
         let Some(task) = is_linux.then(|| self.find_type(Namespace::Tag, "task_struct")).flatten() else {
-            return invalid(
-                "processes are known only for a 64-bit Linux that has BTF, or whose vmlinux is given with --symbols",
-            );
+            return Err(ExpressionError::NoProcesses);
         };
         // `current_task` is the first field of `pcpu_hot` in the versions that have that structure.
         let variable = ["current_task", "pcpu_hot", "__entry_task"].into_iter().find_map(|name| {

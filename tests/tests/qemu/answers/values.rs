@@ -132,17 +132,33 @@ fn conditions_limits_and_long_calls_work_across_spans() {
         ("calls update --print delt", "the names here are dev, delta, wide, retval"),
         ("calls update --print mixed", "mixed has no value yet"),
         ("calls update --if delta=1", "use =="),
+        ("calls update --if dev<0", "never negative"),
         ("calls update --if *dev", "found a structure"),
         ("calls update --print (delta", "expected `)` at the end"),
         ("calls run --print retval", "the function has no retval"),
         ("calls update --process init", "only for a 64-bit Linux"),
-        ("line values.c:2", "the next line with code is"),
+        ("line values.c:2", "the next line with one is"),
         ("line valves.c:40", "no debug information names that file"),
         ("writes devices[0].next->state", "not at a fixed address"),
         ("syscalls", "this needs Linux"),
     ] {
         let error = guest.heddle(&format!("query guest {question}")).expect(2).err;
         assert!(error.contains(reason), "{question}: {error}");
+    }
+}
+
+#[test]
+fn handlers_and_abandoned_calls_get_no_other_result() {
+    let source = "void *target[5]; volatile int sink;
+        __attribute__((noipa)) int job(int round) { if (round == 0) __builtin_longjmp(target, 1); FAULT; return 100 + round; }
+        __attribute__((noipa)) void attempt(int round) { if (!__builtin_setjmp(target)) sink = job(round); }
+        void run(void) { attempt(0); for (sink = 0; sink < 1000000; sink++) {} attempt(1); finish(); }";
+    for board in [BUILTIN, RISCV32] {
+        let Some(guest) = Guest::running(board, source) else { continue };
+        assert!(guest.index().len() > 1);
+        assert_eq!(column(&guest.hits("calls job"), "retval"), [json!("<no return>"), json!(101)]);
+        assert_eq!(column(&guest.hits("calls job --first --spans 1"), "retval"), ["<no return>"]);
+        assert_eq!(column(&guest.hits("calls stub --spans 1"), "retval"), ["<unavailable>"]);
     }
 }
 
@@ -186,7 +202,7 @@ fn expressions_agree_with_the_compiler() {
         "1+2*3<<1|64^3&6 k/2 k%4 k>>1 u>>1 k<u u==-1 u+1 -u ~c c<<4 (char)c (short)70000 (uint8_t)k (bool)256 !p p&&!k||c \
          k<1u k<1l k<0xffffffff k<4294967295 010+0b11+'a'+'\\n' 1ll<<40 sizeof(long) sizeof(grid[1]) sizeof(*p) grid[1][2] \
          *(*grid+4) p[-1] *(1+p) p-grid[0] (char*)p-(char*)grid bits.low-9 bits.high (&bits)->wide>>30 (k)-1 (word)-1 \
-         RED+BLUE (int)(2.5e-1*10) 7/2.0>3"
+         RED+BLUE k<RED hook==on_tick hook!=&on_fault -BLUE (int)(2.5e-1*10) 7/2.0>3"
             .split(' '),
     );
     let stores =
@@ -195,7 +211,7 @@ fn expressions_agree_with_the_compiler() {
         "typedef _Bool bool; typedef unsigned char uint8_t; typedef unsigned short word; enum {{ RED = 2, BLUE }} colour;
         int k = -7; unsigned u = -1; unsigned char c = 200; word w; short grid[2][3] = {{1, 2, 3, 4, 5, 6}}, *p = &grid[1][1];
         struct {{ unsigned low : 3; int high : 7; long long wide : 40; }} bits = {{5, -20, -(1ll << 36)}};
-        long long results[64]; __attribute__((noipa)) void done(int ignored) {{ finish(); }}
+        void (*hook)(void) = on_tick; long long results[64]; __attribute__((noipa)) void done(int ignored) {{ finish(); }}
         void run(void) {{ {} done(0); }}",
         String::from_iter(stores)
     );

@@ -42,7 +42,7 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
         ["calls", line] if split_line(line).is_some() => {
             return Err(usage(format!("`calls` takes a function, not a source line; use `line {line}`")));
         }
-        ["line", line] if split_line(line).is_none() => {
+        ["line", line] if split_line(line).is_none_or(|(file, _)| file.contains(':')) => {
             return Err(usage(format!("invalid source line {line:?}; expected FILE:LINE, as in uart.c:88")));
         }
         ["calls" | "line", name] => Subject::Calls(name.to_string()),
@@ -105,9 +105,9 @@ fn value_request(command: &Query, question: &str, format: Format) -> Result<Opti
 fn is_process(process: &str) -> String {
     match process.parse::<u32>() {
         Ok(pid) => format!("$pid == {pid}"),
-        Err(_) => format!(
-            "$comm == \"{}\"",
-            process.as_bytes()[..process.len().min(PROCESS_NAME_BYTES)].escape_ascii()
-        ),
+        Err(_) => {
+            let name = process.as_bytes()[..process.len().min(PROCESS_NAME_BYTES)].escape_ascii();
+            format!("$comm == \"{name}\" || $current->group_leader->comm == \"{name}\"")
+        }
     }
 }

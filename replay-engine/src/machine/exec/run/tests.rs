@@ -3,8 +3,9 @@
 use crate::machine::cpu::scheduler::QUANTUM;
 use crate::machine::exec::run::POLL_INTERVAL;
 use crate::machine::hart::Hart;
+use crate::machine::observe::{Interest, Observer};
 use crate::machine::ram::Ram;
-use crate::machine::{Exit, HostInterface, Machine, NullHost, RAM_BASE};
+use crate::machine::{Execution, Exit, HostInterface, Machine, NullHost, RAM_BASE};
 use crate::rng::SeededRng;
 use heddle_proto::ClockKind;
 
@@ -184,5 +185,51 @@ fn stop_request_is_polled_in_time_while_guest_keeps_trapping() {
             (at - 1) * POLL_INTERVAL <= icount && icount <= (at - 1) * (POLL_INTERVAL + OVERSHOOT_MAX),
             "stopped at {icount}"
         );
+    }
+}
+
+/// Lists the arrivals at the first addresses, and adds the next address after every 500 arrivals.
+struct Arrivals {
+    addresses: Vec<u64>,
+    /// Whether to examine every instruction instead of setting breakpoints.
+    steps: bool,
+    seen: Vec<(u64, u64)>,
+}
+
+impl Observer for Arrivals {
+    fn interest(&self) -> Interest {
+        let breakpoints = self.addresses.first().filter(|_| !self.steps).into_iter().copied().collect();
+        Interest { instructions: self.steps, breakpoints, ..Interest::default() }
+    }
+
+    fn instruction(&mut self, machine: &Machine) {
+        if self.addresses.iter().take(1 + self.seen.len() / 500).any(|address| *address == machine.hart().pc)
+        {
+            self.breakpoint(machine);
+        }
+    }
+
+    fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
+        self.seen.push((machine.icount(), machine.hart().trace_checksum()));
+        self.addresses.get(self.seen.len() / 500).copied()
+    }
+}
+
+#[test]
+fn breakpoints_in_compiled_pages_agree_with_single_steps() {
+    for harts in [1, 3] {
+        let code = program(&mut SeededRng::new(harts));
+        let [stepped, stopped] = [true, false].map(|steps| {
+            let mut machine = machine(&code, harts);
+            let addresses = [40, 1100, 0, 41, 1023, 1024, 600].map(|word| RAM_BASE + 4 * word).into();
+            machine.attach(Arrivals { addresses, steps, seen: vec![] });
+            run_to(&mut machine, 2_000_000);
+            machine
+        });
+        assert_same(&stepped, &stopped);
+        let [expected, seen] =
+            [&stepped, &stopped].map(|machine| &machine.observer::<Arrivals>().unwrap().seen);
+        assert!(expected.len() > 3500 && expected == seen);
+        assert!(Execution::check_jit().is_err() || stopped.native_instructions() > 500_000);
     }
 }
