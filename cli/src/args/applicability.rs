@@ -3,10 +3,11 @@
 //! A *mode* is a way to run a command that its options select, such as `replay` with `--selector`. clap's `requires`
 //! cannot express this: it has no warnings, and it is skipped if the required option conflicts with a given one.
 //!
-//! Every option of every command must appear in [`table::TABLE`]; a test checks this. Add a new option to
+//! Every option of every command must appear in [`entries`]; a test checks this. Add a new option to
 //! `effective` if it works in every mode. Otherwise add a [`refuse`] rule for each mode in which it cannot work. Use
 //! [`warn`] only for a combination that a release accepted.
 
+mod benchmarks;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -59,6 +60,11 @@ const fn refuse(options: &'static str, mode: Mode, reason: &'static str) -> Rule
     Rule { options, mode, reason, is_refused: true }
 }
 
+/// Returns the entries of both tables, in the order in which their rules apply.
+fn entries() -> impl Iterator<Item = &'static Entry> + Clone {
+    table::TABLE.iter().chain(benchmarks::TABLE)
+}
+
 impl Entry {
     fn covers(&self, path: &str) -> bool {
         let is_parent = |rest: &str| rest.is_empty() || rest.starts_with(' ');
@@ -78,7 +84,7 @@ pub struct Ignored {
 /// Returns the given options that have no effect. `root` is the command that produced `matches`.
 pub fn find_ignored(root: &Command, matches: &ArgMatches) -> Vec<Ignored> {
     let invocation = Invocation::new(root, matches);
-    let entries = table::TABLE.iter().filter(|entry| entry.covers(&invocation.path));
+    let entries = entries().filter(|entry| entry.covers(&invocation.path));
     let mut ignored = vec![];
     let mut reported = vec![];
     for rule in entries.flat_map(|entry| entry.rules).filter(|rule| invocation.is_in(rule.mode)) {

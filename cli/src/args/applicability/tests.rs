@@ -1,6 +1,6 @@
 //! Checks that the table classifies exactly the options that exist, and that its rules apply.
 
-use super::table::TABLE;
+use super::entries;
 use super::*;
 use crate::args::Args;
 use clap::CommandFactory;
@@ -34,7 +34,7 @@ fn every_option_of_every_command_is_classified() {
     let mut missing = vec![];
     assert!(commands.len() > 40, "the commands were not found");
     for (path, command) in &commands {
-        let known: Vec<&str> = TABLE.iter().filter(|entry| entry.covers(path)).flat_map(classified).collect();
+        let known: Vec<&str> = entries().filter(|entry| entry.covers(path)).flat_map(classified).collect();
         for option in command.get_arguments().filter_map(Arg::get_long).map(|long| format!("--{long}")) {
             if option != "--help" && !known.contains(&option.as_str()) {
                 missing.push(format!("heddle {path} {option}"));
@@ -47,7 +47,7 @@ fn every_option_of_every_command_is_classified() {
 #[test]
 fn table_names_only_existing_commands_and_options() {
     let commands = commands();
-    for entry in TABLE {
+    for entry in entries() {
         for listed in entry.commands.split(',') {
             let single = Entry { commands: listed, effective: "", rules: &[] };
             assert!(commands.iter().any(|(path, _)| single.covers(path)), "unknown command {listed:?}");
