@@ -76,15 +76,11 @@ fn goal(
         Subject::Calls(names) if has_syscalls(options) => Goal::Points(symbols.syscalls(names)?),
         Subject::Calls(name) if let Some((file, line)) = split_line(name) => {
             let code = symbols.table.find_line(file, line).map_err(|error| symbols.explain(&error))?;
-            if code.has_copies {
-                notes.push(format!(
-                    "the compiler has copied or split {name}, so one execution may have several hits"
-                ));
-            }
-            if !code.has_instructions {
-                notes.push(format!(
-                    "{name} has no instruction of its own, so paths that skip it may have hits too"
-                ));
+            if code.is_approximate {
+                notes.push(
+                    "in optimized code, the compiler's line table can miss executions of a line or add some"
+                        .into(),
+                );
             }
             frames = code.starts;
             Goal::Points(frames.iter().map(|frame| frame.pc.0).collect())

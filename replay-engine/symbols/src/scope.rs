@@ -100,7 +100,7 @@ impl<'a> Scope<'a> {
         let Some(Unit { point, blocks, .. }) = &scope.unit else { return scope };
         let arguments = if point.is_entry { Scope::of_call(globals, pc).locals } else { vec![] };
         for variable in own_blocks(blocks, file, line.into()).iter().flat_map(Entry::variables) {
-            let Some(name) = variable.name() else { continue };
+            let Some(name) = variable.name().filter(|name| name != "__func__") else { continue };
             let is_unmoved = variable.is_parameter() && variable.needs_prologue(point);
             let argument = arguments.iter().find(|(other, _)| is_unmoved && *other == name).cloned();
             let located = || (name, Expression::variable(variable.value_type(), variable.location(point)));
@@ -262,6 +262,9 @@ impl<'a> Scope<'a> {
         }
         if self.is_syscall && self.globals.is_syscall_parameter(name) {
             return Err(ExpressionError::OtherArgument);
+        }
+        if self.unit.is_some() && self.globals.is_local_static(name) {
+            return invalid(format!("{name} is a static variable of another function"));
         }
         self.globals.value(name)
     }

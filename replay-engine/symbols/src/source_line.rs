@@ -9,10 +9,8 @@ use heddle_proto::query::{Frame, Hex};
 pub struct LineCode {
     /// The places at which the line starts, in ascending order.
     pub starts: Vec<Frame>,
-    /// Whether one function has several of these, because the compiler has copied or split the line.
-    pub has_copies: bool,
-    /// Whether any instruction belongs to the line itself.
-    pub has_instructions: bool,
+    /// Whether some of the code may be optimized, so that the line table is approximate.
+    pub is_approximate: bool,
 }
 
 impl Symbols {
@@ -38,8 +36,7 @@ impl Symbols {
                     },
                 }
             }));
-            code.has_instructions |= found.has_instructions;
-            code.has_copies |= found.has_copies;
+            code.is_approximate |= found.is_approximate;
             if found.has_file {
                 hint = found
                     .next_line

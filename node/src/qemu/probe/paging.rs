@@ -82,3 +82,45 @@ fn aarch64(address: u64, mmu: &mut impl Mmu) -> Option<u64> {
     }
     None
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Tables<'a> {
+        registers: &'a [(&'a str, u64)],
+        entries: &'a [(u64, u64)],
+    }
+
+    impl Mmu for Tables<'_> {
+        fn system_register(&mut self, name: &'static str) -> Option<u64> {
+            self.registers.iter().find(|(other, _)| *other == name).map(|(_, value)| *value)
+        }
+
+        fn entry(&mut self, address: u64, _: u64) -> Option<u64> {
+            Some(self.entries.iter().find(|(other, _)| *other == address).map_or(0, |(_, entry)| *entry))
+        }
+    }
+
+    #[test]
+    fn walks_pages_and_large_pages_with_39_bit_addresses() {
+        let riscv = Tables {
+            registers: &[("priv", 1), ("satp", 8 << 60 | 7 << 44 | 1)],
+            entries: &[(0x1000, 0x801), (0x2008, 0xc01), (0x3010, 0x241f), (0x1ff8, 0x2000_000f)],
+        };
+        let aarch64 = Tables {
+            registers: &[
+                ("cpsr", 5),
+                ("TCR_EL1", 2 << 30 | 25 << 16 | 25),
+                ("TTBR0_EL1", 7 << 48 | 0x1001),
+                ("TTBR1_EL1", 0x4000),
+            ],
+            entries: &[(0x1000, 0x2003), (0x2008, 0x3003), (0x3010, 1 << 54 | 0x9743), (0x4ff8, 0x8000_0401)],
+        };
+        for (architecture, mut tables) in [(Architecture::Riscv64, riscv), (Architecture::Aarch64, aarch64)] {
+            let addresses = [0x20_2abc, 0xffff_ffff_c012_3456, 0x20_3000, 1 << 40 | 0x20_2abc];
+            let found = addresses.map(|address| translate(architecture, address, &mut tables));
+            assert_eq!(found, [Some(0x9abc), Some(0x8012_3456), None, None], "{architecture:?}");
+        }
+    }
+}

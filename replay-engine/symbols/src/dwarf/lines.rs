@@ -14,10 +14,8 @@ pub(crate) const STARTS_MAX: usize = 4096;
 pub(crate) struct LineStarts {
     /// The places, at their addresses in the file. The search ends once there are more than [`STARTS_MAX`].
     pub starts: Vec<Frame>,
-    /// Whether one function has several of the places.
-    pub has_copies: bool,
-    /// Whether any instruction belongs to the line itself.
-    pub has_instructions: bool,
+    /// Whether some of that code may be optimized.
+    pub is_approximate: bool,
     /// Whether the source file has any code.
     pub has_file: bool,
     /// The nearest later line that has code.
@@ -57,7 +55,7 @@ impl DebugInfo {
                             .is_some_and(|function| function.tag() == gimli::DW_TAG_inlined_subroutine),
                         ..Frame::unknown(address)
                     });
-                    found.has_copies |= !is_first;
+                    found.is_approximate |= root.is_optimized_by_gcc() != Some(false);
                 }
                 if found.starts.len() > STARTS_MAX {
                     return found;
@@ -90,14 +88,10 @@ impl Entry {
             indices.filter(|index| self.matching_path(*index, file).is_some()).collect();
         let mut statements = vec![];
         let mut previous = None;
-        let mut own_address = None;
         let mut rows = program.clone().rows();
         while !indices.is_empty()
             && let Ok(Some((_, row))) = rows.next_row()
         {
-            found.has_instructions |= own_address.is_some_and(|address| address < row.address());
-            let is_own = row.line().map(u64::from) == Some(line) && indices.contains(&row.file_index());
-            own_address = (is_own && !row.end_sequence()).then(|| row.address());
             previous.take_if(|_| row.end_sequence());
             let Some(number) = row.line().map(u64::from).filter(|_| row.is_stmt() && !row.end_sequence())
             else {

@@ -74,7 +74,8 @@ impl Entry {
             Some(Operation::Register { register }) => {
                 point.architecture.is_preserved(register.0) || self.is_optimized_by_gcc() == Some(false)
             }
-            Some(Operation::FrameOffset { offset: 0.. }) if point.architecture == Architecture::X86 => {
+            // This part of the stack is the caller's.
+            Some(Operation::FrameOffset { offset: 0.. }) => {
                 !matches!(frame_base, Some(Operation::CallFrameCFA))
             }
             _ => self

@@ -84,6 +84,16 @@ impl<'a> Globals<'a> {
             .signature(&function.raw_name)
     }
 
+    /// Returns whether a name is only that of a static variable in a function, whose symbol GCC numbers as in `count.0`.
+    pub(super) fn is_local_static(&self, name: &str) -> bool {
+        let is_numbered = |symbol: &Symbol| {
+            symbol.raw_name.split_once('.').is_some_and(|(_, suffix)| suffix.parse::<u32>().is_ok())
+        };
+        self.symbols.named(name).next().is_none()
+            && self.value(name).is_ok()
+            && self.symbols.find_variable(name).is_ok_and(|found| is_numbered(&found[0]))
+    }
+
     pub(super) fn per_cpu(&self, name: &str) -> Option<&Symbol> {
         self.symbols.named(name).next().filter(|symbol| symbol.kind == SymbolKind::PerCpu)
     }

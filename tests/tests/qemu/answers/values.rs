@@ -152,13 +152,13 @@ fn handlers_and_abandoned_calls_get_no_other_result() {
     let source = "void *target[5]; volatile int sink;
         __attribute__((noipa)) int job(int round) { if (round == 0) __builtin_longjmp(target, 1); FAULT; return 100 + round; }
         __attribute__((noipa)) void attempt(int round) { if (!__builtin_setjmp(target)) sink = job(round); }
-        void run(void) { attempt(0); for (sink = 0; sink < 1000000; sink++) {} attempt(1); finish(); }";
+        void run(void) { attempt(0); for (sink = 0; sink < 1000000; sink++) if (sink % 50000 == 0) FAULT; attempt(1); finish(); }";
     for board in [BUILTIN, RISCV32] {
         let Some(guest) = Guest::running(board, source) else { continue };
         assert!(guest.index().len() > 1);
         assert_eq!(column(&guest.hits("calls job"), "retval"), [json!("<no return>"), json!(101)]);
         assert_eq!(column(&guest.hits("calls job --first --spans 1"), "retval"), ["<no return>"]);
-        assert_eq!(column(&guest.hits("calls stub --spans 1"), "retval"), ["<unavailable>"]);
+        assert_eq!(column(&guest.hits("calls stub --last"), "retval"), ["<unavailable>"]);
     }
 }
 

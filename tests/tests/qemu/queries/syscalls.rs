@@ -7,12 +7,17 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
 
-/// Appends strace, its libraries and an init program to the initramfs in `$0`.
+/// Appends strace, its libraries, the C program `$1` and an init program to the initramfs in `$0`.
 const BUILD_INITRD: &str = r#"set -e; mkdir root; cd root
+echo "$1" | cc -xc - -g -static -Wl,-Ttext-segment=0x20000000 -o forks
 cp --parents -L /usr/bin/strace $(ldd /usr/bin/strace | grep -o '/[^ ]*') .
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin' \
-    '/usr/bin/strace -f -e raw=all -o /trace /bin/ls -l /modules /missing' 'sed s/^/@/ /trace' 'poweroff -f' > traced
+    '/usr/bin/strace -f -e raw=all -o /trace /bin/ls -l /modules /missing' 'sed s/^/@/ /trace' /forks 'poweroff -f' > traced
 chmod +x traced; (cat "$0"; find . | cpio --quiet -o -H newc) > ../initrd"#;
+/// Two processes are in one function at the same time, with the same stack pointer.
+const FORKS: &str = "#include <unistd.h>\n#include <sys/wait.h>
+    int nap(int ms) { usleep(1000 * ms); return ms + 1; }
+    int main(void) { nap(fork() ? 40 : 60); wait(0); }";
 const APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/traced";
 
 #[test]
@@ -34,8 +39,11 @@ fn check(qemu: &Path) {
     }
     let dir = tempfile::tempdir().unwrap();
     let guests = root().join("target/guests");
-    run(Command::new("sh").args(["-c", BUILD_INITRD]).arg(guests.join("initrd")).current_dir(&dir), b"")
-        .expect(0);
+    run(
+        Command::new("sh").args(["-c", BUILD_INITRD]).arg(guests.join("initrd")).arg(FORKS).current_dir(&dir),
+        b"",
+    )
+    .expect(0);
     let embedded = Embedded::default();
     let heddle = |line: &str| {
         let mut command = embedded.command();
@@ -82,6 +90,9 @@ fn check(qemu: &Path) {
         opens[0]["values"],
         json!({"comm": "ls", "pid": pid, "dfd": -100, "how->flags&3": 0, "retval": -2})
     );
+    let naps = query("calls nap --symbols root/forks --print comm,retval-ms");
+    let expected = json!({"comm": "forks", "retval-ms": 1});
+    assert_eq!(Vec::from_iter(naps.iter().map(|hit| &hit["values"])), [&expected; 2]);
     let failed = query("syscalls --if filename==\"/missing\"");
     assert_eq!(
         (&failed[0]["text"], &failed[0]["values"]["retval"]),

@@ -49,8 +49,8 @@ pub(super) struct HitView<'a> {
     caller: Option<&'a Frame>,
     /// The frame of a trap's handler.
     handler: Option<&'a Frame>,
-    /// The value of each expression, argument or variable. A decimal number below 2^53 is a JSON number, and a string has no
-    /// quotes. Any other value is its printed text.
+    /// The value of each expression, argument or variable. A decimal number below 2^53 or a boolean has its JSON type, and a
+    /// string has no quotes. Any other value is its printed text.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     values: BTreeMap<&'a str, Value>,
     /// The frames of the stack with `--backtrace`, innermost first.
