@@ -25,7 +25,7 @@ use std::process::Command;
 const VARIABLE: &str = "jiffies_64";
 /// The number of snapshots that split a recording.
 const SNAPSHOTS: &str = "7";
-/// The number of spans of every replay, query and profile.
+/// The number of spans of a replay, a query for writes and a profile.
 const SPANS: &str = "8";
 /// The gdb commands to compare with, the number of stops to time, and the targets.
 const GDB_BASELINES: [(&str, usize, &str); 2] =
@@ -56,6 +56,7 @@ struct CommandCosts {
     query_on_one_slot: Cost,
     profile: Cost,
     syscalls: Cost,
+    serial_replay: Cost,
 }
 
 /// Runs the query benchmark.
@@ -146,7 +147,9 @@ impl Bench<'_> {
         let peer = "a plain replay";
         row("write query, all CPU", peer, "CPU s", "<= 1.5", |run| (run.query.cpu, run.replay.cpu));
         row("profile, all CPU", peer, "CPU s", "<= 2", |run| (run.profile.cpu, run.replay.cpu));
-        row("system calls, all CPU", peer, "CPU s", "<= 2", |run| (run.syscalls.cpu, run.replay.cpu));
+        row("system calls, all CPU", "a replay in one span", "CPU s", "<= 2", |run| {
+            (run.syscalls.cpu, run.serial_replay.cpu)
+        });
         row("write query on one slot", "two slots", "s", ">= 1.6", |run| {
             (run.query_on_one_slot.wall, run.query.wall)
         });
@@ -163,7 +166,9 @@ impl Bench<'_> {
             run.replay = self.replay("replay").await?;
             run.profile = self.replay("profile").await?;
             run.syscalls = self.syscalls().await?;
+            run.serial_replay = self.serial_replay().await?;
         } else {
+            run.serial_replay = self.serial_replay().await?;
             run.syscalls = self.syscalls().await?;
             run.profile = self.replay("profile").await?;
             run.replay = self.replay("replay").await?;
@@ -203,9 +208,13 @@ impl Bench<'_> {
         Ok(run_in_spans(self.two_slots, &[subcommand, self.emulator]).await?.0)
     }
 
-    /// Lists all system calls with their arguments and results, in the spans that the coordinator chooses.
+    /// Lists all system calls with their arguments and results, for which the coordinator chooses one span.
     async fn syscalls(&self) -> Result<Cost> {
         Ok(run_on_cluster(heddle(self.two_slots).args(["query", self.emulator, "syscalls"])).await?.0)
+    }
+
+    async fn serial_replay(&self) -> Result<Cost> {
+        Ok(run_on_cluster(heddle(self.two_slots).args(["replay", self.emulator, "--spans", "1"])).await?.0)
     }
 
     /// Lists the writes to the variable, and fails if there are none.
