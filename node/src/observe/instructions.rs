@@ -124,6 +124,8 @@ fn arm(bits: u32) -> Exit {
 
 fn riscv(bits: u32) -> Exit {
     match bits {
+        // An entry of a PLT ends with `jalr t1, t3`, which never returns there.
+        0x000e_0367 => Exit::Jump,
         _ if matches!(bits & 0x7f, 0x6f | 0x67) && bits >> 7 & 31 != 0 => Exit::Call,
         // jr ra and jr t0
         0x0000_8067 | 0x0002_8067 => Exit::Return,

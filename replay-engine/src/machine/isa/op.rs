@@ -87,6 +87,8 @@ impl Op {
     pub(in crate::machine) fn block_exit(&self) -> heddle_jit::BlockExit {
         use heddle_jit::BlockExit;
         match self.code {
+            // An entry of a PLT ends with `jalr t1, t3`, which never returns there.
+            Code::Jalr if (self.rd, self.rs1) == (6, 28) => BlockExit::Other,
             Code::Jal | Code::Jalr if self.rd != SINK => BlockExit::Call,
             Code::Jalr if matches!(self.rs1, 1 | 5) && self.imm == 0 => BlockExit::Return,
             Code::Mret | Code::Sret => BlockExit::TrapReturn,
