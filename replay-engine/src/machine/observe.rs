@@ -67,6 +67,8 @@ pub struct Interest {
     pub blocks: bool,
     /// The virtual addresses at which to call [`Observer::breakpoint`]. The blocks that contain one are interpreted.
     pub breakpoints: BTreeSet<u64>,
+    /// The offsets at which every page in the lower half of the virtual addresses has a breakpoint.
+    pub page_breakpoints: BTreeSet<u16>,
     /// The memory for which to call [`Observer::access`]. Only accesses to its pages become slower.
     pub watches: Vec<Watch>,
     /// Whether to call [`Observer::device_write`] for all addresses, and not only for watched physical memory.
@@ -118,9 +120,20 @@ impl Watch {
 }
 
 impl Interest {
-    /// Returns the offsets of the breakpoints in the page of `pc`, in ascending order.
+    pub(super) fn has_breakpoints(&self) -> bool {
+        !self.breakpoints.is_empty() || !self.page_breakpoints.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn is_breakpoint(&self, pc: u64) -> bool {
+        self.breakpoints.contains(&pc)
+            || (pc >> 63 == 0 && self.page_breakpoints.contains(&(pc as u16 & 0xfff)))
+    }
+
+    /// Returns the offsets of the breakpoints in the page of `pc`.
     pub(super) fn breakpoints_in_page(&self, pc: u64) -> impl Iterator<Item = u16> {
-        self.breakpoints.range(pc & !0xfff..=pc | 0xfff).map(|address| *address as u16 & 0xfff)
+        let own = self.breakpoints.range(pc & !0xfff..=pc | 0xfff).map(|address| *address as u16 & 0xfff);
+        own.chain(self.page_breakpoints.iter().copied().take_while(move |_| pc >> 63 == 0))
     }
 
     /// Returns whether the fast TLB's table for `access` must mark a page as watched. Native code also loads through
@@ -207,6 +220,7 @@ impl Machine {
             all.blocks |= interest.blocks;
             all.device_writes |= interest.device_writes;
             all.breakpoints.extend(interest.breakpoints);
+            all.page_breakpoints.extend(interest.page_breakpoints);
             all.watches.extend(interest.watches);
         }
         let instrumentation = Instrumentation {
@@ -218,7 +232,7 @@ impl Machine {
         self.exec.code_cache.native.instrument(instrumentation);
         self.ram.device_writes =
             (all.device_writes || all.watches.iter().any(|watch| watch.is_physical)).then(Vec::new);
-        if !all.watches.is_empty() || !all.breakpoints.is_empty() {
+        if !all.watches.is_empty() || all.has_breakpoints() {
             self.fast_tlbs().for_each(|tlb| tlb.flush());
         }
         self.observers.interest = all;

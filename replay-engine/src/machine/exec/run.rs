@@ -96,7 +96,7 @@ impl Machine {
     fn run_blocks(&mut self, cache: &mut CodeCache, bounds: Bounds, host: &mut dyn HostInterface) -> Exit {
         let steps = self.interest().instructions;
         let reports_blocks = self.interest().blocks;
-        let has_breakpoints = !self.interest().breakpoints.is_empty();
+        let has_breakpoints = self.interest().has_breakpoints();
         let hashes = self.register_hash.is_some();
         let icount = self.icount;
         let mut at = Cursor { pc: self.hart.pc, bound: icount, budget: 0, next_poll: icount, check_at: 0 };
@@ -113,7 +113,7 @@ impl Machine {
                     return Exit::Stopped;
                 }
             }
-            if has_breakpoints && self.interest().breakpoints.contains(&at.pc) {
+            if has_breakpoints && self.interest().is_breakpoint(at.pc) {
                 self.write_back(&at);
                 self.report_breakpoint();
             }
@@ -188,7 +188,7 @@ impl Machine {
         let mut inside =
             self.interest().breakpoints_in_page(pc).filter(|offset| block.contains(offset)).peekable();
         inside.peek()?;
-        let end = inside.find(|offset| *offset > block.start).unwrap_or(block.end);
+        let end = inside.filter(|offset| *offset > block.start).min().unwrap_or(block.end);
         Some(1 + ops.iter().take_while(|op| op.next < end).count() as u64)
     }
 
