@@ -8,6 +8,7 @@ pub mod profile;
 pub mod race;
 mod stitch;
 mod symbol_file;
+pub mod tasks;
 pub mod values;
 
 pub use frame::{Frame, Hex};
@@ -58,6 +59,8 @@ pub struct QueryOptions {
     pub races: Option<race::RaceSearch>,
     /// Makes a search evaluate expressions, and add [`values::HitValues`] to each hit.
     pub values: Option<values::ValueRequest>,
+    /// Makes [`Question::Profile`] follow the guest's tasks.
+    pub tasks: Option<tasks::TaskRequest>,
 }
 
 impl Query {

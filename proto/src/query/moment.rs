@@ -1,5 +1,6 @@
 //! The state of a machine at one icount, in a form that both emulators share.
 
+use super::tasks::Task;
 use super::{Frame, Hex};
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,8 @@ pub struct MachineMoment {
     pub cpus: u32,
     /// The program counter.
     pub pc: Hex,
+    /// The running task, if it is known.
+    pub task: Option<Task>,
     /// The privilege mode, on the built-in machine.
     pub mode: Option<String>,
     /// The guest's clock, on the built-in machine.

@@ -37,6 +37,25 @@ pub struct Function {
 }
 
 impl Function {
+    /// The address of the entries that stand for tasks.
+    const TASK: Hex = Hex(u64::MAX);
+
+    /// Returns the entry at the root of the stacks of all tasks with this name.
+    pub(super) fn of_task(name: &str) -> Function {
+        Function {
+            address: Function::TASK,
+            name: Some(format!("[{name}]")),
+            file: None,
+            line: None,
+            first_icount: None,
+        }
+    }
+
+    /// Returns the name of the tasks, if this entry is the root of their stacks instead of a function.
+    pub fn task(&self) -> Option<&str> {
+        self.name.as_ref().filter(|_| self.address == Function::TASK)?.strip_prefix('[')?.strip_suffix(']')
+    }
+
     /// Returns the name, or a placeholder for a function without a symbol.
     pub fn label(&self) -> String {
         match (&self.name, self.address) {
@@ -86,6 +105,16 @@ pub struct FunctionCost {
     pub total_instructions: u64,
     /// The number of calls.
     pub calls: u64,
+}
+
+/// The cost of all tasks with one name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct TaskCost {
+    /// The name.
+    pub task: String,
+    /// The instructions of the tasks and of the trap handlers that interrupted them.
+    pub instructions: u64,
 }
 
 /// The difference between the costs of a function in two profiles.
@@ -139,6 +168,9 @@ impl Profile {
         let rows: Vec<usize> = self.functions.iter().map(&mut row_of).collect();
         let mut totals: Vec<u64> = self.stacks.iter().map(|stack| stack.instructions).collect();
         for (index, stack) in self.stacks.iter().enumerate().rev() {
+            if self.functions[stack.function as usize].task().is_some() {
+                continue;
+            }
             let row = rows[stack.function as usize];
             costs[row].instructions += stack.instructions;
             costs[row].calls += stack.calls;
@@ -152,6 +184,24 @@ impl Profile {
         }
         costs.retain(|cost| cost.total_instructions > 0 || cost.calls > 0);
         costs.sort_by(|a, b| b.instructions.cmp(&a.instructions).then_with(|| a.function.cmp(&b.function)));
+        costs
+    }
+
+    /// Returns the cost of each task that has run, the most expensive first.
+    pub fn task_costs(&self) -> Vec<TaskCost> {
+        let mut totals = Vec::from_iter(self.stacks.iter().map(|stack| stack.instructions));
+        let mut costs = vec![];
+        for (index, stack) in self.stacks.iter().enumerate().rev() {
+            let instructions = totals[index];
+            match (stack.caller, self.functions[stack.function as usize].task()) {
+                (Some(caller), _) => totals[caller as usize] += instructions,
+                (None, Some(task)) if instructions > 0 => {
+                    costs.push(TaskCost { task: task.into(), instructions })
+                }
+                (None, _) => {}
+            }
+        }
+        costs.sort_by(|a, b| b.instructions.cmp(&a.instructions).then_with(|| a.task.cmp(&b.task)));
         costs
     }
 

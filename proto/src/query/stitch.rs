@@ -6,6 +6,7 @@
 
 use super::Hex;
 use super::profile::{Function, LineCount, Profile, Stack};
+use super::tasks::{FIRST_TASK, SpanTasks, Task, TaskSwitch};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ const DEPTH_MAX: u32 = 512;
 /// The relation of a node in a span's call tree to an earlier node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Link {
-    /// The stack of this CPU at the start of the span.
+    /// The stack at the start of the span of this CPU, or of the task with this [number](FIRST_TASK).
     Start(u32),
     /// A callee of the node.
     Callee(u32),
@@ -49,7 +50,7 @@ pub struct SpanProfile {
     pub functions: Vec<Function>,
     /// The call tree.
     pub nodes: Vec<SpanNode>,
-    /// The CPUs that have run, each with its node at the end of the span.
+    /// The CPUs and tasks that have run, each with its node at the end of the span.
     pub ends: Vec<(u32, u32)>,
     /// The paths of the source files.
     pub files: Vec<String>,
@@ -73,54 +74,84 @@ pub struct Stitcher {
     functions: HashMap<(Hex, bool), u32>,
     stacks: HashMap<(Option<u32>, u32), u32>,
     depths: Vec<u32>,
-    /// The stack of each CPU at the end of the last span.
-    ends: HashMap<u32, u32>,
+    /// The stack at which each thread has last stopped.
+    ends: HashMap<Thread, u32>,
+    /// The task of each CPU at the end of the last span, and whether the profile counts it.
+    running: HashMap<u32, (Task, bool)>,
+    /// The root of the stacks for each name of a task.
+    roots: HashMap<String, u32>,
     /// The newest stack of each function.
     newest: HashMap<u32, u32>,
     /// The executions of each statement so far, by address.
     statements: HashMap<u64, u64>,
 }
 
+/// The owner of a stack.
+#[derive(PartialEq, Eq, Hash)]
+enum Thread {
+    Cpu(u32),
+    /// A task, by its address, its thread id and the root of its stacks.
+    Task(Hex, Option<u32>, u32),
+}
+
+/// The properties that a node has from its task.
+#[derive(Clone, Copy)]
+struct Group {
+    root: Option<u32>,
+    is_counted: bool,
+}
+
 impl Stitcher {
     /// Adds the next span.
     pub fn add(&mut self, span: SpanProfile) -> Result<(), InvalidProfile> {
+        self.add_with_tasks(span, None)
+    }
+
+    /// Adds the next span, together with its tasks if the profile follows them.
+    pub fn add_with_tasks(
+        &mut self,
+        span: SpanProfile,
+        tasks: Option<&SpanTasks>,
+    ) -> Result<(), InvalidProfile> {
+        tasks.iter().try_for_each(|tasks| self.switch(tasks, &tasks.initial))?;
         let functions: Vec<u32> =
             span.functions.into_iter().map(|function| self.function(function)).collect();
-        let mut stacks: Vec<u32> = Vec::with_capacity(span.nodes.len());
-        let get = |list: &[u32], index: u32| list.get(index as usize).copied().ok_or(InvalidProfile);
-        for node in span.nodes {
-            let function = get(&functions, node.function)?;
-            let stack = match node.link {
-                Link::Start(cpu) => match self.ends.get(&cpu).copied() {
-                    Some(end) if self.is_in(end, function) => end,
-                    // A span that starts with a trap does not know the interrupted function.
-                    Some(end)
-                        if node.instructions == 0
-                            && self.profile.functions[function as usize].name.is_none() =>
-                    {
-                        end
-                    }
-                    end => self.callee(end.and_then(|end| self.caller(end)), function),
-                },
-                Link::Callee(caller) => self.callee(Some(get(&stacks, caller)?), function),
-                Link::Sibling(other) => self.callee(self.caller(get(&stacks, other)?), function),
-                Link::Caller(callee) => {
-                    let first = self.caller(get(&stacks, callee)?);
-                    let mut callers = std::iter::successors(first, |stack| self.caller(*stack));
-                    let found = callers.find(|stack| self.is_in(*stack, function));
-                    found.unwrap_or_else(|| self.resumed(function))
+        let mut placed: Vec<(u32, Group)> = Vec::with_capacity(span.nodes.len());
+        let (first_ends, later_ends): (Vec<_>, Vec<_>) =
+            span.ends.into_iter().partition(|(number, _)| tasks.is_some() && *number < FIRST_TASK);
+        for (node, index) in span.nodes.into_iter().zip(0..) {
+            let node = SpanNode { function: get(&functions, node.function)?, ..node };
+            let (base, group) = match node.link {
+                Link::Start(number) => {
+                    let (thread, group) = self.thread(number, tasks)?;
+                    (self.ends.get(&thread).copied(), group)
                 }
-                Link::Resumed => self.resumed(function),
-                Link::Root => self.callee(None, function),
+                Link::Callee(other) | Link::Sibling(other) | Link::Caller(other) => {
+                    get(&placed, other).map(|(stack, group)| (Some(stack), group))?
+                }
+                Link::Resumed | Link::Root => {
+                    let number = tasks.and_then(|tasks| tasks.roots.get(&index)).copied().unwrap_or(0);
+                    (None, self.thread(number, tasks)?.1)
+                }
             };
-            let counts = &mut self.profile.stacks[stack as usize];
-            counts.instructions += node.instructions;
-            counts.calls += node.calls;
-            stacks.push(stack);
+            let stack = self.place(node, base, group.root);
+            if group.is_counted {
+                let counts = &mut self.profile.stacks[stack as usize];
+                counts.instructions += node.instructions;
+                counts.calls += node.calls;
+            }
+            placed.push((stack, group));
+            // The task with which a CPU has started may resume in the same span, under its own number.
+            for (cpu, _) in first_ends.iter().filter(|(_, end)| *end == index) {
+                let (thread, _) = self.thread(*cpu, tasks)?;
+                self.ends.insert(thread, stack);
+            }
         }
-        for (cpu, node) in span.ends {
-            self.ends.insert(cpu, get(&stacks, node)?);
+        for (number, node) in later_ends {
+            let (thread, _) = self.thread(number, tasks)?;
+            self.ends.insert(thread, get(&placed, node)?.0);
         }
+        tasks.iter().try_for_each(|tasks| self.switch(tasks, &tasks.switches))?;
         for (file, line, statement) in span.statements {
             self.add_statement(span.files.get(file as usize).ok_or(InvalidProfile)?, line, statement);
         }
@@ -132,6 +163,57 @@ impl Stitcher {
     /// Returns the profile of all spans.
     pub fn finish(self) -> Profile {
         self.profile
+    }
+
+    fn switch(&mut self, tasks: &SpanTasks, switches: &[TaskSwitch]) -> Result<(), InvalidProfile> {
+        for switch in switches {
+            self.running.insert(switch.cpu, get(&tasks.tasks, switch.task)?);
+        }
+        Ok(())
+    }
+
+    /// Looks up the number of a CPU or a task.
+    fn thread(&mut self, number: u32, tasks: Option<&SpanTasks>) -> Result<(Thread, Group), InvalidProfile> {
+        let Some(tasks) = tasks else {
+            return Ok((Thread::Cpu(number), Group { root: None, is_counted: true }));
+        };
+        let (task, is_counted) = match number.checked_sub(FIRST_TASK) {
+            Some(index) => get(&tasks.tasks, index)?,
+            None => self.running.get(&number).cloned().unwrap_or((Task::default(), !tasks.is_filtered)),
+        };
+        if !self.roots.contains_key(task.label()) {
+            self.profile.functions.push(Function::of_task(task.label()));
+            let root = self.callee(None, self.profile.functions.len() as u32 - 1);
+            self.roots.insert(task.label().into(), root);
+        }
+        let root = self.roots[task.label()];
+        let thread = if task.address.0 == 0 {
+            Thread::Cpu(number)
+        } else {
+            Thread::Task(task.address, task.tid, root)
+        };
+        Ok((thread, Group { root: Some(root), is_counted }))
+    }
+
+    /// Returns the stack of a node. `base` is the stack that its link refers to, and `root` that of its task.
+    fn place(&mut self, node: SpanNode, base: Option<u32>, root: Option<u32>) -> u32 {
+        let SpanNode { link, function, instructions, .. } = node;
+        let sibling = base.and_then(|base| self.caller(base));
+        let is_unnamed = self.profile.functions[function as usize].name.is_none();
+        let mut callers = std::iter::successors(sibling, |stack| self.caller(*stack));
+        let caller = match (link, base) {
+            (Link::Start(_), Some(end)) if self.is_in(end, function) => return end,
+            // A span that starts with a trap does not know the interrupted function.
+            (Link::Start(..FIRST_TASK), Some(end)) if instructions == 0 && is_unnamed => return end,
+            (Link::Start(FIRST_TASK..) | Link::Callee(_), _) => base,
+            (Link::Caller(_), _) if let Some(found) = callers.find(|stack| self.is_in(*stack, function)) => {
+                return found;
+            }
+            (Link::Caller(_) | Link::Resumed, _) if root.is_none() => return self.resumed(function),
+            (Link::Caller(_), Some(callee)) if self.is_in(callee, function) => return callee,
+            _ => sibling,
+        };
+        self.callee(caller.filter(|caller| self.depths[*caller as usize] < DEPTH_MAX).or(root), function)
     }
 
     fn add_statement(&mut self, file: &str, line: u32, statement: LineCount) {
@@ -178,8 +260,7 @@ impl Stitcher {
         self.newest.get(&function).copied().unwrap_or_else(|| self.callee(None, function))
     }
 
-    fn callee(&mut self, mut caller: Option<u32>, function: u32) -> u32 {
-        caller.take_if(|caller| self.depths[*caller as usize] >= DEPTH_MAX);
+    fn callee(&mut self, caller: Option<u32>, function: u32) -> u32 {
         *self.stacks.entry((caller, function)).or_insert_with(|| {
             let index = self.profile.stacks.len() as u32;
             self.profile.stacks.push(Stack { caller, function, instructions: 0, calls: 0 });
@@ -188,4 +269,8 @@ impl Stitcher {
             index
         })
     }
+}
+
+fn get<T: Clone>(list: &[T], index: u32) -> Result<T, InvalidProfile> {
+    list.get(index as usize).cloned().ok_or(InvalidProfile)
 }

@@ -12,6 +12,8 @@ pub struct ValueRequest {
     pub print: Option<Vec<String>>,
     /// The conditions that must all hold.
     pub conditions: Vec<String>,
+    /// The name or the process id of the only tasks whose hits are wanted.
+    pub process: Option<String>,
     /// Whether to unwind the stack.
     pub backtrace: bool,
     /// Makes [`Subject::Calls`](super::Subject::Calls) name Linux's system calls, separated by commas. An empty name
