@@ -1,5 +1,8 @@
 //! The supported instruction sets.
 
+/// The DWARF numbers of the first registers in Linux's `struct pt_regs` on x86-64.
+pub(crate) const X86_64_SAVED_REGISTERS: [usize; 15] = [15, 14, 13, 12, 6, 3, 11, 10, 9, 8, 0, 2, 1, 4, 5];
+
 /// An instruction set whose stack can be unwound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]

@@ -4,6 +4,7 @@ use crate::architecture::Architecture;
 use crate::convention::Convention;
 use crate::discarded::{self, Bytes, Section};
 use crate::dwarf::{DebugInfo, Entry};
+use crate::program::Program;
 use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
@@ -69,6 +70,8 @@ pub struct ElfFile {
     pub(crate) is_big_endian: bool,
     /// Whether the file is position-independent and has no address, so that it describes the start of memory.
     pub lacks_address: bool,
+    /// The file as a Linux program, if it could be one and the user has given it no address.
+    pub program: Option<Program>,
     /// The ranges of the file's code.
     pub(crate) code: Vec<Range<u64>>,
     pub(crate) debug_info: Mutex<addr2line::Context<Section>>,
@@ -139,6 +142,9 @@ impl ElfFile {
             entry: file.ehdr.e_entry,
             is_big_endian: file.ehdr.endianness == AnyEndian::Big,
             lacks_address: file.ehdr.e_type == abi::ET_DYN && linked_at == 0 && address.is_none(),
+            program: (address.is_none() && !is_linux)
+                .then(|| Program::read(&file, code.clone(), bytes.len()))
+                .flatten(),
             bias: address.map_or(0, |address| address.wrapping_sub(linked_at)),
             code: code.map(|header| header.sh_addr..header.sh_addr.saturating_add(header.sh_size)).collect(),
             entries: DebugInfo::new(dwarf.clone(), units.iter().map(|unit| unit.start).collect()),
@@ -251,7 +257,11 @@ fn is_code(header: &SectionHeader) -> bool {
 }
 
 fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result<Vec<Symbol>, ElfError> {
-    let (table, names) = file.symbol_table().map_err(corrupt)?.ok_or(ElfError::Stripped)?;
+    // A stripped library still names the functions that it exports.
+    let is_library =
+        || file.dynamic().ok().flatten().into_iter().flatten().any(|entry| entry.d_tag == abi::DT_SONAME);
+    let exported = || file.dynamic_symbol_table().ok()?.filter(|_| is_library());
+    let (table, names) = file.symbol_table().map_err(corrupt)?.or_else(exported).ok_or(ElfError::Stripped)?;
     if table.len() > SYMBOLS_MAX {
         return Err(ElfError::TooLarge("4 million symbols"));
     }
@@ -283,6 +293,9 @@ fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result
         if matches!(name.first(), None | Some(b'$' | b'.')) {
             continue;
         }
+        // A program's copy of a library's variable has a name such as `optind@GLIBC_2.2.5`.
+        let name = &name
+            [..memchr::memchr(b'@', name).filter(|_| kind == SymbolKind::Variable).unwrap_or(name.len())];
         // The lowest bit of an Arm function's address selects the Thumb instruction set.
         let is_thumb = file.ehdr.e_machine == abi::EM_ARM && kind == SymbolKind::Function;
         let address = entry.st_value & !u64::from(is_thumb);
@@ -299,6 +312,10 @@ fn read_symbols(file: &ElfBytes<AnyEndian>, headers: &[SectionHeader]) -> Result
     }
     // Global symbols follow the local ones, and have the better names if several share an address.
     symbols.reverse();
+    // A C library has aliases such as `__libc_malloc`.
+    if file.ehdr.e_type == abi::ET_DYN && !symbols.iter().any(|symbol| &*symbol.raw_name == LINUX_MARK) {
+        symbols.sort_by_key(|symbol| symbol.raw_name.starts_with('_'));
+    }
     estimate_sizes(&mut symbols);
     if symbols.is_empty() { Err(ElfError::Stripped) } else { Ok(symbols) }
 }

@@ -22,7 +22,8 @@ pub enum ExpressionError {
     OtherArgument,
     /// The expression needs the current process.
     #[error(
-        "processes are known only for a 64-bit Linux that has BTF, or whose vmlinux is given with --symbols"
+        "processes are known only for a 64-bit Linux that has BTF or whose vmlinux is given with --symbols, and for \
+         FreeRTOS and Zephyr with debug information"
     )]
     NoProcesses,
     /// The expression has any other mistake.

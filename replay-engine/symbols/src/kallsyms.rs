@@ -16,14 +16,16 @@
 
 mod encoding;
 mod image;
+mod memory;
 mod modules;
-mod paging;
 mod syscalls;
+pub(crate) mod vmcoreinfo;
 
+use crate::architecture::Architecture;
 use crate::btf::Btf;
 use crate::symbol::{Symbol, SymbolKind, estimate_sizes, mark_per_cpu};
 use image::Image;
-pub use paging::PhysicalMemory;
+pub use memory::PhysicalMemory;
 use std::collections::{BTreeMap, HashSet};
 
 /// The tokens for the digits. Every kernel has them, at the token numbers that equal their ASCII codes.
@@ -55,6 +57,8 @@ pub struct Kallsyms {
     pub(crate) per_cpu_section: Option<u64>,
     /// The kernel's BTF, or nothing.
     pub(crate) btf: Vec<u8>,
+    /// The kernel's description for crash dumps, or nothing.
+    pub(crate) vmcoreinfo: Vec<u8>,
     /// The type and the name of each parameter, by system call.
     pub(crate) syscall_parameters: BTreeMap<String, Vec<[String; 2]>>,
 }
@@ -83,7 +87,15 @@ impl Kallsyms {
             kernel.per_cpu_areas = kernel.find_per_cpu_areas(&image).unwrap_or_default();
             kernel.btf = Btf::find(image.data).unwrap_or_default().to_vec();
             kernel.syscall_parameters = syscalls::find(&image);
+            if kernel.per_cpu_section.is_none() && memory.architecture == Architecture::Aarch64 {
+                kernel.per_cpu_section = kernel.find_aarch64_per_cpu_section(&image);
+            }
         }
+        let code = kernel.address_of("_stext");
+        kernel.vmcoreinfo = vmcoreinfo::find(memory)
+            .find(|text| vmcoreinfo::code_address(text) == code)
+            .unwrap_or_default()
+            .to_vec();
         kernel.symbols.extend(modules::find(memory));
         Some(kernel)
     }
@@ -102,6 +114,26 @@ impl Kallsyms {
         let code = self.address_of("_stext")?;
         let (base, ram) = memory.regions.iter().rfind(|(base, _)| *base <= table)?;
         Image::find(ram, (table - base) as usize, |address| address.wrapping_sub(code) < IMAGE_BYTES_MAX)
+    }
+
+    /// Finds the `adrp` and the `add` with which `__switch_to` computes the address of `__entry_task`. A kernel without
+    /// `CONFIG_KALLSYMS_ALL` names no variables, but its BTF has the offset of this one.
+    fn find_aarch64_per_cpu_section(&self, image: &Image) -> Option<u64> {
+        let offset = Btf::parse(&self.btf)?.per_cpu_offset("__entry_task")?;
+        let function = self.symbols.iter().find(|symbol| &*symbol.raw_name == "__switch_to")?;
+        let mut pages = [None; 32];
+        for pc in (function.address..function.end()).step_by(4) {
+            let word = u32_at(image.ram, image.offset(pc))?;
+            if word & 0x9f00_0000 == 0x9000_0000 {
+                let distance = i64::from((word << 8) as i32 >> 13 << 2 | (word >> 29 & 3) as i32) << 12;
+                pages[word as usize & 31] = Some((pc & !0xfff).wrapping_add_signed(distance));
+            } else if word >> 10 == 0x24_4000 | offset as u32 & 0xfff
+                && let Some(page) = pages[word as usize >> 5 & 31]
+            {
+                return Some(page.wrapping_sub(offset & !0xfff));
+            }
+        }
+        None
     }
 
     fn find_per_cpu_areas(&self, image: &Image) -> Option<Vec<u64>> {

@@ -14,7 +14,7 @@ const SYMBOL_BYTES: u64 = 24;
 const SECTION_NAMES: &[u8] = b"\0.text\0.symtab\0.strtab\0";
 
 /// Appends little-endian numbers, each given with its size in bytes.
-fn put(out: &mut Vec<u8>, fields: &[(u64, usize)]) {
+pub(crate) fn put(out: &mut Vec<u8>, fields: &[(u64, usize)]) {
     fields.iter().for_each(|(value, bytes)| out.extend(&value.to_le_bytes()[..*bytes]));
 }
 

@@ -5,33 +5,44 @@
 
 #![forbid(unsafe_code)]
 
+extern crate alloc;
+
 mod architecture;
 mod btf;
+pub mod code_pages;
 mod convention;
+mod core_file;
 mod discarded;
 mod dwarf;
 mod elf_file;
 mod expression;
 mod kallsyms;
 mod kernel_elf;
+mod paging;
+mod program;
 mod scope;
 mod source_line;
 mod stale;
 mod symbol;
 mod table;
+mod tasks;
 mod types;
 mod unwind;
 mod value;
 
 pub use architecture::Architecture;
 pub use convention::ReturnPoint;
+pub use core_file::{CoreCpu, CoreHeader};
 pub use elf_file::{ElfError, ElfFile, FILE_BYTES_MAX};
 pub use expression::{Expression, ExpressionError, split_list};
 pub use kallsyms::{Kallsyms, PhysicalMemory};
+pub use paging::{PageTable, Translation};
+pub use program::{Load, Process, Program, Programs};
 pub use scope::{Globals, Scope, Syscall};
 pub use source_line::LineCode;
 pub use stale::is_other_build;
 pub use symbol::{Symbol, SymbolKind};
 pub use table::{LookupError, Statement, Symbols};
+pub use tasks::{NextTask, Switches, Tasks};
 pub use unwind::{Backtrace, CortexM, Cpu, Stack, is_thunk};
 pub use value::{Guest, Missing, NoGuest, Register};

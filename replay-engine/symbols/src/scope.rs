@@ -5,6 +5,7 @@
 
 mod globals;
 mod linux;
+mod tasks;
 
 pub use globals::Globals;
 pub use linux::Syscall;
@@ -119,13 +120,14 @@ impl<'a> Scope<'a> {
         self.call.as_ref().is_some_and(|call| !call.has_signature)
     }
 
-    /// Returns the values to show if the user names none: Linux's process, the variables and the result.
+    /// Returns the values to show if the user names none: the task, the variables and the result.
     pub fn default_values(&self) -> Vec<(String, Expression)> {
         let built_in = |name: &str| {
             let is_hidden = self.locals.iter().any(|(local, _)| local == name);
             Some((if is_hidden { format!("${name}") } else { name.into() }, self.built_in(name)?.ok()?))
         };
-        let mut values = Vec::from_iter(["comm", "pid"].into_iter().filter_map(built_in));
+        let name = if self.globals.has_rtos() { "task" } else { "comm" };
+        let mut values = Vec::from_iter([name, "pid"].into_iter().filter_map(built_in));
         for (index, (name, value)) in self.locals.iter().enumerate().take(LISTED_MAX) {
             values.retain(|(outer, _)| outer != name);
             values.push((if name.is_empty() { format!("arg{index}") } else { name.clone() }, value.clone()));
@@ -220,7 +222,7 @@ impl<'a> Scope<'a> {
         let plain = name.strip_prefix('$').unwrap_or(name);
         let index = plain.strip_prefix("arg").and_then(|digits| digits.parse::<usize>().ok());
         if index.is_none() && plain != "retval" {
-            return self.globals.process_value(plain);
+            return self.globals.task_value(plain);
         }
         let Some(call) = &self.call else {
             return Some(invalid(format!("only `calls` and `syscalls` have {name}")));
@@ -284,19 +286,23 @@ impl Names for Scope<'_> {
             return Ok(member);
         }
         if let Some(built_in) = self.built_in(name) {
+            // Firmware may well have its own `current` or `task`.
+            if name == "task" || (matches!(name, "current" | "comm") && self.globals.has_rtos()) {
+                return self.global(name).or(built_in);
+            }
             return built_in.or_else(|error| self.global(name).or(Err(error)));
         }
         if name.starts_with('$') {
             return invalid(
-                "the names with a $ are $arg0, $arg1 and so on, $retval, $comm, $pid, $tid and $current",
+                "the names with a $ are $arg0, $arg1 and so on, $retval, $task, $comm, $pid, $tid and $current",
             );
         }
         self.global(name).or_else(|error| {
-            let names = Vec::from_iter(self.default_values().into_iter().map(|(name, _)| name));
-            match self.locals.is_empty() || self.is_syscall {
-                true => Err(error),
-                false => invalid(format!("{error}; the names here are {}", names.join(", "))),
+            if self.locals.is_empty() || self.is_syscall {
+                return Err(error);
             }
+            let names = Vec::from_iter(self.default_values().into_iter().map(|(name, _)| name));
+            invalid(format!("{error}; the names here are {}", names.join(", ")))
         })
     }
 

@@ -3,6 +3,7 @@
 use crate::btf::Btf;
 use crate::elf_file::ElfFile;
 use crate::kallsyms::Kallsyms;
+use crate::program::Programs;
 use crate::symbol::{Symbol, SymbolKind, demangle};
 use heddle_proto::query::{Frame, split_file};
 use std::collections::BTreeSet;
@@ -30,6 +31,8 @@ pub struct Symbols {
     first_of_kernel: usize,
     /// The facts about a running Linux, without its symbols.
     pub(crate) kernel: Kallsyms,
+    /// The files that are programs or libraries of Linux.
+    pub programs: Programs,
     btf: OnceLock<Option<Arc<Btf>>>,
     /// The indices of `all`, in the order of the names.
     by_name: OnceLock<Vec<usize>>,
@@ -75,8 +78,15 @@ impl Symbols {
     /// address. Leaves out such a file if it is another build than the running kernel; see [`Symbols::file`].
     pub fn new(files: Vec<ElfFile>, kernel: Option<Kallsyms>) -> Symbols {
         let mut kernel = kernel.unwrap_or_default();
-        let files: Vec<Option<ElfFile>> =
+        let mut files: Vec<Option<ElfFile>> =
             files.into_iter().map(|file| align_with_kernel(file, &kernel.symbols)).collect();
+        let mut programs = Programs::default();
+        for file in files.iter_mut().flatten() {
+            file.program.take_if(|_| kernel.symbols.is_empty());
+            if let Some(program) = file.program.clone() {
+                file.bias = programs.add(program);
+            }
+        }
         let mut all: Vec<Symbol> = vec![];
         for file in files.iter().flatten() {
             let moved = |symbol: &Symbol| Symbol {
@@ -97,6 +107,7 @@ impl Symbols {
             all,
             first_of_kernel,
             kernel,
+            programs,
             ..Symbols::default()
         }
     }
@@ -125,11 +136,12 @@ impl Symbols {
         self.functions.iter().map(|(range, _)| range.clone())
     }
 
-    /// Returns the ranges of all variables, including each CPU's copies, in no particular order. None is empty.
+    /// Returns the ranges of the variables outside Linux's programs, including each CPU's copies. None is empty.
     pub fn variable_ranges(&self) -> impl Iterator<Item = Range<u64>> {
         self.all.iter().flat_map(|symbol| {
             let bases: &[u64] = match symbol.kind {
                 SymbolKind::Function => &[],
+                SymbolKind::Variable if self.programs.at(symbol.address).is_some() => &[],
                 SymbolKind::Variable => &[0],
                 SymbolKind::PerCpu => &self.kernel.per_cpu_areas,
             };
@@ -178,7 +190,16 @@ impl Symbols {
     /// result has one symbol for each, in the order of the files.
     pub fn find_variable(&self, name: &str) -> Result<Vec<Symbol>, LookupError> {
         let variables = self.find(name, |symbol| symbol.kind != SymbolKind::Function, "variable");
-        let found = variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?;
+        let mut found = variables.or_else(|error| self.find(name, |_| true, "variable").or(Err(error)))?;
+        // A program's global variable hides that of a library, and both hide the others.
+        let rank = |symbol: &Symbol| {
+            self.programs
+                .at(symbol.address)
+                .filter(|_| symbol.file.is_none())
+                .map(|_| !self.programs.may_be_copied(symbol.address))
+        };
+        let best = found.iter().filter_map(|symbol| rank(symbol)).max();
+        found.retain(|symbol| rank(symbol) == best);
         // Each symbol is paired with its label in the error message, such as `uart.c:state`.
         let mut choices: Vec<(Symbol, String)> = vec![];
         for &symbol in &found {
@@ -381,6 +402,11 @@ impl Symbols {
     /// Returns whether some symbols come from the memory of a running Linux.
     pub fn has_running_linux(&self) -> bool {
         self.first_of_kernel < self.all.len()
+    }
+
+    /// Returns an address of a running Linux that KPTI unmaps while a program runs.
+    pub fn isolated_address(&self) -> Option<u64> {
+        self.has_running_linux().then(|| self.address_of("init_task").or(self.address_of("__switch_to")))?
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &ElfFile> {

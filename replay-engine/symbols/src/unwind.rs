@@ -11,11 +11,13 @@ mod cortex_m;
 mod orc;
 
 use crate::architecture::Architecture;
+use crate::code_pages::PAGE;
 use crate::table::Symbols;
 pub use cortex_m::CortexM;
 use cortex_m::is_exception_return;
 use gimli::{CfaRule, RegisterRule};
 use heddle_proto::query::{Frame, Hex};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The maximum number of frames to unwind. A backtrace omits the outer frames of a deeper stack.
@@ -88,6 +90,8 @@ pub struct Backtrace {
     pub handler: Option<usize>,
     /// Whether there is no reason to think that the frames belong to a handler whose trap has not been crossed.
     pub is_complete: bool,
+    /// The registers of the outermost frame that a trap has interrupted.
+    pub interrupted: Option<Cpu>,
 }
 
 impl Backtrace {
@@ -148,6 +152,8 @@ struct Unwinder<'a> {
     is_guessing: bool,
     /// Whether every frame so far has been unwound by a table.
     is_exact: bool,
+    /// The [shift](crate::code_pages) of each page of a process that has been looked at.
+    shifts: BTreeMap<u64, u64>,
 }
 
 impl Symbols {
@@ -159,21 +165,25 @@ impl Symbols {
             architecture: cpu.architecture,
             is_guessing: false,
             is_exact: true,
+            shifts: BTreeMap::new(),
         };
-        let crosses_traps = cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc);
+        let is_in_program = self.programs.at(unwinder.locate(cpu.pc)).is_some();
+        let crosses_traps = cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc) || is_in_program;
         let mut found = Backtrace::default();
         let mut is_innermost = true;
         let mut has_unwound = false;
         let mut is_hidden = false;
+        let mut has_program = false;
         let mut steps = 0;
         let has_root = loop {
             // A return address may already belong to the next line or the next function.
             let pc = cpu.pc.wrapping_sub(u64::from(!is_innermost));
-            let function = self.function_at(pc);
+            let address = unwinder.locate(pc);
+            let function = self.function_at(address);
             let is_in_thunk = function.is_some_and(|function| is_thunk(&function.raw_name));
             if !is_hidden && (is_innermost || !is_in_thunk) {
                 let guessed = unwinder.is_guessing;
-                found.frames.extend(self.frames(pc).into_iter().map(|frame| Frame {
+                found.frames.extend(self.frames(address).into_iter().map(|frame| Frame {
                     pc: Hex(cpu.pc),
                     guessed,
                     ..frame
@@ -197,25 +207,35 @@ impl Symbols {
             {
                 break true;
             }
+            // The trampoline of KPTI has no symbol.
+            let is_trampoline = cpu.architecture == Architecture::Aarch64 && pc >> 40 >= 0xff_fffb;
             if is_innermost
                 && self.is_in_linux(pc)
-                && function.is_some_and(|function| is_linux_stub(&function.raw_name))
+                && function.map_or(is_trampoline, |function| is_linux_stub(&function.raw_name))
             {
                 return Backtrace { handler: Some(found.frames.len()), ..found };
             }
             let step = unwinder.step(&cpu, pc, is_innermost);
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
-            if step.is_none() && (!has_unwound || function.is_some_and(|function| function.module.is_some()))
-            {
+            let lacks_tables = function
+                .map_or(self.programs.pages.may_contain(pc) && !has_program, |function| {
+                    function.module.is_some()
+                });
+            has_program |= self.programs.at(address).is_some();
+            if step.is_none() && (!has_unwound || lacks_tables) {
                 unwinder.scan(&cpu, &mut found);
             }
             is_innermost = matches!(step, Some(Step::Interrupted(_)));
             let Some(Step::Caller(caller) | Step::Interrupted(caller)) = step else {
                 break function.is_some_and(|function| self.is_entry_point(function));
             };
+            if is_innermost {
+                found.interrupted = Some((*caller).clone());
+            }
             // The first function of a thread returns to the start of another function, and a retpoline does too.
-            let is_entry = self.function_at(caller.pc).is_some_and(|function| function.address == caller.pc);
-            let is_own_entry = function.is_some_and(|function| function.address == caller.pc);
+            let target = unwinder.locate(caller.pc);
+            let is_entry = self.function_at(target).is_some_and(|function| function.address == target);
+            let is_own_entry = function.is_some_and(|function| function.address == target);
             is_hidden =
                 !is_innermost && is_entry && (is_own_entry || !unwinder.stack.follows_call(caller.pc));
             if !is_innermost && (caller.pc == 0 || (is_hidden && !is_in_thunk)) {
@@ -225,12 +245,14 @@ impl Symbols {
                 break false;
             }
             is_innermost |= is_hidden;
-            has_unwound |= caller.sp() != cpu.sp() || self.file_at(pc).is_some();
+            has_unwound |= caller.sp() != cpu.sp() || self.file_at(address).is_some();
             cpu = *caller;
         };
         // The frame record that Linux on aarch64 makes for a trap leaves out the interrupted function.
-        let is_in_kernel_trap =
-            self.function_at(cpu.pc).is_some_and(|function| function.raw_name.starts_with("el1"));
+        let is_in_kernel_trap = self.function_at(cpu.pc).is_some_and(|function| {
+            function.raw_name.starts_with("el1")
+                || (function.raw_name.starts_with("el0") && !self.programs.pages.is_empty())
+        });
         found.is_complete = match crosses_traps {
             _ if found.frames.iter().all(|frame| frame.function.is_none()) => true,
             true => !is_in_kernel_trap,
@@ -243,7 +265,9 @@ impl Symbols {
 impl Unwinder<'_> {
     /// Unwinds one frame by the first method that works.
     fn step(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {
-        let step = self.by_linux_trap_frame(cpu, pc, is_innermost);
+        let step = self
+            .by_linux_trap_frame(cpu, pc, is_innermost)
+            .or_else(|| self.by_aarch64_user_frame(cpu, pc, is_innermost));
         let step = step.or_else(|| self.by_cfi(cpu, pc, is_innermost)).or_else(|| self.by_orc(cpu, pc));
         if matches!(step, Some(Step::Caller(_) | Step::Interrupted(_))) {
             return step;
@@ -252,15 +276,41 @@ impl Unwinder<'_> {
             let caller = self.by_convention(cpu, is_innermost)?;
             self.is_exact = false;
             // Assembly code follows no convention once it has started, and may be switching threads.
-            let function = self.symbols.function_at(pc).filter(|_| self.symbols.file_at(pc).is_some());
-            self.is_guessing |=
-                function.is_some_and(|function| function.is_size_estimated && function.address != cpu.pc);
+            let address = self.locate(pc);
+            let function =
+                self.symbols.function_at(address).filter(|_| self.symbols.file_at(address).is_some());
+            self.is_guessing |= function.is_some_and(|function| {
+                function.is_size_estimated && (function.address != address || !is_innermost)
+            });
             Some(Step::Caller(Box::new(caller)))
         });
         match step {
             Some(Step::End) | None => self.by_saved_exception_return(cpu, is_innermost).or(step),
             step => step,
         }
+    }
+
+    /// Returns the address that the code at `pc` has in the symbol table.
+    fn locate(&mut self, pc: u64) -> u64 {
+        let pages = &self.symbols.programs.pages;
+        if !pages.may_contain(pc) {
+            return pc;
+        }
+        let shift = self.shifts.get(&(pc / PAGE)).copied().unwrap_or_else(|| {
+            let contents = &mut [0; PAGE as usize];
+            if self.stack.read(pc / PAGE * PAGE, contents).is_some() {
+                return pages.shift(pc, Some(contents));
+            }
+            // After a fork, the code of the outer frames is not mapped yet.
+            let known =
+                self.shifts.iter().filter(|(page, shift)| pages.contains(shift.wrapping_add(**page * PAGE)));
+            known
+                .map(|(_, shift)| *shift)
+                .find(|shift| pages.contains(pc.wrapping_add(*shift)))
+                .unwrap_or(pages.shift(pc, None))
+        });
+        self.shifts.insert(pc / PAGE, shift);
+        pc.wrapping_add(shift)
     }
 
     fn word(&mut self, address: u64) -> Option<u64> {
@@ -286,8 +336,9 @@ impl Unwinder<'_> {
     /// Returns the code address in `word` if it follows a call in a known function.
     fn return_address(&mut self, word: u64) -> Option<u64> {
         let address = self.code_address(word);
-        (self.symbols.function_at(address.wrapping_sub(1)).is_some() && self.stack.follows_call(address))
-            .then_some(address)
+        (self.symbols.function_at(self.locate(address.wrapping_sub(1))).is_some()
+            && self.stack.follows_call(address))
+        .then_some(address)
     }
 
     /// Unwinds the trap entry of Linux on RISC-V. It has no frame record, but saves the pc and x1 to x31 on the stack.
@@ -305,8 +356,20 @@ impl Unwinder<'_> {
         })
     }
 
+    /// Unwinds the entry from a program into Linux 5.14 or later on aarch64. Its frame record lies 296 or 304 bytes after
+    /// the saved x0 to x30, sp, pc and pstate, which are aligned to 16 bytes.
+    fn by_aarch64_user_frame(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {
+        let name = &self.symbols.function_at(pc).filter(|_| !is_innermost)?.raw_name;
+        (name.starts_with("el0t_64_") && is_linux_stub(name)).then_some(())?;
+        let start = cpu.fp()?.wrapping_sub(296) & !15;
+        let saved = Vec::from_iter((0..34).map(|index| self.word(start.wrapping_add(8 * index))));
+        // The kernel's permissions may hide the program's stack.
+        (saved[33]? & 0x1f == 0 && self.word(saved[31]?).is_some()).then_some(())?;
+        Some(Step::Interrupted(Box::new(Cpu::new(self.architecture, saved[32]?, saved.into_iter().take(32)))))
+    }
+
     fn by_cfi(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {
-        let (file, address) = self.symbols.file_at(pc)?;
+        let (file, address) = self.symbols.file_at(self.locate(pc))?;
         let row = file.unwind_row(address)?;
         let CfaRule::RegisterAndOffset { register, offset } = row.cfa() else { return None };
         let value = |register: &gimli::Register| *cpu.registers.get(usize::from(register.0))?;
@@ -355,9 +418,11 @@ impl Unwinder<'_> {
         let by_record = by_record
             .map(|(pc, record)| cpu.caller(pc, Some(record.wrapping_add(2 * word)), self.word(record)));
         let link = cpu.registers[self.architecture.special_registers()[2]].filter(|_| is_innermost);
-        let function = |pc: u64| self.symbols.function_at(pc).map(|function| function.address);
+        let link = link.map(|link| self.code_address(link));
+        let mut function =
+            |pc: u64| self.symbols.function_at(self.locate(pc)).map(|function| function.address);
         // Once a function has made a call, the link register points into that function.
-        let link = link.filter(|link| function(self.code_address(*link).wrapping_sub(1)) != function(cpu.pc));
+        let link = link.filter(|link| function(link.wrapping_sub(1)) != function(cpu.pc));
         match link.and_then(|link| self.return_address(link)) {
             Some(pc) if by_record.as_ref().is_none_or(|caller| caller.pc != pc) => {
                 // A RISC-V leaf function saves only the frame pointer, in the place of the return address.
@@ -376,7 +441,11 @@ impl Unwinder<'_> {
         for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
             let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };
             if let Some(pc) = self.return_address(word).filter(|pc| *pc != cpu.pc) {
-                found.frames.push(Frame { pc: Hex(pc), guessed: true, ..self.symbols.frame(pc - 1) });
+                found.frames.push(Frame {
+                    pc: Hex(pc),
+                    guessed: true,
+                    ..self.symbols.frame(self.locate(pc - 1))
+                });
                 found.stack_pointers.push(Some(at.wrapping_add(word_bytes)));
             }
         }

@@ -18,6 +18,11 @@ pub trait Guest {
 
     /// Fills `out` with the bytes at a virtual address. Returns `None` if they are not all in RAM or ROM.
     fn read(&mut self, address: u64, out: &mut [u8]) -> Option<()>;
+    /// Converts an address in the symbol table to one in the guest. Returns `None` if it belongs to a program that the
+    /// current process has not loaded.
+    fn loaded_address(&mut self, address: u64) -> Option<u64> {
+        Some(address)
+    }
 }
 
 /// A register of a CPU.

@@ -176,6 +176,9 @@ impl Program {
 
     fn evaluate(&self, guest: &mut dyn Guest) -> Result<Vec<Piece<Section>>, Missing> {
         let CodePoint { architecture, bias, frame, is_entry, .. } = self.point;
+        let loaded = |address: u64, guest: &mut dyn Guest| {
+            guest.loaded_address(address.wrapping_add(bias)).ok_or(Missing::Unmapped)
+        };
         let encoding = self.owner.unit.encoding();
         let mut evaluation = self.code.clone().evaluation(encoding);
         evaluation.set_max_iterations(OPERATIONS_MAX);
@@ -208,15 +211,15 @@ impl Program {
                     return Err(Missing::OptimizedOut);
                 }
                 EvaluationResult::RequiresRelocatedAddress(address) => {
-                    evaluation.resume_with_relocated_address(address.wrapping_add(bias))
+                    evaluation.resume_with_relocated_address(loaded(address, guest)?)
                 }
                 EvaluationResult::RequiresIndexedAddress { index, relocate } => {
                     let address = self.owner.unit().address(index)?;
-                    evaluation.resume_with_indexed_address(address.wrapping_add(if relocate {
-                        bias
+                    evaluation.resume_with_indexed_address(if relocate {
+                        loaded(address, guest)?
                     } else {
-                        0
-                    }))
+                        address
+                    })
                 }
                 EvaluationResult::RequiresBaseType(offset) => {
                     evaluation.resume_with_base_type(self.value_type(offset)?)

@@ -12,18 +12,25 @@ impl Kallsyms {
     /// Encodes the symbols. The result is not empty.
     pub fn encode(&self) -> Vec<u8> {
         let symbols = Vec::from_iter(self.symbols.iter().map(to_fields));
-        let fields =
-            (symbols, &self.per_cpu_areas, self.per_cpu_section, &self.btf, &self.syscall_parameters);
+        let fields = (
+            symbols,
+            &self.per_cpu_areas,
+            self.per_cpu_section,
+            &self.btf,
+            &self.syscall_parameters,
+            &self.vmcoreinfo,
+        );
         postcard::to_extend(&fields, vec![]).expect("a vector can always grow")
     }
 
     /// Decodes the result of [`Kallsyms::encode`].
     pub fn decode(bytes: &[u8]) -> Option<Kallsyms> {
-        let (symbols, per_cpu_areas, per_cpu_section, btf, syscall_parameters): (
+        let (symbols, per_cpu_areas, per_cpu_section, btf, syscall_parameters, vmcoreinfo): (
             Vec<Fields>,
             _,
             _,
             &[u8],
+            _,
             _,
         ) = postcard::from_bytes(bytes).ok()?;
         Some(Kallsyms {
@@ -32,6 +39,7 @@ impl Kallsyms {
             per_cpu_section,
             btf: btf.to_vec(),
             syscall_parameters,
+            vmcoreinfo,
         })
     }
 }

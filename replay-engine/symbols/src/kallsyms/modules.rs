@@ -10,8 +10,9 @@
 //! typetab
 //! ```
 
-use super::paging::{AddressSpace, PhysicalMemory};
+use super::memory::PhysicalMemory;
 use super::{NAME_BYTES_MAX, c_string, u32_at, u64_at};
+use crate::paging::PageTable;
 use crate::symbol::{Symbol, SymbolKind};
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ const MODULE_NAME_BYTES: usize = 56;
 /// Returns the symbols of all modules.
 pub(super) fn find(memory: &PhysicalMemory) -> Vec<Symbol> {
     let mut symbols = vec![];
-    let mut spaces = Vec::<AddressSpace>::new();
+    let mut spaces = Vec::<PageTable>::new();
     let mut failed_searches = 0;
     let candidates = memory.regions.iter().flat_map(|(base, ram)| {
         let (words, _) = ram.as_chunks();
@@ -64,7 +65,7 @@ pub(super) fn find(memory: &PhysicalMemory) -> Vec<Symbol> {
 }
 
 /// Searches backwards from `address` for the start of the structure: a state, two list pointers and the name.
-fn module_name(memory: &PhysicalMemory, space: AddressSpace, address: u64) -> Option<Arc<str>> {
+fn module_name(memory: &PhysicalMemory, space: PageTable, address: u64) -> Option<Arc<str>> {
     let aligned = address - address % MODULE_ALIGNMENT as u64;
     (0..MODULE_BYTES_MAX as u64).step_by(MODULE_ALIGNMENT).find_map(|back| {
         let head = memory.read(space, aligned - back, NAME_AT + MODULE_NAME_BYTES);
@@ -79,7 +80,7 @@ fn module_name(memory: &PhysicalMemory, space: AddressSpace, address: u64) -> Op
 
 fn read_symbols(
     memory: &PhysicalMemory,
-    space: AddressSpace,
+    space: PageTable,
     (table, count): (u64, usize),
     module: Option<Arc<str>>,
 ) -> Vec<Symbol> {

@@ -5,9 +5,10 @@ use crate::dwarf::Key;
 use crate::expression::{Expression, ExpressionError};
 use crate::symbol::{Symbol, SymbolKind};
 use crate::table::Symbols;
+use crate::tasks::Tasks;
 use crate::types::{Namespace, Signature, Style, Type};
-use crate::value::{Missing, Value, fixed};
-use std::cell::RefCell;
+use crate::value::{Missing, Value};
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ pub struct Globals<'a> {
     pub(super) symbols: &'a Symbols,
     pub(super) architecture: Architecture,
     known: RefCell<HashMap<String, Result>>,
+    pub(super) tasks: OnceCell<Option<Arc<Tasks>>>,
 }
 
 impl<'a> Globals<'a> {
@@ -26,7 +28,12 @@ impl<'a> Globals<'a> {
         let of_file =
             symbols.files().find_map(|file| file.convention).filter(|_| !symbols.has_running_linux());
         let architecture = of_file.map_or(emulated, |convention| convention.architecture);
-        Globals { symbols, architecture, known: RefCell::default() }
+        Globals { symbols, architecture, known: RefCell::default(), tasks: OnceCell::new() }
+    }
+
+    /// Returns the addresses of the symbols that expressions have named so far.
+    pub fn used_addresses(&self) -> Vec<u64> {
+        self.known.borrow().values().flatten().filter_map(|value| Some(value.fixed_range()?.0)).collect()
     }
 
     pub(super) fn value(&self, name: &str) -> Result {
@@ -47,10 +54,15 @@ impl<'a> Globals<'a> {
                 ));
             }
             match self.symbols.find_variable(name) {
-                Ok(found) => Ok(Expression::variable(
-                    self.type_of(&found[0]),
-                    fixed(Ok(Value::Memory(found[0].address))),
-                )),
+                Ok(found) => {
+                    let address = found[0].address;
+                    Ok(Expression::variable(
+                        self.type_of(&found[0]),
+                        Arc::new(move |guest| {
+                            guest.loaded_address(address).map(Value::Memory).ok_or(Missing::Unmapped)
+                        }),
+                    ))
+                }
                 Err(error) => {
                     let found =
                         self.find_type(Namespace::Enumerator, name).and_then(|ty| enumerator(ty, name));
@@ -111,7 +123,19 @@ impl<'a> Globals<'a> {
         };
         let described = match symbol.kind {
             SymbolKind::Function => Some(Type::Function),
-            SymbolKind::Variable => in_files(&|bias| Key::Address(symbol.address.wrapping_sub(bias))),
+            SymbolKind::Variable => {
+                // Only the library describes a variable that a program has copied.
+                let programs = &self.symbols.programs;
+                let originals = programs
+                    .at(symbol.address)
+                    .into_iter()
+                    .flat_map(|_| self.symbols.named(&symbol.raw_name));
+                let mut all =
+                    [symbol].into_iter().chain(originals.filter(|other| {
+                        other.bytes == symbol.bytes && programs.may_be_copied(other.address)
+                    }));
+                all.find_map(|one| in_files(&|bias| Key::Address(one.address.wrapping_sub(bias))))
+            }
             SymbolKind::PerCpu => {
                 let in_btf =
                     self.symbols.btf().and_then(|btf| btf.find_type(Namespace::Variable, &symbol.raw_name));

@@ -1,14 +1,14 @@
-//! Finds the current process and the system calls of a 64-bit Linux.
+//! Finds the system calls of a 64-bit Linux.
 
+use super::Scope;
 use super::globals::Globals;
-use super::{Result, Scope};
 use crate::architecture::Architecture;
+use crate::expression::Expression;
 use crate::expression::parse::parse_type;
-use crate::expression::{Expression, ExpressionError};
 use crate::symbol::SymbolKind;
 use crate::table::{LookupError, Symbols};
-use crate::types::{Namespace, Style, Type};
-use crate::value::{Guest, Location, Missing, Register, Value, read_register};
+use crate::types::{Style, Type};
+use crate::value::{Location, Missing, Value, read_register};
 use std::sync::Arc;
 
 /// The prefixes of the functions that take a system call's arguments from the saved registers.
@@ -38,7 +38,7 @@ pub struct Syscall<'a> {
 
 impl Symbols {
     /// Returns the ascending addresses of the system calls with these names, or of all if there are no names.
-    pub fn find_syscalls(&self, names: &[&str]) -> std::result::Result<Vec<u64>, LookupError> {
+    pub fn find_syscalls(&self, names: &[&str]) -> Result<Vec<u64>, LookupError> {
         let all = self.syscalls();
         let unknown = |what: String, hint: String| Err(LookupError::Unknown(what, hint));
         if all.is_empty() {
@@ -129,73 +129,8 @@ impl<'a> Scope<'a> {
 }
 
 impl Globals<'_> {
-    /// Looks up a built-in name that describes the current process.
-    pub(super) fn process_value(&self, name: &str) -> Option<Result> {
-        let current = || self.remember("the current task", || self.current());
-        let field = match name {
-            "current" => return Some(current()),
-            "comm" => "comm",
-            "pid" => "tgid",
-            "tid" => "pid",
-            _ => return None,
-        };
-        Some(self.remember(&format!("the task's {name}"), || current()?.field(field, 8)))
-    }
-
     pub(super) fn is_syscall_parameter(&self, name: &str) -> bool {
         self.symbols.kernel.syscall_parameters.values().flatten().any(|[_, parameter]| parameter == name)
             || name == "target_pid"
     }
-
-    fn current(&self) -> Result {
-        let architecture = self.architecture;
-        let is_linux = self.symbols.address_of("start_kernel").is_some_and(is_in_kernel);
-        let Some(task) = is_linux.then(|| self.find_type(Namespace::Tag, "task_struct")).flatten() else {
-            return Err(ExpressionError::NoProcesses);
-        };
-        // `current_task` is the first field of `pcpu_hot` in the versions that have that structure.
-        let variable = ["current_task", "pcpu_hot", "__entry_task"].into_iter().find_map(|name| {
-            let offset = self.per_cpu(name).map(|symbol| symbol.address);
-            let offset = offset.or_else(|| self.symbols.btf()?.per_cpu_offset(name))?;
-            Some(offset.wrapping_add(self.symbols.per_cpu_section()))
-        });
-        let location: Location =
-            Arc::new(move |guest| current_task(guest, architecture, variable).map(Value::of_integer));
-        Ok(Expression::variable(task.pointer(8), location))
-    }
-}
-
-fn is_in_kernel(address: u64) -> bool {
-    address >> 56 == 0xff
-}
-
-/// Returns the address of the running task. `variable` is the address that the linker has given to the per-CPU variable
-/// which holds it. The kernel moves its register elsewhere while a program runs.
-fn current_task(
-    guest: &mut dyn Guest,
-    architecture: Architecture,
-    variable: Option<u64>,
-) -> std::result::Result<u64, Missing> {
-    use Register::{Dwarf, System};
-    let (direct, bases): (&[Register], &[Register]) = match architecture {
-        Architecture::X86_64 => (&[], &[System("gs_base"), System("k_gs_base")]),
-        Architecture::Aarch64 => (&[System("SP_EL0")], &[System("TPIDR_EL2"), System("TPIDR_EL1")]),
-        _ => (&[Dwarf(4), System("sscratch")], &[]),
-    };
-    let mut first = |registers: &[Register], is_valid: fn(&u64) -> bool| {
-        registers.iter().find_map(|register| guest.register(architecture, *register).filter(is_valid))
-    };
-    if let Some(task) = first(direct, |task| is_in_kernel(*task)) {
-        return Ok(task);
-    }
-    let is_base = if architecture == Architecture::X86_64 {
-        |base: &u64| is_in_kernel(*base)
-    } else {
-        |base: &u64| *base != 0
-    };
-    // Only x86-64 has linked its per-CPU variables at 0. Elsewhere, that means that their address is not known.
-    let variable = variable.filter(|address| architecture == Architecture::X86_64 || is_in_kernel(*address));
-    let (base, variable) = first(bases, is_base).zip(variable).ok_or(Missing::Unavailable)?;
-    let task = Value::Memory(base.wrapping_add(variable)).unsigned(8, guest)? as u64;
-    if is_in_kernel(task) { Ok(task) } else { Err(Missing::Unavailable) }
 }

@@ -4,6 +4,7 @@
 //! holds six bytes for the same range: two `i16` offsets, the two registers that they count from, and the frame's type.
 
 use super::{Architecture, Cpu, Step, Unwinder};
+use crate::architecture::X86_64_SAVED_REGISTERS;
 
 const ENTRY_BYTES: u64 = 6;
 /// The codes of the values from which an offset counts, in Linux 7.1 and later.
@@ -62,7 +63,15 @@ impl Unwinder<'_> {
         };
         let pc = self.word(trap_frame)?;
         let sp = self.word(trap_frame.wrapping_add(TRAP_SP));
-        Some(Step::Interrupted(Box::new(cpu.caller(pc, sp, bp))))
+        let mut interrupted = cpu.caller(pc, sp, bp);
+        let is_at_entry = self.symbols.function_at(cpu.pc).is_some_and(|function| function.address == cpu.pc);
+        for (number, offset) in X86_64_SAVED_REGISTERS.into_iter().zip((0..).step_by(8)) {
+            let saved =
+                (kind == 1).then(|| self.word(trap_frame.wrapping_sub(REGISTERS_IP - offset))).flatten();
+            let unchanged = cpu.registers[number].filter(|_| is_at_entry);
+            interrupted.registers[number] = saved.or(unchanged).or(interrupted.registers[number]);
+        }
+        Some(Step::Interrupted(Box::new(interrupted)))
     }
 
     /// Returns whether the table uses the codes of Linux 7.1. Most frames count from the stack pointer, whose current

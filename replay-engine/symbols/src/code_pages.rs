@@ -1,0 +1,127 @@
+//! Recognizes the code of Linux programs by its contents, at whatever address a process has mapped it.
+//!
+//! Each program has one range of addresses in the symbol table. A *shift* is the distance from an address in the guest
+//! to the address of the same byte in that table.
+//!
+//! QEMU's plugin includes this file, so it uses only `core` and `alloc`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// The size of the pages that are compared. Linux moves a program by a multiple of it.
+pub const PAGE: u64 = 4096;
+/// The shift of code that has the address of a known program, but other contents. It leads to no symbol.
+const FOREIGN: u64 = 1 << 60;
+
+/// The code in one page of a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CodePage {
+    /// The address of the first compared byte.
+    pub start: u64,
+    /// The number of compared bytes.
+    pub bytes: u64,
+    /// The hash of those bytes.
+    pub hash: u64,
+    /// The only possible shift, unless the program is position-independent.
+    pub fixed_shift: Option<u64>,
+}
+
+impl CodePage {
+    /// Returns whether a whole page of the guest has this code.
+    pub fn matches(&self, contents: &[u8]) -> bool {
+        hash(&contents[(self.start % PAGE) as usize..][..self.bytes as usize]) == self.hash
+    }
+}
+
+/// The code of all programs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CodePages {
+    /// The pages by the offsets of their compared bytes, and then by their hash.
+    pages: BTreeMap<[u64; 2], BTreeMap<u64, Vec<CodePage>>>,
+    /// The numbers of the pages in the symbol table.
+    numbers: BTreeSet<u64>,
+}
+
+impl CodePages {
+    /// Adds a page.
+    pub fn push(&mut self, page: CodePage) {
+        let offsets = [page.start % PAGE, page.start % PAGE + page.bytes];
+        self.pages.entry(offsets).or_default().entry(page.hash).or_default().push(page);
+        self.numbers.insert(page.start / PAGE);
+    }
+
+    /// Returns whether there are no programs.
+    pub fn is_empty(&self) -> bool {
+        self.pages.is_empty()
+    }
+
+    /// Returns whether the code at an address in the guest could belong to a program.
+    #[inline(always)]
+    pub fn may_contain(&self, pc: u64) -> bool {
+        !self.is_empty() && is_user_address(pc)
+    }
+
+    /// Returns whether an address in the symbol table lies in a page of a program's code.
+    pub fn contains(&self, address: u64) -> bool {
+        self.numbers.contains(&(address / PAGE))
+    }
+
+    /// Returns the shift of the code at `pc`, given the contents of its whole page if that is mapped.
+    pub fn shift(&self, pc: u64, contents: Option<&[u8]>) -> u64 {
+        let shift = |page: &CodePage| (page.start / PAGE).wrapping_sub(pc / PAGE).wrapping_mul(PAGE);
+        let equal = self.pages.iter().filter_map(|([from, to], by_hash)| {
+            by_hash.get(&hash(contents?.get(*from as usize..*to as usize)?))
+        });
+        let possible = equal.flatten().filter(|page| page.fixed_shift.is_none_or(|only| only == shift(page)));
+        let longest = possible.min_by_key(|page| PAGE - page.bytes);
+        longest.map_or(if self.contains(pc) { FOREIGN } else { 0 }, shift)
+    }
+
+    /// Encodes the pages for the plugin.
+    pub fn encode(&self) -> Vec<[u64; 4]> {
+        let pages = self.pages.values().flat_map(BTreeMap::values).flatten();
+        pages.map(|page| [page.start, page.bytes, page.hash, page.fixed_shift.unwrap_or(u64::MAX)]).collect()
+    }
+
+    /// Decodes the result of [`CodePages::encode`].
+    pub fn decode(encoded: &[[u64; 4]]) -> CodePages {
+        let mut pages = CodePages::default();
+        for &[start, bytes, hash, shift] in encoded {
+            pages.push(CodePage { start, bytes, hash, fixed_shift: (shift != u64::MAX).then_some(shift) });
+        }
+        pages
+    }
+}
+
+/// Returns whether a 64-bit Linux may give this address to a process.
+#[inline(always)]
+pub fn is_user_address(address: u64) -> bool {
+    address >> 56 == 0
+}
+
+/// Returns the hash of some code. A guest that forges a collision only gets wrong names.
+pub fn hash(code: &[u8]) -> u64 {
+    let (words, rest) = code.as_chunks();
+    let words =
+        words.iter().map(|word| u64::from_le_bytes(*word)).chain(rest.iter().map(|byte| u64::from(*byte)));
+    words.fold(1, |hash, word| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_code_by_contents_and_fixed_address() {
+        let mut pages = CodePages::default();
+        pages.push(CodePage { start: 0x9000_0100, bytes: 99, hash: hash(&[1; 99]), fixed_shift: None });
+        pages.push(CodePage { start: 0x40_0000, bytes: PAGE, hash: hash(&[2; 4096]), fixed_shift: Some(0) });
+        let pages = CodePages::decode(&pages.encode());
+        let locate = |pc: u64, byte| pc.wrapping_add(pages.shift(pc, Some(&[byte; 4096])));
+        assert_eq!(locate(0x5555_5555_5123, 1), 0x9000_0123);
+        assert_eq!(locate(0x40_0123, 1), 0x9000_0123);
+        assert_eq!(locate(0x40_0123, 2), 0x40_0123);
+        assert_eq!(locate(0x50_0123, 2), 0x50_0123);
+        assert!(!pages.contains(locate(0x40_0123, 3)));
+    }
+}
