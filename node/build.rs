@@ -11,7 +11,13 @@ use std::process::Command;
 
 fn main() {
     // Cargo watches a directory recursively, including files that are added later.
-    for sources in ["tap", "plugin", "src/observe", "src/qemu/process/ring"] {
+    for sources in [
+        "tap",
+        "plugin",
+        "src/observe",
+        "../replay-engine/symbols/src/code_pages.rs",
+        "src/qemu/process/ring",
+    ] {
         println!("cargo:rerun-if-changed={sources}");
     }
     let out = PathBuf::from(var_os("OUT_DIR").expect("cargo sets OUT_DIR"));

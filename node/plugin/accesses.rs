@@ -3,7 +3,10 @@
 use crate::changes::{Changes, Step};
 use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit};
+use crate::observe::instructions::InstructionSet;
+use crate::observe::job::Job;
 use crate::observe::probe_messages::Reason;
+use crate::processes::{Origin, with_shifts};
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
 use crate::{Hits, probe};
 use alloc::boxed::Box;
@@ -27,11 +30,15 @@ struct Site {
     has_doubtful_run: Option<&'static Cell<bool>>,
     /// The step that starts at this instruction, if one does.
     step: Step,
+    origin: Origin,
 }
 
 pub struct Accesses {
     qemu: Qemu,
     filter: AccessFilter,
+    job: Job,
+    /// The address and the size of the smallest range that contains all copies of the watched one.
+    extent: (u64, u64),
     /// The number of bits that are the same in the virtual and the watched address, as a mask.
     compared_bits: u64,
     hits: Hits,
@@ -55,10 +62,14 @@ pub fn state() -> Option<&'static mut Accesses> {
 }
 
 impl Accesses {
-    pub fn new(qemu: Qemu, filter: AccessFilter, changes: Changes, hits: Hits) -> Accesses {
+    pub fn new(qemu: Qemu, filter: AccessFilter, job: Job, changes: Changes, hits: Hits) -> Accesses {
         let compared_bits = if filter.is_physical { PAGE - 1 } else { u64::MAX };
+        let [first, last] =
+            [job.copies.first(), job.copies.last()].map(|copy| *copy.unwrap_or(&filter.address));
         Accesses {
             qemu,
+            job,
+            extent: (first, filter.bytes.saturating_add(last - first)),
             filter,
             compared_bits,
             hits,
@@ -74,11 +85,13 @@ impl Accesses {
         let has_doubtful_run =
             self.qemu.has_doubtful_end(&instructions).then(|| &*Box::leak(Box::new(Cell::new(false))));
         let certain = instructions.len() - usize::from(has_doubtful_run.is_some());
+        let origin = Origin::of(&instructions, &self.job);
         let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
             pc: instruction.pc,
             left: (certain - index) as u64,
             has_doubtful_run,
             step: Step::default(),
+            origin,
         };
         let sites = Vec::from_iter(instructions.iter().enumerate().map(site)).leak();
         let kinds = self.qemu.access_kinds(self.filter.is_write);
@@ -120,7 +133,7 @@ impl Accesses {
         let Accesses { qemu, changes, hits, pending, .. } = self;
         changes.compare(qemu, icount, |hit| {
             flush(pending, hits);
-            hits.push(hit);
+            hits.push(with_shifts(hit));
         });
     }
 
@@ -151,11 +164,19 @@ impl Accesses {
         (address, offset, bytes): (u64, u64, u64),
         site: &Site,
     ) {
-        if !self.filter.overlaps(address, bytes) {
+        let filter = self.filter.nearest(&self.job.copies, address);
+        if !filter.overlaps(address, bytes) {
             return;
         }
         let kind = if self.filter.is_write { Kind::Write } else { Kind::Read };
         let end = self.qemu.icount_after_block();
+        // The next comparison finds the frame. A store to a device can raise an interrupt too.
+        if self.qemu.instruction_set == InstructionSet::X86
+            && self.changes.is_entering_trap(&self.qemu, end)
+            && self.qemu.locate(access, virtual_address).is_some_and(|(_, is_device)| !is_device)
+        {
+            return;
+        }
         if self.filter.is_write {
             if qemu::qemu_plugin_mem_size_shift(access) > 0 {
                 self.changes.shadow.is_big_endian = qemu::qemu_plugin_mem_is_big_endian(access);
@@ -163,8 +184,13 @@ impl Accesses {
             self.changes.accept(&self.qemu, (address, bytes), end.saturating_sub(site.left));
         }
         let read = |skipped, bytes| self.qemu.value(access, virtual_address, offset + skipped, bytes);
-        let Some(hit) = self.filter.select(
-            RawHit::new(kind, end.saturating_sub(site.left), running(), site.pc),
+        let Some(hit) = filter.select(
+            with_shifts(RawHit::new(
+                kind,
+                end.saturating_sub(site.left),
+                running(),
+                site.origin.follow(site.pc, &self.qemu),
+            )),
             (address, bytes),
             read,
         ) else {
@@ -208,15 +234,15 @@ extern "C" fn stepping(_: c_uint, site: *mut c_void) {
         let left = site.left + u64::from(site.has_doubtful_run.is_some_and(Cell::get));
         accesses.compare(accesses.qemu.icount_after_block().saturating_sub(left));
     }
-    accesses.changes.begin(site.step);
+    accesses.changes.begin(site.step, site.origin, &accesses.qemu);
 }
 
 extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) {
     let Some(accesses) = state() else { return };
     // This test runs for every access of the guest, and passes a few that do not overlap the range.
-    let distance =
-        address.wrapping_sub(accesses.filter.address).wrapping_add(ACCESS_BYTES_MAX) & accesses.compared_bits;
-    if distance < accesses.filter.bytes.saturating_add(ACCESS_BYTES_MAX) {
+    let (start, bytes) = accesses.extent;
+    let distance = address.wrapping_sub(start).wrapping_add(ACCESS_BYTES_MAX) & accesses.compared_bits;
+    if distance < bytes.saturating_add(ACCESS_BYTES_MAX) {
         // SAFETY: `instrument` registered this pointer.
         accesses.examine(access, address, unsafe { &*site.cast() });
     }

@@ -5,75 +5,30 @@
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
 use crate::cpus::running;
-use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
+use crate::observe::call_tree::{CallTree, Cursor};
+use crate::observe::code_pages::PAGE;
+use crate::observe::counts::{Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
 use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
-use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, Qemu, READS_REGISTERS};
+use crate::processes::{Origin, shift_of_next, with_shifts};
+use crate::qemu::{self, Handle, NO_REGISTERS, Qemu, READS_REGISTERS};
 use crate::runtime::GrowingFile;
+use crate::segment::Segment;
 use crate::{HitWriter, Hits, probe};
-use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::cell::Cell;
 use core::ffi::{c_uint, c_void};
 use core::ptr::{self, null_mut};
 
 /// The addresses of a Cortex-M's fault status registers.
 const CFSR: u64 = 0xe000_ed28;
 const HFSR: u64 = 0xe000_ed2c;
-/// The distance within which a branch that has never been taken is assumed to stay.
-const BRANCH_BYTES: u64 = 256;
-
 static mut STATE: *mut Blocks = null_mut();
-
-/// The part of a translated block that lies in one function, and has no point of the job after its start. It is never freed, because QEMU does not say when it
-/// discards a block.
-#[derive(Default)]
-struct Segment {
-    pc: u64,
-    end: u64,
-    function: u64,
-    count: Cell<u64>,
-    first_icount: Cell<u64>,
-    exit: Exit,
-    /// The address to which the last instruction has last jumped.
-    target: Cell<u64>,
-    /// The size of each instruction.
-    sizes: Box<[u8]>,
-    /// The number of instructions from the start of the segment to the end of the block, without a doubtful last one.
-    left: u64,
-    /// The segment of the block's last instruction, if that is doubtful and this is another segment.
-    doubtful: Option<&'static Segment>,
-    is_point: Cell<bool>,
-    /// Whether the segment starts after the first instruction of its block.
-    is_inner: Cell<bool>,
-}
-
-impl Segment {
-    fn left(&self) -> u64 {
-        self.left + u64::from(self.doubtful.is_some_and(|last| last.count.get() > 0))
-    }
-
-    /// Returns the places at which the guest may continue if an interrupt follows the first `count` instructions. QEMU does not say
-    /// where the last instruction has jumped to.
-    fn continuation(&self, count: usize) -> Continuation {
-        if count < self.sizes.len() {
-            return Continuation::at([self.address_after(count); 2]);
-        }
-        let reach = if matches!(self.exit, Exit::Call | Exit::Return) { u64::MAX } else { BRANCH_BYTES };
-        Continuation { addresses: [self.end, self.target.get()], reach, may_call: self.exit == Exit::Call }
-    }
-
-    /// Returns the address after the first `count` instructions.
-    fn address_after(&self, count: usize) -> u64 {
-        self.sizes.iter().take(count).fold(self.pc, |address, size| address.wrapping_add(u64::from(*size)))
-    }
-}
 
 /// The guest's clock before an instruction, and the time per instruction from there on.
 #[derive(Clone, Copy)]
@@ -116,6 +71,8 @@ pub struct Blocks {
     /// Whether a handler has returned since the last block started, in a search for races.
     has_returned: bool,
     hits: Hits,
+    /// The shifts with which programs have run, if the job asks for their loads.
+    loads: BTreeSet<u64>,
     /// The calls, if the job asks for a summary.
     pub calls: Option<CallList>,
     /// The detector, if the job asks for races. It then has the log of hits.
@@ -155,12 +112,12 @@ impl Blocks {
         races.iter_mut().for_each(|races| races.run_on(span.first_cpu, span.from));
         let Waiting { cursor, lists_call } = Waiting::new(span.first_cpu, &job, &span);
         Blocks {
-            current: segment(&[], 0, Exit::Halt, 0, None),
+            current: Segment::empty(0),
             icount: span.from,
             log_offset: None,
             cursor,
             qemu,
-            tree: CallTree::new(job.window),
+            tree: CallTree::new(job.window, job.follows_tasks()),
             next_trap: 0,
             switches: 0,
             waiting: BTreeMap::new(),
@@ -168,6 +125,7 @@ impl Blocks {
             trap_log: GrowingFile::open(c"observer-traps"),
             lists_call,
             has_returned: false,
+            loads: BTreeSet::new(),
             calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
             span,
@@ -186,20 +144,24 @@ impl Blocks {
         let (mut rest, last) = all.split_at(all.len() - usize::from(self.qemu.has_doubtful_end(&all)));
         let exit =
             all.last().map_or(Exit::Jump, |last| self.qemu.instruction_set.exit(&self.qemu.encoding(last)));
+        let origin = Origin::of(&all, &self.job);
+        let code = |pc: u64| pc.wrapping_add(origin.shift);
+        let function = last.first().map(|first| self.job.function_at(code(first.pc)).function);
         let doubtful =
-            last.first().map(|first| segment(last, self.job.function_at(first.pc).function, exit, 1, None));
+            function.map(|function| Segment { exit, left: 1, ..Segment::new(last, origin, function) }.leak());
         let mut parts = Vec::from_iter(last.first().zip(doubtful));
         while let Some(first) = rest.first() {
-            let FunctionAt { function, boundary } = self.job.function_at(first.pc);
-            let count = rest.partition_point(|instruction| instruction.pc < boundary).max(1);
-            let count = (1..count).find(|index| self.job.is_point(rest[*index].pc)).unwrap_or(count);
+            let FunctionAt { function, boundary } = self.job.function_at(code(first.pc));
+            let count = rest.partition_point(|instruction| code(instruction.pc) < boundary).max(1);
+            let count = (1..count).find(|index| self.job.is_point(code(rest[*index].pc))).unwrap_or(count);
             let exit = if count == rest.len() && doubtful.is_none() { exit } else { Exit::Jump };
-            parts.push((first, segment(&rest[..count], function, exit, rest.len() as u64, doubtful)));
+            let part = Segment::new(&rest[..count], origin, function);
+            parts.push((first, Segment { exit, left: rest.len() as u64, doubtful, ..part }.leak()));
             rest = &rest[count..];
         }
         let flags = if probe::state().is_some() { READS_REGISTERS } else { NO_REGISTERS };
         for (first, segment) in parts {
-            segment.is_point.set(self.job.is_point(first.pc));
+            segment.is_point.set(self.job.is_point(code(first.pc)));
             segment.is_inner.set(first.handle != all[0].handle);
             self.segments.push(segment);
             let data = ptr::from_ref(segment).cast_mut().cast();
@@ -219,40 +181,36 @@ impl Blocks {
     pub fn finish(&mut self, pc: u64) -> SpanCounts {
         self.leave_at(self.span.to, pc, self.span.traps.len());
         // Count a call that the span's last instruction has made, because the next span cannot see it.
-        self.enter(pc, self.job.function_at(pc).function);
+        let (shift, function) = self.locate_next(pc);
+        self.enter(pc, shift, function);
         self.hits.flush();
         self.races.iter_mut().for_each(RaceDetector::finish);
-        if self.job.goal != Goal::Profile {
+        if !self.job.is_profiled {
             return SpanCounts::default();
         }
         self.count_time(self.span.to, self.qemu.paused_clock());
-        let whole = self.segments.iter().map(|s| (s.pc, s.end, s.count.get(), s.first_icount.get()));
-        let partial = self.partial.iter().map(|(&(start, end), &(count, first))| (start, end, count, first));
-        let executed = whole.chain(partial).map(|(start, end, count, first_icount)| Executed {
+        let whole =
+            self.segments.iter().map(|s| (s.code_before(s.end.get()), s.count.get(), s.first_icount.get()));
+        let partial = self.partial.iter().map(|(&code, &(count, first))| (code, count, first));
+        let executed = whole.chain(partial).map(|((start, end), count, first_icount)| Executed {
             start,
             end,
             count,
             first_icount,
         });
         SpanCounts {
-            nodes: core::mem::replace(&mut self.tree, CallTree::new(self.job.window)).into_nodes(),
-            ends: self
-                .waiting
-                .values()
-                .map(|cpu| &cpu.cursor)
-                .chain([&self.cursor])
-                .filter_map(Cursor::end)
-                .collect(),
             executed: executed.filter(|code| code.count > 0).collect(),
             guest_ns: self.guest_ns.max(0) as u64,
             idle_ns: self.idle_ns.max(0) as u64,
+            ..self.tree.finish(self.waiting.values().map(|cpu| &cpu.cursor).chain([&self.cursor]))
         }
     }
 
     /// Ends the turn of the running CPU, whose next instruction is at `pc`.
     pub fn end_turn(&mut self, pc: u64) {
         self.leave_at(self.qemu.paused_icount(), pc, self.traps_of_turn());
-        self.arrive(pc, self.job.function_at(pc).function);
+        let (shift, function) = self.locate_next(pc);
+        self.arrive(pc, shift, function);
         self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
         self.switches += 1;
     }
@@ -263,10 +221,22 @@ impl Blocks {
         let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
         self.cursor = resumed.cursor;
         self.lists_call = resumed.lists_call;
-        let empty = || &*Box::leak(Box::new(Segment { pc, end: pc, exit: Exit::Halt, ..Segment::default() }));
-        self.current = self.starts.entry(pc).or_insert_with(empty);
+        self.current = self.starts.entry(pc).or_insert_with(|| Segment::empty(pc));
         self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
-        self.arrive(pc, self.job.function_at(pc).function);
+        let (shift, function) = self.locate_next(pc);
+        self.arrive(pc, shift, function);
+    }
+
+    /// Returns the shift and the function of an instruction whose block has not started.
+    fn locate_next(&self, pc: u64) -> (u64, u64) {
+        let shift = shift_of_next(pc, &self.qemu, &self.job, self.span.can_translate);
+        (shift, self.job.function_at(pc.wrapping_add(shift)).function)
+    }
+
+    /// Returns the address at which an instruction of the running block is now, given the one at which it was translated.
+    #[inline(always)]
+    pub fn moved(&self, pc: u64) -> u64 {
+        if self.current.can_move { (self.current.pc.get() / PAGE * PAGE) | (pc % PAGE) } else { pc }
     }
 
     /// Returns the number of traps up to the end of the running CPU's turn.
@@ -278,29 +248,35 @@ impl Blocks {
     #[inline(always)]
     pub fn icount_at(&self, pc: u64, block: u64, index: u64) -> u64 {
         // QEMU does not announce the block in which it repeats an access to a device.
-        let is_before = |count: &usize| self.current.address_after(*count) < pc;
+        let is_before = |count: &usize| self.current.address_after(*count) < self.moved(pc);
         let search = || (0..self.current.sizes.len()).take_while(is_before).count() as u64;
-        self.icount + if block == self.current.pc { index } else { search() }
+        self.icount + if block == self.current.translated { index } else { search() }
     }
 
     #[inline(always)]
     fn execute(&mut self, next: &'static Segment) {
         let current = self.current;
-        if self.log_offset != Some(self.qemu.log_offset()) || (next.pc > current.pc && next.pc < current.end)
+        if next.can_move {
+            next.move_to(next.origin.follow(next.translated, &self.qemu));
+        }
+        if self.log_offset != Some(self.qemu.log_offset())
+            || (next.pc.get() > current.pc.get() && next.pc.get() < current.end.get())
         {
             self.synchronize(next);
         } else {
-            if next.pc != current.end {
-                current.target.set(next.pc);
+            if next.pc.get() != current.end.get() {
+                current.target.set(next.pc.get());
             }
-            self.leave(next.pc);
+            self.leave(next.pc.get());
         }
         if let Some(probe) = probe::state() {
-            probe.arrive(next.pc, next.is_inner.get());
+            probe.arrive(next.pc.get(), next.is_inner.get());
         }
-        self.arrive(next.pc, next.function);
-        if next.is_point.get() {
-            self.hits.push(RawHit::new(Kind::Point, self.icount, running(), next.pc));
+        self.arrive(next.pc.get(), next.shift(), next.function);
+        if next.is_point.get()
+            || (next.can_move && matches!(self.job.goal, Goal::Loads) && self.is_new_load(next))
+        {
+            self.hits.push(with_shifts(RawHit::new(Kind::Point, self.icount, running(), next.pc.get())));
         }
         if next.count.replace(next.count.get() + 1) == 0 {
             next.first_icount.set(self.icount);
@@ -311,16 +287,36 @@ impl Blocks {
         self.current = next;
     }
 
+    #[inline(never)]
+    fn is_new_load(&mut self, next: &Segment) -> bool {
+        next.function != NO_FUNCTION && self.loads.insert(next.shift())
+    }
+
+    /// Moves on to `icount`, and counts the instructions if the job has a profile.
+    #[inline(always)]
+    fn count_to(&mut self, icount: u64) {
+        let from = core::mem::replace(&mut self.icount, icount);
+        if !self.job.is_profiled {
+            return;
+        }
+        if let Some(switch) = probe::state().and_then(|probe| probe.switch.take()) {
+            self.tree.push_switch(switch);
+        }
+        self.tree.add(&mut self.cursor, from, icount);
+    }
+
     /// Completes the jump, call, return or trap that leads to `pc`.
     #[inline(always)]
-    fn arrive(&mut self, pc: u64, function: u64) {
+    fn arrive(&mut self, pc: u64, shift: u64, function: u64) {
         if core::mem::take(&mut self.has_returned)
             && let Some(races) = &mut self.races
         {
-            races.leave_handler(pc, pc == function, self.icount);
+            races.leave_handler(pc, pc.wrapping_add(shift) == function, self.icount);
         }
-        if !self.cursor.continues_in(function) && !matches!(self.job.goal, Goal::Points(_)) {
-            self.enter(pc, function);
+        if !self.cursor.continues_in(function)
+            && (self.job.is_profiled || !matches!(self.job.goal, Goal::Points(_) | Goal::Loads))
+        {
+            self.enter(pc, shift, function);
         }
     }
 
@@ -328,12 +324,13 @@ impl Blocks {
     #[inline(always)]
     fn leave(&mut self, next_pc: u64) {
         let current = self.current;
-        self.tree.add(&self.cursor, self.icount, self.icount + current.sizes.len() as u64);
-        self.icount += current.sizes.len() as u64;
+        self.count_to(self.icount + current.sizes.len() as u64);
+        let next_code = || next_pc.wrapping_add(current.shift());
         // A conditional call or return that was not taken continues with the next instruction. A handler may return there.
-        if next_pc != current.end
+        if next_pc != current.end.get()
             || current.exit == Exit::TrapReturn
-            || current.exit == Exit::Call && self.job.function_at(next_pc).function == next_pc
+            || matches!(current.exit, Exit::Call | Exit::Return)
+                && self.job.function_at(next_code()).function == next_code()
         {
             self.cursor.exit = current.exit;
             if current.exit != Exit::Jump && self.job.goal == Goal::Handlers {
@@ -341,9 +338,9 @@ impl Blocks {
             }
             self.has_returned = current.exit == Exit::TrapReturn;
             if current.exit == Exit::Trap {
-                let continuation = Continuation::at([current.end; 2]);
+                let continuation = Continuation::at([current.end.get(); 2]);
                 self.enter_handler(
-                    RawHit::new(Kind::Exception, self.icount, running(), current.pc),
+                    RawHit::new(Kind::Exception, self.icount, running(), current.pc.get()),
                     continuation,
                 );
             }
@@ -354,7 +351,7 @@ impl Blocks {
     #[inline(never)]
     fn list_exit(&mut self, next_pc: u64) {
         let (kind, related) = match self.current.exit {
-            Exit::Call if self.lists_call => (Kind::Call, self.current.end),
+            Exit::Call if self.lists_call => (Kind::Call, self.current.end.get()),
             Exit::Trap => (Kind::Exception, next_pc),
             Exit::TrapReturn => (Kind::TrapReturn, 0),
             _ => return,
@@ -365,13 +362,16 @@ impl Blocks {
     }
 
     #[inline(never)]
-    fn enter(&mut self, pc: u64, function: u64) {
+    fn enter(&mut self, pc: u64, shift: u64, function: u64) {
         let is_handler = self.cursor.exit == Exit::Trap;
-        let related = self.cursor.call_site(self.current.end);
-        if !self.tree.enter(&mut self.cursor, pc, function, self.icount) || function == NO_FUNCTION {
+        let related = self.cursor.call_site(self.current.end.get());
+        let code = if function == NO_FUNCTION { pc } else { pc.wrapping_add(shift) };
+        if !self.tree.enter(&mut self.cursor, code, function, self.icount) || function == NO_FUNCTION {
             return;
         }
-        let call = || RawHit { related, is_handler, ..RawHit::new(Kind::Call, self.icount, running(), pc) };
+        let call = || {
+            with_shifts(RawHit { related, is_handler, ..RawHit::new(Kind::Call, self.icount, running(), pc) })
+        };
         if let Some(calls) = &mut self.calls {
             calls.push(function, call());
         }
@@ -393,11 +393,11 @@ impl Blocks {
             && due(end).checked_sub(1).is_some_and(|last| traps[last] == [end, 0]);
         let icount = if is_faulting { end } else { end.saturating_sub(next.left()) };
         let traps_end = self.next_trap + due(icount) - usize::from(is_faulting);
-        if self.job.goal == Goal::Profile {
+        if self.job.is_profiled {
             let now = self.qemu.clock_after_block().saturating_sub((self.qemu.icount_to_ns)(end - icount));
             self.count_time(icount, now);
         }
-        self.leave_at(icount, next.pc, traps_end);
+        self.leave_at(icount, next.pc.get(), traps_end);
     }
 
     /// Counts the guest's time since the last reading. QEMU logs an event whenever it warps the clock or changes the
@@ -426,11 +426,10 @@ impl Blocks {
         } else {
             current.count.set(current.count.get().saturating_sub(1));
             if executed > 0 {
-                self.partial.entry((current.pc, stopped_at)).or_insert((0, self.icount)).0 += 1;
+                self.partial.entry(current.code_before(stopped_at)).or_insert((0, self.icount)).0 += 1;
             }
         }
-        self.tree.add(&self.cursor, self.icount, icount);
-        self.icount = icount;
+        self.count_to(icount);
         let last_pc =
             current.address_after((executed.max(1) as usize - 1).min(current.sizes.len().saturating_sub(1)));
         let traps = core::mem::replace(&mut self.next_trap, traps_end)..traps_end;
@@ -498,7 +497,7 @@ impl Blocks {
             }
         }
         // QEMU itself handles semihosting and PSCI calls, and then continues with the next instruction.
-        let continues = logged.is_none() && next_pc == self.current.end;
+        let continues = logged.is_none() && next_pc == self.current.end.get();
         let is_handled = hit.kind == Kind::Exception
             && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
         if !is_handled {
@@ -512,32 +511,10 @@ impl Blocks {
         };
         if is_listed {
             self.lists_call = true;
-            self.hits.push(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit });
+            self.hits.push(with_shifts(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit }));
         }
         (!is_handled).then_some(hit)
     }
-}
-
-fn segment(
-    instructions: &[Instruction],
-    function: u64,
-    exit: Exit,
-    left: u64,
-    doubtful: Option<&'static Segment>,
-) -> &'static Segment {
-    Box::leak(Box::new(Segment {
-        pc: instructions.first().map_or(0, |first| first.pc),
-        end: instructions.last().map_or(0, |last| last.pc.wrapping_add(last.bytes as u64)),
-        function,
-        count: Cell::new(0),
-        first_icount: Cell::new(0),
-        exit,
-        target: Cell::new(0),
-        sizes: instructions.iter().map(|instruction| instruction.bytes as u8).collect(),
-        left,
-        doubtful,
-        ..Segment::default()
-    }))
 }
 
 extern "C" fn executing(_: c_uint, segment: *mut c_void) {

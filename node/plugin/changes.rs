@@ -8,6 +8,7 @@ use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::job::{Job, SpanFacts};
 use crate::observe::shadow::{Comparison, Ram, Shadow};
+use crate::processes::Origin;
 use crate::qemu::{Instruction, Qemu};
 use alloc::vec::Vec;
 
@@ -43,6 +44,8 @@ pub struct Changes {
     log_offset: u64,
     compared_at: u64,
     previous: Step,
+    /// The log offset at the start of that step.
+    previous_log_offset: Option<u64>,
     /// The CPU that has executed that step.
     cpu: u8,
 }
@@ -68,14 +71,14 @@ impl Ram for HostRam<'_> {
 }
 
 impl Changes {
-    pub fn new(filter: AccessFilter, job: Job, span: SpanFacts) -> Changes {
+    pub fn new(filter: AccessFilter, job: &Job, span: SpanFacts) -> Changes {
         let is_small = filter.bytes <= SMALL_BYTES_MAX;
         Changes {
             shadow: Shadow::new(filter, span.is_big_endian),
             is_physical: filter.is_physical,
             is_small,
             window: job.window,
-            doubts: job.doubts,
+            doubts: job.doubts.clone(),
             may_be_identity: span.is_cortex_m || span.has_riscv_cpu,
             period: if is_small { REMAP_STEPS } else { filter.bytes / 32 },
             countdown: 1,
@@ -84,6 +87,7 @@ impl Changes {
             cpu: span.first_cpu,
             span,
             previous: Step::default(),
+            previous_log_offset: None,
         }
     }
 
@@ -119,9 +123,18 @@ impl Changes {
     }
 
     #[inline(always)]
-    pub fn begin(&mut self, step: Step) {
-        self.previous = step;
+    pub fn begin(&mut self, step: Step, origin: Origin, qemu: &Qemu) {
+        self.previous = Step { last_pc: origin.follow(step.last_pc, qemu), ..step };
+        self.previous_log_offset = Some(qemu.log_offset());
         self.cpu = running();
+    }
+
+    /// Returns whether the CPU is entering a trap at `icount`. QEMU 7.2 reports the pushes of an x86 trap to the callback of
+    /// an earlier instruction.
+    pub fn is_entering_trap(&self, qemu: &Qemu, icount: u64) -> bool {
+        self.span.is_qemu_7
+            && self.previous_log_offset.is_some_and(|offset| offset != qemu.log_offset())
+            && self.span.traps.binary_search_by_key(&icount, |[at, _]| *at).is_ok()
     }
 
     /// Takes the first copy.

@@ -29,10 +29,12 @@ mod changes;
 mod chaos;
 mod cpus;
 mod probe;
+mod processes;
 mod qemu;
 mod races;
 mod registers;
 mod runtime;
+mod segment;
 mod summarizer;
 mod switches;
 
@@ -41,6 +43,9 @@ mod switches;
 #[path = "../src/observe"]
 mod observe {
     pub mod call_tree;
+    #[path = "../../../replay-engine/symbols/src/code_pages.rs"]
+    pub mod code_pages;
+    pub mod counts;
     pub mod hits;
     pub mod instructions;
     pub mod job;
@@ -60,8 +65,8 @@ use blocks::Blocks;
 use changes::Changes;
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
-use observe::call_tree::SpanCounts;
-use observe::hits::HitLog;
+use observe::counts::SpanCounts;
+use observe::hits::{HitLog, Window};
 use observe::job::{Goal, Job};
 use observe::words::to_words;
 use qemu::{Info, Qemu};
@@ -135,7 +140,8 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
     let qemu = Qemu::find(info)?;
     switches::start(span.first_cpu)?;
     runtime::create_output(c"observer-hits");
-    let hits = match probe::start(Qemu::find(info)?, job.window, span.is_qemu_7)? {
+    let window = if job.is_profiled { Window::ALL } else { job.window };
+    let hits = match probe::start(Qemu::find(info)?, window, span.is_qemu_7)? {
         true => Hits::direct(probe::write_hits),
         false => Hits::new(job.window, runtime::write_output),
     };
@@ -144,8 +150,7 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
         summarizer::start(Box::leak(Box::new(Summarizer::new(Qemu::find(info)?, variables, &span))));
     }
     if let Goal::Accesses(filter) = job.goal {
-        // A summary needs the calls too.
-        if job.summarized.is_some() {
+        if job.follows_calls() {
             let no_hits: Hits = HitLog::new(job.window, |_| {});
             blocks::start(Box::leak(Box::new(Blocks::new(
                 Qemu::find(info)?,
@@ -154,8 +159,8 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
                 no_hits,
             ))));
         }
-        let changes = Changes::new(filter, job, span);
-        accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, changes, hits))));
+        let changes = Changes::new(filter, &job, span);
+        accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, job, changes, hits))));
     } else {
         if job.goal == Goal::Races {
             races::start(Box::leak(Box::new(Races {

@@ -1,6 +1,7 @@
 //! Holds the guest at each hit, and lets the node read its registers and memory (`observe/probe_messages.rs`).
 
 use crate::cpus::running;
+use crate::observe::call_tree::Switch;
 use crate::observe::hits::{Kind, RawHit, Window, number};
 use crate::observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
 use crate::qemu::Qemu;
@@ -29,6 +30,8 @@ pub struct Probe {
     filter: Box<[u32; FILTER_SLOTS]>,
     /// Whether the CPU is in the middle of a translated block.
     is_inside_block: bool,
+    /// The switch of tasks that the node has reported, until the profile takes it.
+    pub switch: Option<Switch>,
 }
 
 /// Connects to the node, if it has created the pipes. Returns whether it has.
@@ -44,6 +47,7 @@ pub fn start(qemu: Qemu, window: Window, is_qemu_7: bool) -> Result<bool, &'stat
         watches: BTreeMap::new(),
         filter: Box::new([0; FILTER_SLOTS]),
         is_inside_block: false,
+        switch: None,
     }));
     probe.stop(Reason::Start, RawHit::new(Kind::Point, 0, 0, 0));
     // SAFETY: QEMU has no vCPU thread yet.
@@ -124,6 +128,10 @@ impl Probe {
                 }
                 Command::Watch { pc, sp, register } => {
                     self.filter[slot(pc)] += u32::from(self.watches.insert((pc, sp), register).is_none());
+                    continue;
+                }
+                Command::Switch(switch) => {
+                    self.switch = Some(switch);
                     continue;
                 }
                 Command::Register(number) => Ok(self.registers.read(self.qemu.running_cpu(), number)),

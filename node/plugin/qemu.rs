@@ -70,6 +70,7 @@ unsafe extern "C" {
     fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
     fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
     fn qemu_plugin_insn_vaddr(instruction: Handle) -> u64;
+    fn qemu_plugin_insn_haddr(instruction: Handle) -> *const u8;
     fn qemu_plugin_insn_size(instruction: Handle) -> usize;
     fn qemu_plugin_get_hwaddr(access: u32, address: u64) -> Handle;
     fn qemu_plugin_hwaddr_is_io(location: Handle) -> bool;
@@ -91,6 +92,18 @@ pub struct Instruction {
     pub handle: Handle,
     pub pc: u64,
     pub bytes: usize,
+}
+
+impl Instruction {
+    /// Returns the contents of the page of a block's first instruction, unless a device provides them.
+    pub fn page(&self) -> Option<&[u8]> {
+        // SAFETY: the block is being translated, and the host maps whole pages of the guest's RAM.
+        unsafe {
+            let host = qemu_plugin_insn_haddr(self.handle);
+            (!host.is_null())
+                .then(|| core::slice::from_raw_parts(host.sub(host.addr() % PAGE as usize), PAGE as usize))
+        }
+    }
 }
 
 /// The memory of an access.
@@ -166,6 +179,13 @@ impl Qemu {
 
     pub fn running_cpu(&self) -> Handle {
         (self.cpu)(running().into())
+    }
+
+    /// Like [`Qemu::running_cpu`], but faster, and only for the callbacks of a block from [`Qemu::instructions`].
+    #[inline(always)]
+    pub fn executing_cpu(&self) -> Handle {
+        // SAFETY: `instructions` has looked up the variable on this thread.
+        unsafe { *self.current_cpu }
     }
 
     /// Returns the instructions of a block that QEMU is translating.

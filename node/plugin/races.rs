@@ -79,6 +79,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
     // SAFETY: `instrument` registered this pointer.
     let site: &Site = unsafe { &*site.cast() };
     let icount = blocks.icount_at(site.pc, site.block, site.index);
+    let pc = blocks.moved(site.pc);
     if let Some(detector) = &mut blocks.races
         && detector.admit(site.operand, address)
     {
@@ -86,7 +87,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
         let Identity { location, value, is_device } = qemu.identify(access, address, bytes);
         detector.access(Access {
             icount,
-            pc: site.pc,
+            pc,
             address,
             location: if *is_cortex_m { address } else { location },
             value,

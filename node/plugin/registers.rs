@@ -5,11 +5,13 @@
 mod qemu_7;
 
 use crate::qemu::{Handle, symbol};
+use crate::runtime;
 use alloc::collections::BTreeMap;
 use alloc::ffi::CString;
 use core::ffi::{CStr, c_char, c_int, c_uint};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
+use core::sync::atomic::{AtomicUsize, Ordering};
 
 /// The values of `gdb_read_register` in the class of a CPU.
 const CORE_READERS: [&CStr; 4] = [
@@ -20,6 +22,8 @@ const CORE_READERS: [&CStr; 4] = [
 ];
 /// The number of words of a `CPUClass` among which that function lies.
 const CLASS_WORDS: usize = 40;
+
+static GET_PC: AtomicUsize = AtomicUsize::new(0);
 
 type Reader = unsafe extern "C" fn(Handle, *mut Array<u8>, c_int) -> c_int;
 
@@ -49,12 +53,28 @@ pub struct Registers {
 }
 
 /// Returns the addresses of the functions `get_pc` and `gdb_read_register` in the class of a CPU.
-pub fn class_functions(cpu: Handle) -> Option<[usize; 2]> {
+fn class_functions(cpu: Handle) -> Option<[usize; 2]> {
     // SAFETY: an object starts with a pointer to its class, and the search stays within a `CPUClass`.
     unsafe {
         let class = *cpu.cast::<&[usize; CLASS_WORDS]>();
         let readers = CORE_READERS.map(|name| symbol::<usize>(name).ok());
         class.windows(2).find(|pair| readers.contains(&Some(pair[1])))?.try_into().ok()
+    }
+}
+
+/// Returns the address of the next instruction of a CPU. Within a block, only its page is right.
+#[inline]
+pub fn pc(cpu: Handle) -> Option<u64> {
+    // SAFETY: this is the type of `get_pc`.
+    unsafe {
+        if GET_PC.load(Ordering::Relaxed) == 0 {
+            let Some([get_pc, _]) = class_functions(cpu) else {
+                runtime::fail(b"Heddle's plugin cannot read a CPU's program counter\n");
+                return None;
+            };
+            GET_PC.store(get_pc, Ordering::Relaxed);
+        }
+        Some(transmute::<usize, Option<extern "C" fn(Handle) -> u64>>(GET_PC.load(Ordering::Relaxed))?(cpu))
     }
 }
 

@@ -13,12 +13,14 @@ pub use context::{Emulators, TaskContext};
 pub(crate) use qemu::{run_user_plugin, with_paused_qemu};
 pub use rerun::{CHANGED_FROM, JOB, Rerun, shows_serial_file};
 
+use crate::builtin::debug::RecordingOrigin;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::{Job, Moment, Observed};
+use crate::paused::PausedMachine;
 use crate::probe::Probe;
 use anyhow::{Context, Result};
 use heddle_proto::verdict::{Finding, Overrides};
@@ -114,6 +116,23 @@ pub fn backend_for(manifest: &Manifest) -> &'static dyn Backend {
         EmulatorSpec::Builtin { .. } => &builtin::BuiltinBackend,
         EmulatorSpec::Qemu(_) => &qemu::QemuBackend,
     }
+}
+
+/// Replays up to `icount` on either emulator, and calls `inspect` there on a blocking thread.
+pub(crate) async fn with_paused<T: Send + 'static>(
+    recording: &Recording,
+    icount: u64,
+    control: Control,
+    inspect: impl Fn(&mut dyn PausedMachine) -> Result<T> + Send + Sync + 'static,
+) -> Result<T> {
+    let Recording { context, manifest, .. } = recording;
+    if manifest.qemu().is_some() {
+        return with_paused_qemu(recording, icount, control, move |paused| inspect(paused)).await;
+    }
+    let origin = RecordingOrigin::fetch(&context.store, &context.blocks, manifest.id).await?;
+    let _slot = control.acquire_slot().await;
+    tokio::task::spawn_blocking(move || inspect(&mut origin.session_exactly_at(icount, &control)?.machine()))
+        .await?
 }
 
 /// A stored recording, together with the clients and emulators that are needed to work on it.

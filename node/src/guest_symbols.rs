@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heddle_proto::Hash;
-use heddle_symbols::Symbols;
+use heddle_symbols::{Architecture, Globals, Load, Symbols, Tasks};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,9 +22,21 @@ pub struct GuestSymbols {
     pub notes: Vec<String>,
     /// Whether a source could not be read, so that another process may find more symbols.
     pub is_incomplete: bool,
+    /// The emulator's architecture, if Heddle can read its registers.
+    pub architecture: Option<Architecture>,
+    /// The addresses at which programs have run, once a query has needed them.
+    pub loads: OnceCell<Arc<[Load]>>,
+}
+
+impl GuestSymbols {
+    /// Returns the guest's tasks, if it runs a kernel that Heddle knows. This call may block to read types.
+    pub fn tasks(&self) -> Option<Arc<Tasks>> {
+        Globals::new(&self.table, self.architecture?).tasks().ok()
+    }
 }
 
 /// An ELF file that provides symbols.
+#[derive(Clone)]
 pub struct UsedFile {
     /// The file's name.
     pub name: String,
@@ -32,6 +44,8 @@ pub struct UsedFile {
     pub bytes: Bytes,
     /// The distance from an address in the file to its address in the guest.
     pub bias: u64,
+    /// For a Linux program, its first address in the symbol table. `bias` then leads to that table too.
+    pub program: Option<u64>,
 }
 
 type Slot = Arc<OnceCell<Arc<GuestSymbols>>>;

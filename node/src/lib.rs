@@ -36,6 +36,7 @@ pub mod input_file;
 pub mod input_script;
 mod metrics;
 pub mod observe;
+pub mod paused;
 pub mod probe;
 pub mod qemu;
 pub mod query;

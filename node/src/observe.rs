@@ -5,6 +5,7 @@
 //! they use only `core` and `alloc`.
 
 pub mod call_tree;
+pub mod counts;
 pub mod hits;
 pub mod instructions;
 pub mod job;
@@ -17,8 +18,9 @@ pub mod summary;
 pub mod trap_log;
 mod words;
 
-use call_tree::SpanCounts;
+use counts::SpanCounts;
 use heddle_proto::Verdict;
+use heddle_symbols::code_pages;
 use heddle_symbols::{Architecture, Backtrace, Cpu, Stack, Symbols};
 use instructions::{Exit, InstructionSet};
 pub use job::Job;

@@ -6,20 +6,25 @@
 mod address_space;
 pub mod plan;
 pub mod store;
+pub mod task_log;
 
 use crate::error::QueryError;
-use crate::observe::hits::{Kind, RawHit, Window};
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::call_tree::Switch;
+use crate::observe::hits::{Kind, RawHit, Window, overlap};
 use address_space::{AddressSpace, KernelOnly};
 use anyhow::{Result, bail};
 use heddle_proto::query::Frame;
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
-    Architecture, CortexM, Cpu, Expression, Guest, Missing, NoGuest, Register, ReturnPoint,
+    Architecture, CortexM, Cpu, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint,
+    Symbols,
 };
 use plan::{Plan, Site};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Store;
+use task_log::TaskLog;
 
 /// The maximum number of open calls. Further calls get no result.
 const OPEN_CALLS_MAX: usize = 100_000;
@@ -37,6 +42,11 @@ pub struct Probe {
     /// The reasons why conditions could not be evaluated.
     undecided: BTreeSet<Missing>,
     late_writes: Vec<RawHit>,
+    /// The loads of programs, if the plan needs them.
+    loads: Arc<[Load]>,
+    /// The log that gets the hits instead, if they are the switches between tasks.
+    pub tasks: Option<TaskLog>,
+    switch: Option<Switch>,
 }
 
 /// The parts of a hit's expressions that have been evaluated at the hit itself.
@@ -68,7 +78,7 @@ struct OpenCall {
 
 impl Probe {
     /// Creates a probe without hits.
-    pub fn new(plan: Arc<Plan>, window: Window) -> Result<Probe> {
+    pub fn new(plan: Arc<Plan>, window: Window, loads: Arc<[Load]>) -> Result<Probe> {
         let store = Store::new()?;
         Ok(Probe {
             plan,
@@ -78,7 +88,26 @@ impl Probe {
             open_count: 0,
             undecided: BTreeSet::new(),
             late_writes: vec![],
+            loads,
+            tasks: None,
+            switch: None,
         })
+    }
+
+    /// Creates a probe that passes its hits to a log of tasks.
+    pub fn of_tasks(symbols: Arc<GuestSymbols>, log: TaskLog) -> Result<Probe> {
+        let plan = Plan::empty(symbols).into();
+        Ok(Probe { tasks: Some(log), ..Probe::new(plan, Window::ALL, Arc::default())? })
+    }
+
+    /// Returns the guest's symbols.
+    pub fn symbols(&self) -> &Symbols {
+        &self.plan.symbols.table
+    }
+
+    /// Returns the switch of tasks that the last hit has started.
+    pub fn take_switch(&mut self) -> Option<Switch> {
+        self.switch.take()
     }
 
     /// Returns whether a further hit can change the answer.
@@ -93,6 +122,7 @@ impl Probe {
 
     /// Evaluates the expressions at a hit. Returns `None` if the hit is not wanted. [`Probe::add`] must follow.
     pub fn capture(&mut self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Capture> {
+        self.switch = self.tasks.as_mut().and_then(|tasks| tasks.observe(hit, guest));
         let site = self.plan.site(hit)?.clone();
         let return_point = |guest: &mut dyn Guest| {
             (!hit.is_handler).then(|| ReturnPoint::of_call(guest, site.architecture))?
@@ -108,7 +138,22 @@ impl Probe {
         }
         // An early hit may yet move back by one instruction.
         (self.wants_hits() && (self.window.from..=self.window.before).contains(&hit.icount)).then_some(())?;
+        let running = Load { icount: hit.icount, address: hit.code(), shift: hit.pc_shift };
+        let guest =
+            &mut Process { guest, programs: &self.plan.symbols.table.programs, running, loads: &self.loads };
+        // Other processes have their own data at the addresses of a program's variable.
+        if let Some((address, bytes)) =
+            self.plan.variable.filter(|_| matches!(hit.kind, Kind::Read | Kind::Write) && hit.related == 0)
+        {
+            overlap((guest.loaded_address(address)?, bytes), (hit.address, hit.bytes.into())).then_some(())?;
+        }
         let mut conditions = vec![];
+        if let Some((tasks, wanted)) = &self.plan.process {
+            match tasks.running(guest) {
+                Ok(task) => tasks.is_selected(&task, wanted).then_some(())?,
+                Err(missing) => conditions.push(Expression::missing(missing)),
+            }
+        }
         for condition in site.conditions.iter().map(|condition| condition.capture(guest)) {
             match condition.early_truth() {
                 Ok(holds) => holds.then_some(())?,

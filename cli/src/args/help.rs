@@ -18,7 +18,10 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Replay", &["replay", "hunt", "index", "wait", "retry", "cancel", "accept"]),
     (
         "Inspect",
-        &["ui", "get", "describe", "debug", "state", "query", "profile", "events", "diff", "plot", "symbols"],
+        &[
+            "ui", "get", "describe", "debug", "state", "dump", "query", "profile", "events", "diff", "plot",
+            "symbols",
+        ],
     ),
     ("Archive and back up", &["archive", "policy", "audit", "backup", "restore"]),
     ("Operate a cluster", &["up", "serve", "replica", "scrub", "certificate", "token"]),

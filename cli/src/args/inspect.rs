@@ -144,6 +144,28 @@ pub struct State {
     pub symbols: super::ExtraSymbols,
 }
 
+/// The arguments of `heddle dump`.
+#[derive(ClapArgs, Debug, Clone)]
+pub struct Dump {
+    /// Name or id of the recording.
+    pub recording: String,
+    /// Position to dump, such as 400M, end, panic or 'text:Oops'.
+    #[arg(long, value_name = "POSITION", long_help = position_help!("Position to dump"))]
+    pub at: PositionArg,
+    /// File to write.
+    #[arg(long, value_name = "FILE")]
+    pub to: PathBuf,
+    /// Hart (CPU) whose virtual addresses gdb sees, counting from 0. Defaults to the running one.
+    #[arg(long, value_name = "N")]
+    pub hart: Option<u32>,
+    /// QEMU program to replay with (repeatable). By default, Heddle searches the PATH.
+    #[arg(long, value_name = "FILE")]
+    pub qemu: Vec<PathBuf>,
+    /// The additional symbols.
+    #[command(flatten)]
+    pub symbols: super::ExtraSymbols,
+}
+
 /// The arguments of `heddle events`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Events {

@@ -38,7 +38,7 @@ pub use cluster::{
     ReplicaCommand, Scrub, Serve, Token, Ui, Up,
 };
 pub use exec::{Exec, KeepRecordings, Shim, StandInOptions};
-pub use inspect::{Debug, Describe, Diff, Events, Get, Kind, Plot, State};
+pub use inspect::{Debug, Describe, Diff, Dump, Events, Get, Kind, Plot, State};
 pub use man::{ManPage, man_pages};
 pub use policy::{PolicyCommand, PolicySettings, RunPolicy};
 pub use query::{ExtraSymbols, Profile, Query, Symbols};
@@ -311,6 +311,11 @@ pub enum Command {
     ///
     /// For the built-in machine, also prints a hash of each component of the machine state.
     State(State),
+    /// Write a core file of the guest at a position.
+    ///
+    /// The file has the general registers of each CPU, and all RAM and ROM. gdb opens it, and drgn too if the guest is
+    /// Linux. The guest's symbols go into the directory FILE.symbols.
+    Dump(Dump),
     /// Find memory accesses, calls, source lines, traps, races or console text
     ///
     /// Replays the spans of a recording in parallel, and prints each hit with its source line and the command that

@@ -70,13 +70,13 @@ pub struct Query {
     /// List only the hits at which this C expression is true, such as 'retval < 0' (repeatable).
     #[arg(long = "if", id = "if", value_name = "CONDITION", allow_hyphen_values = true, help_heading = VALUES)]
     pub conditions: Vec<String>,
-    /// List only the hits in the Linux process with this name or process id, or in the threads with this name.
+    /// List only the hits in the Linux process with this name or id, or in the thread or task with it.
     #[arg(long, value_name = "PROCESS", help_heading = VALUES)]
     pub process: Option<String>,
     /// Print the stack with each hit, except for `traps`.
     #[arg(long, help_heading = VALUES)]
     pub backtrace: bool,
-    /// Print no arguments, results or variables, which is faster.
+    /// Print no processes, arguments, results or variables, which is faster.
     #[arg(long, conflicts_with = "print", help_heading = VALUES)]
     pub no_values: bool,
     /// Replay each recording in at most this many spans. With 1, Heddle adds no snapshots to a recording without any.
@@ -106,6 +106,9 @@ pub struct Profile {
     /// instructions, the command exits with 4.
     #[arg(long, value_name = "POSITION", conflicts_with = "lcov")]
     pub after: Option<PositionArg>,
+    /// Count only the Linux process with this name or id, or the thread or task with it.
+    #[arg(long, value_name = "PROCESS", conflicts_with = "lcov")]
+    pub process: Option<String>,
     /// Number of functions to print. The default is 20 in a table, and all in other formats.
     #[arg(long, value_name = "COUNT", value_parser = values::nonzero_count)]
     pub limit: Option<u64>,

@@ -3,6 +3,7 @@
 pub(super) mod debug;
 pub(super) mod describe;
 pub(super) mod diff;
+pub(super) mod dump;
 pub(super) mod events;
 pub(super) mod get;
 pub(super) mod perfetto;

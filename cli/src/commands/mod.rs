@@ -27,7 +27,7 @@ use anyhow::Result;
 use archive::{audit, backup};
 use cluster::{replica, scrub, up};
 use heddle_link::tls::Credentials;
-use inspect::{debug, describe, diff, events, get, plot, profile, query, state, symbols};
+use inspect::{debug, describe, diff, dump, events, get, plot, profile, query, state, symbols};
 use record::{delete, exec, export, guest, import, label, rerun, run, shim, undelete};
 use replay::{accept, cancel, hunt, index, retry, wait};
 use session::Session;
@@ -91,6 +91,7 @@ async fn dispatch(args: Args) -> Result<u8> {
         Command::Get(command) => session.run(get::run, command).await,
         Command::Describe(command) => session.run(describe::run, command).await,
         Command::Events(command) => session.run(events::run, command).await,
+        Command::Dump(command) => session.run(dump::run, command).await,
         Command::State(command) => session.run(state::run, command).await,
         Command::Query(command) => session.run(query::run, command).await,
         Command::Profile(command) => session.run(profile::run, command).await,

@@ -12,7 +12,7 @@ use heddle_coordinator_client::JobSpec;
 use heddle_coordinator_client::queries::RunningQuery;
 use heddle_link::channel::connect;
 use heddle_proto::query::profile::Profile;
-use heddle_proto::query::{Answer, Coverage, Query, Question, Search, Subject, SymbolFile, split_line};
+use heddle_proto::query::{Answer, Query, QueryOptions, Question, Search, Subject, SymbolFile, split_line};
 use heddle_proto::{RecordingId, v1};
 use heddle_qemu::command::has_nvme;
 use std::collections::HashSet;
@@ -97,13 +97,15 @@ pub async fn profile(
     cluster: &Cluster,
     recording: &Recording,
     target: v1::QueryTarget,
-    coverage: Coverage,
-    symbol_files: Vec<SymbolFile>,
+    query: Query,
+    process: Option<String>,
     spans: Option<u32>,
     format: Format,
 ) -> Result<Profile> {
-    let query = Query { question: Question::Profile(coverage), symbol_files };
-    let mut answers = start(cluster, query, vec![target.clone()], spans)?;
+    let is_filtered = process.is_some();
+    let mut options = QueryOptions::default();
+    options.tasks.get_or_insert_default().process = process;
+    let mut answers = start(cluster, query, vec![target.clone()], spans)?.with_options(options);
     let end = recording.row.committed_icount;
     let mut progress = (!output::is_machine_readable(format)).then(|| Progress::new("profiling", end));
     let mut notes = Notes::default();
@@ -114,6 +116,9 @@ pub async fn profile(
                 progress.update(verdict.to.icount, &format!("{} instructions", grouped(verdict.to.icount)));
             }
             (Answer::Note(note), _) => notes.print(note),
+            (Answer::Output(_), _) => notes.print(
+                "the stacks of tasks may be mixed up, because the coordinator is older than its nodes".into(),
+            ),
             (Answer::Profile(whole), _) => profile = Some(*whole),
             (Answer::Failed { code, message }, _) => return Err(failure(id, code, &message)),
             _ => {}
@@ -121,11 +126,12 @@ pub async fn profile(
     }
     let profile = profile.context("the coordinator sent no profile")?;
     let first = recording.manifest.first_icount(&recording.row.snapshots);
-    match profile.fits(&target, first..end) {
+    let has_tasks = profile.functions.iter().any(|function| function.task().is_some());
+    match profile.fits(&target, first..end) && (has_tasks || !is_filtered) {
         true => Ok(profile),
         false => Err(coded(
             INCOMPATIBLE,
-            "--after and --before need a cluster of release 0.7.0 or later; upgrade it",
+            "--process, --after and --before need a cluster of release 0.7.0 or later; upgrade it",
         )),
     }
 }

@@ -111,8 +111,10 @@ impl Observer for AccessFinder {
         let AccessFilter { address, bytes, is_physical, is_write, .. } = self.filter;
         let kind = if is_write { AccessKind::Write } else { AccessKind::Read };
         Interest {
-            watches: [Watch { address, bytes, is_physical, kind }]
+            watches: [&address]
                 .into_iter()
+                .chain(&self.job.copies)
+                .map(|&address| Watch { address, bytes, is_physical, kind })
                 .chain(self.aliases.clone())
                 .collect(),
             device_writes: !is_physical && !self.shadow.is_empty(),
@@ -125,12 +127,13 @@ impl Observer for AccessFinder {
         let address = if self.filter.is_physical { physical_address } else { virtual_address };
         let hit = hit_at(machine, if is_store { Kind::Write } else { Kind::Read });
         let bytes = access.bytes as u64;
-        if !self.filter.overlaps(address, bytes) {
+        let filter = self.filter.nearest(&self.job.copies, address);
+        if !filter.overlaps(address, bytes) {
             let hit = RawHit { related: virtual_address, ..hit };
             return self.report_physical(machine, hit, physical_address..physical_address + bytes);
         }
         self.shadow.accept(&self.ram(machine), (address, bytes), hit.icount);
-        let selected = self.filter.select(hit, (address, bytes), |skipped, _| Some(value >> (8 * skipped)));
+        let selected = filter.select(hit, (address, bytes), |skipped, _| Some(value >> (8 * skipped)));
         selected.into_iter().for_each(|hit| _ = self.hits.push(machine, hit));
     }
 

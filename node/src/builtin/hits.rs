@@ -1,10 +1,15 @@
 //! Collects the hits of the built-in machine's observers, and lets a probe inspect the machine at each.
 
-use crate::observe::hits::{HitLog, Kind, RawHit, Window};
+use super::shifts::Shifts;
+use crate::observe::Job;
+use crate::observe::call_tree::Switch;
+use crate::observe::hits::{HitLog, Kind, RawHit};
 use crate::probe::Probe;
+use heddle_replay_engine::machine::observe::Interest;
 use heddle_replay_engine::machine::{Machine, MemoryView};
+use heddle_symbols::code_pages::PAGE;
 use heddle_symbols::{Architecture, Guest, NoGuest, Register};
-use std::collections::BTreeSet;
+use std::sync::{Arc, mpsc};
 
 pub(super) type HitWriter = Box<dyn FnMut(&[u8]) + Send>;
 
@@ -12,10 +17,13 @@ pub(super) type HitWriter = Box<dyn FnMut(&[u8]) + Send>;
 pub(super) struct Hits {
     pub(super) log: HitLog<HitWriter>,
     pub(super) probe: Option<Probe>,
+    job: Arc<Job>,
+    /// The way to the profiler, for the switches of tasks that the probe finds.
+    switches: mpsc::Sender<Switch>,
 }
 
 /// A hart, as a probe sees it.
-struct Hart<'a> {
+pub(super) struct Hart<'a> {
     view: MemoryView<'a>,
     number: u8,
 }
@@ -25,29 +33,53 @@ pub(super) fn hit_at(machine: &Machine, kind: Kind) -> RawHit {
     RawHit::new(kind, machine.icount(), machine.current_hart() as u8, machine.hart().pc)
 }
 
+impl Hart<'_> {
+    pub(super) fn new(machine: &Machine, number: u8) -> Option<Hart<'_>> {
+        Some(Hart { view: machine.hart_view(number.into())?, number })
+    }
+}
+
 impl Hits {
-    pub(super) fn new(window: Window, write: HitWriter, probe: Option<Probe>) -> Hits {
-        Hits { log: HitLog::new(window, write), probe }
+    pub(super) fn new(
+        job: Arc<Job>,
+        write: HitWriter,
+        probe: Option<Probe>,
+        switches: mpsc::Sender<Switch>,
+    ) -> Hits {
+        Hits { log: HitLog::new(job.window, write), probe, job, switches }
     }
 
-    /// Returns the addresses of the hits, together with those at which calls from an earlier span will return.
-    pub(super) fn breakpoints(&self, addresses: &[u64]) -> BTreeSet<u64> {
-        self.probe
-            .iter()
-            .flat_map(Probe::awaited)
-            .map(|point| point.pc)
-            .chain(addresses.iter().copied())
-            .collect()
+    /// Returns the breakpoints for hits at these addresses in the symbol table, and for the calls from an earlier span.
+    pub(super) fn breakpoints(&self, addresses: &[u64]) -> Interest {
+        let (in_programs, others): (Vec<u64>, Vec<u64>) =
+            addresses.iter().partition(|address| self.job.programs.contains(**address));
+        Interest {
+            breakpoints: self
+                .probe
+                .iter()
+                .flat_map(Probe::awaited)
+                .map(|point| point.pc)
+                .chain(others)
+                .collect(),
+            page_breakpoints: in_programs.into_iter().map(|address| (address % PAGE) as u16).collect(),
+            ..Interest::default()
+        }
     }
 
     /// Adds a hit. Returns the address at which the probe needs a call of [`Hits::arrive`], if there is one.
     pub(super) fn push(&mut self, machine: &Machine, hit: RawHit) -> Option<u64> {
+        let hit = RawHit {
+            pc_shift: Shifts::default().get(&self.job.programs, machine, hit.cpu.into(), hit.pc),
+            ..hit
+        };
         let Some(probe) = &mut self.probe else {
             self.log.push(hit);
             return None;
         };
-        let capture =
-            probe.capture(&hit, &mut Hart { view: machine.hart_view(hit.cpu.into())?, number: hit.cpu });
+        let capture = probe.capture(&hit, &mut Hart::new(machine, hit.cpu)?);
+        if let Some(switch) = probe.take_switch() {
+            self.switches.send(switch).expect("the profiler lives as long as the replay");
+        }
         probe.add(hit, capture).map(|point| point.pc)
     }
 
@@ -89,6 +121,7 @@ impl Guest for Hart<'_> {
         match register {
             Register::Dwarf(number) => hart.x[..32].iter().chain(&hart.f).nth(number.into()).copied(),
             Register::System("sscratch") => Some(hart.sscratch),
+            Register::System("pc") => Some(hart.pc),
             Register::System("satp") => Some(hart.satp),
             Register::System("priv") => Some(hart.mode as u64),
             Register::System(_) => None,

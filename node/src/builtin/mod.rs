@@ -15,4 +15,5 @@ mod races;
 pub mod range;
 pub mod record;
 pub mod replay;
+mod shifts;
 mod summarizer;

@@ -7,9 +7,10 @@ use super::profiler::Profiler;
 use super::races::RaceFinder;
 use super::range::run_to;
 use super::replay::{INCONSISTENT, Span};
+use super::shifts::Shifts;
 use super::summarizer::Summarizer;
 use crate::control::Control;
-use crate::observe::call_tree::SpanCounts;
+use crate::observe::counts::SpanCounts;
 use crate::observe::hits::{Kind, RawHit, Window};
 use crate::observe::job::Goal;
 use crate::observe::{Job, Observed};
@@ -20,9 +21,8 @@ use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest,
 use heddle_replay_engine::machine::{Execution, Machine};
 use heddle_replay_engine::{Build, Emulator};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::io::Write;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 /// Replays `span` and collects what `job` describes. A probe gets the hits. The interpreter confirms a divergence.
 pub(crate) async fn observe(
@@ -66,32 +66,30 @@ fn run(
             *failure.lock() = Err(error);
         }
     };
-    let hits = Hits::new(job.window, Box::new(write), probe);
+    let (sender, switches) = mpsc::channel();
+    let hits = Hits::new(job.clone(), Box::new(write), probe, sender.clone());
     let end = if job.goal == Goal::Handlers { job.window.before } else { u64::MAX };
-    let window = if job.goal == Goal::Profile { job.window } else { Window::ALL };
+    let window = if job.is_profiled { job.window } else { Window::ALL };
     let machine = emulator.machine_mut();
     let summarizer = job.summarized.as_ref().map(|variables| Summarizer::start(machine, variables));
+    if job.follows_calls() && !matches!(job.goal, Goal::Calls(_)) {
+        let no_hits = Hits::new(job.clone(), Box::new(|_| {}), None, sender);
+        machine.attach(Profiler::new(job.clone(), machine, no_hits, job.follows_tasks().then_some(switches)));
+    }
     match job.goal {
-        Goal::Accesses(filter) => {
-            // A summary needs the calls too.
-            if summarizer.is_some() {
-                machine.attach(Profiler::new(
-                    job.clone(),
-                    machine,
-                    Hits::new(job.window, Box::new(|_| {}), None),
-                ));
-            }
-            machine.attach(AccessFinder::new(filter, job.clone(), machine, hits));
-        }
+        Goal::Accesses(filter) => machine.attach(AccessFinder::new(filter, job.clone(), machine, hits)),
         Goal::Traps | Goal::Exceptions | Goal::Handlers => machine.attach(TrapFinder {
             job: job.clone(),
             hits,
             lists_call: vec![true; machine.all_harts().count()],
         }),
-        Goal::Calls(_) | Goal::Profile => machine.attach(Profiler::new(job.clone(), machine, hits)),
-        Goal::Points(ref points) => {
-            machine.attach(PointFinder { job: job.clone(), breakpoints: hits.breakpoints(points), hits })
-        }
+        Goal::Calls(_) | Goal::Loads => machine.attach(Profiler::new(job.clone(), machine, hits, None)),
+        Goal::Points(ref points) => machine.attach(PointFinder {
+            job: job.clone(),
+            breakpoints: hits.breakpoints(points),
+            hits,
+            shifts: Shifts::default(),
+        }),
         Goal::Races => {
             // Native code would return to the interpreter for every access.
             machine.set_execution(Execution::Interpreter);
@@ -163,17 +161,24 @@ fn clocks(machine: &Machine) -> Clocks {
 struct PointFinder {
     job: Arc<Job>,
     hits: Hits,
-    breakpoints: BTreeSet<u64>,
+    breakpoints: Interest,
+    shifts: Shifts,
 }
 
 impl Observer for PointFinder {
     fn interest(&self) -> Interest {
-        Interest { breakpoints: self.breakpoints.clone(), ..Interest::default() }
+        self.breakpoints.clone()
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
         self.hits.arrive(machine);
-        self.job.is_point(machine.hart().pc).then(|| self.hits.push(machine, hit_at(machine, Kind::Point)))?
+        let hit = hit_at(machine, Kind::Point);
+        let shift = self.shifts.get(&self.job.programs, machine, hit.cpu.into(), hit.pc);
+        self.job.is_point(hit.pc.wrapping_add(shift)).then(|| self.hits.push(machine, hit))?
+    }
+
+    fn trap(&mut self, _: &Machine, _: Trap) {
+        self.shifts.clear();
     }
 }
 

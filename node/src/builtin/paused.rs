@@ -1,11 +1,13 @@
-//! Reads the stack and the kernel's symbols of a paused built-in machine.
+//! Reads the stack, the memory and the kernel's symbols of a paused built-in machine.
 
 use super::debug::RecordingOrigin;
+use super::hits::Hart;
 use crate::control::Control;
 use crate::observe::{self, Moment};
+use crate::paused::PausedMachine;
 use anyhow::{Context, Result, anyhow};
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
-use heddle_symbols::{Architecture, Backtrace, Cpu, Kallsyms, PhysicalMemory, Symbols};
+use heddle_symbols::{Architecture, Backtrace, Cpu, Guest, Kallsyms, PhysicalMemory, Symbols};
 
 /// Unwinds the stack of the hart that `view` belongs to.
 pub(crate) fn backtrace(view: MemoryView<'_>, symbols: &Symbols) -> Backtrace {
@@ -48,4 +50,26 @@ pub(crate) fn unwind_at(
 pub(crate) fn kernel_symbols(machine: &Machine) -> Option<Kallsyms> {
     let ram = machine.ram().slice(0, machine.ram().len())?;
     Kallsyms::find(&PhysicalMemory { architecture: Architecture::Riscv64, regions: vec![(RAM_BASE, ram)] })
+}
+
+impl PausedMachine for &Machine {
+    fn running_cpu(&self) -> u32 {
+        self.current_hart() as u32
+    }
+
+    fn architecture(&self) -> Option<Architecture> {
+        Some(Architecture::Riscv64)
+    }
+
+    fn guest(&mut self, cpu: u32, _: Option<u64>) -> Result<Box<dyn Guest + '_>> {
+        Ok(Box::new(Hart::new(self, cpu as u8).context("the machine has no such hart")?))
+    }
+
+    fn unwind(&mut self, cpu: u32, symbols: &Symbols) -> Result<Backtrace> {
+        Ok(backtrace(self.hart_view(cpu as usize).context("the machine has no such hart")?, symbols))
+    }
+
+    fn memory(&mut self) -> Result<Vec<(u64, Vec<u8>)>> {
+        Ok(vec![(RAM_BASE, self.ram().slice(0, self.ram().len()).unwrap_or_default().to_vec())])
+    }
 }

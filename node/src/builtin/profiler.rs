@@ -1,8 +1,10 @@
 //! Feeds the blocks that the built-in machine executes to a call tree, to count instructions and to find calls.
 
 use super::hits::{Hits, hit_at};
+use super::shifts::Shifts;
 use crate::observe::Job;
-use crate::observe::call_tree::{CallTree, Cursor, Executed, SpanCounts};
+use crate::observe::call_tree::{CallTree, Cursor, Switch};
+use crate::observe::counts::{Executed, SpanCounts};
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::Exit;
 use crate::observe::job::{FunctionAt, Goal, NO_FUNCTION};
@@ -10,8 +12,9 @@ use crate::observe::summary::CallList;
 use heddle_replay_engine::machine::Machine;
 use heddle_replay_engine::machine::hart::Trap;
 use heddle_replay_engine::machine::observe::{BlockExit, ExecutedBlock, Interest, Observer};
-use std::collections::HashMap;
-use std::sync::Arc;
+use heddle_symbols::code_pages::PAGE;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, mpsc};
 
 const CACHE_ENTRIES: usize = 1 << 17;
 
@@ -36,20 +39,32 @@ pub(super) struct Profiler {
     /// The cursor of each hart, and the address after its last block.
     harts: Vec<(Cursor, u64)>,
     job: Arc<Job>,
+    shifts: Shifts,
+    /// The shifts with which programs have run, if the job asks for their loads.
+    loads: HashSet<u64>,
+    /// The switches of tasks that another observer has found.
+    switches: Option<mpsc::Receiver<Switch>>,
     pub(super) hits: Hits,
     /// The calls, if the job asks for a summary.
     pub(super) calls: Option<CallList>,
 }
 
 impl Profiler {
-    pub(super) fn new(job: Arc<Job>, machine: &Machine, hits: Hits) -> Profiler {
+    pub(super) fn new(
+        job: Arc<Job>,
+        machine: &Machine,
+        hits: Hits,
+        switches: Option<mpsc::Receiver<Switch>>,
+    ) -> Profiler {
         let empty = Entry { pc: 0, function: 0, count: 0, shape: 0, exit: Exit::Jump };
-        let mut tree = CallTree::new(job.window);
+        let mut tree = CallTree::new(job.window, job.follows_tasks());
+        let mut shifts = Shifts::default();
         let start = |(number, pc): (usize, u64)| {
             let mut cursor = Cursor::new(number as u32, machine.icount() == 0);
             if machine.icount() > 0 {
                 // The hart's first event may be a trap, whose handler must know the function that it interrupts.
-                tree.enter(&mut cursor, pc, job.function_at(pc).function, machine.icount());
+                let code = pc.wrapping_add(shifts.get(&job.programs, machine, number, pc));
+                tree.enter(&mut cursor, code, job.function_at(code).function, machine.icount());
             }
             (cursor, 0)
         };
@@ -61,6 +76,9 @@ impl Profiler {
             executed: HashMap::new(),
             tree,
             harts,
+            shifts,
+            loads: HashSet::new(),
+            switches,
             calls: job.summarized.as_ref().map(|_| CallList::default()),
             job,
             hits,
@@ -75,15 +93,13 @@ impl Profiler {
                 self.enter_next(machine, number);
             }
         }
-        if self.job.goal != Goal::Profile {
+        if !self.job.is_profiled {
             return SpanCounts::default();
         }
         (0..CACHE_ENTRIES).for_each(|slot| self.evict(slot));
         SpanCounts {
-            nodes: std::mem::replace(&mut self.tree, CallTree::new(self.job.window)).into_nodes(),
-            ends: self.harts.iter().filter_map(|(cursor, _)| cursor.end()).collect(),
             executed: self.executed.values().copied().collect(),
-            ..SpanCounts::default()
+            ..self.tree.finish(self.harts.iter().map(|(cursor, _)| cursor))
         }
     }
 
@@ -91,25 +107,81 @@ impl Profiler {
     fn enter_next(&mut self, machine: &Machine, number: usize) -> Option<u64> {
         let (mut cursor, end) = self.harts[number];
         let pc = machine.hart_view(number)?.hart().pc;
-        let function = self.job.function_at(pc).function;
-        let call = RawHit { related: end, cpu: number as u8, pc, ..hit_at(machine, Kind::Call) };
-        let call = (!cursor.continues_in(function)).then(|| self.enter(&mut cursor, function, call));
+        let pc_shift = self.shifts.get(&self.job.programs, machine, number, pc);
+        let function = self.job.function_at(pc.wrapping_add(pc_shift)).function;
+        let call = RawHit { related: end, cpu: number as u8, pc, pc_shift, ..hit_at(machine, Kind::Call) };
+        let call = (!cursor.continues_in(function)).then(|| self.enter(machine, &mut cursor, function, call));
         self.harts[number].0 = cursor;
         self.hits.push(machine, call??)
     }
 
     /// Moves a cursor to the block of `function` that `call` describes. Returns `call` if it is a wanted one.
     #[inline(always)]
-    fn enter(&mut self, cursor: &mut Cursor, function: u64, call: RawHit) -> Option<RawHit> {
+    fn enter(
+        &mut self,
+        machine: &Machine,
+        cursor: &mut Cursor,
+        function: u64,
+        call: RawHit,
+    ) -> Option<RawHit> {
         let call =
             RawHit { is_handler: cursor.exit == Exit::Trap, related: cursor.call_site(call.related), ..call };
-        if !self.tree.enter(cursor, call.pc, function, call.icount) || function == NO_FUNCTION {
+        let code = if function == NO_FUNCTION { call.pc } else { call.code() };
+        if !self.tree.enter(cursor, code, function, call.icount) || function == NO_FUNCTION {
             return None;
         }
+        let related_shift =
+            self.shifts.get(&self.job.programs, machine, call.cpu.into(), call.related.wrapping_sub(1));
+        let call = RawHit { related_shift, ..call };
         if let Some(calls) = &mut self.calls {
             calls.push(function, call);
         }
         matches!(&self.job.goal, Goal::Calls(functions) if functions.contains(&function)).then_some(call)
+    }
+
+    /// Follows blocks that all have the same shift. Returns the icount after them.
+    fn follow(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock], shift: u64) -> u64 {
+        let hart = machine.current_hart();
+        let mut cursor = self.harts[hart].0;
+        let mut counted = icount;
+        let end_before = |profiler: &Profiler, index: usize| match index.checked_sub(1) {
+            Some(last) => blocks[last].pc.wrapping_add(blocks[last].bytes.into()),
+            None => profiler.harts[hart].1,
+        };
+        for (index, block) in blocks.iter().enumerate() {
+            let code = block.pc.wrapping_add(shift);
+            let cached = &self.cache[slot(code)];
+            if (cached.pc, cached.shape) != (code, block.shape())
+                && let Some(parts) = self.load(machine, icount, block, shift)
+            {
+                self.tree.add(&mut cursor, counted, icount);
+                self.harts[hart] = (cursor, end_before(self, index));
+                self.follow(machine, icount, &parts, shift);
+                icount += u64::from(block.instructions);
+                cursor = self.harts[hart].0;
+                counted = icount;
+                continue;
+            }
+            let cached = &mut self.cache[slot(code)];
+            cached.count += 1;
+            let Entry { function, exit, .. } = *cached;
+            if !cursor.continues_in(function) {
+                self.tree.add(&mut cursor, std::mem::replace(&mut counted, icount), icount);
+                let call = RawHit {
+                    related: end_before(self, index),
+                    pc_shift: shift,
+                    ..RawHit::new(Kind::Call, icount, hart as u8, block.pc)
+                };
+                if let Some(call) = self.enter(machine, &mut cursor, function, call) {
+                    self.hits.push_past(call);
+                }
+            }
+            cursor.exit = exit;
+            icount += u64::from(block.instructions);
+        }
+        self.tree.add(&mut cursor, counted, icount);
+        self.harts[hart] = (cursor, end_before(self, blocks.len()));
+        icount
     }
 
     fn evict(&mut self, slot: usize) {
@@ -122,24 +194,31 @@ impl Profiler {
     /// Puts a block into the cache and returns `None`. If the block runs on into another function, returns its two
     /// parts instead.
     #[cold]
-    fn load(&mut self, machine: &Machine, icount: u64, block: &ExecutedBlock) -> Option<[ExecutedBlock; 2]> {
-        let FunctionAt { function, boundary } = self.job.function_at(block.pc);
-        let end = block.pc.wrapping_add(block.bytes.into());
+    fn load(
+        &mut self,
+        machine: &Machine,
+        icount: u64,
+        block: &ExecutedBlock,
+        shift: u64,
+    ) -> Option<[ExecutedBlock; 2]> {
+        let code = block.pc.wrapping_add(shift);
+        let FunctionAt { function, boundary } = self.job.function_at(code);
+        let end = code.wrapping_add(block.bytes.into());
         if boundary < end
-            && let Some(parts) = split(machine, block, boundary)
+            && let Some(parts) = split(machine, block, boundary.wrapping_sub(shift))
         {
             return Some(parts);
         }
-        self.evict(slot(block));
+        self.evict(slot(code));
         let exit = match block.exit {
             BlockExit::Other => Exit::Jump,
             BlockExit::Call => Exit::Call,
             BlockExit::Return => Exit::Return,
             BlockExit::TrapReturn => Exit::TrapReturn,
         };
-        self.cache[slot(block)] = Entry { pc: block.pc, function, count: 0, shape: block.shape(), exit };
-        self.executed.entry((block.pc, block.shape())).or_insert(Executed {
-            start: block.pc,
+        self.cache[slot(code)] = Entry { pc: code, function, count: 0, shape: block.shape(), exit };
+        self.executed.entry((code, block.shape())).or_insert(Executed {
+            start: code,
             end,
             count: 0,
             first_icount: icount,
@@ -149,8 +228,8 @@ impl Profiler {
 }
 
 #[inline(always)]
-fn slot(block: &ExecutedBlock) -> usize {
-    (block.pc as usize / 2) % CACHE_ENTRIES
+fn slot(code: u64) -> usize {
+    (code as usize / 2) % CACHE_ENTRIES
 }
 
 /// Splits a block before the first instruction at or after `boundary`.
@@ -177,56 +256,46 @@ impl Observer for Profiler {
             Goal::Calls(functions) if self.hits.probe.is_some() => &functions[..],
             _ => &[],
         };
-        Interest { blocks: true, breakpoints: self.hits.breakpoints(breakpoints), ..Interest::default() }
+        Interest { blocks: true, ..self.hits.breakpoints(breakpoints) }
     }
 
     fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
         self.hits.arrive(machine);
-        self.enter_next(machine, machine.current_hart())
+        let hart = machine.current_hart();
+        let pc = machine.hart().pc;
+        // The call enters a program once Linux has mapped its page.
+        let will_fault = self.job.programs.may_contain(pc) && machine.peek(pc, &mut [0]) == 0;
+        (!will_fault).then(|| self.enter_next(machine, hart))?
     }
 
     fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
+        self.switches
+            .iter()
+            .flat_map(mpsc::Receiver::try_iter)
+            .for_each(|switch| self.tree.push_switch(switch));
+        if self.job.programs.is_empty() {
+            self.follow(machine, icount, blocks, 0);
+            return;
+        }
         let hart = machine.current_hart();
-        let mut cursor = self.harts[hart].0;
-        let mut counted = icount;
-        let end_before = |profiler: &Profiler, index: usize| match index.checked_sub(1) {
-            Some(last) => blocks[last].pc.wrapping_add(blocks[last].bytes.into()),
-            None => profiler.harts[hart].1,
-        };
-        for (index, block) in blocks.iter().enumerate() {
-            let cached = &self.cache[slot(block)];
-            if (cached.pc, cached.shape) != (block.pc, block.shape())
-                && let Some(parts) = self.load(machine, icount, block)
-            {
-                self.tree.add(&cursor, counted, icount);
-                self.harts[hart] = (cursor, end_before(self, index));
-                self.blocks(machine, icount, &parts);
-                icount += u64::from(block.instructions);
-                cursor = self.harts[hart].0;
-                counted = icount;
+        for in_page in blocks.chunk_by(|a, b| a.pc / PAGE == b.pc / PAGE) {
+            let pc = in_page[0].pc;
+            // A failed fetch belongs to the previous function, because its page cannot be recognized.
+            if in_page[0].bytes == 0 && self.job.programs.may_contain(pc) {
+                self.tree.add(&mut self.harts[hart].0, icount, icount + 1);
+                icount += 1;
                 continue;
             }
-            let cached = &mut self.cache[slot(block)];
-            cached.count += 1;
-            let Entry { function, exit, .. } = *cached;
-            if !cursor.continues_in(function) {
-                self.tree.add(&cursor, std::mem::replace(&mut counted, icount), icount);
-                let call = RawHit {
-                    related: end_before(self, index),
-                    ..RawHit::new(Kind::Call, icount, hart as u8, block.pc)
-                };
-                if let Some(call) = self.enter(&mut cursor, function, call) {
-                    self.hits.push_past(call);
-                }
+            let pc_shift = self.shifts.get(&self.job.programs, machine, hart, pc);
+            if matches!(self.job.goal, Goal::Loads) && self.loads.insert(pc_shift) {
+                self.hits.push_past(RawHit { pc_shift, ..RawHit::new(Kind::Point, icount, hart as u8, pc) });
             }
-            cursor.exit = exit;
-            icount += u64::from(block.instructions);
+            icount = self.follow(machine, icount, in_page, pc_shift);
         }
-        self.tree.add(&cursor, counted, icount);
-        self.harts[hart] = (cursor, end_before(self, blocks.len()));
     }
 
     fn trap(&mut self, machine: &Machine, _: Trap) {
         self.harts[machine.current_hart()].0.trap();
+        self.shifts.clear();
     }
 }

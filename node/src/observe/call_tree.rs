@@ -3,12 +3,15 @@
 //! The tree needs neither registers nor memory. A call adds a function to the stack, a jump to another function
 //! replaces the innermost one, and a return goes to the nearest caller that contains the return address. If no caller
 //! does, the guest has switched threads, and the tree continues at the latest stack of that function.
+//!
+//! If the guest's tasks are known, the tree receives each [`Switch`] instead, and keeps one stack for each task. A
+//! return without a caller then replaces the innermost function.
 
+use super::counts::{FunctionId, Link, Node, SpanCounts};
 use super::hits::Window;
 use super::instructions::Exit;
 use super::job::NO_FUNCTION;
-use super::words::{split_list, to_bytes, to_words};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 /// The maximum depth of a stack. A deeper call starts a new stack.
@@ -22,137 +25,17 @@ const THUNK_CALL_BYTES: u64 = 16;
 const CACHE_ENTRIES: usize = 1 << 18;
 const NO_NODE: u32 = u32::MAX;
 
-/// The relation of a node to an earlier node. The kinds other than `Callee` and `Handler` make the node a root, whose
-/// callers are known only when the spans are joined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Link {
-    /// The stack of this CPU at the start of the span.
-    Start(u32),
-    /// A function that the node has called.
-    Callee(u32),
-    /// A trap handler that has interrupted the node, after the node's block had ended in this way.
-    Handler(u32, Exit),
-    /// A function that has replaced this root.
-    Sibling(u32),
-    /// A caller of this root.
-    Caller(u32),
-    /// A function of another thread.
-    Resumed,
-    /// The first function of a new stack.
-    Root,
-}
-
-/// The innermost function of a stack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FunctionId {
-    /// The address of the function. For code without a symbol, this is the entry point, or 0 if that is unknown.
-    pub address: u64,
-    /// Whether the function has a symbol.
-    pub is_named: bool,
-}
-
-impl FunctionId {
-    /// Identifies the function that starts at `function` or, if that is [`NO_FUNCTION`], the code entered at `entry`.
-    fn new(function: u64, entry: u64) -> FunctionId {
-        let is_named = function != NO_FUNCTION;
-        FunctionId { address: if is_named { function } else { entry }, is_named }
-    }
-
-    fn contains(self, function: u64) -> bool {
-        if self.is_named { self.address == function } else { function == NO_FUNCTION }
-    }
-}
-
-/// A call stack and its counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Node {
-    /// The position in the tree.
-    pub link: Link,
-    /// The innermost function.
-    pub function: FunctionId,
-    /// The number of instructions of the innermost function.
-    pub instructions: u64,
-    /// The number of times that the stack was entered.
-    pub calls: u64,
-}
-
-/// The executions of consecutive instructions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Executed {
-    /// The address of the first instruction.
-    pub start: u64,
-    /// The address after the last instruction.
-    pub end: u64,
-    /// The number of executions.
-    pub count: u64,
-    /// The icount at the start of the first execution.
-    pub first_icount: u64,
-}
-
-/// The profile of one span, without symbols.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SpanCounts {
-    /// The call tree.
-    pub nodes: Vec<Node>,
-    /// The CPUs that have run, each with its node at the end of the span.
-    pub ends: Vec<[u64; 2]>,
-    /// The executed code. The ranges may overlap.
-    pub executed: Vec<Executed>,
-    /// The guest's time in nanoseconds, including `idle_ns`.
-    pub guest_ns: u64,
-    /// The guest's time during which all CPUs waited for an interrupt.
-    pub idle_ns: u64,
-}
-
-impl SpanCounts {
-    /// Encodes the counts as the plugin's result.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut words = Vec::from([self.guest_ns, self.idle_ns, self.ends.len() as u64]);
-        words.extend(self.ends.as_flattened());
-        words.push(self.executed.len() as u64);
-        words.extend(
-            self.executed.iter().flat_map(|code| [code.start, code.end, code.count, code.first_icount]),
-        );
-        words.push(self.nodes.len() as u64);
-        for Node { link, function, instructions, calls } in &self.nodes {
-            let (kind, other) = match *link {
-                Link::Start(cpu) => (0, cpu),
-                Link::Callee(node) | Link::Handler(node, _) => (1, node),
-                Link::Sibling(node) => (2, node),
-                Link::Caller(node) => (3, node),
-                Link::Resumed => (4, 0),
-                Link::Root => (5, 0),
-            };
-            words.extend([
-                kind,
-                other.into(),
-                function.address,
-                function.is_named.into(),
-                *instructions,
-                *calls,
-            ]);
-        }
-        to_bytes(&words)
-    }
-
-    /// Decodes the result of [`SpanCounts::encode`]. Handlers become callees.
-    pub fn decode(bytes: &[u8]) -> Option<SpanCounts> {
-        let words = to_words(bytes);
-        let (&[guest_ns, idle_ns], mut rest) = words.split_first_chunk()?;
-        let ends = split_list(&mut rest)?.to_vec();
-        let code =
-            |&[start, end, count, first_icount]: &[u64; 4]| Executed { start, end, count, first_icount };
-        let executed = split_list(&mut rest)?.iter().map(code).collect();
-        let node = |&[kind, other, address, is_named, instructions, calls]: &[u64; 6]| {
-            let links =
-                [Link::Start, Link::Callee, Link::Sibling, Link::Caller, |_| Link::Resumed, |_| Link::Root];
-            let link = links.get(kind as usize)?(other as u32);
-            let function = FunctionId { address, is_named: is_named != 0 };
-            Some(Node { link, function, instructions, calls })
-        };
-        let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
-        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns })
-    }
+/// A change of the task that the current CPU runs. The numbers of tasks follow those of the CPUs.
+#[derive(Clone, Copy, Debug)]
+pub struct Switch {
+    /// The number of instructions before the new task's first one.
+    pub icount: u64,
+    /// The number of the new task.
+    pub task: u32,
+    /// The number of the task with which it shares its new stacks, because they have the same name.
+    pub group: u32,
+    /// Whether the task starts with an empty stack.
+    pub is_fresh: bool,
 }
 
 /// The position of one CPU in the tree.
@@ -162,12 +45,18 @@ pub struct Cursor {
     pub exit: Exit,
     /// The function of the last block, or [`NO_FUNCTION`].
     pub function: u64,
-    cpu: u32,
+    /// The last switch, or else one to the CPU's own number.
+    switch: Switch,
     node: u32,
+    /// The stack of the current task at that switch, if the task had stopped in another function. The CPU then still has to
+    /// leave some calls of the previous task.
+    resumed: u32,
     /// The exit of the block that a trap has interrupted.
     interrupted: Exit,
     /// Whether the current function has called an address within itself, as a retpoline does.
     has_inner_call: bool,
+    /// Whether code without a symbol, such as an entry of a PLT, has been called and has only jumped since.
+    is_in_stub: bool,
     /// The address after the instruction that has entered the current function, or the retpoline.
     entered_from: u64,
     /// The previous value of `entered_from`, which applies again if the call was within a function.
@@ -187,7 +76,9 @@ impl Cursor {
         Cursor {
             exit,
             function: NO_FUNCTION,
-            cpu,
+            switch: Switch { icount: 0, task: cpu, group: cpu, is_fresh: false },
+            resumed: NO_NODE,
+            is_in_stub: false,
             node: NO_NODE,
             interrupted,
             has_inner_call: false,
@@ -216,6 +107,7 @@ impl Cursor {
             // A retpoline enters its target with a return.
             Exit::Return if self.has_inner_call => self.entered_from,
             Exit::Jump if self.has_inner_call => end,
+            Exit::Jump if self.is_in_stub => self.entered_from,
             _ => {
                 self.entered_before = core::mem::replace(&mut self.entered_from, end);
                 end
@@ -230,9 +122,9 @@ impl Cursor {
         }
     }
 
-    /// Returns the CPU and its node, if it has run.
+    /// Returns the CPU or its task, and its node, if it has run.
     pub fn end(&self) -> Option<[u64; 2]> {
-        (self.node != NO_NODE).then_some([self.cpu.into(), self.node.into()])
+        (self.node != NO_NODE).then_some([self.switch.task.into(), self.node.into()])
     }
 }
 
@@ -249,11 +141,17 @@ pub struct CallTree {
     /// For each function, the node in which it last made a call or was interrupted.
     latest: Vec<u32>,
     function_indices: BTreeMap<FunctionId, u32>,
+    follows_tasks: bool,
+    /// The switches that the counted instructions have not reached, and the icount of the first.
+    switches: VecDeque<Switch>,
+    next_switch: u64,
+    /// The cursors of the tasks that have stopped.
+    suspended: BTreeMap<u32, Cursor>,
 }
 
 impl CallTree {
     /// Creates a tree that counts the instructions and calls in `window`.
-    pub fn new(window: Window) -> CallTree {
+    pub fn new(window: Window, follows_tasks: bool) -> CallTree {
         CallTree {
             window,
             nodes: Vec::new(),
@@ -262,12 +160,31 @@ impl CallTree {
             cache: alloc::vec![NO_NODE; CACHE_ENTRIES],
             latest: Vec::new(),
             function_indices: BTreeMap::new(),
+            follows_tasks,
+            switches: VecDeque::new(),
+            next_switch: u64::MAX,
+            suspended: BTreeMap::new(),
         }
+    }
+
+    /// Announces a switch. It takes effect when [`CallTree::add`] reaches its icount.
+    pub fn push_switch(&mut self, switch: Switch) {
+        self.switches.push_back(switch);
+        self.next_switch = self.next_switch.min(switch.icount);
     }
 
     /// Adds the instructions between two icounts to the cursor's stack. If `to` is earlier, this corrects an earlier call.
     #[inline(always)]
-    pub fn add(&mut self, cursor: &Cursor, from: u64, to: u64) {
+    pub fn add(&mut self, cursor: &mut Cursor, mut from: u64, to: u64) {
+        while to >= self.next_switch && cursor.node != NO_NODE {
+            self.count(cursor, core::mem::replace(&mut from, self.next_switch), self.next_switch);
+            self.switch_task(cursor);
+        }
+        self.count(cursor, from, to);
+    }
+
+    #[inline(always)]
+    fn count(&mut self, cursor: &Cursor, from: u64, to: u64) {
         if let Some(node) = self.nodes.get_mut(cursor.node as usize) {
             node.instructions = node.instructions.saturating_add_signed(self.window.overlap(from, to));
         }
@@ -280,23 +197,48 @@ impl CallTree {
         let exit = core::mem::replace(&mut cursor.exit, Exit::Jump);
         if cursor.node == NO_NODE && exit == Exit::Trap {
             // The span starts with a trap, so only the previous span knows the interrupted function.
-            cursor.node = self.node(Link::Start(cursor.cpu), FunctionId::new(NO_FUNCTION, 0));
+            cursor.node = self.node(Link::Start(cursor.switch.task), FunctionId::new(NO_FUNCTION, 0), cursor);
         }
         let is_call = match cursor.node {
             NO_NODE => {
-                cursor.node = self.node(Link::Start(cursor.cpu), FunctionId::new(function, 0));
+                cursor.node =
+                    self.node(Link::Start(cursor.switch.task), FunctionId::new(function, 0), cursor);
                 cursor.is_at_power_on && pc == function
             }
             _ => self.follow(cursor, exit, pc, function),
         };
+        cursor.is_in_stub = exit == Exit::Call && function == NO_FUNCTION;
         cursor.function = function;
         self.nodes[cursor.node as usize].calls += u64::from(is_call && self.window.contains(icount));
         is_call
     }
 
-    /// Returns the nodes.
-    pub fn into_nodes(self) -> Vec<Node> {
-        self.nodes
+    /// Takes the nodes out of the tree, and adds the ends of the stacks.
+    pub fn finish<'a>(&'a mut self, cursors: impl Iterator<Item = &'a Cursor>) -> SpanCounts {
+        let ends = self.suspended.values().chain(cursors).filter_map(Cursor::end).collect();
+        SpanCounts { nodes: core::mem::take(&mut self.nodes), ends, ..SpanCounts::default() }
+    }
+
+    /// Moves the cursor to the next task's stack. The CPU stays in its function.
+    #[cold]
+    fn switch_task(&mut self, cursor: &mut Cursor) {
+        let switch = self.switches.pop_front().expect("`next_switch` belongs to a switch");
+        self.next_switch = self.switches.front().map_or(u64::MAX, |next| next.icount);
+        let function = self.nodes[cursor.node as usize].function;
+        self.suspended.insert(cursor.switch.task, *cursor);
+        let saved = self.suspended.remove(&switch.task);
+        cursor.switch = switch;
+        cursor.resumed = NO_NODE;
+        cursor.callers_left = saved.map_or(DEPTH_MAX, |saved| saved.callers_left);
+        match saved.map(|saved| saved.node) {
+            _ if switch.is_fresh => self.start_stack(cursor, function),
+            None => cursor.node = self.node(Link::Start(switch.task), function, cursor),
+            Some(node) if self.nodes[node as usize].function == function => cursor.node = node,
+            Some(node) => {
+                cursor.node = self.node(Link::Callee(node), function, cursor);
+                cursor.resumed = node;
+            }
+        }
     }
 
     #[inline]
@@ -307,11 +249,21 @@ impl CallTree {
             return false;
         }
         // A retpoline may jump to a return thunk, and a span can start in either.
-        let may_be_retpoline = cursor.has_inner_call || self.is_first_function(cursor.node);
+        let may_be_retpoline =
+            cursor.has_inner_call || (cursor.switch.icount == 0 && self.is_first_function(cursor.node));
+        // KPTI's trampoline on aarch64 has no symbol, and enters the kernel as a retpoline does.
+        let may_be_trampoline = cursor.function == NO_FUNCTION && pc >> 56 == 0xff;
+        let exit = if may_be_trampoline && cursor.has_inner_call && exit == Exit::Return && !is_same {
+            cursor.has_inner_call = false;
+            Exit::Jump
+        } else {
+            exit
+        };
+        let is_near = may_be_trampoline && pc.wrapping_sub(cursor.entered_from) <= THUNK_CALL_BYTES;
         cursor.has_inner_call &= exit == Exit::Jump;
         match exit {
             // A call within a function only gets the pc, or is part of a retpoline.
-            Exit::Call if is_same && !is_entry && function != NO_FUNCTION => {
+            Exit::Call if is_same && !is_entry && (function != NO_FUNCTION || is_near) => {
                 cursor.has_inner_call = true;
                 if cursor.entered_from.wrapping_sub(function) <= THUNK_CALL_BYTES {
                     cursor.entered_from = cursor.entered_before;
@@ -326,6 +278,13 @@ impl CallTree {
                     (interrupted == Exit::TrapReturn).then(|| self.innermost_handler(cursor.node)).flatten();
                 let (node, exit) = earlier.unwrap_or((cursor.node, interrupted));
                 self.call(cursor, Link::Handler(node, exit), FunctionId::new(function, pc));
+            }
+            // Assembly code may have a label directly after a call. Only Linux's kernel starts its tasks in this way.
+            Exit::Return if is_entry && !may_be_retpoline && self.follows_tasks && pc >> 56 != 0xff => {
+                if let Link::Callee(caller) = self.nodes[cursor.node as usize].link {
+                    cursor.node = caller;
+                }
+                self.replace(cursor, FunctionId::new(function, pc));
             }
             // A scheduler starts a thread by returning to its first function.
             Exit::Return if is_entry && !may_be_retpoline => {
@@ -351,14 +310,15 @@ impl CallTree {
         let (depth, index) = self.details[cursor.node as usize];
         self.latest[index as usize] = cursor.node;
         if depth < if function.is_named { DEPTH_MAX } else { UNNAMED_DEPTH_MAX } {
-            cursor.node = self.node(link, function);
+            cursor.node = self.node(link, function, cursor);
         } else {
             self.start_stack(cursor, function);
         }
     }
 
     fn start_stack(&mut self, cursor: &mut Cursor, function: FunctionId) {
-        cursor.node = self.node(Link::Root, function);
+        cursor.node =
+            self.node(Link::Root(if self.follows_tasks { cursor.switch.group } else { 0 }), function, cursor);
         cursor.callers_left = 0;
     }
 
@@ -367,7 +327,7 @@ impl CallTree {
             Link::Start(_) | Link::Caller(_) => Link::Sibling(cursor.node),
             link => link,
         };
-        cursor.node = self.node(link, function);
+        cursor.node = self.node(link, function, cursor);
     }
 
     #[inline]
@@ -401,6 +361,15 @@ impl CallTree {
         let interrupted = self.nodes[node as usize].function;
         cursor.node = node;
         cursor.function = if interrupted.is_named { interrupted.address } else { NO_FUNCTION };
+        // A scheduler starts a task by returning to its first function. The task may reuse the memory of an earlier one.
+        let is_first = core::mem::take(&mut cursor.switch.is_fresh);
+        if self.follows_tasks && pc == function && exit != Exit::Call && !interrupted.contains(function) {
+            let root = core::iter::successors(Some(node), |node| self.caller(*node)).last().unwrap_or(node);
+            if is_first || self.nodes[root as usize].function.contains(function) {
+                self.start_stack(cursor, FunctionId::new(function, pc));
+                return true;
+            }
+        }
         let is_plausible = pc == function || function == NO_FUNCTION || interrupted.contains(function);
         if is_plausible || matches!(exit, Exit::Return | Exit::TrapReturn) {
             // The trap may have interrupted a retpoline.
@@ -418,26 +387,36 @@ impl CallTree {
         if let Some(caller) = first.filter(is_target) {
             cursor.node = caller;
         } else if first.is_none() && cursor.callers_left > 0 {
-            cursor.callers_left -= 1;
-            cursor.node = self.node(Link::Caller(cursor.node), FunctionId::new(function, 0));
+            self.return_to_earlier_span(cursor, function);
         } else if function != cursor.function {
             match core::iter::successors(first, |node| self.caller(*node)).find(is_target) {
                 Some(caller) => cursor.node = caller,
+                None if self.follows_tasks && cursor.callers_left > 0 && first != Some(cursor.resumed) => {
+                    self.return_to_earlier_span(cursor, function)
+                }
                 None => self.switch_thread(cursor, function),
             }
         }
     }
 
+    fn return_to_earlier_span(&mut self, cursor: &mut Cursor, function: u64) {
+        cursor.callers_left -= 1;
+        cursor.node = self.node(Link::Caller(cursor.node), FunctionId::new(function, 0), cursor);
+    }
+
     fn switch_thread(&mut self, cursor: &mut Cursor, function: u64) {
         let function = FunctionId::new(function, 0);
+        if self.follows_tasks {
+            return self.replace(cursor, function);
+        }
         let latest = self.function_indices.get(&function).map(|index| self.latest[*index as usize]);
-        cursor.node = latest.unwrap_or_else(|| self.node(Link::Resumed, function));
+        cursor.node = latest.unwrap_or_else(|| self.node(Link::Resumed, function, cursor));
         cursor.callers_left = 0;
     }
 
     /// Returns the node with this link and function, and creates it if necessary.
     #[inline]
-    fn node(&mut self, link: Link, function: FunctionId) -> u32 {
+    fn node(&mut self, link: Link, function: FunctionId, cursor: &Cursor) -> u32 {
         let other = if let Link::Callee(node) | Link::Handler(node, _) = link { node } else { 0 };
         let hash = (function.address ^ u64::from(other) << 24).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let slot = (hash >> 40) as usize % CACHE_ENTRIES;
@@ -446,18 +425,20 @@ impl CallTree {
             .get(self.cache[slot] as usize)
             .is_none_or(|node| (node.link, node.function) != (link, function))
         {
-            self.cache[slot] = self.find_or_create(link, function);
+            let without_callers =
+                if self.follows_tasks { Link::Root(cursor.switch.group) } else { Link::Resumed };
+            self.cache[slot] = self.find_or_create(link, function, without_callers);
         }
         self.cache[slot]
     }
 
     #[cold]
-    fn find_or_create(&mut self, link: Link, function: FunctionId) -> u32 {
+    fn find_or_create(&mut self, link: Link, function: FunctionId, without_callers: Link) -> u32 {
         if let Some(node) = self.by_key.get(&(link, function)) {
             return *node;
         }
-        if self.nodes.len() >= NODES_MAX && link != Link::Resumed {
-            return self.find_or_create(Link::Resumed, function);
+        if self.nodes.len() >= NODES_MAX && link != without_callers {
+            return self.find_or_create(without_callers, function, without_callers);
         }
         let node = self.nodes.len() as u32;
         self.nodes.push(Node { link, function, instructions: 0, calls: 0 });
@@ -478,7 +459,7 @@ mod tests {
 
     /// Follows blocks, each given by the exit that leads to it, its pc and its function. Returns the final depth.
     fn depth_after(blocks: impl IntoIterator<Item = (Exit, u64, u64)>) -> u32 {
-        let mut tree = CallTree::new(Window::ALL);
+        let mut tree = CallTree::new(Window::ALL, false);
         let mut cursor = Cursor::new(0, true);
         tree.enter(&mut cursor, 100, 100, 0);
         for (exit, pc, function) in blocks {
@@ -499,6 +480,38 @@ mod tests {
     }
 
     #[test]
+    fn trampoline_without_a_symbol_keeps_the_interrupted_stack() {
+        const KERNEL: u64 = 0xffff << 48;
+        let mut tree = CallTree::new(Window::ALL, true);
+        let mut cursor = Cursor::new(0, true);
+        tree.enter(&mut cursor, 100, 100, 0);
+        let interrupted = cursor.node;
+        for (exit, end, pc, function) in [
+            (Exit::Trap, 104, KERNEL, NO_FUNCTION),
+            (Exit::Call, KERNEL + 20, KERNEL + 24, NO_FUNCTION),
+            (Exit::Return, KERNEL + 60, KERNEL + 5004, KERNEL + 5000),
+            (Exit::TrapReturn, KERNEL + 5100, 104, 100),
+        ] {
+            cursor.exit = exit;
+            cursor.call_site(end);
+            tree.enter(&mut cursor, pc, function, 0);
+        }
+        assert_eq!(cursor.node, interrupted);
+    }
+
+    #[test]
+    fn return_to_a_label_keeps_the_callers_of_a_task() {
+        let mut tree = CallTree::new(Window::ALL, true);
+        let mut cursor = Cursor::new(0, true);
+        for (exit, function) in [(Exit::Jump, 100), (Exit::Call, 200), (Exit::Call, 300), (Exit::Return, 220)]
+        {
+            cursor.exit = exit;
+            tree.enter(&mut cursor, function, function, 0);
+        }
+        assert_eq!(tree.nodes[cursor.node as usize].link, Link::Callee(0));
+    }
+
+    #[test]
     fn frames_that_never_return_do_not_hide_later_callers() {
         let leaked = (0..1000).map(|_| (Exit::Call, 5000, NO_FUNCTION));
         assert_eq!(
@@ -509,7 +522,7 @@ mod tests {
 
     #[test]
     fn span_that_starts_with_a_trap_counts_the_handler() {
-        let mut tree = CallTree::new(Window::ALL);
+        let mut tree = CallTree::new(Window::ALL, false);
         let mut cursor = Cursor::new(0, false);
         cursor.trap();
         assert!(tree.enter(&mut cursor, 200, 200, 0));

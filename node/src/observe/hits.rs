@@ -49,6 +49,10 @@ pub struct RawHit {
     pub pc: u64,
     /// The return address of a call, or the handler of a trap.
     pub related: u64,
+    /// The [shift](super::code_pages) of `pc`.
+    pub pc_shift: u64,
+    /// The shift of the return address of a call.
+    pub related_shift: u64,
     /// The accessed address, or the address that caused a trap.
     pub address: u64,
     /// Whether a trap has an address, which may be 0.
@@ -65,7 +69,7 @@ impl RawHit {
     /// The size of an encoded hit.
     pub const BYTES: usize = 8 * RawHit::WORDS;
     /// The same size in 64-bit words.
-    pub const WORDS: usize = 6;
+    pub const WORDS: usize = 8;
 
     /// Creates a hit without details.
     pub fn new(kind: Kind, icount: u64, cpu: u8, pc: u64) -> RawHit {
@@ -75,12 +79,19 @@ impl RawHit {
             cpu,
             pc,
             related: 0,
+            pc_shift: 0,
+            related_shift: 0,
             address: 0,
             has_address: false,
             is_handler: false,
             bytes: 0,
             value: None,
         }
+    }
+
+    /// Returns the address that the instruction has in the symbol table.
+    pub fn code(&self) -> u64 {
+        self.pc.wrapping_add(self.pc_shift)
     }
 
     /// Encodes the hit as words.
@@ -92,7 +103,16 @@ impl RawHit {
             u8::from(self.has_address) | u8::from(self.is_handler) << 1,
         ]);
         let sizes = u64::from(self.bytes) << 32 | u64::from(small);
-        [sizes, self.icount, self.pc, self.related, self.address, self.value.unwrap_or(0)]
+        [
+            sizes,
+            self.icount,
+            self.pc,
+            self.related,
+            self.address,
+            self.value.unwrap_or(0),
+            self.pc_shift,
+            self.related_shift,
+        ]
     }
 
     /// Decodes a hit that a [`HitLog`] has written.
@@ -102,7 +122,7 @@ impl RawHit {
 
     /// Decodes the result of [`RawHit::encode`].
     pub fn from_words(words: [u64; RawHit::WORDS]) -> Option<RawHit> {
-        let [sizes, icount, pc, related, address, value] = words;
+        let [sizes, icount, pc, related, address, value, pc_shift, related_shift] = words;
         let bytes = sizes.to_le_bytes();
         use Kind::*;
         let kinds = [
@@ -127,6 +147,8 @@ impl RawHit {
             cpu,
             pc,
             related,
+            pc_shift,
+            related_shift,
             address,
             has_address: bytes[3] & 1 != 0,
             is_handler: bytes[3] & 2 != 0,
@@ -170,6 +192,12 @@ impl AccessFilter {
     #[inline(always)]
     pub fn overlaps(&self, address: u64, bytes: u64) -> bool {
         overlap((address, bytes), (self.address, self.bytes))
+    }
+
+    /// Moves the range to the first of the ascending addresses in `copies` at which it ends after `address`, if there is one.
+    pub fn nearest(self, copies: &[u64], address: u64) -> AccessFilter {
+        let copy = copies.get(copies.partition_point(|copy| copy.saturating_add(self.bytes) <= address));
+        AccessFilter { address: *copy.unwrap_or(&self.address), ..self }
     }
 
     /// Fills in the details of `hit` for an access that overlaps the range. `read` returns the value of the bytes at

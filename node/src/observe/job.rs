@@ -1,5 +1,6 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
+use super::code_pages::CodePages;
 use super::hits::{AccessFilter, Window};
 use super::ranges::Ranges;
 use super::words::{split_list, to_bytes, to_words};
@@ -24,8 +25,8 @@ pub enum Goal {
     /// The traps, the returns from their handlers, and the first call after each of these. The replay may end at the
     /// end of the window.
     Handlers,
-    /// The instructions of each call stack and each basic block.
-    Profile,
+    /// The first instruction that each of the programs runs at each of its addresses.
+    Loads,
     /// The [races and interruptions](super::races).
     Races,
 }
@@ -44,6 +45,15 @@ pub struct Job {
     pub doubts: Vec<[u64; 2]>,
     /// The variables, if the observation must also summarize the span.
     pub summarized: Option<Variables>,
+    /// Whether to count the instructions of each call stack and each basic block within the window. Any hits are then the
+    /// switches between tasks, and the window does not apply to them.
+    pub is_profiled: bool,
+    /// All addresses of the range of [`Goal::Accesses`] in ascending order, if it may have several.
+    pub copies: Vec<u64>,
+    /// Whether the guest is a Linux, whose processes run the same code at different addresses.
+    pub has_processes: bool,
+    /// The code of its programs. Functions and points have their addresses in the symbol table.
+    pub programs: CodePages,
 }
 
 /// The virtual memory on which a [summary](super::summary) has details.
@@ -103,6 +113,16 @@ impl Job {
         }
     }
 
+    /// Returns whether a profile receives the switches between tasks.
+    pub fn follows_tasks(&self) -> bool {
+        self.is_profiled && self.goal != Goal::Points(Vec::new())
+    }
+
+    /// Returns whether the job needs the call tree in addition to its hits.
+    pub fn follows_calls(&self) -> bool {
+        self.is_profiled || self.summarized.is_some()
+    }
+
     /// Returns whether the job lists the executions of the instruction at `pc`.
     pub fn is_point(&self, pc: u64) -> bool {
         matches!(&self.goal, Goal::Points(points) if points.binary_search(&pc).is_ok())
@@ -125,6 +145,12 @@ impl Job {
             words.push(list.len() as u64);
             words.extend(list.as_flattened());
         }
+        let pages = self.programs.encode();
+        words.push(pages.len() as u64);
+        words.extend(pages.as_flattened());
+        words.push(self.copies.len() as u64);
+        words.extend(&self.copies);
+        words.extend([self.is_profiled, self.has_processes].map(u64::from));
         words.push(span.first_cpu.into());
         words.push(self.summarized.is_some().into());
         for ranges in self.summarized.iter().flat_map(|variables| [&variables.pages, &variables.words]) {
@@ -140,7 +166,7 @@ impl Job {
             }
             Goal::Calls(functions) => words.extend([1].iter().chain(functions)),
             Goal::Traps => words.push(2),
-            Goal::Profile => words.push(3),
+            Goal::Loads => words.push(3),
             Goal::Exceptions => words.push(4),
             Goal::Handlers => words.push(5),
             Goal::Races => words.push(6),
@@ -162,6 +188,10 @@ impl Job {
         let doubts = split_list(&mut rest)?.to_vec();
         let inputs = split_list(&mut rest)?.to_vec();
         let switches = split_list(&mut rest)?.to_vec();
+        let programs = CodePages::decode(split_list(&mut rest)?);
+        let copies = split_list::<1>(&mut rest)?.as_flattened().to_vec();
+        let is_profiled = *rest.split_off_first()? != 0;
+        let has_processes = *rest.split_off_first()? != 0;
         let first_cpu = *rest.split_off_first()? as u8;
         let is_summarized = *rest.split_off_first()? != 0;
         let mut ranges = || Some(split_list(&mut rest)?.iter().map(|[start, end]| *start..*end).collect());
@@ -175,7 +205,7 @@ impl Job {
             }
             [1, ref functions @ ..] => Goal::Calls(functions.to_vec()),
             [2] => Goal::Traps,
-            [3] => Goal::Profile,
+            [3] => Goal::Loads,
             [4] => Goal::Exceptions,
             [5] => Goal::Handlers,
             [6] => Goal::Races,
@@ -197,6 +227,9 @@ impl Job {
             switches,
             inputs,
         };
-        Some((Job { goal, window, functions, doubts, summarized }, span))
+        Some((
+            Job { goal, window, functions, doubts, summarized, is_profiled, copies, has_processes, programs },
+            span,
+        ))
     }
 }

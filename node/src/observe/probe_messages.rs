@@ -3,6 +3,7 @@
 //! The plugin writes a [`Stop`] to one pipe, and then obeys the [`Command`]s from another until it may resume. It answers
 //! each command that asks for something with a [`Reply`]. Every message fits one atomic write.
 
+use super::call_tree::Switch;
 use super::hits::RawHit;
 use super::words::{to_bytes, to_words};
 use alloc::vec::Vec;
@@ -46,6 +47,8 @@ pub enum Command {
     Resume { wants_hits: bool },
     /// Asks for a stop before the instruction at `pc`, once the register with this gdb number holds `sp`.
     Watch { pc: u64, sp: u64, register: u64 },
+    /// Tells the profile that the CPU changes its task.
+    Switch(Switch),
     /// Asks for the register with this gdb number.
     Register(u64),
     /// Asks for the register with this name, which is padded with zeros.
@@ -89,6 +92,9 @@ impl Command {
         match *self {
             Command::Resume { wants_hits } => to_bytes(&[0, wants_hits.into(), 0, 0]),
             Command::Watch { pc, sp, register } => to_bytes(&[1, pc, sp, register]),
+            Command::Switch(Switch { icount, task, group, is_fresh }) => {
+                to_bytes(&[5, icount, u64::from(task) << 32 | u64::from(group), is_fresh.into()])
+            }
             Command::Register(number) => to_bytes(&[2, number, 0, 0]),
             Command::NamedRegister(name) => [&to_bytes(&[3])[..], &name].concat(),
             Command::Read { address, is_virtual } => to_bytes(&[4, address, is_virtual.into(), 0]),
@@ -103,6 +109,12 @@ impl Command {
             [2, number, ..] => Command::Register(number),
             [3, ..] => Command::NamedRegister(*bytes.last_chunk()?),
             [4, address, is_virtual, _] => Command::Read { address, is_virtual: is_virtual != 0 },
+            [5, icount, numbers, is_fresh] => Command::Switch(Switch {
+                icount,
+                task: (numbers >> 32) as u32,
+                group: numbers as u32,
+                is_fresh: is_fresh != 0,
+            }),
             _ => return None,
         })
     }

@@ -50,12 +50,9 @@ impl Summary {
                 Vec::new()
             }
             Goal::Accesses(filter) => Vec::from([self.last_write(filter, window)?]),
-            Goal::Points(_)
-            | Goal::Traps
-            | Goal::Exceptions
-            | Goal::Handlers
-            | Goal::Profile
-            | Goal::Races => return None,
+            Goal::Points(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers | Goal::Loads | Goal::Races => {
+                return None;
+            }
         };
         hits.retain(|hit| window.contains(hit.icount));
         let kept = window.limit.min(hits.len() as u64) as usize;

@@ -5,7 +5,7 @@ use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::RawHit;
 use crate::observe::job::Goal;
 use heddle_proto::query::values::ValueRequest;
-use heddle_symbols::{Architecture, Expression, ExpressionError, Globals, Missing, Scope, split_list};
+use heddle_symbols::{Architecture, Expression, ExpressionError, Globals, Missing, Scope, Tasks, split_list};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use std::sync::Arc;
 const EXPRESSIONS_MAX: usize = 64;
 
 /// The parsed expressions of a search.
+#[derive(Default)]
 pub struct Plan {
     pub(super) symbols: Arc<GuestSymbols>,
     /// The sites by their addresses. The one without an address applies everywhere else.
@@ -20,6 +21,12 @@ pub struct Plan {
     /// Whether the sites are the first instructions of functions.
     pub(super) has_calls: bool,
     pub(super) has_backtraces: bool,
+    /// The guest's tasks, and the name or the process id of the wanted ones.
+    pub(super) process: Option<(Arc<Tasks>, String)>,
+    /// The address in the symbol table and the size of the searched memory, if it belongs to a Linux program.
+    pub(super) variable: Option<(u64, u64)>,
+    /// Whether the plan uses the variables of a moved program outside that program's code.
+    pub needs_loads: bool,
     /// The limits of the answer that the user should know about.
     pub notes: Vec<String>,
 }
@@ -41,12 +48,14 @@ struct Draft<'a> {
 
 impl Plan {
     /// Parses the expressions of `request` for the hits of `goal`. `line` is the source line that the goal stands for.
+    /// `is_variable` says that it searches the memory of a Linux program.
     /// Fails if an expression is invalid at every site. This call blocks.
     pub fn new(
         symbols: &Arc<GuestSymbols>,
         architecture: Architecture,
         goal: &Goal,
         line: Option<(&str, u32)>,
+        is_variable: bool,
         request: &ValueRequest,
     ) -> Result<Plan, QueryError> {
         let globals = &Globals::new(&symbols.table, architecture);
@@ -80,8 +89,14 @@ impl Plan {
             )));
         }
         let mut notes = vec![];
+        let programs = &symbols.table.programs;
+        let process =
+            request.process.clone().map(|wanted| globals.tasks().map(|tasks| (tasks, wanted))).transpose();
+        let process = process.map_err(|error| QueryError::Invalid(error.to_string()))?;
         if symbols.table.has_running_linux()
-            && drafts.iter().any(|draft| draft.pc.is_some_and(|pc| pc >> 63 == 0))
+            && drafts
+                .iter()
+                .any(|draft| draft.pc.is_some_and(|pc| pc >> 63 == 0 && programs.at(pc).is_none()))
         {
             notes.push(
                 "other programs with code at the same address have hits too; --process selects one".into(),
@@ -108,7 +123,20 @@ impl Plan {
         if request.print.is_none() {
             drafts.iter_mut().for_each(|draft| draft.site.values = draft.scope.default_values());
         }
+        let variable = match goal {
+            Goal::Accesses(filter) if is_variable => Some((filter.address, filter.bytes)),
+            _ => None,
+        };
+        let code = Vec::from_iter(drafts.iter().filter_map(|draft| draft.pc));
+        let used = globals.used_addresses().into_iter().chain(variable.map(|(address, _)| address));
+        let needs_loads = used.filter_map(|address| programs.at(address)).any(|program| {
+            program.fixed_shift.is_none()
+                && (code.is_empty() || code.iter().any(|pc| !program.addresses.contains(pc)))
+        });
         Ok(Plan {
+            process,
+            variable,
+            needs_loads,
             symbols: symbols.clone(),
             sites: drafts.into_iter().map(|draft| (draft.pc, Arc::new(draft.site))).collect(),
             has_calls: matches!(goal, Goal::Calls(_)) || request.syscalls,
@@ -117,13 +145,24 @@ impl Plan {
         })
     }
 
+    pub(super) fn empty(symbols: Arc<GuestSymbols>) -> Plan {
+        Plan { symbols, ..Plan::default() }
+    }
+
+    /// Returns whether a hit may be left out.
+    pub fn has_conditions(&self) -> bool {
+        self.process.is_some()
+            || self.variable.is_some()
+            || self.sites.values().any(|site| !site.conditions.is_empty())
+    }
+
     /// Returns whether any hit has a value to print.
     pub fn has_values(&self) -> bool {
         self.sites.values().any(|site| !site.values.is_empty())
     }
 
     pub(super) fn site(&self, hit: &RawHit) -> Option<&Arc<Site>> {
-        self.sites.get(&Some(hit.pc)).or(self.sites.get(&None))
+        self.sites.get(&Some(hit.code())).or(self.sites.get(&None))
     }
 }
 

@@ -26,6 +26,7 @@ pub mod span;
 pub(crate) mod stall;
 pub mod stepper;
 pub(crate) mod stop;
+mod stopped;
 pub(crate) mod target;
 pub(crate) mod timeline;
 pub(crate) mod turns;

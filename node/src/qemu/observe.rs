@@ -2,7 +2,7 @@
 
 use crate::control::Control;
 use crate::error::{QueryError, Unsupported};
-use crate::observe::call_tree::SpanCounts;
+use crate::observe::counts::SpanCounts;
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::{Goal, SpanFacts};
 use crate::observe::summary::Summary;
@@ -72,8 +72,7 @@ fn run_job(
     };
     let spec = span.spec()?;
     let logs_traps = match job.goal {
-        Goal::Accesses(_) if job.summarized.is_none() => false,
-        Goal::Points(_) => false,
+        Goal::Accesses(_) | Goal::Points(_) | Goal::Loads if !job.follows_calls() => false,
         Goal::Traps | Goal::Exceptions => instruction_set(&span.manifest) != InstructionSet::Other,
         // On these two, not every trap of the replay log enters a handler.
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,

@@ -1,5 +1,7 @@
 //! Reads the registers, the memory and the stack of a paused QEMU replay.
 
+mod machine;
+
 use crate::blocks::BlockCache;
 use crate::error::QueryError;
 use crate::observe::hits::Kind;
@@ -11,6 +13,7 @@ use crate::qemu::snapshot::Root;
 use crate::qemu::snapshot::difference::fields;
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
+use crate::qemu::stopped::Target;
 use anyhow::{Result, anyhow, bail, ensure};
 use heddle_proto::QemuSpec;
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
@@ -30,6 +33,8 @@ pub(crate) struct Paused {
     /// The registers, as QEMU's monitor prints them.
     pub(crate) registers: String,
     target: String,
+    /// The facts about the CPU, if Heddle can read all of its registers.
+    readable: Option<Target>,
     blocks: BlockCache,
     /// The last icount that the replay can reach.
     end: u64,
@@ -58,6 +63,7 @@ impl Paused {
                     target,
                     blocks,
                     end: span.to.icount,
+                    readable: Target::of(&span.manifest),
                 });
             }
         };
@@ -148,8 +154,13 @@ impl Paused {
             self.stepper.has_failed |= !error.contains("Invalid addr");
             bail!(unmapped());
         }
+        self.saved_memory(bytes as usize)
+    }
+
+    /// Reads the file that `memsave` or `pmemsave` has written.
+    fn saved_memory(&mut self, bytes: usize) -> Result<Vec<u8>> {
         let path = self.stepper.started().scratch.path().join("memory");
-        let mut read = vec![0; bytes as usize];
+        let mut read = vec![0; bytes];
         let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
         std::fs::File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)
             .read_exact(&mut read)?;
@@ -185,13 +196,13 @@ impl Paused {
         Some(observe::hits::number(bytes, true))
     }
 
-    fn cpu(&mut self) -> Option<Cpu> {
+    /// Returns the current instruction set, and its general registers by their DWARF numbers.
+    fn general_registers(&self) -> Option<(Architecture, Vec<Option<u64>>)> {
         let values: HashMap<String, u64> = self.register_values().into_iter().collect();
         let words = |names: &str| names.split(' ').map(String::from).collect();
         let numbered =
             |prefix: &str, count: u32| Vec::from_iter((0..count).map(|n| format!("{prefix}{n:02}")));
         let riscv = "zero ra sp gp tp t0 t1 t2 s0 s1 a0 a1 a2 a3 a4 a5 a6 a7 s2 s3 s4 s5 s6 s7 s8 s9 s10 s11 t3 t4 t5 t6";
-        // The names are in the order of their DWARF numbers.
         let (architecture, names): (_, Vec<String>) = match self.target.as_str() {
             "x86_64" if values.contains_key("rip") => {
                 (Architecture::X86_64, words("rax rdx rcx rbx rsi rdi rbp rsp r8 r9 r10 r11 r12 r13 r14 r15"))
@@ -205,11 +216,19 @@ impl Paused {
             "riscv64" => (Architecture::Riscv64, words(riscv)),
             _ => return None,
         };
-        let cortex_m = values.get("xpsr").map(|xpsr| {
-            let is_in_handler = xpsr & 0x1ff != 0;
-            CortexM { is_in_handler, process_sp: is_in_handler.then(|| self.other_stack_pointer()).flatten() }
-        });
-        let registers = names.iter().map(|name| values.get(name).copied());
+        Some((architecture, names.iter().map(|name| values.get(name).copied()).collect()))
+    }
+
+    fn cpu(&mut self) -> Option<Cpu> {
+        let (architecture, registers) = self.general_registers()?;
+        let cortex_m =
+            self.register_values().into_iter().find(|(name, _)| name == "xpsr").map(|(_, xpsr)| {
+                let is_in_handler = xpsr & 0x1ff != 0;
+                CortexM {
+                    is_in_handler,
+                    process_sp: is_in_handler.then(|| self.other_stack_pointer()).flatten(),
+                }
+            });
         Some(Cpu { cortex_m, ..Cpu::new(architecture, parse_pc(&self.registers), registers) })
     }
 }

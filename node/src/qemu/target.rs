@@ -5,6 +5,8 @@ use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
 use heddle_symbols::Architecture;
 
+/// The Cortex-M boards whose RAM the plugin cannot find, because it lies behind protection controllers.
+const TRUSTZONE_BOARDS: [&str; 5] = ["mps2-an505", "mps2-an521", "mps3-an524", "mps3-an547", "musca"];
 /// The targets that are big-endian by default.
 pub(super) const BIG_ENDIAN: [&str; 11] =
     ["hppa", "m68k", "microblaze", "mips", "mips64", "or1k", "ppc", "ppc64", "s390x", "sparc", "sparc64"];
@@ -63,4 +65,10 @@ pub(crate) fn is_cortex_m(spec: &QemuSpec) -> bool {
     ];
     // This one board of its family has a Cortex-R.
     spec.machine_type != "mps3-an536" && BOARDS.iter().any(|board| spec.machine_type.starts_with(board))
+}
+
+pub(crate) fn has_trustzone(manifest: &Manifest) -> bool {
+    manifest
+        .qemu()
+        .is_some_and(|spec| TRUSTZONE_BOARDS.iter().any(|board| spec.machine_type.starts_with(board)))
 }

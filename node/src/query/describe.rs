@@ -35,11 +35,15 @@ impl Describer {
         Answer::Hits(hits.iter().map(|raw| self.describe(*raw)).collect())
     }
 
-    fn frame(&mut self, pc: u64) -> Frame {
+    /// Names the instruction at `pc`, which has the address `code` in the symbol table.
+    fn frame(&mut self, pc: u64, code: u64) -> Frame {
         if self.frames.len() >= FRAMES_CACHED_MAX {
             self.frames.clear();
         }
-        self.frames.entry(pc).or_insert_with(|| self.symbols.table.frame(pc)).clone()
+        Frame {
+            pc: Hex(pc),
+            ..self.frames.entry(code).or_insert_with(|| self.symbols.table.frame(code)).clone()
+        }
     }
 
     pub(super) fn describe(&mut self, raw: RawHit) -> Hit {
@@ -57,22 +61,28 @@ impl Describer {
             // QEMU's plugin has seen no instruction before an interrupt at the start of a span.
             let is_known = kind != HitKind::Interrupt || raw.pc != 0;
             hit.cpu = Some(raw.cpu.into());
-            hit.at = is_known.then(|| self.frame(raw.pc));
+            hit.at = is_known.then(|| self.frame(raw.pc, raw.code()));
         }
         let related = Some(raw.related).filter(|address| *address != 0);
         match kind {
             HitKind::Call => {
                 // The first instruction of a function may belong to a function that was inlined into it.
                 if raw.kind == Kind::Call && hit.at.as_ref().is_some_and(|at| at.inlined) {
-                    hit.at = self.symbols.table.frames(raw.pc).pop();
+                    hit.at = self
+                        .symbols
+                        .table
+                        .frames(raw.code())
+                        .pop()
+                        .map(|frame| Frame { pc: Hex(raw.pc), ..frame });
                 }
-                hit.related =
-                    related.map(|after_call| Frame { pc: Hex(after_call), ..self.frame(after_call - 1) });
+                hit.related = related.map(|after_call| {
+                    self.frame(after_call, (after_call - 1).wrapping_add(raw.related_shift))
+                });
                 // A span that starts in a thunk has not seen the caller.
                 hit.related.take_if(|caller| caller.function.as_deref().is_some_and(is_thunk));
             }
             HitKind::Interrupt | HitKind::Exception => {
-                hit.related = related.map(|handler| self.frame(handler));
+                hit.related = related.map(|handler| self.frame(handler, handler));
                 let cause = trap_cause::explain(&self.manifest, &raw);
                 hit.text = cause.text;
                 hit.value = cause.value.map(Hex);

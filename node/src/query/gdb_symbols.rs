@@ -1,36 +1,35 @@
-//! Writes a guest's symbols to files, and returns the gdb commands that load them.
+//! Lists the files with a guest's symbols, and the gdb commands that load them.
 
-use crate::guest_symbols::GuestSymbols;
-use anyhow::{Context, Result};
-use heddle_link::temporary::Temporary;
+use crate::guest_symbols::{GuestSymbols, UsedFile};
+use crate::qemu::target::target;
+use bytes::Bytes;
+use heddle_proto::Manifest;
+use std::path::{Path, PathBuf};
 
-/// The symbol files of a debug session. They are deleted when this value is dropped.
-pub struct GdbSymbols {
-    /// The commands to run after gdb has connected.
-    pub commands: Vec<String>,
-    _dir: Temporary,
+/// A file that the caller must write for gdb.
+pub struct GdbFile {
+    /// The path.
+    pub path: PathBuf,
+    /// The contents.
+    pub contents: Bytes,
+    /// The command that loads the file.
+    pub command: String,
 }
 
-impl GdbSymbols {
-    /// Writes the files. `qemu_target` is the architecture as QEMU names it.
-    pub fn write(symbols: &GuestSymbols, qemu_target: &str) -> Result<GdbSymbols> {
-        let dir = Temporary::new("heddle-symbols-").context("cannot create a directory for the symbols")?;
-        let kernel = symbols.table.kernel_elf(qemu_target);
-        let files = symbols.files.iter().map(|file| (file.name.as_str(), &file.bytes[..], file.bias));
-        let mut commands = vec![];
-        for (number, (name, bytes, bias)) in
-            files.chain(kernel.as_deref().map(|elf| ("kallsyms", elf, 0))).enumerate()
-        {
-            // The name comes from a recording, and becomes part of a gdb command and a shell command.
-            let name: String =
-                name.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c)).take(64).collect();
-            let path = dir.path().join(format!("{number}-{name}"));
-            std::fs::write(&path, bytes).with_context(|| format!("cannot write {}", path.display()))?;
-            let command = if number == 0 { "symbol-file" } else { "with confirm off -- add-symbol-file" };
-            let offset = if bias == 0 { String::new() } else { format!(" -o {bias:#x}") };
-            commands.push(format!("{command} \"{}\"{offset}", path.display()));
-        }
-        commands.extend((!commands.is_empty()).then(|| "frame".into()));
-        Ok(GdbSymbols { commands, _dir: dir })
-    }
+/// Returns `files` and the symbols of a running Linux, with paths in `dir`.
+pub fn list(symbols: &GuestSymbols, files: Vec<UsedFile>, manifest: &Manifest, dir: &Path) -> Vec<GdbFile> {
+    let kernel = symbols.table.kernel_elf(target(manifest));
+    let kernel =
+        kernel.map(|elf| UsedFile { name: "kallsyms".into(), bytes: elf.into(), bias: 0, program: None });
+    let describe = |(number, UsedFile { name, bytes, bias, .. })| {
+        // The name comes from a recording, and becomes part of a gdb command and a shell command.
+        let name: String =
+            name.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.".contains(*c)).take(64).collect();
+        let path = dir.join(format!("{number}-{name}"));
+        let command = if number == 0 { "symbol-file" } else { "with confirm off -- add-symbol-file" };
+        let quoted = path.to_string_lossy().replace('\\', r"\\").replace('"', "\\\"");
+        let offset = if bias == 0 { String::new() } else { format!(" -o {bias:#x}") };
+        GdbFile { command: format!("{command} \"{quoted}\"{offset}"), path, contents: bytes }
+    };
+    files.into_iter().chain(kernel).enumerate().map(describe).collect()
 }

@@ -1,12 +1,15 @@
 //! Reads the registers, the code, the stack and some memory at one icount, on either emulator.
 
 use super::location::{Location, resolve_within};
-use super::state::{check_hart, mode_name};
-use super::{backtrace, symbols};
+use super::programs::{self, Viewpoint};
+use super::state::mode_name;
+use super::{backtrace, symbols, tasks};
 use crate::backend::{Recording, with_paused_qemu};
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::paused;
 use crate::control::Control;
+use crate::guest_symbols::GuestSymbols;
+use crate::paused::check_hart;
 use crate::qemu::disassembly;
 use crate::qemu::paused::Paused;
 use crate::qemu::registers::parse_pc;
@@ -56,12 +59,15 @@ pub(super) async fn at(
     let icount = resolve_within(recording, &Location::Icount(icount)).await?;
     let symbols = symbols::load(recording, &control).await?;
     let mut notes = symbols.notes.clone();
-    let resolve = |text: &str| {
+    let resolve = async {
+        let Some(text) = &request.memory else { return Ok(None) };
         let memory = text.parse()?;
         notes.extend(symbols.note_on(&memory));
-        anyhow::Ok(symbols.resolve(&memory)?)
+        let at = Viewpoint { icount, cpu: request.cpu };
+        let resolved = programs::resolve(recording, symbols.clone(), &memory, at, &control).await;
+        resolved.map(Some).inspect_err(|_| control.mark_incomplete())
     };
-    let resolved = request.memory.as_deref().map(resolve).transpose();
+    let resolved: Result<_> = resolve.await;
     let range = |(address, bytes): (u64, Option<u64>)| MemoryRange {
         address,
         bytes: bytes.unwrap_or(MEMORY_BYTES).min(MEMORY_BYTES_MAX),
@@ -74,14 +80,13 @@ pub(super) async fn at(
     let shared = symbols.clone();
     let own_control = control.clone();
     let (mut moment, inner) = if recording.manifest.qemu().is_some() {
-        let read = move |paused: &mut Paused| read_qemu(paused, wanted, &shared.table);
+        let read = move |paused: &mut Paused| read_qemu(paused, wanted, &shared);
         with_paused_qemu(recording, icount, own_control, read).await?
     } else {
         let context = &recording.context;
         let origin = RecordingOrigin::fetch(&context.store, &context.blocks, recording.manifest.id).await?;
         let _slot = control.acquire_slot().await;
-        let read =
-            move || read_builtin(&origin.session_exactly_at(icount, &own_control)?, wanted, &shared.table);
+        let read = move || read_builtin(&origin.session_exactly_at(icount, &own_control)?, wanted, &shared);
         tokio::task::spawn_blocking(read).await??
     };
     moment.cpus = cpus;
@@ -99,7 +104,7 @@ pub(super) async fn at(
 fn read_builtin(
     session: &Session,
     wanted: Wanted,
-    symbols: &Symbols,
+    symbols: &GuestSymbols,
 ) -> Result<(MachineMoment, Option<Backtrace>)> {
     let machine = session.machine();
     let cpu = wanted.cpu.map_or(machine.current_hart(), |cpu| cpu as usize);
@@ -124,17 +129,18 @@ fn read_builtin(
         mode: Some(mode_name(hart)),
         clock_ns: Some(machine.virtual_now()),
         registers: registers.into_iter().map(|(name, value)| (name.into(), Hex(value))).collect(),
-        code: listing(hart.pc, symbols, disassemble),
+        code: listing(hart.pc, &symbols.table, disassemble),
+        task: tasks::running(&mut session.machine(), cpu as u32, symbols),
         ..MachineMoment::default()
     };
     add_memory(&mut moment, wanted.memory, Some(hart.x[2]), 8, false, read);
-    Ok((moment, wanted.unwinds.then(|| paused::backtrace(view, symbols))))
+    Ok((moment, wanted.unwinds.then(|| paused::backtrace(view, &symbols.table))))
 }
 
 fn read_qemu(
     paused: &mut Paused,
     wanted: Wanted,
-    symbols: &Symbols,
+    symbols: &GuestSymbols,
 ) -> Result<(MachineMoment, Option<Backtrace>)> {
     paused.select(wanted.cpu)?;
     let pc = parse_pc(&paused.registers);
@@ -154,7 +160,7 @@ fn read_qemu(
     };
     // On x86, `$pc` includes the base of the code segment.
     let next = disassemble("$pc").first().map_or(pc, |(address, _)| *address);
-    let code = listing(next, symbols, |start| disassemble(&format!("{start:#x}")));
+    let code = listing(next, &symbols.table, |start| disassemble(&format!("{start:#x}")));
     let mut moment = MachineMoment {
         icount: paused.stepper.icount,
         cpu: paused.stepper.cpu(),
@@ -164,7 +170,7 @@ fn read_qemu(
         ..Default::default()
     };
     // Unwind first, because reading a device's register may change the machine.
-    let inner = wanted.unwinds.then(|| paused.backtrace(symbols));
+    let inner = wanted.unwinds.then(|| paused.backtrace(&symbols.table));
     let word_bytes = paused.word_bytes();
     let is_big_endian = paused.is_big_endian();
     add_memory(
@@ -175,6 +181,7 @@ fn read_qemu(
         is_big_endian,
         |address, bytes| paused.read(address, bytes, true).ok(),
     );
+    moment.task = wanted.unwinds.then(|| tasks::running(paused, moment.cpu, symbols)).flatten();
     Ok((moment, inner))
 }
 

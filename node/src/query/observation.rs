@@ -25,9 +25,24 @@ const LISTED_BYTES_MAX: u64 = 64;
 pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
     let functions = match goal {
         Goal::Accesses(_) | Goal::Points(_) | Goal::Traps | Goal::Exceptions | Goal::Handlers => vec![],
-        Goal::Calls(_) | Goal::Profile | Goal::Races => functions(symbols),
+        Goal::Calls(_) | Goal::Loads | Goal::Races => functions(symbols),
     };
-    Job { goal, window, functions, doubts: vec![], summarized: None }
+    Job {
+        goal,
+        window,
+        functions,
+        doubts: vec![],
+        summarized: None,
+        is_profiled: false,
+        copies: vec![],
+        has_processes: symbols.table.has_running_linux(),
+        programs: symbols.table.programs.pages.clone(),
+    }
+}
+
+/// Makes a job count the instructions within `window` too.
+pub(super) fn with_profile(job: Job, window: Window, symbols: &GuestSymbols) -> Job {
+    Job { functions: functions(symbols), is_profiled: true, window, ..job }
 }
 
 /// Makes a job summarize its span too.

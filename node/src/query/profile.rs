@@ -1,24 +1,36 @@
 //! Profiles a span, and adds names and source lines to its counts.
 
-use super::observation::{job, observe};
-use super::symbols;
+use super::observation::{job, probe, with_profile};
+use super::{symbols, tasks};
 use crate::backend::Recording;
 use crate::control::Control;
-use crate::observe::call_tree::{self, Executed, FunctionId, SpanCounts};
+use crate::observe::counts::{self, Executed, FunctionId, SpanCounts};
 use crate::observe::hits::Window;
 use crate::observe::job::Goal;
+use crate::probe::Probe;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::profile::{Function, LineCount, Profile};
+use heddle_proto::query::tasks::{SpanTasks, TaskRequest};
 use heddle_proto::query::{Coverage, Hex, Link, SpanNode, SpanProfile, Stitcher};
 use heddle_proto::{Verdict, v1};
 use heddle_symbols::{Statement, Symbols};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+/// The results for one span.
+pub(super) struct Profiled {
+    pub verdict: Verdict,
+    pub profile: SpanProfile,
+    pub tasks: Option<SpanTasks>,
+    pub notes: Vec<String>,
+}
+
 /// Profiles a whole recording in this process, as one span.
 pub async fn whole(recording: &Recording, coverage: Coverage, control: Control) -> Result<Profile> {
     let mut stitcher = Stitcher::default();
-    stitcher.add(span(recording, v1::SpanBounds::default(), Window::ALL, coverage, control).await?.1)?;
+    stitcher.add(
+        span(recording, v1::SpanBounds::default(), Window::ALL, coverage, None, control).await?.profile,
+    )?;
     Ok(stitcher.finish())
 }
 
@@ -29,11 +41,33 @@ pub(super) async fn span(
     bounds: v1::SpanBounds,
     window: Window,
     coverage: Coverage,
+    request: Option<&TaskRequest>,
     control: Control,
-) -> Result<(Verdict, SpanProfile)> {
+) -> Result<Profiled> {
     let symbols = symbols::load(recording, &control).await?;
     let lists_all = coverage == Coverage::All && bounds.snapshot_root.is_empty();
-    let observed = observe(recording, bounds, job(Goal::Profile, window, &symbols), control).await?;
+    let followed = match request {
+        Some(request) => tasks::follow(recording, &symbols, request, &bounds, &control).await?,
+        None => None,
+    };
+    let (switches, log) = followed.unzip();
+    let mut job = switches.unwrap_or_else(|| job(Goal::Points(vec![]), window, &symbols));
+    if request.is_none_or(|request| !request.only_switches) {
+        job = with_profile(job, window, &symbols);
+    }
+    let state = log.map(|log| Probe::of_tasks(symbols.clone(), log)).transpose()?;
+    let (observed, state) = probe(recording, bounds, job, state, control).await?;
+    let log = state.and_then(|state| state.tasks);
+    let mut notes = symbols.notes.clone();
+    if log.as_ref().is_some_and(|log| log.has_gaps) {
+        notes.push("some tasks cannot be read, so their instructions belong to no task".into());
+    }
+    let mut tasks = log.map(|log| log.finish()).transpose()?;
+    for (node, index) in observed.counts.nodes.iter().zip(0..) {
+        if let (counts::Link::Root(task), Some(tasks)) = (node.link, &mut tasks) {
+            tasks.roots.insert(index, task);
+        }
+    }
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);
@@ -43,7 +77,7 @@ pub(super) async fn span(
         if lists_all {
             builder.add_all_lines();
         }
-        (observed.verdict, builder.profile)
+        Profiled { verdict: observed.verdict, profile: builder.profile, tasks, notes }
     });
     Ok(describing.await?)
 }
@@ -68,12 +102,12 @@ impl Builder<'_> {
     fn add_counts(&mut self, counts: &SpanCounts) {
         for node in &counts.nodes {
             let link = match node.link {
-                call_tree::Link::Start(cpu) => Link::Start(cpu),
-                call_tree::Link::Callee(caller) | call_tree::Link::Handler(caller, _) => Link::Callee(caller),
-                call_tree::Link::Sibling(other) => Link::Sibling(other),
-                call_tree::Link::Caller(callee) => Link::Caller(callee),
-                call_tree::Link::Resumed => Link::Resumed,
-                call_tree::Link::Root => Link::Root,
+                counts::Link::Start(cpu) => Link::Start(cpu),
+                counts::Link::Callee(caller) | counts::Link::Handler(caller, _) => Link::Callee(caller),
+                counts::Link::Sibling(other) => Link::Sibling(other),
+                counts::Link::Caller(callee) => Link::Caller(callee),
+                counts::Link::Resumed => Link::Resumed,
+                counts::Link::Root(_) => Link::Root,
             };
             let function = self.function(node.function);
             self.profile.nodes.push(SpanNode {

@@ -2,14 +2,16 @@
 
 use super::cached::cached;
 use super::location::{Location, resolve_within};
-use super::state::{MemoryDump, MemoryRequest, Register, StateRequest, check_hart};
-use super::{backtrace, symbols};
+use super::state::{MemoryDump, MemoryRequest, Register, StateRequest};
+use super::{backtrace, symbols, tasks};
 use crate::backend::{Recording, with_paused_qemu};
 use crate::control::Control;
+use crate::paused::check_hart;
 use crate::qemu::paused::Paused;
 use crate::qemu::registers::parse_pc;
 use anyhow::Result;
 use heddle_link::boxed;
+use heddle_proto::query::tasks::Task;
 use heddle_proto::query::{Frame, Hex};
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +30,9 @@ pub struct QemuState {
     pub pc: Hex,
     /// The disassembled instruction at the program counter, if QEMU can disassemble it.
     pub instruction: String,
+    /// The task that the selected CPU runs, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<Task>,
     /// The registers that hold one number.
     pub registers: Vec<Register>,
     /// All registers, as QEMU's monitor prints them.
@@ -81,8 +86,10 @@ async fn replay_to(
             register_dump: paused.registers.replace('\r', ""),
             memory: memory.transpose()?,
             backtrace: vec![],
+            task: None,
         };
-        Ok((state, (!shared.table.is_empty()).then(|| paused.backtrace(&shared.table))))
+        let inner = (!shared.table.is_empty()).then(|| paused.backtrace(&shared.table));
+        Ok((QemuState { task: tasks::running(paused, state.hart.unwrap_or(0), &shared), ..state }, inner))
     };
     let (mut state, inner) = with_paused_qemu(recording, icount, control.clone(), read).await?;
     if let Some(inner) = inner {

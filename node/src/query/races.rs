@@ -96,6 +96,11 @@ pub(super) async fn search(
         notes.push("on this architecture, stack slots and atomic accesses are listed too, and returns from handlers may be missed".into());
     }
     let memory = search.memory.as_ref().map(|memory| symbols.resolve(memory)).transpose()?;
+    if memory.is_some_and(|(address, _)| symbols.table.programs.moved_at(address).is_some()) {
+        let reason =
+            "`races` needs the address of a variable in a position-independent program; `writes` shows it";
+        return Err(crate::error::QueryError::Invalid(reason.into()).into());
+    }
     let icounts = target.from_icount..target.before_icount.unwrap_or(u64::MAX);
     if icounts.is_empty() {
         return Ok(Box::new(std::iter::empty()) as Answers);

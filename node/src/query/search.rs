@@ -5,7 +5,7 @@ use super::observation::{job, probe, with_summary};
 use super::raw_hits::HitFile;
 use super::subject::{Resolved, has_points, resolve};
 use super::summaries::Summaries;
-use super::{symbols, values};
+use super::{programs, symbols, values};
 use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::QueryError;
@@ -18,12 +18,17 @@ use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::{Answer, HITS_PER_ANSWER, QueryOptions, Search};
 use heddle_proto::{Verdict, v1};
+use heddle_symbols::Load;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The maximum number of times that a span is replayed again to find the exact positions of changes.
 const NARROWINGS_MAX: usize = 2;
 /// The maximum number of bytes that such a replay compares. It compares the whole range before each instruction.
 const COMPARED_BYTES_MAX: u64 = 1 << 37;
+
+/// The maximum number of runs of a program whose variables one span watches.
+const COPIES_MAX: usize = 1024;
 
 /// The answers for one span. Reading them may block.
 pub type Answers = Box<dyn Iterator<Item = Result<Answer>> + Send>;
@@ -42,11 +47,11 @@ pub(super) async fn search_summaries(
     let summaries = summaries.filter(|_| !has_points(&search.subject, options));
     let Some(summaries) = summaries.filter(Summaries::cover_span) else { return Ok(None) };
     let symbols = symbols::load(recording, control).await?;
-    let Resolved { goal, notes, plan, .. } =
+    let Resolved { goal, notes, plan, is_variable, .. } =
         resolve(&recording.manifest, &search.subject, options, &symbols).await?;
     let hits = summaries.hits(goal, window(search, target)).await;
     // A summary has no values.
-    let hits = hits.filter(|hits| plan.is_none() || hits.is_empty());
+    let hits = hits.filter(|hits| !is_variable && (plan.is_none() || hits.is_empty()));
     let Some(mut hits) = hits.filter(|_| control.is_complete()) else { return Ok(None) };
     if search.is_backward {
         hits.reverse();
@@ -78,17 +83,23 @@ pub(super) async fn search(
     control: Control,
 ) -> Result<Answers> {
     let symbols = symbols::load(recording, &control).await?;
-    let Resolved { goal, notes, frames, plan } =
+    let Resolved { goal, mut notes, frames, plan, is_variable } =
         resolve(&recording.manifest, &search.subject, options, &symbols).await?;
     if target.before_icount.is_some_and(|before| before <= target.from_icount) {
         return Ok(Box::new(std::iter::empty()) as Answers);
     }
     let window = window(search, target);
     let mut describer = Describer::new(recording, symbols.clone()).with_frames(frames);
-    let searcher = Searcher { recording, symbols, goal, control };
-    let has_conditions = options.values.as_ref().is_some_and(|request| !request.conditions.is_empty());
+    let needs_loads = plan.as_ref().is_some_and(|plan| plan.needs_loads);
+    let loads =
+        if needs_loads { programs::loads(recording, &symbols, &control).await? } else { Arc::default() };
+    let mut searcher = Searcher { recording, symbols, goal, control, loads, copies: vec![] };
+    if is_variable {
+        let end = if bounds.to_event == 0 { u64::MAX } else { bounds.to_icount };
+        notes.extend(searcher.watch_copies(end.min(window.before)));
+    }
     let Found { verdicts, file, probe } = match plan {
-        Some(plan) if search.is_backward && !has_conditions => {
+        Some(plan) if search.is_backward && !plan.has_conditions() => {
             searcher.evaluate_last(bounds, window, plan).await?
         }
         Some(plan) => searcher.evaluate(bounds, window, plan).await?,
@@ -97,7 +108,8 @@ pub(super) async fn search(
     let verdicts = verdicts.into_iter().map(|verdict| Answer::Replayed(verdict.into()));
     let first = verdicts.chain(notes.into_iter().map(Answer::Note)).map(Ok);
     if let Some(probe) = probe {
-        return Ok(Box::new(first.chain(values::answers(probe, window, describer)?)));
+        let hits = values::answers(probe, window, describer, options.values.is_some())?;
+        return Ok(Box::new(first.chain(hits)));
     }
     let starts = (0..file.count).step_by(HITS_PER_ANSWER);
     let hits = starts.map(move |done| Ok(describer.answer(&file.read(done, window.keeps_last)?)));
@@ -110,6 +122,9 @@ struct Searcher<'a> {
     symbols: Arc<GuestSymbols>,
     goal: Goal,
     control: Control,
+    loads: Arc<[Load]>,
+    /// The value of [`Job::copies`].
+    copies: Vec<u64>,
 }
 
 /// The hits of a span, which are in the probe if there is one, and otherwise in the file.
@@ -120,6 +135,26 @@ struct Found {
 }
 
 impl Searcher<'_> {
+    /// Replaces the variable of a program by its copies in the runs up to `end`. Returns a note on missing hits.
+    fn watch_copies(&mut self, end: u64) -> Option<String> {
+        let Goal::Accesses(filter) = &mut self.goal else { return None };
+        let program = self.symbols.table.programs.at(filter.address)?;
+        let loads = Vec::from_iter(program.loads(&self.loads));
+        let started = loads.partition_point(|load| load.icount <= end);
+        let watched = &loads[started.saturating_sub(COPIES_MAX)..loads.len().min(started + Load::EARLY_MAX)];
+        let shifts = watched.iter().map(|load| load.shift).chain(program.fixed_shift);
+        self.copies.extend(BTreeSet::from_iter(shifts.map(|shift| filter.address.wrapping_sub(shift))));
+        let latest = loads.get(started.saturating_sub(1)).map(|load| load.shift);
+        filter.address = filter.address.wrapping_sub(program.fixed_shift.or(latest)?);
+        if started > COPIES_MAX {
+            return Some(format!(
+                "only the latest {COPIES_MAX} runs of the program are searched in each span"
+            ));
+        }
+        let note = "the program runs at several addresses, so writes that are not stores may be missing";
+        (filter.is_write && loads.len() > 1).then(|| note.into())
+    }
+
     /// Finds the last hits first, because another replay costs less than evaluating millions of earlier hits.
     async fn evaluate_last(&self, bounds: v1::SpanBounds, window: Window, plan: Arc<Plan>) -> Result<Found> {
         let mut hits = vec![];
@@ -164,7 +199,7 @@ impl Searcher<'_> {
         window: Window,
         plan: Option<&Arc<Plan>>,
     ) -> Result<Found> {
-        let Searcher { recording, symbols, goal, control } = self;
+        let Searcher { recording, symbols, goal, control, loads, copies } = self;
         // A search for traps makes QEMU log more about them, which could change the calls.
         let may_summarize = matches!(goal, Goal::Calls(_) | Goal::Accesses(_));
         let summaries = Summaries::list(recording, bounds).await;
@@ -172,11 +207,12 @@ impl Searcher<'_> {
         let mut doubts = vec![];
         let mut narrowings = 0;
         loop {
-            let mut job = Job { doubts: doubts.clone(), ..job(goal.clone(), window, symbols) };
+            let mut job =
+                Job { doubts: doubts.clone(), copies: copies.clone(), ..job(goal.clone(), window, symbols) };
             if unsummarized.is_some() {
                 job = with_summary(job, symbols);
             }
-            let fresh = plan.map(|plan| Probe::new(plan.clone(), window)).transpose()?;
+            let fresh = plan.map(|plan| Probe::new(plan.clone(), window, loads.clone())).transpose()?;
             let (observed, probe) = probe(recording, bounds.clone(), job, fresh, control.clone()).await?;
             if let (Some(summaries), Some(summary)) = (unsummarized.take(), observed.summary) {
                 summaries.add(summary, control).await;

@@ -57,12 +57,16 @@ async fn compute(asked: &SpanQuestion<'_>, control: Control) -> Result<Answers> 
             return plugin_answers(verdict, output);
         }
         Question::Profile(coverage) => {
-            let notes = symbols::load(recording, &control).await?.notes.clone();
             let before = target.before_icount.unwrap_or(u64::MAX);
             let window = Window { from: target.from_icount, before, ..Window::ALL };
-            let (verdict, profile) = profile::span(recording, bounds, window, *coverage, control).await?;
-            let results = [Answer::Replayed(verdict.into()), Answer::SpanProfile(profile.into())];
-            results.into_iter().chain(notes.into_iter().map(Answer::Note)).collect()
+            let profile::Profiled { verdict, profile, tasks, notes } =
+                profile::span(recording, bounds, window, *coverage, options.tasks.as_ref(), control).await?;
+            let results = [
+                Some(Answer::Replayed(verdict.into())),
+                tasks.as_ref().map(Answer::json),
+                Some(Answer::SpanProfile(profile.into())),
+            ];
+            results.into_iter().flatten().chain(notes.into_iter().map(Answer::Note)).collect()
         }
         &Question::Locate { icount: Some(icount), .. } if let Some(request) = &options.moment => {
             let (moment, notes) = moment::at(recording, icount, request, control).await?;

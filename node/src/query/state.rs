@@ -2,16 +2,18 @@
 
 use super::cached::cached;
 use super::location::{Location, resolve_within};
-use super::{backtrace, symbols};
+use super::{backtrace, symbols, tasks};
 use crate::backend::Recording;
 use crate::builtin::debug::RecordingOrigin;
 use crate::builtin::paused;
 use crate::control::Control;
 use crate::error::QueryError;
+use crate::paused::check_hart;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::Hash;
 use heddle_proto::query::Frame;
+use heddle_proto::query::tasks::Task;
 use heddle_replay_engine::debugger::{Session, registers};
 use heddle_replay_engine::machine::hart::Hart;
 use heddle_replay_engine::machine::{Machine, MemoryView, RAM_BASE};
@@ -57,6 +59,9 @@ pub struct MachineState {
     pub pc: u64,
     /// The disassembled instruction at the program counter.
     pub instruction: String,
+    /// The task that the selected CPU runs, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<Task>,
     /// The integer registers.
     pub registers: Vec<Register>,
     /// The control and status registers.
@@ -171,25 +176,14 @@ async fn replay_to(
         let hart = request.hart.unwrap_or(session.machine().current_hart());
         let view = session.machine().hart_view(hart).filter(|_| !shared.table.is_empty());
         let inner = view.map(|view| paused::backtrace(view, &shared.table));
-        anyhow::Ok((read_state(&mut session, request)?, hart as u32, inner))
+        let task = tasks::running(&mut session.machine(), hart as u32, &shared);
+        anyhow::Ok((MachineState { task, ..read_state(&mut session, request)? }, hart as u32, inner))
     };
     let (mut state, hart, inner) = tokio::task::spawn_blocking(read).await??;
     if let Some(inner) = inner {
         state.backtrace = backtrace::complete(recording, icount, hart, inner, symbols, control.clone()).await;
     }
     Ok(state)
-}
-
-/// Fails if a machine with `count` harts has no hart with this number.
-pub(super) fn check_hart(hart: usize, count: usize) -> Result<(), QueryError> {
-    if hart < count {
-        return Ok(());
-    }
-    let available = match count {
-        1 => "one hart, number 0".to_string(),
-        _ => format!("{count} harts, numbers 0 to {}", count.saturating_sub(1)),
-    };
-    Err(QueryError::Invalid(format!("--hart {hart}: the recording's machine has {available}")))
 }
 
 fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineState> {
@@ -222,6 +216,7 @@ fn read_state(session: &mut Session, request: StateRequest) -> Result<MachineSta
         leaves,
         memory: request.memory.map(|range| read_memory(machine, view, range)).transpose()?,
         backtrace: vec![],
+        task: None,
         smp: machine.hart_for_report().map(|running| Harts {
             selected: number as u32,
             running,

@@ -7,15 +7,13 @@ use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Goal;
 use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::probe::plan::Plan;
-use crate::qemu::target::{architecture, can_translate, instruction_set, is_cortex_m};
+use crate::qemu::target::{architecture, can_translate, has_trustzone, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
 use heddle_proto::Manifest;
 use heddle_proto::query::values::ValueRequest;
 use heddle_proto::query::{Frame, MemoryBase, QueryOptions, Subject, split_line};
 use std::sync::Arc;
 
-/// The Cortex-M boards whose RAM the plugin cannot find, because it lies behind protection controllers.
-const TRUSTZONE_BOARDS: [&str; 5] = ["mps2-an505", "mps2-an521", "mps3-an524", "mps3-an547", "musca"];
 /// The physical addresses at which RISC-V boards have their RAM.
 const RISCV_RAM: std::ops::Range<u64> = 0x8000_0000..1 << 32;
 
@@ -27,6 +25,8 @@ pub(super) struct Resolved {
     pub frames: Vec<Frame>,
     /// The expressions, if the search has any.
     pub plan: Option<Arc<Plan>>,
+    /// Whether the goal is the memory of a Linux program, by its address in the symbol table.
+    pub is_variable: bool,
 }
 
 /// Resolves a search on a blocking thread, because that may read all of a kernel's debug information.
@@ -42,7 +42,10 @@ pub(super) async fn resolve(
     let symbols = symbols.clone();
     let resolve = move || {
         let mut resolved = goal(&manifest, &subject, &options, &symbols)?;
-        if let Some(request) = &options.values {
+        // Only a probe can tell whether a process has loaded the program of a variable.
+        let mut no_values = ValueRequest::default();
+        no_values.print = Some(vec![]);
+        if let Some(request) = options.values.as_ref().or(resolved.is_variable.then_some(&no_values)) {
             add_plan(&mut resolved, &manifest, &subject, request, &symbols)?;
         }
         Ok(resolved)
@@ -71,6 +74,7 @@ fn goal(
     symbols: &GuestSymbols,
 ) -> Result<Resolved> {
     let mut frames = vec![];
+    let mut is_variable = false;
     let mut notes = symbols.notes.clone();
     let goal = match subject {
         Subject::Calls(names) if has_syscalls(options) => Goal::Points(symbols.syscalls(names)?),
@@ -97,6 +101,12 @@ fn goal(
             }
             let (address, bytes) = symbols.resolve(memory)?;
             notes.extend(symbols.note_on(memory));
+            is_variable = symbols.is_in_program(memory, address);
+            if symbols.table.programs.may_be_copied(address) {
+                notes.push(format!(
+                    "a program that uses {memory} may have its own copy; add that program with --symbols"
+                ));
+            }
             let qemu = manifest.qemu();
             if qemu.is_some_and(|spec| {
                 ["7.", "8.", "9.0", "9.1"].iter().any(|old| spec.version.starts_with(old))
@@ -114,7 +124,7 @@ fn goal(
             Goal::Accesses(filter)
         }
     };
-    Ok(Resolved { goal, notes, frames, plan: None })
+    Ok(Resolved { goal, notes, frames, plan: None, is_variable })
 }
 
 fn add_plan(
@@ -130,11 +140,13 @@ fn add_plan(
         }
         bail!(QueryError::Invalid("Heddle reads values only on little-endian x86, Arm and RISC-V".into()));
     };
-    let plan = Plan::new(symbols, architecture, &resolved.goal, line(subject), request)?;
+    let plan =
+        Plan::new(symbols, architecture, &resolved.goal, line(subject), resolved.is_variable, request)?;
     resolved.notes.extend(plan.notes.clone());
     // A summary can answer for a function without arguments and result.
-    resolved.plan = (*request != ValueRequest::default() || plan.has_values()).then(|| plan.into());
-    if has_trustzone(manifest) {
+    resolved.plan = (*request != ValueRequest::default() || plan.has_values() || resolved.is_variable)
+        .then(|| plan.into());
+    if has_trustzone(manifest) && resolved.plan.is_some() {
         resolved
             .notes
             .push("on this board, Heddle cannot read most RAM, so values in memory are <unmapped>".into());
@@ -143,12 +155,6 @@ fn add_plan(
         resolved.notes.push("QEMU 8 shows no registers at most lines, so local variables are <unavailable>; record with QEMU 7.2 or 9.2 and later".into());
     }
     Ok(())
-}
-
-fn has_trustzone(manifest: &Manifest) -> bool {
-    manifest
-        .qemu()
-        .is_some_and(|spec| TRUSTZONE_BOARDS.iter().any(|board| spec.machine_type.starts_with(board)))
 }
 
 /// Describes the accesses that a search cannot see.

@@ -5,6 +5,7 @@ use crate::backend::Recording;
 use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::{GuestSymbols, UsedFile};
+use crate::qemu::target::architecture;
 use crate::symbol_files::{self, LocalSymbolFile};
 use anyhow::Result;
 use heddle_link::boxed;
@@ -73,13 +74,6 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
         if is_for_another_cpu(&file.bytes, manifest.qemu().map_or("riscv64", |spec| &spec.program)) {
             notes.push(format!("{} is for another CPU architecture than the guest has", file.name));
         }
-        if elf.as_ref().is_ok_and(|elf| elf.lacks_address && !elf.is_linux()) {
-            notes.push(format!(
-                "{0} is position-independent, so its symbols start at address 0; give the address at which it runs, as \
-                 in {0}@ADDRESS",
-                file.name
-            ));
-        }
         let images = parsed.iter().filter(|(_, _, role)| role.is_some()).map(|(_, image, _)| image);
         // Linux has its own check, which compares the symbols of the running kernel.
         let mut images = images.filter(|_| elf.as_ref().is_ok_and(|elf| !elf.is_linux()));
@@ -119,7 +113,24 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     let mut sources = vec![];
     for (elf, file, role) in parsed {
         match elf {
-            Ok(elf) => {
+            Ok(mut elf) => {
+                elf.program.take_if(|_| role.is_some());
+                if role.is_none()
+                    && elf.lacks_address
+                    && !elf.is_linux()
+                    && (kernel.is_none() || elf.program.is_none())
+                {
+                    let merge = if kernel.is_some() {
+                        "if it has only debug information, add the code with eu-unstrip, or else "
+                    } else {
+                        ""
+                    };
+                    notes.push(format!(
+                        "{0} is position-independent, so its symbols start at address 0; {merge}give the \
+                         address at which it runs, as in {0}@ADDRESS",
+                        file.name
+                    ));
+                }
                 elf_files.push(elf);
                 sources.push(file);
             }
@@ -131,13 +142,23 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     let mut files = vec![];
     for (index, LocalSymbolFile { name, bytes, .. }) in sources.into_iter().enumerate() {
         match table.file(index) {
-            Some(elf) => files.push(UsedFile { name, bytes, bias: elf.bias() }),
+            Some(elf) => {
+                let program = elf.program.as_ref().map(|program| program.addresses.start + elf.bias());
+                files.push(UsedFile { name, bytes, bias: elf.bias(), program });
+            }
             None => {
                 notes.push(format!("ignoring {name}, which is another build of Linux than the guest runs"))
             }
         }
     }
-    Ok(Arc::new(GuestSymbols { table, files, notes, is_incomplete }))
+    Ok(Arc::new(GuestSymbols {
+        table,
+        files,
+        notes,
+        is_incomplete,
+        architecture: architecture(manifest),
+        loads: Default::default(),
+    }))
 }
 
 /// Returns the symbols of a running Linux, from the cache if possible.
@@ -211,6 +232,13 @@ impl GuestSymbols {
             address.ok_or_else(|| QueryError::Invalid(format!("{memory} extends past the last address")))?,
             bytes,
         ))
+    }
+
+    /// Returns whether the `address` of `memory` belongs to a Linux program, and so depends on the process.
+    pub(super) fn is_in_program(&self, memory: &MemoryRef, address: u64) -> bool {
+        let programs = &self.table.programs;
+        programs.moved_at(address).is_some()
+            || (matches!(memory.base, MemoryBase::Symbol(_)) && programs.at(address).is_some())
     }
 
     /// Returns a note if a variable has copies that [`GuestSymbols::resolve`] leaves out, or shares its bytes.

@@ -34,11 +34,12 @@ pub(super) async fn await_results(
     Ok(state)
 }
 
-/// Returns the notes and the hits of a probe.
+/// Returns the notes and the hits of a probe. The hits include their values only if `has_values` is set.
 pub(super) fn answers(
     probe: Probe,
     window: Window,
     mut describer: Describer,
+    has_values: bool,
 ) -> Result<impl Iterator<Item = Result<Answer>>> {
     let (store, notes) = probe.finish()?;
     let mut hits = store
@@ -46,7 +47,9 @@ pub(super) fn answers(
         .map(move |stored| {
             let (raw, values) = stored?;
             let mut hit = describer.describe(raw);
-            values.attach(&mut hit);
+            if has_values {
+                values.attach(&mut hit);
+            }
             Ok(hit)
         })
         .peekable();

@@ -14,7 +14,7 @@ const NODES: u64 = 2;
 const NO_FAULT: &str = "+flip:999999999999:x10:0";
 /// Questions about a function that Linux calls once, and about a variable that it sets once.
 const NEW_QUESTIONS: [&[&str]; 2] =
-    [&["calls", "vfs_caches_init", "--no-values"], &["writes", "high_memory", "--last"]];
+    [&["calls", "vfs_caches_init", "--no-values"], &["writes", "high_memory", "--last", "--no-values"]];
 /// The question that summarizes the spans. It finds every timer tick.
 const FIRST_QUESTION: [&str; 2] = ["writes", super::VARIABLE];
 

@@ -46,7 +46,7 @@ pub(super) const TABLE: &[Entry] = &[
     // --cluster and --tls
     Entry {
         commands: "exec, shim, record, rerun, import, export, label, delete, undelete, replay, hunt, index, wait, \
-            retry, cancel, accept, get, describe, debug, state, query, profile, symbols, events, diff, plot, \
+            retry, cancel, accept, get, describe, debug, state, dump, query, profile, symbols, events, diff, plot, \
             archive, audit, backup, restore, replica, scrub, policy, ui",
         effective: "--cluster",
         rules: &[warn(
@@ -85,7 +85,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     // --interpret
     Entry {
-        commands: "run, debug, state, events, diff, doctor, demo, serve node, take-over",
+        commands: "run, debug, state, dump, events, diff, doctor, demo, serve node, take-over",
         effective: "--interpret",
         rules: &[],
     },
@@ -170,7 +170,7 @@ pub(super) const TABLE: &[Entry] = &[
         )],
     },
     Entry {
-        commands: "up, demo, doctor, describe, debug, state, events, diff, backup, restore, \
+        commands: "up, demo, doctor, describe, debug, state, dump, events, diff, backup, restore, \
             archive compact, archive sweep",
         effective: "",
         rules: &[warn("--output=name", ALWAYS, "its result is not a list of names")],
@@ -219,7 +219,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "record, rerun, import, export, label, delete, undelete, replay, hunt, index, wait, retry, cancel, \
-            accept, describe, debug, state, profile, symbols, events, diff, archive, audit, backup, restore, up, \
+            accept, describe, debug, state, dump, profile, symbols, events, diff, archive, audit, backup, restore, up, \
             scrub, demo, doctor, bench",
         effective: "",
         rules: &[warn("--output=wide", ALWAYS, "only `heddle get` has more columns")],
@@ -369,6 +369,7 @@ pub(super) const TABLE: &[Entry] = &[
         effective: "--at --hart --memory --virtual --devices --qemu --symbols",
         rules: &[],
     },
+    Entry { commands: "dump", effective: "--at --to --hart --qemu --symbols", rules: &[] },
     Entry {
         commands: "query",
         effective: "--selector --first --last --limit --before --after --value --physical --exceptions --spans --symbols \
@@ -380,7 +381,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "profile",
-        effective: "--against --before --after --limit --spans --symbols --flamegraph --folded --pprof --lcov \
+        effective: "--process --against --before --after --limit --spans --symbols --flamegraph --folded --pprof --lcov \
             --lcov-include --lcov-map",
         rules: &[],
     },

@@ -12,11 +12,13 @@ use crate::output;
 use crate::output::divergence::location;
 use crate::output::source::Source;
 use crate::work::local_replay;
-use anyhow::Result;
+use anyhow::{Context, Result};
+use heddle_link::temporary::Temporary;
 use heddle_node::control::Control;
 use heddle_node::gdb_server::{DebugOptions, GdbTarget};
-use heddle_node::query::gdb_symbols::GdbSymbols;
+use heddle_node::query::gdb_symbols;
 use heddle_node::query::location::resolve_within;
+use heddle_node::query::programs::{Viewpoint, loaded_files};
 use heddle_node::query::symbols;
 use heddle_node::transfer::sources;
 use serde::Serialize;
@@ -62,22 +64,25 @@ pub async fn run(cluster: &Cluster, command: Debug, access: Access<'_>, format: 
     let notice = tokio::spawn(async {
         tokio::time::sleep(SLOW_SYMBOLS).await;
         output::eprint_line(
-            "heddle: loading symbols; without a snapshot, this replays the guest until Linux has booted",
+            "heddle: loading symbols; this may replay the guest to find Linux and its programs",
         );
     });
-    let symbols = symbols::load(&recording, &Control::default()).await;
+    let symbols = symbols::load(&recording, &Control::default()).await?;
+    let (files, note) = loaded_files(&recording, &symbols, Viewpoint { icount, cpu: None }, true).await;
     notice.abort();
-    let symbols = symbols?;
-    symbols
-        .notes
-        .iter()
-        .for_each(|note| output::eprint_line(format_args!("heddle: note: {}", output::plain(note))));
-    let architecture =
-        recording.manifest.qemu().map_or("riscv64", |spec| spec.program.trim_start_matches("qemu-system-"));
-    let gdb_symbols = GdbSymbols::write(&symbols, architecture)?;
+    for note in symbols.notes.iter().chain(&note) {
+        output::eprint_line(format_args!("heddle: note: {}", output::plain(note)));
+    }
+    let dir = Temporary::new("heddle-symbols-").context("cannot create a directory for the symbols")?;
+    let files = gdb_symbols::list(&symbols, files, &recording.manifest, dir.path());
+    for file in &files {
+        std::fs::write(&file.path, &file.contents)
+            .with_context(|| format!("cannot write {}", file.path.display()))?;
+    }
     let mut server = recording.backend().debug(&recording, icount, options).await?;
     server.target.commands.splice(..0, sources::gdb_commands(recording.manifest.id));
-    server.target.commands.extend(gdb_symbols.commands.iter().cloned());
+    server.target.commands.extend(files.iter().map(|file| file.command.clone()));
+    server.target.commands.extend((!files.is_empty()).then(|| "frame".into()));
     let source = Source::new(Some(symbols.table.frame(server.target.pc)), vec![]);
     print(&command.recording, &server.target, &source, format)?;
     server.serve_until(crate::process::signals::shutdown_signal()).await?;

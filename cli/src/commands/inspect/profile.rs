@@ -9,19 +9,21 @@ use crate::catalog::recordings::{self, Recording};
 use crate::catalog::symbols::store_symbol_files;
 use crate::cluster::Cluster;
 use crate::exit::{NOTHING, OK, USAGE, coded};
-use crate::output::file::write_output_file;
+use crate::output::file::{check_directory, write_output_file};
 use crate::output::{self, counted, grouped, plain};
 use crate::work::queries;
 use anyhow::Result;
 use heddle_proto::RecordingId;
-use heddle_proto::query::Coverage;
-use heddle_proto::query::profile::{CostChange, FunctionCost, Profile};
+use heddle_proto::query::profile::{CostChange, FunctionCost, Profile, TaskCost};
+use heddle_proto::query::{Coverage, Query, Question};
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
 /// The number of functions in a table without `--limit`.
 const TABLE_ROWS: u64 = 20;
+/// The number of tasks above a table.
+const LISTED_TASKS: usize = 8;
 
 /// The totals of one recording.
 #[derive(Serialize)]
@@ -45,6 +47,9 @@ struct ProfileView<'a> {
     totals: Totals<'a>,
     /// The cost of each function.
     functions: Vec<FunctionCost>,
+    /// The `task` and the `instructions` for each name of a Linux thread or an RTOS task.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tasks: Vec<TaskCost>,
     /// With `--against`, the first five keys for the baseline.
     #[serde(skip_serializing_if = "Option::is_none")]
     baseline: Option<Totals<'a>>,
@@ -102,16 +107,26 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
         queries::index_on_first_use(cluster, recording, command.spans, format).await;
         let range = [&command.after, &command.before];
         let target = queries::target(cluster, recording, range, &symbol_files, command.spans).await?;
+        let query = Query { question: Question::Profile(coverage), symbol_files: symbol_files.clone() };
         let profile = queries::profile(
             cluster,
             recording,
             target,
-            coverage,
-            symbol_files.clone(),
+            query,
+            command.process.clone(),
             command.spans,
             format,
         )
         .await?;
+        if let Some(process) = command.process.as_ref().filter(|_| profile.instructions() == 0) {
+            let name = plain(&recording.manifest.name);
+            return Err(coded(
+                NOTHING,
+                format!(
+                    "the profile of {name} has no process or task {process:?}; leave out --process to list them"
+                ),
+            ));
+        }
         if profile.instructions() == 0 && range.iter().any(|position| position.is_some()) {
             let name = plain(&recording.manifest.name);
             let end = grouped(recording.row.committed_icount);
@@ -127,6 +142,7 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     let view = ProfileView {
         totals: Totals::new(&recordings[0], profile),
         functions: profile.costs(),
+        tasks: profile.task_costs(),
         baseline: baseline.map(|baseline| Totals::new(&recordings[1], baseline)),
         changes: baseline.map(|baseline| profile.changes(baseline)),
     };
@@ -137,20 +153,6 @@ pub async fn run(cluster: &Cluster, command: args::Profile, format: Format) -> R
     }
     write_files(&command, profile, baseline, &view.totals.text())?;
     print(view, command.limit, format).map(|()| OK)
-}
-
-/// Reports a mistyped output path before the replay instead of after it.
-fn check_directory(path: &Path) -> Result<()> {
-    match path.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.is_dir()) {
-        Some(parent) => Err(coded(
-            USAGE,
-            format!("cannot write {}: {} is not a directory", path.display(), parent.display()),
-        )),
-        None if path.is_dir() => {
-            Err(coded(USAGE, format!("cannot write {}: it is a directory", path.display())))
-        }
-        None => Ok(()),
-    }
 }
 
 fn write_files(
@@ -190,6 +192,11 @@ fn write_coverage(path: &Path, command: &args::Profile, profile: &Profile) -> Re
             format!("--lcov-include matches no source file; one of them is {}", plain(example)),
         ));
     }
+    if profile.lines.values().flatten().all(|(_, line)| line.first_icount.is_none()) {
+        output::eprint_line(
+            "heddle: note: no source line has run; a symbol file must be the build that the guest ran",
+        );
+    }
     if let Some(first) = absent.first() {
         output::eprint_line(format_args!(
             "heddle: note: genhtml needs every source file, but {} of {count} are not on this host, such as {}; choose \
@@ -227,8 +234,17 @@ fn print(mut view: ProfileView, limit: Option<u64>, format: Format) -> Result<()
             counted(grouped(hidden as u64), "more function")
         ));
     }
-    let totals = [&view.totals].into_iter().chain(&view.baseline).map(Totals::text);
-    output::line(Vec::from_iter(totals.chain(lines)).join("\n"))
+    let share = |cost: &TaskCost| {
+        format!("{} {}", plain(&cost.task), percent(cost.instructions, view.totals.instructions))
+    };
+    let mut shares = Vec::from_iter(view.tasks.iter().take(LISTED_TASKS).map(share));
+    shares.extend(
+        (view.tasks.len() > LISTED_TASKS)
+            .then(|| format!("and {} more with -o json", view.tasks.len() - LISTED_TASKS)),
+    );
+    let tasks = (!shares.is_empty()).then(|| format!("tasks: {}", shares.join(", ")));
+    let totals = [Some(view.totals.text()), tasks, view.baseline.as_ref().map(Totals::text)];
+    output::line(Vec::from_iter(totals.into_iter().flatten().chain(lines)).join("\n"))
 }
 
 fn cost_table(costs: &[FunctionCost], all: u64) -> Vec<String> {

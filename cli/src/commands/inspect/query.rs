@@ -86,9 +86,10 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
     let request = options.values.clone();
     let is_line = matches!(&search.subject, Subject::Calls(name) if split_line(name).is_some());
     let no_hits = match &search.subject {
-        _ if command.process.is_some() || !command.conditions.is_empty() => {
-            "no hits meet the conditions".into()
+        _ if command.process.is_some() => {
+            "no hits meet the conditions; `heddle profile` lists the processes and tasks".into()
         }
+        _ if !command.conditions.is_empty() => "no hits meet the conditions".into(),
         _ if is_line => "no hits".into(),
         _ if request.as_ref().is_some_and(|request| request.syscalls) => {
             "no hits; a C library may make a different system call, such as openat for open".into()
@@ -107,6 +108,13 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         }
         _ if race_search.is_some() => "no races".into(),
         _ => "no hits".into(),
+    };
+    let has_files = !symbol_files.is_empty()
+        || recordings.iter().any(|recording| recording.manifest.labels.contains_key(SymbolFile::LABEL));
+    let hint = if has_files && matches!(search.subject, Subject::Calls(_) | Subject::Accesses { .. }) {
+        ". A symbol file must be the build that the guest ran"
+    } else {
+        ""
     };
     let shows_callers = command.exceptions && search.limit == Some(1) && !output::is_machine_readable(format);
     let query = Query { question: Question::Search(search), symbol_files: symbol_files.clone() };
@@ -164,7 +172,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
         }
     }
     match (failures.count, count) {
-        (0, 0) => Err(coded(NOTHING, no_hits)),
+        (0, 0) => Err(coded(NOTHING, no_hits + hint)),
         (0, _) => Ok(OK),
         (failed, _) => {
             let text = format!("the query failed for {failed} of {}", counted(recordings.len(), "recording"));

@@ -12,11 +12,14 @@ use anyhow::Result;
 use heddle_node::backend::Recording;
 use heddle_node::control::Control;
 use heddle_node::query::cached::cached;
+use heddle_node::query::location::resolve_within;
+use heddle_node::query::programs::{self, Viewpoint};
 use heddle_node::query::qemu_state::{self, QemuState};
 use heddle_node::query::state::{
     HartSummary, Leaf, MachineState, MemoryDump, MemoryRequest, Register, StateRequest, state_at,
 };
 use heddle_node::query::symbols;
+use heddle_proto::query::tasks::Task;
 use heddle_proto::query::{Frame, MemoryBase, MemoryRef};
 use heddle_proto::verdict::on_hart;
 use serde::Serialize;
@@ -49,7 +52,7 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
     let recording =
         local_replay::open_with_symbols(cluster, &recording, &command.qemu, &command.symbols).await?;
     let memory = match &command.memory {
-        Some(memory) => Some(memory_request(&recording, memory, command.r#virtual).await?),
+        Some(memory) => Some(memory_request(&recording, memory, &command).await?),
         None => None,
     };
     let control = &Control::default();
@@ -69,20 +72,26 @@ pub async fn run(cluster: &Cluster, command: State, format: Format) -> Result<u8
 }
 
 /// Resolves `--memory`. The address of a variable is always virtual.
-async fn memory_request(
-    recording: &Recording,
-    memory: &MemoryRef,
-    is_virtual: bool,
-) -> Result<MemoryRequest> {
+async fn memory_request(recording: &Recording, memory: &MemoryRef, command: &State) -> Result<MemoryRequest> {
     if let MemoryRef { base: MemoryBase::Address(address), offset, bytes: Some(bytes) } = *memory {
-        return Ok(MemoryRequest { address: address.wrapping_add(offset), bytes, is_virtual });
+        return Ok(MemoryRequest {
+            address: address.wrapping_add(offset),
+            bytes,
+            is_virtual: command.r#virtual,
+        });
     }
     let control = &Control::default();
+    let icount = resolve_within(recording, &(&command.at).into()).await?;
+    let at = Viewpoint { icount, cpu: command.hart.map(|hart| hart as u32) };
     let resolve = async {
         let symbols = symbols::load(recording, control).await?;
-        Ok((symbols.resolve(memory)?, symbols.note_on(memory)))
+
+        Ok((
+            programs::resolve(recording, symbols.clone(), memory, at, control).await?,
+            symbols.note_on(memory),
+        ))
     };
-    let ((address, bytes), note) = cached(recording, memory, control, resolve).await?;
+    let ((address, bytes), note) = cached(recording, (memory, icount, at.cpu), control, resolve).await?;
     if let Some(note) = note {
         output::eprint_line(format_args!("heddle: note: {}", output::plain(&note)));
     }
@@ -119,13 +128,17 @@ fn qemu_text(name: &str, state: &QemuState) -> String {
         on_hart(state.hart),
         running.map_or_else(String::new, |running| format!(", while hart {running} runs")),
         pc_text(state.pc.0, &state.backtrace, &state.instruction),
-        backtrace_text(&state.backtrace),
+        task_text(state.task.as_ref()) + &backtrace_text(&state.backtrace),
         memory_text(state.memory.as_ref()),
     )
 }
 
 fn pc_text(pc: u64, backtrace: &[Frame], instruction: &str) -> String {
     location(pc, None, backtrace.first().and_then(Frame::source).as_deref(), instruction)
+}
+
+fn task_text(task: Option<&Task>) -> String {
+    task.map_or_else(String::new, |task| format!("  {task}\n"))
 }
 
 fn backtrace_text(backtrace: &[Frame]) -> String {
@@ -148,6 +161,7 @@ fn state_text(name: &str, state: &MachineState, with_leaf_values: bool) -> Strin
         pc_text(state.pc, &state.backtrace, &state.instruction),
         output::grouped(state.virtual_ns.try_into().unwrap_or(0)),
     );
+    text += &task_text(state.task.as_ref());
     if let Some(smp) = &state.smp {
         for HartSummary { hart, mode, pc, is_waiting } in &smp.harts {
             let current = if *hart == smp.running { ", current" } else { "" };

@@ -207,11 +207,40 @@ impl RecordingQuery {
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
             let mut neighbour = last_hit.clone();
             let mut replays = 0;
+            let mut tasks = None;
             while answer != Answer::Finished {
                 replays += usize::from(matches!(answer, Answer::Replayed(_)));
                 let forwarded = match answer {
+                    Answer::Output(json)
+                        if self
+                            .asked
+                            .options
+                            .tasks
+                            .as_ref()
+                            .is_some_and(|request| !request.only_switches) =>
+                    {
+                        tasks = Some(
+                            serde_json::from_slice(&json)
+                                .map_err(|error| Status::data_loss(error.to_string()))?,
+                        );
+                        None
+                    }
                     Answer::SpanProfile(profile) => {
-                        stitcher.add(*profile).map_err(|error| Status::data_loss(error.to_string()))?;
+                        if tasks.is_none()
+                            && self
+                                .asked
+                                .options
+                                .tasks
+                                .as_ref()
+                                .is_some_and(|request| request.process.is_some())
+                        {
+                            return Err(Status::unimplemented(
+                                "--process needs nodes of release 0.7.0 or later; upgrade them",
+                            ));
+                        }
+                        stitcher
+                            .add_with_tasks(*profile, tasks.as_ref())
+                            .map_err(|error| Status::data_loss(error.to_string()))?;
                         None
                     }
                     Answer::Note(note) => notes.insert(note.clone()).then_some(Answer::Note(note)),

@@ -10,8 +10,6 @@ use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject, split_li
 const QUESTIONS: [&str; 8] = ["writes", "reads", "calls", "line", "syscalls", "traps", "races", "console"];
 const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, line FILE:LINE, syscalls [NAMES], traps, \
      races [MEMORY] or console TEXT";
-/// The number of bytes that Linux keeps of the name of a process.
-const PROCESS_NAME_BYTES: usize = 15;
 
 /// Returns the name of the recording, which is empty with a selector, the search and its options.
 pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, QueryOptions)> {
@@ -79,8 +77,8 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
 /// Returns the expressions to evaluate at each hit of a question, if there are any.
 fn value_request(command: &Query, question: &str, format: Format) -> Result<Option<ValueRequest>> {
     let mut request = ValueRequest::default();
-    request.conditions =
-        command.process.iter().map(|process| is_process(process)).chain(command.conditions.clone()).collect();
+    request.conditions = command.conditions.clone();
+    request.process = command.process.clone();
     request.backtrace = command.backtrace;
     request.syscalls = question == "syscalls";
     let is_explicit = request != ValueRequest::default() || !command.print.is_empty();
@@ -98,16 +96,5 @@ fn value_request(command: &Query, question: &str, format: Format) -> Result<Opti
     }
     let shows_defaults = command.print.is_empty() && !command.no_values && format != Format::Name;
     request.print = (!shows_defaults).then(|| command.print.clone());
-    Ok((is_explicit || (shows_defaults && matches!(question, "calls" | "line"))).then_some(request))
-}
-
-/// Returns the condition for `--process`.
-fn is_process(process: &str) -> String {
-    match process.parse::<u32>() {
-        Ok(pid) => format!("$pid == {pid}"),
-        Err(_) => {
-            let name = process.as_bytes()[..process.len().min(PROCESS_NAME_BYTES)].escape_ascii();
-            format!("$comm == \"{name}\" || $current->group_leader->comm == \"{name}\"")
-        }
-    }
+    Ok((is_explicit || (shows_defaults && !matches!(question, "races" | "console"))).then_some(request))
 }

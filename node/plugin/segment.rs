@@ -1,0 +1,115 @@
+//! The parts into which the plugin splits a translated block.
+
+use crate::observe::instructions::Exit;
+use crate::observe::races::Continuation;
+use crate::processes::Origin;
+use crate::qemu::Instruction;
+use alloc::boxed::Box;
+use core::cell::Cell;
+
+/// The distance within which a branch that has never been taken is assumed to stay.
+const BRANCH_BYTES: u64 = 256;
+
+/// The part of a translated block that lies in one function, and has no point of the job after its start. It is never
+/// freed, because QEMU does not say when it discards a block.
+///
+/// Every execution uses the fields up to `can_move`, so they are adjacent to save cache misses.
+#[derive(Default)]
+#[repr(C)]
+pub struct Segment {
+    /// The addresses at which the segment has last run.
+    pub pc: Cell<u64>,
+    pub end: Cell<u64>,
+    pub function: u64,
+    pub count: Cell<u64>,
+    /// The address to which the last instruction has last jumped.
+    pub target: Cell<u64>,
+    /// The size of each instruction.
+    pub sizes: Box<[u8]>,
+    pub exit: Exit,
+    pub is_point: Cell<bool>,
+    /// Whether the segment starts after the first instruction of its block.
+    pub is_inner: Cell<bool>,
+    /// A copy of that field of `origin`.
+    pub can_move: bool,
+    pub origin: Origin,
+    /// The address at which the segment was translated.
+    pub translated: u64,
+    pub first_icount: Cell<u64>,
+    /// The number of instructions from the start of the segment to the end of the block, without a doubtful last one.
+    pub left: u64,
+    /// The segment of the block's last instruction, if that is doubtful and this is another segment.
+    pub doubtful: Option<&'static Segment>,
+}
+
+impl Segment {
+    /// Creates a segment that ends with a jump.
+    pub fn new(instructions: &[Instruction], origin: Origin, function: u64) -> Segment {
+        let pc = instructions.first().map_or(0, |first| first.pc);
+        Segment {
+            pc: pc.into(),
+            end: instructions.last().map_or(0, |last| last.pc.wrapping_add(last.bytes as u64)).into(),
+            translated: pc,
+            can_move: origin.can_move,
+            origin,
+            function,
+            exit: Exit::Jump,
+            sizes: instructions.iter().map(|instruction| instruction.bytes as u8).collect(),
+            ..Segment::default()
+        }
+    }
+
+    /// Creates a segment without instructions.
+    pub fn empty(pc: u64) -> &'static Segment {
+        Segment { pc: pc.into(), end: pc.into(), exit: Exit::Halt, ..Segment::default() }.leak()
+    }
+
+    pub fn leak(self) -> &'static Segment {
+        Box::leak(Box::new(self))
+    }
+
+    /// Returns the distance from the segment's current address to that in the symbol table.
+    #[inline(always)]
+    pub fn shift(&self) -> u64 {
+        if !self.can_move {
+            return 0;
+        }
+        self.translated.wrapping_add(self.origin.shift).wrapping_sub(self.pc.get())
+    }
+
+    /// Returns the addresses in the symbol table of the segment's part before `end`.
+    pub fn code_before(&self, end: u64) -> (u64, u64) {
+        (self.pc.get().wrapping_add(self.shift()), end.wrapping_add(self.shift()))
+    }
+
+    #[inline(always)]
+    pub fn move_to(&self, pc: u64) {
+        self.end.set(self.end.get().wrapping_sub(self.pc.replace(pc)).wrapping_add(pc));
+    }
+
+    pub fn left(&self) -> u64 {
+        self.left + u64::from(self.doubtful.is_some_and(|last| last.count.get() > 0))
+    }
+
+    /// Returns the places at which the guest may continue if an interrupt follows the first `count` instructions.
+    /// QEMU does not say where the last instruction has jumped to.
+    pub fn continuation(&self, count: usize) -> Continuation {
+        if count < self.sizes.len() {
+            return Continuation::at([self.address_after(count); 2]);
+        }
+        let reach = if matches!(self.exit, Exit::Call | Exit::Return) { u64::MAX } else { BRANCH_BYTES };
+        Continuation {
+            addresses: [self.end.get(), self.target.get()],
+            reach,
+            may_call: self.exit == Exit::Call,
+        }
+    }
+
+    /// Returns the address after the first `count` instructions.
+    pub fn address_after(&self, count: usize) -> u64 {
+        self.sizes
+            .iter()
+            .take(count)
+            .fold(self.pc.get(), |address, size| address.wrapping_add(u64::from(*size)))
+    }
+}

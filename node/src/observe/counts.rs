@@ -1,0 +1,139 @@
+//! The profile of one span, and the form in which QEMU's plugin returns it.
+
+use super::instructions::Exit;
+use super::job::NO_FUNCTION;
+use super::words::{split_list, to_bytes, to_words};
+use alloc::vec::Vec;
+
+/// The relation of a node to an earlier node. The kinds other than `Callee` and `Handler` make the node a root, whose
+/// callers are known only when the spans are joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Link {
+    /// The stack of this CPU or task at the start of the span.
+    Start(u32),
+    /// A function that the node has called.
+    Callee(u32),
+    /// A trap handler that has interrupted the node, after the node's block had ended in this way.
+    Handler(u32, Exit),
+    /// A function that has replaced this root.
+    Sibling(u32),
+    /// A caller of this root.
+    Caller(u32),
+    /// A function of another thread.
+    Resumed,
+    /// The first function of a new stack, which belongs to this CPU or task, or to a task with the same name.
+    Root(u32),
+}
+
+/// The innermost function of a stack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FunctionId {
+    /// The address of the function. For code without a symbol, this is the entry point, or 0 if that is unknown.
+    pub address: u64,
+    /// Whether the function has a symbol.
+    pub is_named: bool,
+}
+
+impl FunctionId {
+    /// Identifies the function that starts at `function` or, if that is [`NO_FUNCTION`], the code entered at `entry`.
+    pub(super) fn new(function: u64, entry: u64) -> FunctionId {
+        let is_named = function != NO_FUNCTION;
+        FunctionId { address: if is_named { function } else { entry }, is_named }
+    }
+
+    pub(super) fn contains(self, function: u64) -> bool {
+        if self.is_named { self.address == function } else { function == NO_FUNCTION }
+    }
+}
+
+/// A call stack and its counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Node {
+    /// The position in the tree.
+    pub link: Link,
+    /// The innermost function.
+    pub function: FunctionId,
+    /// The number of instructions of the innermost function.
+    pub instructions: u64,
+    /// The number of times that the stack was entered.
+    pub calls: u64,
+}
+
+/// The executions of consecutive instructions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Executed {
+    /// The address of the first instruction.
+    pub start: u64,
+    /// The address after the last instruction.
+    pub end: u64,
+    /// The number of executions.
+    pub count: u64,
+    /// The icount at the start of the first execution.
+    pub first_icount: u64,
+}
+
+/// The profile of one span, without symbols.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SpanCounts {
+    /// The call tree.
+    pub nodes: Vec<Node>,
+    /// The CPUs and tasks that have run, each with its node at the end of the span.
+    pub ends: Vec<[u64; 2]>,
+    /// The executed code. The ranges may overlap.
+    pub executed: Vec<Executed>,
+    /// The guest's time in nanoseconds, including `idle_ns`.
+    pub guest_ns: u64,
+    /// The guest's time during which all CPUs waited for an interrupt.
+    pub idle_ns: u64,
+}
+
+impl SpanCounts {
+    /// Encodes the counts as the plugin's result.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut words = Vec::from([self.guest_ns, self.idle_ns, self.ends.len() as u64]);
+        words.extend(self.ends.as_flattened());
+        words.push(self.executed.len() as u64);
+        words.extend(
+            self.executed.iter().flat_map(|code| [code.start, code.end, code.count, code.first_icount]),
+        );
+        words.push(self.nodes.len() as u64);
+        for Node { link, function, instructions, calls } in &self.nodes {
+            let (kind, other) = match *link {
+                Link::Start(cpu) => (0, cpu),
+                Link::Callee(node) | Link::Handler(node, _) => (1, node),
+                Link::Sibling(node) => (2, node),
+                Link::Caller(node) => (3, node),
+                Link::Resumed => (4, 0),
+                Link::Root(task) => (5, task),
+            };
+            words.extend([
+                kind,
+                other.into(),
+                function.address,
+                function.is_named.into(),
+                *instructions,
+                *calls,
+            ]);
+        }
+        to_bytes(&words)
+    }
+
+    /// Decodes the result of [`SpanCounts::encode`]. Handlers become callees.
+    pub fn decode(bytes: &[u8]) -> Option<SpanCounts> {
+        let words = to_words(bytes);
+        let (&[guest_ns, idle_ns], mut rest) = words.split_first_chunk()?;
+        let ends = split_list(&mut rest)?.to_vec();
+        let code =
+            |&[start, end, count, first_icount]: &[u64; 4]| Executed { start, end, count, first_icount };
+        let executed = split_list(&mut rest)?.iter().map(code).collect();
+        let node = |&[kind, other, address, is_named, instructions, calls]: &[u64; 6]| {
+            let links =
+                [Link::Start, Link::Callee, Link::Sibling, Link::Caller, |_| Link::Resumed, Link::Root];
+            let link = links.get(kind as usize)?(other as u32);
+            let function = FunctionId { address, is_named: is_named != 0 };
+            Some(Node { link, function, instructions, calls })
+        };
+        let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
+        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns })
+    }
+}

@@ -1,0 +1,108 @@
+//! Captures the registers and the memory at one icount, and writes them as an ELF core file.
+
+use super::programs::Viewpoint;
+use super::tasks;
+use crate::backend::{Recording, with_paused};
+use crate::control::Control;
+use crate::error::QueryError;
+use crate::guest_symbols::GuestSymbols;
+use crate::paused::{PausedMachine, check_hart};
+use crate::qemu::target::{architecture, has_trustzone};
+use anyhow::{Context, Result, bail};
+use heddle_link::boxed;
+use heddle_proto::query::tasks::Task;
+use heddle_symbols::{Architecture, CoreCpu, CoreHeader, Cpu, PhysicalMemory};
+use std::fs::File;
+use std::io::{self, Seek, Write};
+use std::sync::Arc;
+
+/// The size of the pieces that become holes in the file if they hold only zeros.
+const HOLE_BYTES: usize = 64 << 10;
+
+/// A core file in memory.
+pub struct Dump {
+    /// The start of the file.
+    pub header: CoreHeader,
+    /// The CPU whose virtual addresses the file has.
+    pub cpu: u32,
+    /// The task of that CPU, if it is known.
+    pub task: Option<Task>,
+    memory: Vec<(u64, Vec<u8>)>,
+}
+
+impl Dump {
+    /// Replays a recording up to an icount, and captures the machine there.
+    #[boxed]
+    pub async fn at(recording: &Recording, symbols: Arc<GuestSymbols>, at: Viewpoint) -> Result<Dump> {
+        let count = recording.manifest.cpus();
+        at.cpu.map(|cpu| check_hart(cpu as usize, count as usize)).transpose()?;
+        let unsupported = || {
+            QueryError::Invalid(
+                "a dump needs little-endian x86, Arm or RISC-V; use `heddle debug` instead".into(),
+            )
+        };
+        let emulated = architecture(&recording.manifest)
+            .filter(|_| !symbols.table.is_big_endian())
+            .ok_or_else(unsupported)?;
+        if has_trustzone(&recording.manifest) {
+            bail!(QueryError::Invalid(
+                "Heddle cannot read most RAM of a Cortex-M board with TrustZone; use `heddle debug` instead"
+                    .into()
+            ));
+        }
+        let capture = move |machine: &mut dyn PausedMachine| {
+            let architecture = match machine.architecture().ok_or_else(unsupported)? {
+                // A 32-bit program does not change the format of its kernel's dump.
+                Architecture::X86 if symbols.table.has_running_linux() => emulated,
+                running => running,
+            };
+            let memory = machine.memory()?;
+            let read = |cpu| {
+                CoreCpu::read(architecture, &mut *machine.guest(cpu, None)?)
+                    .with_context(|| format!("cannot read the registers of CPU {cpu} in its current mode"))
+            };
+            let mut cpus = (0..count).map(read).collect::<Result<Vec<_>>>()?;
+            let cpu = at.cpu.unwrap_or(machine.running_cpu());
+            let interrupted = machine.unwind(cpu, &symbols.table)?.interrupted;
+            let is_wanted =
+                |frame: &Cpu| frame.cortex_m.is_some() || symbols.table.programs.pages.may_contain(frame.pc);
+            cpus.extend(interrupted.filter(is_wanted).as_ref().and_then(CoreCpu::of_interrupted));
+            let regions = memory.iter().map(|(address, contents)| (*address, &contents[..])).collect();
+            let mut header = CoreHeader::new(
+                &PhysicalMemory { architecture, regions },
+                &cpus,
+                cpu as usize,
+                &symbols.table,
+            );
+            if cpus.len() > count as usize {
+                header.notes.push(format!(
+                    "in gdb, `thread {}` shows the code that the trap has interrupted",
+                    cpus.len()
+                ));
+            }
+            Ok(Dump { header, cpu, task: tasks::running(machine, cpu, &symbols), memory })
+        };
+        with_paused(recording, at.icount, Control::default(), capture).await
+    }
+
+    /// Returns the size of the file.
+    pub fn bytes(&self) -> u64 {
+        self.parts().map(|part| part.len() as u64).sum()
+    }
+
+    /// Writes the dump to an empty file or to a pipe.
+    pub fn write(&self, mut file: &File) -> io::Result<()> {
+        let is_sparse = file.metadata()?.is_file();
+        for piece in self.parts().flat_map(|part| part.chunks(HOLE_BYTES)) {
+            match is_sparse && piece.iter().all(|byte| *byte == 0) {
+                true => file.seek_relative(piece.len() as i64)?,
+                false => file.write_all(piece)?,
+            }
+        }
+        if is_sparse { file.set_len(self.bytes()) } else { Ok(()) }
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &Vec<u8>> {
+        [&self.header.bytes].into_iter().chain(self.memory.iter().map(|(_, contents)| contents))
+    }
+}

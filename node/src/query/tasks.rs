@@ -1,0 +1,74 @@
+//! Finds the task that a CPU runs, and prepares the observation of the switches between tasks.
+
+use super::observation::job;
+use crate::backend::{Recording, with_paused};
+use crate::control::Control;
+use crate::error::QueryError;
+use crate::guest_symbols::GuestSymbols;
+use crate::observe::hits::{AccessFilter, Window};
+use crate::observe::job::{Goal, Job};
+use crate::paused::PausedMachine;
+use crate::probe::task_log::TaskLog;
+use crate::qemu::target::has_trustzone;
+use anyhow::{Result, bail};
+use heddle_proto::query::tasks::{Task, TaskRequest};
+use heddle_proto::v1;
+use heddle_symbols::{ExpressionError, Switches};
+use std::sync::Arc;
+
+/// Returns the task of a CPU, if it is running one that Heddle can read. This call blocks.
+pub(super) fn running(machine: &mut dyn PausedMachine, cpu: u32, symbols: &GuestSymbols) -> Option<Task> {
+    let tasks = symbols.tasks()?;
+    let mut guest = machine.guest(cpu, symbols.table.isolated_address()).ok()?;
+    tasks.running(&mut *guest).ok().filter(|task| task.address.0 != 0)
+}
+
+/// Returns the job that stops at the switches of a span, and the log for them. Returns `None` if the guest has no known
+/// tasks, unless the request depends on them.
+pub(super) async fn follow(
+    recording: &Recording,
+    symbols: &Arc<GuestSymbols>,
+    request: &TaskRequest,
+    bounds: &v1::SpanBounds,
+    control: &Control,
+) -> Result<Option<(Job, TaskLog)>> {
+    let shared = symbols.clone();
+    let tasks = tokio::task::spawn_blocking(move || shared.tasks()).await?;
+    let switches =
+        tasks.as_ref().filter(|_| !has_trustzone(&recording.manifest)).and_then(|tasks| tasks.switches());
+    let (tasks, switches) = match (tasks, switches) {
+        (Some(tasks), Some(switches)) => (tasks, switches),
+        _ if *request == TaskRequest::default() => return Ok(None),
+        (None, _) => bail!(QueryError::Invalid(ExpressionError::NoProcesses.to_string())),
+        (Some(_), None) => {
+            bail!(QueryError::Invalid("Heddle cannot follow the tasks of this kernel on this board".into()))
+        }
+    };
+    let job = match switches {
+        Switches::Points(points) => job(Goal::Points(points), Window::ALL, symbols),
+        Switches::Writes(copies) => {
+            let filter = AccessFilter {
+                address: copies[0],
+                bytes: 1,
+                clips: true,
+                is_write: true,
+                is_physical: false,
+                value: None,
+            };
+            Job { copies, ..job(Goal::Accesses(filter), Window::ALL, symbols) }
+        }
+    };
+    let mut log = TaskLog::new(tasks, request.clone());
+    let first = recording.first_icount();
+    if first > 0 && bounds.from_icount <= first {
+        let cpus = recording.manifest.cpus();
+        let symbols = symbols.clone();
+        let read = move |machine: &mut dyn PausedMachine| {
+            Ok(Vec::from_iter((0..cpus).filter_map(|cpu| Some((cpu, running(machine, cpu, &symbols)?)))))
+        };
+        for (cpu, task) in with_paused(recording, first, control.clone(), read).await? {
+            log.add_initial(first, cpu, task);
+        }
+    }
+    Ok(Some((job, log)))
+}
