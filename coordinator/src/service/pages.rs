@@ -15,6 +15,7 @@ mod overview;
 mod recordings;
 mod result;
 mod retry;
+mod task_lanes;
 
 pub use health::HealthPage;
 pub use inspection::{Inspection, Inspector};

@@ -10,9 +10,10 @@ use heddle_coordinator::service::pages::{Inspection, RecordingSearch};
 use heddle_coordinator::work::summary::Verdict;
 use heddle_link::access::{Peer, Role, check};
 use heddle_link::caller::Caller;
-use heddle_proto::query::Hex;
 use heddle_proto::query::console::Middle;
 use heddle_proto::query::moment::MomentRequest;
+use heddle_proto::query::values::ValueRequest;
+use heddle_proto::query::{Hex, Subject};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -41,6 +42,8 @@ pub(crate) fn router(coordinator: Coordinator) -> Router {
         .route("/api/recordings/{id}/console", get(console))
         .route("/api/recordings/{id}/state", get(state))
         .route("/api/recordings/{id}/last-write", get(last_write))
+        .route("/api/recordings/{id}/hits", get(hits))
+        .route("/api/recordings/{id}/tasks", get(tasks))
         .route("/api/recordings/{id}/profile", get(profile))
         .with_state(coordinator)
 }
@@ -66,6 +69,12 @@ struct Parameters {
     cpu: Option<u32>,
     memory: Option<String>,
     only_code: bool,
+    question: String,
+    name: String,
+    print: Option<String>,
+    #[serde(rename = "if")]
+    condition: Option<String>,
+    process: Option<String>,
 }
 
 /// One request, with the identity that the authorization layer has found.
@@ -223,6 +232,33 @@ async fn last_write(call: Call, Path(id): Path<String>) -> Reply {
     let memory = parse(&call.parameters.memory.unwrap_or_default())?;
     let at = call.parameters.at;
     reply::lines(async move |steps| recording.last_write(memory, at.unwrap_or(u64::MAX), &steps).await)
+}
+
+async fn hits(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    let Parameters { question, name, print, condition, process, from, .. } = call.parameters;
+    let subject = match question.as_str() {
+        "calls" | "line" | "syscalls" => Subject::Calls(name),
+        "writes" | "reads" => Subject::Accesses {
+            memory: parse(&name)?,
+            is_write: question == "writes",
+            is_physical: false,
+            value: None,
+        },
+        "traps" => Subject::Traps,
+        _ => return Err(Status::invalid_argument(format!("invalid question {question:?}")).into()),
+    };
+    let mut request = ValueRequest::default();
+    request.print = print.map(|list| vec![list]);
+    request.conditions.extend(condition);
+    request.process = process;
+    request.syscalls = question == "syscalls";
+    reply::lines(async move |steps| recording.hits(subject, request, from..u64::MAX, &steps).await)
+}
+
+async fn tasks(call: Call, Path(id): Path<String>) -> Reply {
+    let recording = call.inspect(&id, Role::Replayer).await?;
+    reply::lines(async move |steps| recording.task_lanes(&steps).await)
 }
 
 async fn profile(call: Call, Path(id): Path<String>) -> Reply {

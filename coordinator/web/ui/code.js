@@ -44,3 +44,11 @@ export function listing({ code, pc }) {
     h("div.line", { "aria-current": is_next && "true" }, h("span.muted", null, address), h("span", null, text));
   return h("div.listing", null, code.map(row));
 }
+
+/** @type {(values: [string, string][]) => HTMLElement} */
+export const valueList = (values) =>
+  h(
+    "div.values",
+    null,
+    values.map(([name, value]) => h("code", null, h("span.muted", null, `${name} = `), value)),
+  );

@@ -160,6 +160,7 @@
  * @property {number} cpu
  * @property {number} cpus
  * @property {string} pc
+ * @property {GuestTask | null} task
  * @property {string | null} mode
  * @property {number | null} clock_ns
  * @property {[string, string][]} registers
@@ -173,7 +174,10 @@
  * @typedef {{address: string, bytes: string, word_bytes: number, is_big_endian: boolean}} Memory
  * @typedef {{first: number, total: number, lines: [number, string][], is_approximate: boolean}} ConsoleLines
  * @typedef {{icount: number, kind: string, cpu: number | null, at: Frame | null, address: string | null,
- *   bytes: number | null, value: string | null, text: string | null}} Hit
+ *   bytes: number | null, value: string | null, text: string | null, values: [string, string][],
+ *   syscall: string | null}} Hit
+ * @typedef {{address: string, name: string, pid: number | null, tid: number | null}} GuestTask
+ * @typedef {{tasks: GuestTask[], cpus: Record<string, [number, number][]>, end: number | null}} TaskLanes
  * @typedef {{name: string, source: string | null, depth: number, start: number, instructions: number,
  *   calls: number}} Flame
  * @typedef {{flames: Flame[], instructions: number, guest_ns: number, idle_ns: number}} FlameGraph

@@ -1,8 +1,9 @@
-//! Answers the questions of a recording's page that need a node: the console, a moment, a last write and a profile.
+//! Answers the questions of a recording's page that need a node: the console, a moment, a search and a profile.
 
 mod timeline;
 
 use super::flame_graph::FlameGraph;
+use super::task_lanes::TaskLanes;
 use super::{Step, send};
 use crate::service::queries::Queries;
 use crate::service::stored_recordings::read_recording;
@@ -11,6 +12,8 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::query::console::{ConsoleLines, LineWindow, Middle};
 use heddle_proto::query::moment::{MachineMoment, MomentRequest};
+use heddle_proto::query::tasks::TaskRequest;
+use heddle_proto::query::values::{HitValues, ValueRequest};
 use heddle_proto::query::{
     Answer, Coverage, Hit, Located, MemoryRef, QueryOptions, Question, Search, Subject,
 };
@@ -26,6 +29,24 @@ use tonic::Status;
 
 /// The number of console lines in a reply.
 const LINES: usize = 1000;
+/// The maximum number of hits in a reply.
+const HITS_MAX: u64 = 100;
+
+/// A hit with its values.
+#[derive(serde::Serialize)]
+pub struct ValuedHit {
+    #[serde(flatten)]
+    hit: Hit,
+    values: Vec<(String, String)>,
+    syscall: Option<String>,
+}
+
+impl ValuedHit {
+    fn new(mut hit: Hit) -> ValuedHit {
+        let HitValues { values, syscall, .. } = HitValues::detach(&mut hit).unwrap_or_default();
+        ValuedHit { hit, values, syscall }
+    }
+}
 
 /// A recording that a caller may see.
 pub struct Inspection {
@@ -110,7 +131,7 @@ impl Inspection {
         &self,
         memory: MemoryRef,
         icount: u64,
-        steps: &mpsc::Sender<Step<Hit>>,
+        steps: &mpsc::Sender<Step<ValuedHit>>,
     ) -> Result<(), Status> {
         if self.manifest.qemu().is_some() {
             let limit = "on QEMU, an exception frame or DMA counts as a write only if it changes the value";
@@ -118,14 +139,75 @@ impl Inspection {
         }
         let subject = Subject::Accesses { memory, is_write: true, is_physical: false, value: None };
         let question = Question::Search(Search { subject, limit: Some(1), is_backward: true });
-        for answer in self.ask(question, QueryOptions::default(), 0..icount, steps).await? {
+        let mut options = QueryOptions::default();
+        options.values = Some(ValueRequest::default());
+        for answer in self.ask(question, options, 0..icount, steps).await? {
             if let Answer::Hits(mut hits) = answer
                 && let Some(hit) = hits.pop()
             {
-                return send(steps, Step::Item(hit)).await;
+                return send(steps, Step::Item(ValuedHit::new(hit))).await;
             }
         }
         Ok(())
+    }
+
+    /// Sends the first hits in a range of icounts.
+    pub async fn hits(
+        &self,
+        subject: Subject,
+        request: ValueRequest,
+        icounts: Range<u64>,
+        steps: &mpsc::Sender<Step<Vec<ValuedHit>>>,
+    ) -> Result<(), Status> {
+        let needs_values = request != ValueRequest::default();
+        let mut options = QueryOptions::default();
+        options.values = Some(request);
+        let question = Question::Search(Search { subject, limit: Some(HITS_MAX), is_backward: false });
+        let mut found = vec![];
+        for answer in self.ask(question, options, icounts, steps).await? {
+            if let Answer::Hits(hits) = answer {
+                found.extend(hits);
+            }
+        }
+        if needs_values && found.iter().any(|hit| HitValues::detach(&mut hit.clone()).is_none()) {
+            return Err(needs_upgrade());
+        }
+        send(steps, Step::Item(found.into_iter().map(ValuedHit::new).collect())).await
+    }
+
+    /// Sends the switches between tasks.
+    pub async fn task_lanes(&self, steps: &mpsc::Sender<Step<TaskLanes>>) -> Result<(), Status> {
+        let mut options = QueryOptions::default();
+        options.tasks.insert(TaskRequest::default()).only_switches = true;
+        let question = Question::Profile(Coverage::None);
+        let mut stream = self.inspector.queries.ask_within(
+            &self.caller,
+            self.manifest.id,
+            question,
+            options,
+            0..u64::MAX,
+        )?;
+        let mut lanes = TaskLanes::default();
+        while lanes.end.is_none()
+            && let Some(answer) = stream.next().await
+        {
+            match answer? {
+                Answer::Replayed(span) => {
+                    send(
+                        steps,
+                        Step::Progress(span.to.icount as f64 / self.row.committed_icount.max(1) as f64),
+                    )
+                    .await?
+                }
+                Answer::Output(json) => lanes.add(
+                    &serde_json::from_slice(&json).map_err(|error| Status::data_loss(error.to_string()))?,
+                ),
+                Answer::Profile(profile) if !profile.stacks.is_empty() => return Err(needs_upgrade()),
+                Answer::Note(note) => send(steps, Step::Note(note)).await?,
+                _ => {}
+            }
+        }
+        send(steps, Step::Item(lanes)).await
     }
 
     /// Sends the flame graph of a range of icounts.
@@ -137,9 +219,9 @@ impl Inspection {
         if icounts.start > icounts.end {
             return Err(Status::invalid_argument("the range ends before it starts"));
         }
-        for answer in
-            self.ask(Question::Profile(Coverage::None), QueryOptions::default(), icounts, steps).await?
-        {
+        let mut options = QueryOptions::default();
+        options.tasks = Some(TaskRequest::default());
+        for answer in self.ask(Question::Profile(Coverage::None), options, icounts, steps).await? {
             if let Answer::Profile(profile) = answer {
                 return send(steps, Step::Item(FlameGraph::new(&profile))).await;
             }
@@ -161,7 +243,7 @@ impl Inspection {
                 return send(steps, Step::Item(item)).await;
             }
         }
-        Err(Status::unimplemented("this needs nodes of release 0.7.0 or later; upgrade them"))
+        Err(needs_upgrade())
     }
 
     /// Sends the progress and the notes of a question, and returns its other answers.
@@ -191,4 +273,8 @@ impl Inspection {
         }
         Ok(answers)
     }
+}
+
+fn needs_upgrade() -> Status {
+    Status::unimplemented("this needs nodes of release 0.7.0 or later; upgrade them")
 }

@@ -10,6 +10,7 @@ import { ConsoleView } from "../recording/console.js";
 import { flameGraph } from "../recording/flame-graph.js";
 import { moment } from "../recording/moment.js";
 import { Place } from "../recording/place.js";
+import { searchCard } from "../recording/search.js";
 import { timeline } from "../recording/timeline.js";
 import { labels, outcome, resultDetail, verification } from "../results.js";
 import {
@@ -72,7 +73,8 @@ function inside({ id, state, committed_events, committed_icount }, context) {
     fill(events, view.events);
   });
   const middle = h("div.columns.halves", null, h("div.stack", null, output.element, events), selected.card);
-  return [top, middle, selected.details, flames];
+  const search = searchCard(place, () => selected.card.scrollIntoView());
+  return [top, middle, selected.details, search, flames];
 }
 
 /** @type {(recording: Recording, history: HTMLElement, context: Context) => Child} */

@@ -1,15 +1,17 @@
-// Draws the timeline: instructions against guest time, and below that one lane for each thread role.
+// Draws the timeline: instructions against guest time, and below that one lane for each thread role and each CPU.
 
-/** @import {Point, Timeline} from "../types.js" */
+/** @import {Point, TaskLanes, Timeline} from "../types.js" */
 
 import { h } from "../dom.js";
 import { guestTime, scaled } from "../format.js";
+import { taskAt } from "./tasks.js";
 
 /**
  * @typedef {[number, number]} Interval
  * @typedef {object} Scene
  * @property {Timeline} data The latest reply, which may be for other times than `view`.
  * @property {Interval} view The visible times.
+ * @property {TaskLanes | null} tasks
  * @property {number} width
  * @property {Interval | null} moment The times of the selected icount. They differ if the guest is idle there.
  * @property {Interval | null} range
@@ -23,6 +25,9 @@ const LANES_TOP = 198;
 const ROW = 15;
 const ROLE_GAP = 8;
 const HEIGHT = LANES_TOP + 7 * ROW + 2 * ROLE_GAP + 2;
+const TASK_ROW = 20;
+const TASK_COLOURS = 8;
+const LETTER_PIXELS = 6.5;
 const CLASSES = { checkpoint: "checkpoints", async: "async", other: "other" };
 
 /**
@@ -121,11 +126,48 @@ function lanes({ data, view, width }, x) {
 }
 
 /**
+ * Draws the task that each CPU runs at each pixel.
+ * @type {(scene: Scene, tasks: TaskLanes) => Element[]}
+ */
+function taskLanes({ data, view, width }, tasks) {
+  const [left, right] = edges(width);
+  const time = scale([0, right - left], view);
+  const icounts = Array.from({ length: right - left }, (_, pixel) =>
+    Math.round(interpolate(data.points, TIME, time(pixel + 0.5), ICOUNT)),
+  );
+  const colours = new Map(
+    [...new Set(tasks.tasks.map(({ name }) => name))].map((name, index) => [name, index % TASK_COLOURS]),
+  );
+  return Object.keys(tasks.cpus).flatMap((cpu, row) => {
+    const top = HEIGHT + row * TASK_ROW;
+    /** @type {Interval} */
+    const rows = [top, top + TASK_ROW - 3];
+    const parts = [path("track", [box([left, right], rows)]), label("end", left - 8, top + 12, `CPU ${cpu}`)];
+    if (row === 0 && width >= 600) parts.push(label("role", 0, top + 12, "Processes"));
+    const running = icounts.map((icount) => taskAt(tasks, cpu, icount));
+    let start = left;
+    for (const [pixel, task] of running.entries()) {
+      if (task === running[pixel + 1]) continue;
+      const end = left + pixel + 1;
+      if (task) parts.push(path(`task-${colours.get(task.name)}`, [box([start, end], rows)]));
+      const letters = Math.floor((end - start - 3) / LETTER_PIXELS);
+      if (task && letters >= 4) {
+        const text = task.name.length > letters ? `${task.name.slice(0, letters - 1)}…` : task.name;
+        parts.push(label("task", start + 3, top + 12, text));
+      }
+      start = end;
+    }
+    return parts;
+  });
+}
+
+/**
  * Returns the contents of the main chart, and its height.
  * @param {Scene} scene
  */
 export function chart(scene) {
-  const { data, view, width, moment, range } = scene;
+  const { data, view, width, moment, range, tasks } = scene;
+  const height = HEIGHT + Object.keys(tasks?.cpus ?? {}).length * TASK_ROW;
   const [left, right] = edges(width);
   const points = clipped(data.points, view);
   const [low, high] = [points[0]?.[ICOUNT] ?? 0, points.at(-1)?.[ICOUNT] ?? 0];
@@ -165,10 +207,11 @@ export function chart(scene) {
     label("end", left - 8, consoleTop + 11, width < 600 ? "Console" : "lines shown"),
     width >= 600 && label("role", 0, consoleTop + 11, "Console"),
     band("lines", scene.console, [consoleTop + 4, HEIGHT - 6]),
-    band("range", range, [CURVE.top, HEIGHT - 2]),
-    band("moment", moment, [CURVE.top - 8, HEIGHT - 2]),
+    ...(tasks ? taskLanes(scene, tasks) : []),
+    band("range", range, [CURVE.top, height - 2]),
+    band("moment", moment, [CURVE.top - 8, height - 2]),
   ];
-  return { parts, height: HEIGHT };
+  return { parts, height };
 }
 
 /**

@@ -4,7 +4,7 @@
 /** @import {Place} from "./place.js" */
 
 import { address } from "../api.js";
-import { functionName, sourceLine } from "../code.js";
+import { functionName, sourceLine, valueList } from "../code.js";
 import { fill, h } from "../dom.js";
 import { counted, grouped } from "../format.js";
 import { asking, card, empty, facts, failure } from "../widgets.js";
@@ -111,6 +111,7 @@ function lastWrite(place, at, signal, goTo) {
       null,
       h("p", null, `${writer} wrote `, what, " to ", h("code", null, hit.address), hit.text && ` (${hit.text})`),
       hit.at && h("p.title", null, hit.at.function && functionName(hit.at), sourceLine(hit.at), facts(hit.at.pc)),
+      hit.values.length > 0 && valueList(hit.values),
       h(
         "div.title",
         null,

@@ -10,6 +10,7 @@ import { grouped, guestTime } from "../format.js";
 import { asking, card, copyable, empty, facts, note } from "../widgets.js";
 import { form, icountField } from "./fields.js";
 import { memoryCard } from "./memory.js";
+import { taskText } from "./tasks.js";
 
 /**
  * Returns the card of the moment, and the element that holds the cards of its memory and registers.
@@ -62,7 +63,7 @@ export function moment(place) {
 }
 
 /** @type {(place: Place, state: State) => HTMLElement} */
-function summary(place, { icount, pc, mode, clock_ns, cpu, cpus }) {
+function summary(place, { icount, pc, task, mode, clock_ns, cpu, cpus }) {
   const choice = (/** @type {number} */ other) =>
     h("button", { click: () => place.set({ cpu: other }), "aria-pressed": String(other === cpu) }, `Hart ${other}`);
   return h(
@@ -71,6 +72,7 @@ function summary(place, { icount, pc, mode, clock_ns, cpu, cpus }) {
     facts(
       `After ${grouped(icount)} instructions`,
       clock_ns !== null && `clock ${guestTime(clock_ns, 1)}`,
+      task && taskText(task),
       mode && `${mode} mode`,
       h("code", null, `pc ${pc}`),
     ),

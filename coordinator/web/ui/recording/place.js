@@ -5,7 +5,9 @@ import { page } from "../widgets.js";
 /**
  * `from` and `to` are the visible guest times in nanoseconds. `at` is the icount of the selected moment, and `after` and
  * `before` are those of the selected range. `memory` is the memory to show, and `write` the memory to search.
- * @typedef {"from" | "to" | "at" | "cpu" | "memory" | "write" | "after" | "before"} Key
+ * `tasks` shows the lanes of tasks. The other keys are the fields of a search, and the icount from which it lists hits.
+ * @typedef {"from" | "to" | "at" | "cpu" | "memory" | "write" | "after" | "before" | "tasks"
+ *   | "question" | "name" | "print" | "if" | "process" | "since"} Key
  * @typedef {Partial<Record<Key, string | number | null>>} Changes
  */
 

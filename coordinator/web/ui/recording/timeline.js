@@ -1,6 +1,6 @@
 // Lets the user zoom and pan the timeline, and select a moment or a range on it.
 
-/** @import {Timeline} from "../types.js" */
+/** @import {TaskLanes, Timeline} from "../types.js" */
 /** @import {Interval} from "./chart.js" */
 /** @import {Place} from "./place.js" */
 
@@ -9,6 +9,7 @@ import { fill, h } from "../dom.js";
 import { capitalized, counted, grouped, guestTime, percent } from "../format.js";
 import { asking, card, empty, facts, failure, note, table } from "../widgets.js";
 import { chart, edges, ICOUNT, IDLE, interpolate, OVERVIEW_HEIGHT, overview, TIME } from "./chart.js";
+import { taskAt, taskText } from "./tasks.js";
 
 /** The shortest view. An instruction takes at least a nanosecond. */
 const VIEW_NS_MIN = 20;
@@ -36,6 +37,14 @@ export class TimelineView {
   #dragged = null;
   /** @type {Interval | null} */
   #consoleIcounts = null;
+  /** @type {TaskLanes | null} */
+  #tasks = null;
+  #taskStatus = h("div");
+  #taskButton = h(
+    "button",
+    { click: () => this.#place.set({ tasks: this.#place.text("tasks") ? null : 1 }) },
+    "Processes",
+  );
   #place;
   #whole;
   #data;
@@ -54,6 +63,7 @@ export class TimelineView {
     place.context.signal.addEventListener("abort", () => resizing.disconnect());
     place.watch(["from", "to"], (signal) => this.#report(this.#showView(signal), signal));
     place.watch(["at"], (signal) => this.#report(this.#showMoment(signal), signal));
+    place.watch(["tasks"], (signal) => this.#showTasks(signal));
     place.watch(["after", "before"], () => {
       this.#toFlames.hidden = place.number("after") === null && place.number("before") === null;
       this.#draw();
@@ -64,6 +74,7 @@ export class TimelineView {
     /** @type {(text: string, name: string, click: () => void) => Element} */
     const button = (text, name, click) => h("button", { click, "aria-label": name, title: name }, text);
     const buttons = [
+      this.#place.context.session.is_replayer && this.#taskButton,
       button("−", "Zoom out", () => this.#zoom(3)),
       button("+", "Zoom in", () => this.#zoom(1 / 3)),
       button("All", "Show the whole recording", () => this.#setView([0, Infinity])),
@@ -82,6 +93,7 @@ export class TimelineView {
       [this.#summary, h("div.inline", null, buttons)],
       this.#whole.caveat && note(`${capitalized(this.#whole.caveat)}.`),
       this.#problem,
+      this.#taskStatus,
       h("div.body.timeline", null, this.#chart, this.#strip, legend, h("p.facts.minor", null, HELP)),
     );
   }
@@ -209,6 +221,27 @@ export class TimelineView {
     this.#draw();
   }
 
+  /**
+   * Fetches the lanes of tasks only on request, because they cost a replay.
+   * @param {AbortSignal} signal
+   */
+  #showTasks(signal) {
+    const isWanted = this.#place.text("tasks") !== null;
+    this.#taskButton.ariaPressed = String(isWanted);
+    /** @param {TaskLanes | null} tasks */
+    const render = (tasks) => {
+      this.#tasks = tasks;
+      this.#draw();
+      if (tasks?.tasks.length === 0) return note("The guest never starts a task.");
+      return tasks?.end
+        ? note(`There are too many switches, so the processes end at instruction ${grouped(tasks.end)}.`)
+        : null;
+    };
+    render(null);
+    const path = address(["recordings", this.#place.id, "tasks"]);
+    fill(this.#taskStatus, isWanted && asking(path, signal, { doing: "Following the processes", render }));
+  }
+
   #draw() {
     const width = this.#chart.clientWidth;
     if (edges(width)[1] <= edges(width)[0]) return;
@@ -216,6 +249,7 @@ export class TimelineView {
     const range = after === null && before === null ? null : this.#times([after ?? 0, before ?? this.#place.end]);
     const { parts, height } = chart({
       data: this.#data,
+      tasks: this.#tasks,
       view: this.#view,
       width,
       moment: this.#moment,
@@ -268,7 +302,11 @@ export class TimelineView {
     this.#chart.addEventListener("pointermove", (event) => {
       const [from, to] = this.#view;
       const ns = this.#timeAt(event, this.#view);
-      this.#pointer.textContent = `${guestTime(ns, (to - from) / 1000)} · instruction ${grouped(this.#icountAt(ns))}`;
+      const icount = this.#icountAt(ns);
+      const lanes = this.#tasks;
+      const running = lanes ? Object.keys(lanes.cpus).flatMap((cpu) => taskAt(lanes, cpu, icount) ?? []) : [];
+      const parts = [...running.map(taskText), guestTime(ns, (to - from) / 1000), `instruction ${grouped(icount)}`];
+      fill(this.#pointer, parts.join(" · "));
       if (!pressed || (!this.#dragged && Math.abs(event.clientX - pressed.clientX) < DRAG_PIXELS)) return;
       const start = this.#timeAt(pressed, this.#view);
       this.#dragged = [Math.min(start, ns), Math.max(start, ns)];
