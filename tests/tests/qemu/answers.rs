@@ -3,10 +3,12 @@
 mod cached;
 mod cpus;
 mod cross_check;
+mod dumps;
 mod idle;
 mod races;
 mod seeks;
 mod symbols;
+mod tasks;
 mod turns;
 mod unseen_writes;
 mod values;

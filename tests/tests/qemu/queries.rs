@@ -3,6 +3,7 @@
 mod bare_metal;
 mod linux;
 mod plugins;
+mod programs;
 mod syscalls;
 
 use heddle_tests::{CommandOutput, Embedded, run};
@@ -85,6 +86,15 @@ fn hits(output: CommandOutput) -> Vec<Value> {
 pub fn number(value: &Value) -> u64 {
     let hexadecimal = || u64::from_str_radix(value.as_str()?.strip_prefix("0x")?, 16).ok();
     value.as_u64().or_else(hexadecimal).unwrap_or_else(|| panic!("{value} is not a number"))
+}
+
+/// Runs gdb in `dir` with the arguments that `heddle dump` has printed. Returns its output and its errors.
+pub fn gdb_on_dump(dump: &Value, dir: &std::path::Path, commands: &[&str]) -> String {
+    let mut gdb = Command::new("gdb-multiarch");
+    gdb.current_dir(dir).args(["-nx", "-batch"]);
+    gdb.args(dump["gdb_arguments"].as_array().unwrap().iter().filter_map(Value::as_str));
+    let output = run(gdb.args(commands.iter().flat_map(|command| ["-ex", command])), b"");
+    output.out + &output.err
 }
 
 /// Returns the functions of the backtrace that `heddle state` has printed, innermost first.

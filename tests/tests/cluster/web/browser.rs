@@ -1,4 +1,4 @@
-//! Prepares findings on both emulators, and lets `tests/web/walk.mjs` look at them in Chromium.
+//! Prepares findings on both emulators, and lets the scripts in `tests/web` look at them in Chromium.
 
 use super::{Site, text};
 use heddle_tests::assembler::Assembler;
@@ -57,13 +57,42 @@ fn place_of_load(elf: &Path) -> String {
     run(tool("addr2line").arg("-e").arg(elf).arg(address), b"").expect(0).out.trim().into()
 }
 
+fn chromium() -> Option<std::path::PathBuf> {
+    let path = std::env::var_os("PATH").unwrap();
+    let found = std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.exists());
+    let found = found.filter(|_| root().join("target/web/installed").exists());
+    if found.is_none() {
+        skip("chromium or playwright-core is not installed");
+    }
+    found
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn browser_shows_tasks_and_values() {
+    let Some((chromium, _)) = chromium().zip(Assembler::new()) else { return };
+    let site = Site::start().await;
+    let elf = site.dir.path().join("tasks.elf");
+    std::fs::write(
+        site.dir.path().join("guest.ld"),
+        "SECTIONS { . = 0x80000000; .text : { *(.start) *(.text*) } }",
+    )
+    .unwrap();
+    let options =
+        "-g -O2 -nostdlib -march=rv64imac_zicsr -mabi=lp64 -mcmodel=medany -include riscv.h tasks.c -T";
+    let mut gcc = Command::new("riscv64-unknown-elf-gcc");
+    gcc.current_dir(root().join("tests/guests/answers")).args(options.split(' '));
+    run(gcc.arg(site.dir.path().join("guest.ld")).arg("-o").arg(&elf), b"").expect(0);
+    site.heddle(&format!("record builtin --name tasks --kernel {}", elf.display())).expect(0);
+    let given = json!({ "chromium": chromium, "url": site.url, "token": site.token("replayer") });
+    let mut node = Command::new("node");
+    node.env("HOME", site.dir.path()).arg(root().join("tests/web/tasks.mjs")).arg(given.to_string());
+    run(&mut node, b"").expect(0);
+    site.cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn browser_walks_from_the_overview_to_findings_and_recordings() {
-    let path = std::env::var_os("PATH").unwrap();
-    let chromium = std::env::split_paths(&path).map(|dir| dir.join("chromium")).find(|file| file.exists());
-    let Some(chromium) = chromium.filter(|_| root().join("target/web/installed").exists()) else {
-        return skip("chromium or playwright-core is not installed");
-    };
+    let Some(chromium) = chromium() else { return };
     let Some(assembler) = Assembler::new() else { return };
     let options = ["-g", "-Wl,-n,-Ttext=0x80000000,--no-relax,--build-id=none,--no-warn-rwx-segments"];
     let [old, new] = [("old.elf", 0x11), ("new.elf", 0x15)]

@@ -56,6 +56,25 @@ fn exception_frame_is_a_write() {
 }
 
 #[test]
+fn interrupt_frame_is_not_a_store_of_an_earlier_instruction() {
+    let Some(guest) = Guest::new(X86_64) else { return };
+    // The CPU pushes the stack pointer to the second word from the top.
+    let source = r#"__attribute__((aligned(16))) volatile long stack[256], ticks;
+        void on_fault(void) {}
+        void on_tick(void) { acknowledge_timer(); ticks++; }
+        void run(void) {
+            start_timer();
+            __asm__ volatile("mov %0, %%rsp" : : "r"(stack + 256));
+            while (ticks < 20) {}
+            finish();
+        }"#;
+    guest.write("main.c", source);
+    guest.record("main.c");
+    let write = guest.hits("writes stack+2032:8 --after run --first").remove(0);
+    assert!(write["text"] == "unseen source" && write["pc"].is_null(), "{write}");
+}
+
+#[test]
 fn dma_is_a_write_by_an_unseen_source() {
     // Has the device fw_cfg copy its signature.
     let source = r#"volatile unsigned signature[2] = {0, 5};

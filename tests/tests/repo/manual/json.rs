@@ -28,7 +28,7 @@ struct Row {
     text: String,
 }
 
-const TABLES: [Table; 14] = [
+const TABLES: [Table; 16] = [
     Table {
         title: "Recording",
         introduction: "`heddle get recordings` prints a list of these. `outcome` is `passed` or `failed`, if it is known. \
@@ -73,6 +73,18 @@ const TABLES: [Table; 14] = [
                        these are known. All but `debug` also add `backtrace`, a list of frames with the innermost first.",
         structs: &["proto/src/query/frame.rs Frame"],
         released: Some(("json-queries.txt", "query-calls.caller")),
+    },
+    Table {
+        title: "Task",
+        introduction: "`heddle state` and `heddle dump` print this as `task`.",
+        structs: &["proto/src/query/tasks.rs Task"],
+        released: None,
+    },
+    Table {
+        title: "Dump",
+        introduction: "`heddle dump` prints these keys.",
+        structs: &["cli/src/commands/inspect/dump.rs DumpView"],
+        released: None,
     },
     Table {
         title: "Profile",

@@ -1,0 +1,37 @@
+// A Linux program that prints its own addresses, and crashes in its library if its argument is 2.
+// With -DLIBRARY, this is that library. Each value of SALT gives other code at the same addresses.
+
+#ifdef LIBRARY
+int libentry_total, libentry_round, *libentry_place = &libentry_total;
+
+int add_entry(int *entry) {
+    if (libentry_round == 0) return 0;
+    return libentry_total += *entry;
+}
+#else
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+int add_entry(int *entry);
+extern int libentry_round, *libentry_place;
+int *chosen_entry;
+
+void choose(int *entry, int round) {
+    chosen_entry = round == 2 + SALT ? 0 : entry;
+}
+
+int main(int count, char **arguments) {
+    int round = atoi(arguments[1]);
+    printf("@run %d %p %p\n", getpid(), choose, &chosen_entry);
+    fflush(stdout);
+    libentry_round = round;
+    // The child writes to the library's variable without running the library's code.
+    if (round == 4 && fork() == 0) _exit(*libentry_place = 77);
+    wait(0);
+    choose(&round, round);
+    add_entry(chosen_entry);
+    return round;
+}
+#endif

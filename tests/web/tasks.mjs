@@ -1,0 +1,35 @@
+// Looks at the tasks and the values of tests/guests/answers/tasks.c, whose task N calls `work` with N.
+
+import assert from "node:assert/strict";
+import { withPage } from "./browser.mjs";
+
+const given = JSON.parse(process.argv[2]);
+
+await withPage(given.chromium, given.url, async (page) => {
+  const button = (name) => page.getByRole("button", { name, exact: true });
+  const card = (title) => page.locator(".card", { has: page.getByRole("heading", { name: title, exact: true }) });
+  await page.getByLabel("Token").fill(given.token);
+  await page.keyboard.press("Enter");
+  await button("Sign out").waitFor();
+  await page.goto(`${given.url}/#/recordings/tasks`);
+
+  await page.getByLabel("Name to search for").fill("work");
+  await page.getByLabel("Process or task").fill("workers[0]");
+  await button("Find hits").click();
+  await card("Search").getByText("20 hits").waitFor();
+  const values = await card("Search").locator(".values").allTextContents();
+  assert.deepEqual(values, Array(20).fill('task = "workers[0]"number = 1'));
+  await card("Search").locator("tbody button").nth(5).click();
+  await card("Moment").getByText("task workers[0]").waitFor();
+
+  // Zooming keeps the selected moment in view, which is just after a switch.
+  await button("Processes").click();
+  for (let step = 0; step < 4; step++) await button("Zoom in").click();
+  await page.locator("text.task").first().waitFor();
+  assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]"]);
+
+  await button("profile everything").click();
+  await card("Flame graph")
+    .getByTitle(/^\[workers\[1\]\] .*\(50/)
+    .waitFor();
+});
