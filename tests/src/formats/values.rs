@@ -77,17 +77,19 @@ pub(super) fn expression_seeds() -> Vec<Vec<u8>> {
 
 /// Describes a small `task_struct`, `int start_kernel(struct task_struct *task)` and the per-CPU `current_task`.
 fn btf() -> Vec<u8> {
-    let strings = "\0int\0char\0task_struct\0tgid\0comm\0next\0state\0RUNNING\0pid_t\0task\0start_kernel\0current_task\0.data..percpu\0";
+    let strings = "\0int\0char\0task_struct\0tgid\0comm\0next\0state\0RUNNING\0pid_t\0pid\0group_leader\0\
+                   task\0start_kernel\0current_task\0.data..percpu\0";
     let name = |name: &str| strings.find(&format!("\0{name}\0")).unwrap() as u32 + 1;
-    let types: [&[u32]; 13] = [
+    let types: [&[u32]; 14] = [
         &[name("int"), 1 << 24, 4, 1 << 24 | 32],
         &[name("char"), 1 << 24, 1, 8],
         &[0, 3 << 24, 0, 2, 1, 16],
         &[0, 6 << 24 | 1, 4, name("RUNNING"), 0],
         &[name("pid_t"), 8 << 24, 1],
         &[0, 0x85 << 24 | 1, 4, name("state"), 4, 3 << 24],
-        &[name("task_struct"), 4 << 24 | 4, 32],
+        &[name("task_struct"), 4 << 24 | 6, 48],
         &[name("tgid"), 5, 0, 0, 6, 32, name("comm"), 3, 64, name("next"), 8, 192],
+        &[name("group_leader"), 8, 256, name("pid"), 5, 320],
         &[0, 2 << 24, 7],
         &[0, 13 << 24 | 1, 1, name("task"), 8],
         &[name("start_kernel"), 12 << 24, 9],

@@ -39,6 +39,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("describe recording guest", EVERYONE, 0),
     ("events guest", EVERYONE, 0),
     ("state guest --at 1000", EVERYONE, 0),
+    ("dump guest --at 1000 --to {user}.core", EVERYONE, 0),
     ("debug guest --at 1000", EVERYONE, 0),
     ("ui --port 0", EVERYONE, 0),
     ("symbols guest", EVERYONE, 0),
