@@ -113,7 +113,7 @@ impl PageTable {
     pub fn translate(self, address: u64, read: ReadEntry) -> Option<u64> {
         let unused_bits = match self.architecture {
             // The top byte may be a tag.
-            Aarch64 => (address << 8) as i64 >> (8 + self.address_bits),
+            Aarch64 => (address << 8) as i64 >> (8 + self.address_bits).min(63),
             Riscv32 => (address >> 32) as i64,
             _ => address as i64 >> (self.address_bits - 1),
         };
@@ -223,7 +223,9 @@ mod tests {
 
     #[test]
     fn mappings_of_cyclic_tables_agree_with_translations() {
-        for (architecture, levels) in [(X86_64, 4), (X86_64, 5), (Aarch64, 4), (Riscv64, 3), (Riscv32, 2)] {
+        for (architecture, levels) in
+            [(X86_64, 4), (X86_64, 5), (Aarch64, 4), (Aarch64, 5), (Riscv64, 3), (Riscv32, 2)]
+        {
             // Each entry is a pseudo-random number that points into the same 256 KiB.
             let mask = if matches!(architecture, Riscv32 | Riscv64) { 0xffff } else { 0x3_ffff };
             let read = &mut |address: u64, _| Some(crate::code_pages::hash(&address.to_le_bytes()) & mask);
