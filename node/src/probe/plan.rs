@@ -48,7 +48,7 @@ struct Draft<'a> {
 
 impl Plan {
     /// Parses the expressions of `request` for the hits of `goal`. `line` is the source line that the goal stands for.
-    /// `is_variable` says that it searches the memory of a Linux program.
+    /// `is_variable` is set if `goal` watches a variable of a Linux program.
     /// Fails if an expression is invalid at every site. This call blocks.
     pub fn new(
         symbols: &Arc<GuestSymbols>,

@@ -181,6 +181,7 @@ impl RecordingQuery {
         let mut unanswered = VecDeque::from(spans.clone());
         let mut started = self.start(spans, self.target.clone(), wanted < u64::MAX);
         let mut has_fallen_back = false;
+        let task_request = self.asked.options.tasks.as_ref();
         let mut stitcher = Stitcher::default();
         let mut notes = HashSet::new();
         let mut last_hit = None;
@@ -211,14 +212,7 @@ impl RecordingQuery {
             while answer != Answer::Finished {
                 replays += usize::from(matches!(answer, Answer::Replayed(_)));
                 let forwarded = match answer {
-                    Answer::Output(json)
-                        if self
-                            .asked
-                            .options
-                            .tasks
-                            .as_ref()
-                            .is_some_and(|request| !request.only_switches) =>
-                    {
+                    Answer::Output(json) if task_request.is_some_and(|request| !request.only_switches) => {
                         tasks = Some(
                             serde_json::from_slice(&json)
                                 .map_err(|error| Status::data_loss(error.to_string()))?,
@@ -226,14 +220,7 @@ impl RecordingQuery {
                         None
                     }
                     Answer::SpanProfile(profile) => {
-                        if tasks.is_none()
-                            && self
-                                .asked
-                                .options
-                                .tasks
-                                .as_ref()
-                                .is_some_and(|request| request.process.is_some())
-                        {
+                        if tasks.is_none() && task_request.is_some_and(|request| request.process.is_some()) {
                             return Err(Status::unimplemented(
                                 "--process needs nodes of release 0.7.0 or later; upgrade them",
                             ));
