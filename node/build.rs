@@ -16,6 +16,7 @@ fn main() {
         "plugin",
         "src/observe",
         "../replay-engine/symbols/src/code_pages.rs",
+        "../proto/src/query/stack_rules.rs",
         "src/qemu/process/ring",
     ] {
         println!("cargo:rerun-if-changed={sources}");

@@ -54,6 +54,8 @@ mod observe {
     pub mod races;
     pub mod ranges;
     pub mod shadow;
+    #[path = "../../../proto/src/query/stack_rules.rs"]
+    pub mod stack_rules;
     pub mod summary;
     pub mod trap_log;
     pub mod words;

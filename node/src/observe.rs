@@ -20,6 +20,7 @@ mod words;
 
 use counts::SpanCounts;
 use heddle_proto::Verdict;
+use heddle_proto::query::stack_rules;
 use heddle_symbols::code_pages;
 use heddle_symbols::{Architecture, Backtrace, Cpu, Stack, Symbols};
 use instructions::{Exit, InstructionSet};

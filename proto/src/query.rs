@@ -6,6 +6,8 @@ mod memory;
 pub mod moment;
 pub mod profile;
 pub mod race;
+#[doc(hidden)]
+pub mod stack_rules;
 mod stitch;
 mod symbol_file;
 pub mod tasks;
@@ -13,7 +15,7 @@ pub mod values;
 
 pub use frame::{Frame, Hex};
 pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number, split_file, split_line};
-pub use stitch::{InvalidProfile, Link, SpanNode, SpanProfile, Stitcher};
+pub use stitch::{InvalidProfile, Link, SpanDetails, SpanNode, SpanProfile, Stitcher};
 pub use symbol_file::SymbolFile;
 
 use crate::{RecordingId, Verdict, v1};

@@ -115,6 +115,13 @@ impl Profiler {
         self.hits.push(machine, call??)
     }
 
+    /// Like [`Profiler::enter_next`] for the running hart. A call enters a program only once Linux has mapped its page.
+    fn enter_mapped(&mut self, machine: &Machine) -> Option<u64> {
+        let pc = machine.hart().pc;
+        let will_fault = self.job.programs.may_contain(pc) && machine.peek(pc, &mut [0]) == 0;
+        (!will_fault).then(|| self.enter_next(machine, machine.current_hart()))?
+    }
+
     /// Moves a cursor to the block of `function` that `call` describes. Returns `call` if it is a wanted one.
     #[inline(always)]
     fn enter(
@@ -261,11 +268,7 @@ impl Observer for Profiler {
 
     fn breakpoint(&mut self, machine: &Machine) -> Option<u64> {
         self.hits.arrive(machine);
-        let hart = machine.current_hart();
-        let pc = machine.hart().pc;
-        // The call enters a program once Linux has mapped its page.
-        let will_fault = self.job.programs.may_contain(pc) && machine.peek(pc, &mut [0]) == 0;
-        (!will_fault).then(|| self.enter_next(machine, hart))?
+        self.enter_mapped(machine)
     }
 
     fn blocks(&mut self, machine: &Machine, mut icount: u64, blocks: &[ExecutedBlock]) {
@@ -294,7 +297,12 @@ impl Observer for Profiler {
         }
     }
 
-    fn trap(&mut self, machine: &Machine, _: Trap) {
+    fn trap(&mut self, machine: &Machine, trap: Trap) {
+        // A span that ends before an interrupt completes the last call or return, so any other span must do the same.
+        let is_interrupt = trap.cause >> 63 != 0;
+        if self.job.is_profiled && is_interrupt {
+            self.enter_mapped(machine);
+        }
         self.harts[machine.current_hart()].0.trap();
         self.shifts.clear();
     }

@@ -1,8 +1,7 @@
 //! Follows the call stack of each CPU through its sequence of basic blocks, and counts instructions by stack.
 //!
-//! The tree needs neither registers nor memory. A call adds a function to the stack, a jump to another function
-//! replaces the innermost one, and a return goes to the nearest caller that contains the return address. If no caller
-//! does, the guest has switched threads, and the tree continues at the latest stack of that function.
+//! The tree needs neither registers nor memory: it applies the [rules](super::stack_rules) to each block's exit. If a
+//! return finds no caller, the guest has switched threads, and the tree continues at the latest stack of that function.
 //!
 //! If the guest's tasks are known, the tree receives each [`Switch`] instead, and keeps one stack for each task. A
 //! return without a caller then replaces the innermost function.
@@ -11,13 +10,17 @@ use super::counts::{FunctionId, Link, Node, SpanCounts};
 use super::hits::Window;
 use super::instructions::Exit;
 use super::job::NO_FUNCTION;
+use super::stack_rules::{DEPTH_MAX, History, Stacks, Step, Transfer};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
+use core::cell::Cell;
 
-/// The maximum depth of a stack. A deeper call starts a new stack.
-const DEPTH_MAX: u32 = 512;
-/// The maximum depth for code without symbols, in which `longjmp` and `exec` leave frames that nothing removes.
-const UNNAMED_DEPTH_MAX: u32 = 64;
+/// The maximum depth for code without symbols, in which `longjmp` leaves frames that nothing removes.
+const UNNAMED_DEPTH_MAX: u32 = 448;
+/// The same if the tasks are unknown, so that each `exec` leaves such frames too.
+const UNNAMED_DEPTH_MAX_WITHOUT_TASKS: u32 = 64;
+/// The maximum number of deferred transfers per task. Each starts a new subtree.
+const DEFERRALS_MAX: u32 = 2 * DEPTH_MAX;
 /// The number of nodes from which new stacks lose their callers.
 const NODES_MAX: usize = 2_000_000;
 /// The distance from the start of a retpoline thunk to the end of its call.
@@ -45,25 +48,24 @@ pub struct Cursor {
     pub exit: Exit,
     /// The function of the last block, or [`NO_FUNCTION`].
     pub function: u64,
-    /// The last switch, or else one to the CPU's own number.
-    switch: Switch,
+    /// The numbers from the last switch, or else the CPU's own number.
+    task: u32,
+    group: u32,
     node: u32,
-    /// The stack of the current task at that switch, if the task had stopped in another function. The CPU then still has to
-    /// leave some calls of the previous task.
-    resumed: u32,
     /// The exit of the block that a trap has interrupted.
     interrupted: Exit,
-    /// Whether the current function has called an address within itself, as a retpoline does.
-    has_inner_call: bool,
+    history: History,
+    /// The address after the last block.
+    block_end: u64,
     /// Whether code without a symbol, such as an entry of a PLT, has been called and has only jumped since.
     is_in_stub: bool,
     /// The address after the instruction that has entered the current function, or the retpoline.
     entered_from: u64,
     /// The previous value of `entered_from`, which applies again if the call was within a function.
     entered_before: u64,
-    /// The number of callers that may still be added above the roots. It is 0 after a switch of threads, because the
-    /// stack from the start of the span then no longer applies.
-    callers_left: u32,
+    /// The number of transfers that may still be deferred. It is 0 after a switch of threads, because the stack from the
+    /// start of the span then no longer applies.
+    deferrals_left: u32,
     is_at_power_on: bool,
 }
 
@@ -76,15 +78,16 @@ impl Cursor {
         Cursor {
             exit,
             function: NO_FUNCTION,
-            switch: Switch { icount: 0, task: cpu, group: cpu, is_fresh: false },
-            resumed: NO_NODE,
+            task: cpu,
+            group: cpu,
             is_in_stub: false,
             node: NO_NODE,
             interrupted,
-            has_inner_call: false,
+            history: History { may_be_in_retpoline: is_at_power_on.then_some(false), is_fresh: None },
+            block_end: 0,
             entered_from: 0,
             entered_before: 0,
-            callers_left: DEPTH_MAX,
+            deferrals_left: DEFERRALS_MAX,
             is_at_power_on,
         }
     }
@@ -99,14 +102,16 @@ impl Cursor {
     /// after the last block. Call this before [`CallTree::enter`].
     #[inline(always)]
     pub fn call_site(&mut self, end: u64) -> u64 {
+        self.block_end = end;
+        let is_in_retpoline = self.history.may_be_in_retpoline == Some(true);
         match self.exit {
             Exit::Trap | Exit::TrapReturn => {
                 self.entered_from = 0;
                 0
             }
             // A retpoline enters its target with a return.
-            Exit::Return if self.has_inner_call => self.entered_from,
-            Exit::Jump if self.has_inner_call => end,
+            Exit::Return if is_in_retpoline => self.entered_from,
+            Exit::Jump if is_in_retpoline => end,
             Exit::Jump if self.is_in_stub => self.entered_from,
             _ => {
                 self.entered_before = core::mem::replace(&mut self.entered_from, end);
@@ -122,9 +127,44 @@ impl Cursor {
         }
     }
 
-    /// Returns the CPU or its task, and its node, if it has run.
-    pub fn end(&self) -> Option<[u64; 2]> {
-        (self.node != NO_NODE).then_some([self.switch.task.into(), self.node.into()])
+    /// Returns the CPU or its task, its node and its encoded history, if it has run.
+    pub fn end(&self) -> Option<[u64; 3]> {
+        (self.node != NO_NODE).then_some([self.task.into(), self.node.into(), self.history.to_bits().into()])
+    }
+
+    /// Describes the passage to the block at `pc`, and updates the history. Returns `None` if the stack cannot change.
+    #[inline(always)]
+    fn transfer(&mut self, exit: Exit, pc: u64, function: u64) -> Option<Transfer> {
+        let is_named = function != NO_FUNCTION;
+        let is_entry = pc == function;
+        let is_kernel = pc >> 56 == 0xff;
+        let is_same = function == self.function;
+        let history = self.history;
+        let mut interrupted = Exit::Jump;
+        // KPTI's trampoline on aarch64 has no symbol, so only the distance shows that its call stays inside.
+        let is_near = || is_kernel && pc.wrapping_sub(self.block_end) <= THUNK_CALL_BYTES;
+        match exit {
+            Exit::Jump | Exit::Halt if is_same => return None,
+            Exit::Jump | Exit::Halt => {}
+            Exit::Call if is_same && !is_entry && (is_named || is_near()) => {
+                self.history.may_be_in_retpoline = Some(true);
+                if self.entered_from.wrapping_sub(function) <= THUNK_CALL_BYTES {
+                    self.entered_from = self.entered_before;
+                }
+                return None;
+            }
+            Exit::Call | Exit::Return => self.history.may_be_in_retpoline = Some(false),
+            Exit::Trap => {
+                self.history.may_be_in_retpoline = Some(false);
+                interrupted = core::mem::take(&mut self.interrupted);
+            }
+            // Linux on x86 serializes a CPU with an `iret` to the next instruction.
+            Exit::TrapReturn if is_same && is_kernel && pc == self.block_end => return None,
+            Exit::TrapReturn => {
+                self.history = History { may_be_in_retpoline: Some(true), is_fresh: Some(false) }
+            }
+        }
+        Some(Transfer { exit, interrupted, is_named, is_entry, is_kernel, history })
     }
 }
 
@@ -142,6 +182,8 @@ pub struct CallTree {
     latest: Vec<u32>,
     function_indices: BTreeMap<FunctionId, u32>,
     follows_tasks: bool,
+    /// The node for the interrupted function, if the span has started with a trap.
+    unknown_start: u32,
     /// The switches that the counted instructions have not reached, and the icount of the first.
     switches: VecDeque<Switch>,
     next_switch: u64,
@@ -157,10 +199,11 @@ impl CallTree {
             nodes: Vec::new(),
             details: Vec::new(),
             by_key: BTreeMap::new(),
-            cache: alloc::vec![NO_NODE; CACHE_ENTRIES],
+            cache: alloc::vec![0; CACHE_ENTRIES],
             latest: Vec::new(),
             function_indices: BTreeMap::new(),
             follows_tasks,
+            unknown_start: NO_NODE,
             switches: VecDeque::new(),
             next_switch: u64::MAX,
             suspended: BTreeMap::new(),
@@ -197,15 +240,15 @@ impl CallTree {
         let exit = core::mem::replace(&mut cursor.exit, Exit::Jump);
         if cursor.node == NO_NODE && exit == Exit::Trap {
             // The span starts with a trap, so only the previous span knows the interrupted function.
-            cursor.node = self.node(Link::Start(cursor.switch.task), FunctionId::new(NO_FUNCTION, 0), cursor);
+            cursor.node = self.node(Link::Start(cursor.task), FunctionId::new(NO_FUNCTION, 0), cursor);
+            self.unknown_start = cursor.node;
         }
         let is_call = match cursor.node {
             NO_NODE => {
-                cursor.node =
-                    self.node(Link::Start(cursor.switch.task), FunctionId::new(function, 0), cursor);
+                cursor.node = self.node(Link::Start(cursor.task), FunctionId::new(function, 0), cursor);
                 cursor.is_at_power_on && pc == function
             }
-            _ => self.follow(cursor, exit, pc, function),
+            _ => self.follow(cursor, exit, pc, function, icount),
         };
         cursor.is_in_stub = exit == Exit::Call && function == NO_FUNCTION;
         cursor.function = function;
@@ -225,91 +268,83 @@ impl CallTree {
         let switch = self.switches.pop_front().expect("`next_switch` belongs to a switch");
         self.next_switch = self.switches.front().map_or(u64::MAX, |next| next.icount);
         let function = self.nodes[cursor.node as usize].function;
-        self.suspended.insert(cursor.switch.task, *cursor);
+        self.suspended.insert(cursor.task, *cursor);
         let saved = self.suspended.remove(&switch.task);
-        cursor.switch = switch;
-        cursor.resumed = NO_NODE;
-        cursor.callers_left = saved.map_or(DEPTH_MAX, |saved| saved.callers_left);
+        cursor.task = switch.task;
+        cursor.group = switch.group;
+        cursor.history = History { may_be_in_retpoline: Some(false), is_fresh: Some(switch.is_fresh) };
+        cursor.deferrals_left = saved.map_or(DEFERRALS_MAX, |saved| saved.deferrals_left);
         match saved.map(|saved| saved.node) {
             _ if switch.is_fresh => self.start_stack(cursor, function),
             None => cursor.node = self.node(Link::Start(switch.task), function, cursor),
-            Some(node) if self.nodes[node as usize].function == function => cursor.node = node,
-            Some(node) => {
-                cursor.node = self.node(Link::Callee(node), function, cursor);
-                cursor.resumed = node;
-            }
+            Some(node) if self.nodes[node as usize].function.contains(cursor.function) => cursor.node = node,
+            // The task has stopped in another function, so the CPU still has to leave some calls of the previous task.
+            Some(node) => cursor.node = self.node(Link::Callee(node), function, cursor),
         }
     }
 
-    #[inline]
-    fn follow(&mut self, cursor: &mut Cursor, exit: Exit, pc: u64, function: u64) -> bool {
-        let is_entry = pc == function;
-        let is_same = function == cursor.function;
-        if is_same && matches!(exit, Exit::Jump | Exit::Halt) {
+    #[inline(always)]
+    fn follow(&mut self, cursor: &mut Cursor, exit: Exit, pc: u64, function: u64, icount: u64) -> bool {
+        let Some(transfer) = cursor.transfer(exit, pc, function) else { return false };
+        let needs_history = exit == Exit::Return && transfer.history.may_be_in_retpoline.is_none();
+        let known = KnownStacks { tree: self, target: function, is_guess: Cell::new(needs_history) };
+        let step = transfer.step(&known, cursor.node);
+        let is_call = transfer.is_call(step);
+        let target = FunctionId::new(function, if exit == Exit::Return { 0 } else { pc });
+        // The trap has interrupted a call instead. With tasks, the history must not depend on what this span has seen.
+        if exit == Exit::TrapReturn && matches!(step, Step::Call(_)) && !self.follows_tasks {
+            cursor.history.may_be_in_retpoline = Some(false);
+        }
+        if known.is_guess.get() && self.defer(cursor, transfer, step, target) {
+            // The whole stack decides whether this is a call, so the node counts the transfer in any case.
+            self.nodes[cursor.node as usize].calls += u64::from(!is_call && self.window.contains(icount));
+            return is_call;
+        }
+        match step {
+            Step::Continue(node) => cursor.node = node,
+            Step::Call(node) => self.call(cursor, node, Link::Callee(node), target),
+            Step::Interrupt(node, exit) => self.call(cursor, node, Link::Handler(node, exit), target),
+            Step::Replace(node) => self.replace(cursor, node, target),
+            Step::Start => self.start_stack(cursor, target),
+            Step::Lost(node) if self.follows_tasks => {
+                self.replace(cursor, node, FunctionId::new(function, 0))
+            }
+            Step::Lost(_) => self.switch_thread(cursor, FunctionId::new(function, 0)),
+        }
+        is_call
+    }
+
+    /// Leaves a transfer to the coordinator, which knows the whole stack. Returns false if `guess` should apply instead.
+    #[cold]
+    fn defer(&mut self, cursor: &mut Cursor, transfer: Transfer, guess: Step, target: FunctionId) -> bool {
+        let is_lost = matches!(guess, Step::Lost(_));
+        let is_at_root = self.caller(cursor.node).is_none();
+        // The link of a handler already has its transfer. Only this span knows where a thread has last stopped.
+        let is_thread = is_lost && !is_at_root && !self.follows_tasks && transfer.exit == Exit::Return;
+        if transfer.exit == Exit::Trap || (is_thread && self.function_indices.contains_key(&target)) {
             return false;
         }
-        // A retpoline may jump to a return thunk, and a span can start in either.
-        let may_be_retpoline =
-            cursor.has_inner_call || (cursor.switch.icount == 0 && self.is_first_function(cursor.node));
-        // KPTI's trampoline on aarch64 has no symbol, and enters the kernel as a retpoline does.
-        let may_be_trampoline = cursor.function == NO_FUNCTION && pc >> 56 == 0xff;
-        let exit = if may_be_trampoline && cursor.has_inner_call && exit == Exit::Return && !is_same {
-            cursor.has_inner_call = false;
-            Exit::Jump
-        } else {
-            exit
-        };
-        let is_near = may_be_trampoline && pc.wrapping_sub(cursor.entered_from) <= THUNK_CALL_BYTES;
-        cursor.has_inner_call &= exit == Exit::Jump;
-        match exit {
-            // A call within a function only gets the pc, or is part of a retpoline.
-            Exit::Call if is_same && !is_entry && (function != NO_FUNCTION || is_near) => {
-                cursor.has_inner_call = true;
-                if cursor.entered_from.wrapping_sub(function) <= THUNK_CALL_BYTES {
-                    cursor.entered_from = cursor.entered_before;
-                }
-                return false;
-            }
-            Exit::Call => self.call(cursor, Link::Callee(cursor.node), FunctionId::new(function, pc)),
-            Exit::Trap => {
-                let interrupted = core::mem::replace(&mut cursor.interrupted, Exit::Jump);
-                // A trap directly after the return from a handler interrupts the code that this handler had interrupted.
-                let earlier =
-                    (interrupted == Exit::TrapReturn).then(|| self.innermost_handler(cursor.node)).flatten();
-                let (node, exit) = earlier.unwrap_or((cursor.node, interrupted));
-                self.call(cursor, Link::Handler(node, exit), FunctionId::new(function, pc));
-            }
-            // Assembly code may have a label directly after a call. Only Linux's kernel starts its tasks in this way.
-            Exit::Return if is_entry && !may_be_retpoline && self.follows_tasks && pc >> 56 != 0xff => {
-                if let Link::Callee(caller) = self.nodes[cursor.node as usize].link {
-                    cursor.node = caller;
-                }
-                self.replace(cursor, FunctionId::new(function, pc));
-            }
-            // A scheduler starts a thread by returning to its first function.
-            Exit::Return if is_entry && !may_be_retpoline => {
-                self.start_stack(cursor, FunctionId::new(function, pc))
-            }
-            Exit::TrapReturn if let Some(handler) = self.innermost_handler(cursor.node) => {
-                return self.resume(cursor, handler, pc, function);
-            }
-            Exit::Return | Exit::TrapReturn if !is_entry => {
-                self.return_to(cursor, function);
-                return false;
-            }
-            Exit::Jump | Exit::Halt | Exit::Return | Exit::TrapReturn => {
-                self.replace(cursor, FunctionId::new(function, pc));
-                return is_entry;
-            }
+        // Other guesses are mostly right, so they must leave enough for returning through all earlier callers.
+        let is_needed = is_at_root || (is_lost && transfer.exit == Exit::TrapReturn);
+        let has_plenty = cursor.deferrals_left > DEPTH_MAX && self.nodes.len() < NODES_MAX / 2;
+        if cursor.deferrals_left == 0 || !(is_needed || has_plenty) {
+            return false;
         }
+        cursor.deferrals_left -= 1;
+        cursor.node = self.node(Link::Deferred(cursor.node, transfer.to_bits()), target, cursor);
         true
     }
 
     #[inline]
-    fn call(&mut self, cursor: &mut Cursor, link: Link, function: FunctionId) {
-        let (depth, index) = self.details[cursor.node as usize];
-        self.latest[index as usize] = cursor.node;
-        if depth < if function.is_named { DEPTH_MAX } else { UNNAMED_DEPTH_MAX } {
+    fn call(&mut self, cursor: &mut Cursor, caller: u32, link: Link, function: FunctionId) {
+        let (depth, index) = self.details[caller as usize];
+        self.latest[index as usize] = caller;
+        let depth_max = match (function.is_named, self.follows_tasks) {
+            (true, _) => DEPTH_MAX,
+            (false, true) => UNNAMED_DEPTH_MAX,
+            (false, false) => UNNAMED_DEPTH_MAX_WITHOUT_TASKS,
+        };
+        if depth < depth_max {
             cursor.node = self.node(link, function, cursor);
         } else {
             self.start_stack(cursor, function);
@@ -318,13 +353,13 @@ impl CallTree {
 
     fn start_stack(&mut self, cursor: &mut Cursor, function: FunctionId) {
         cursor.node =
-            self.node(Link::Root(if self.follows_tasks { cursor.switch.group } else { 0 }), function, cursor);
-        cursor.callers_left = 0;
+            self.node(Link::Root(if self.follows_tasks { cursor.group } else { 0 }), function, cursor);
+        cursor.deferrals_left = 0;
     }
 
-    fn replace(&mut self, cursor: &mut Cursor, function: FunctionId) {
-        let link = match self.nodes[cursor.node as usize].link {
-            Link::Start(_) | Link::Caller(_) => Link::Sibling(cursor.node),
+    fn replace(&mut self, cursor: &mut Cursor, node: u32, function: FunctionId) {
+        let link = match self.nodes[node as usize].link {
+            Link::Start(_) | Link::Deferred(..) => Link::Sibling(node),
             link => link,
         };
         cursor.node = self.node(link, function, cursor);
@@ -338,80 +373,10 @@ impl CallTree {
         }
     }
 
-    /// Returns whether the span has started in this node's function, or in one that has jumped to it.
-    #[inline]
-    fn is_first_function(&self, node: u32) -> bool {
-        let link = |node: u32| self.nodes[node as usize].link;
-        matches!(link(node), Link::Start(_))
-            || matches!(link(node), Link::Sibling(first) if matches!(link(first), Link::Start(_)))
-    }
-
-    /// Returns the interrupted node of the innermost trap handler, and the exit of its last block.
-    fn innermost_handler(&self, node: u32) -> Option<(u32, Exit)> {
-        core::iter::successors(Some(node), |node| self.caller(*node)).find_map(|node| {
-            match self.nodes[node as usize].link {
-                Link::Handler(interrupted, exit) => Some((interrupted, exit)),
-                _ => None,
-            }
-        })
-    }
-
-    /// Returns from a trap handler, and completes the call or return that the trap has interrupted.
-    fn resume(&mut self, cursor: &mut Cursor, (node, exit): (u32, Exit), pc: u64, function: u64) -> bool {
-        let interrupted = self.nodes[node as usize].function;
-        cursor.node = node;
-        cursor.function = if interrupted.is_named { interrupted.address } else { NO_FUNCTION };
-        // A scheduler starts a task by returning to its first function. The task may reuse the memory of an earlier one.
-        let is_first = core::mem::take(&mut cursor.switch.is_fresh);
-        if self.follows_tasks && pc == function && exit != Exit::Call && !interrupted.contains(function) {
-            let root = core::iter::successors(Some(node), |node| self.caller(*node)).last().unwrap_or(node);
-            if is_first || self.nodes[root as usize].function.contains(function) {
-                self.start_stack(cursor, FunctionId::new(function, pc));
-                return true;
-            }
-        }
-        let is_plausible = pc == function || function == NO_FUNCTION || interrupted.contains(function);
-        if is_plausible || matches!(exit, Exit::Return | Exit::TrapReturn) {
-            // The trap may have interrupted a retpoline.
-            cursor.has_inner_call = true;
-            return self.follow(cursor, exit, pc, function);
-        }
-        self.switch_thread(cursor, function);
-        false
-    }
-
-    #[inline]
-    fn return_to(&mut self, cursor: &mut Cursor, function: u64) {
-        let first = self.caller(cursor.node);
-        let is_target = |node: &u32| self.nodes[*node as usize].function.contains(function);
-        if let Some(caller) = first.filter(is_target) {
-            cursor.node = caller;
-        } else if first.is_none() && cursor.callers_left > 0 {
-            self.return_to_earlier_span(cursor, function);
-        } else if function != cursor.function {
-            match core::iter::successors(first, |node| self.caller(*node)).find(is_target) {
-                Some(caller) => cursor.node = caller,
-                None if self.follows_tasks && cursor.callers_left > 0 && first != Some(cursor.resumed) => {
-                    self.return_to_earlier_span(cursor, function)
-                }
-                None => self.switch_thread(cursor, function),
-            }
-        }
-    }
-
-    fn return_to_earlier_span(&mut self, cursor: &mut Cursor, function: u64) {
-        cursor.callers_left -= 1;
-        cursor.node = self.node(Link::Caller(cursor.node), FunctionId::new(function, 0), cursor);
-    }
-
-    fn switch_thread(&mut self, cursor: &mut Cursor, function: u64) {
-        let function = FunctionId::new(function, 0);
-        if self.follows_tasks {
-            return self.replace(cursor, function);
-        }
+    fn switch_thread(&mut self, cursor: &mut Cursor, function: FunctionId) {
         let latest = self.function_indices.get(&function).map(|index| self.latest[*index as usize]);
         cursor.node = latest.unwrap_or_else(|| self.node(Link::Resumed, function, cursor));
-        cursor.callers_left = 0;
+        cursor.deferrals_left = 0;
     }
 
     /// Returns the node with this link and function, and creates it if necessary.
@@ -425,8 +390,7 @@ impl CallTree {
             .get(self.cache[slot] as usize)
             .is_none_or(|node| (node.link, node.function) != (link, function))
         {
-            let without_callers =
-                if self.follows_tasks { Link::Root(cursor.switch.group) } else { Link::Resumed };
+            let without_callers = if self.follows_tasks { Link::Root(cursor.group) } else { Link::Resumed };
             self.cache[slot] = self.find_or_create(link, function, without_callers);
         }
         self.cache[slot]
@@ -450,6 +414,50 @@ impl CallTree {
         self.details.push((depth, index));
         self.by_key.insert((link, function), node);
         node
+    }
+}
+
+/// The parts of the stacks that one span has seen.
+struct KnownStacks<'a> {
+    tree: &'a CallTree,
+    /// The function of the transfer's target.
+    target: u64,
+    /// Whether the rules have asked for something that only an earlier span knows.
+    is_guess: Cell<bool>,
+}
+
+impl Stacks for KnownStacks<'_> {
+    #[inline(always)]
+    fn follows_tasks(&self) -> bool {
+        self.tree.follows_tasks
+    }
+
+    #[inline(always)]
+    fn caller(&self, stack: u32) -> Option<u32> {
+        match self.tree.nodes[stack as usize].link {
+            Link::Callee(caller) => return Some(caller),
+            Link::Start(_) | Link::Sibling(_) | Link::Deferred(..) | Link::Handler(_, Exit::TrapReturn) => {
+                self.is_guess.set(true)
+            }
+            Link::Handler(..) | Link::Resumed | Link::Root(_) => {}
+        }
+        self.tree.caller(stack)
+    }
+
+    fn interrupted(&self, stack: u32) -> Option<Exit> {
+        if let Link::Handler(_, exit) = self.tree.nodes[stack as usize].link { Some(exit) } else { None }
+    }
+
+    fn is_named(&self, stack: u32) -> bool {
+        self.tree.nodes[stack as usize].function.is_named
+    }
+
+    #[inline(always)]
+    fn has_target(&self, stack: u32) -> bool {
+        if stack == self.tree.unknown_start {
+            self.is_guess.set(true);
+        }
+        self.tree.nodes[stack as usize].function.contains(self.target)
     }
 }
 

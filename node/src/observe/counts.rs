@@ -2,6 +2,7 @@
 
 use super::instructions::Exit;
 use super::job::NO_FUNCTION;
+use super::stack_rules::Transfer;
 use super::words::{split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
@@ -17,12 +18,25 @@ pub enum Link {
     Handler(u32, Exit),
     /// A function that has replaced this root.
     Sibling(u32),
-    /// A caller of this root.
-    Caller(u32),
+    /// The result of an encoded [`Transfer`] from the node, which depends on the stack at the start of the span.
+    Deferred(u32, u16),
     /// A function of another thread.
     Resumed,
     /// The first function of a new stack, which belongs to this CPU or task, or to a task with the same name.
     Root(u32),
+}
+
+impl Link {
+    /// Returns the transfer that the rules must apply when the spans are joined.
+    pub fn transfer(self) -> Option<Transfer> {
+        match self {
+            Link::Handler(_, interrupted) => {
+                Some(Transfer { exit: Exit::Trap, interrupted, ..Transfer::default() })
+            }
+            Link::Deferred(_, bits) => Some(Transfer::from_bits(bits)),
+            _ => None,
+        }
+    }
 }
 
 /// The innermost function of a stack.
@@ -77,8 +91,8 @@ pub struct Executed {
 pub struct SpanCounts {
     /// The call tree.
     pub nodes: Vec<Node>,
-    /// The CPUs and tasks that have run, each with its node at the end of the span.
-    pub ends: Vec<[u64; 2]>,
+    /// The CPUs and tasks that have run, each with its node and its encoded history at the end of the span.
+    pub ends: Vec<[u64; 3]>,
     /// The executed code. The ranges may overlap.
     pub executed: Vec<Executed>,
     /// The guest's time in nanoseconds, including `idle_ns`.
@@ -100,14 +114,15 @@ impl SpanCounts {
         for Node { link, function, instructions, calls } in &self.nodes {
             let (kind, other) = match *link {
                 Link::Start(cpu) => (0, cpu),
-                Link::Callee(node) | Link::Handler(node, _) => (1, node),
+                Link::Callee(node) => (1, node),
                 Link::Sibling(node) => (2, node),
-                Link::Caller(node) => (3, node),
+                Link::Deferred(node, _) => (3, node),
                 Link::Resumed => (4, 0),
                 Link::Root(task) => (5, task),
+                Link::Handler(node, _) => (6, node),
             };
             words.extend([
-                kind,
+                kind | u64::from(link.transfer().map_or(0, Transfer::to_bits)) << 8,
                 other.into(),
                 function.address,
                 function.is_named.into(),
@@ -118,7 +133,7 @@ impl SpanCounts {
         to_bytes(&words)
     }
 
-    /// Decodes the result of [`SpanCounts::encode`]. Handlers become callees.
+    /// Decodes the result of [`SpanCounts::encode`].
     pub fn decode(bytes: &[u8]) -> Option<SpanCounts> {
         let words = to_words(bytes);
         let (&[guest_ns, idle_ns], mut rest) = words.split_first_chunk()?;
@@ -127,9 +142,18 @@ impl SpanCounts {
             |&[start, end, count, first_icount]: &[u64; 4]| Executed { start, end, count, first_icount };
         let executed = split_list(&mut rest)?.iter().map(code).collect();
         let node = |&[kind, other, address, is_named, instructions, calls]: &[u64; 6]| {
-            let links =
-                [Link::Start, Link::Callee, Link::Sibling, Link::Caller, |_| Link::Resumed, Link::Root];
-            let link = links.get(kind as usize)?(other as u32);
+            let other = other as u32;
+            let transfer = (kind >> 8) as u16;
+            let link = match kind as u8 {
+                0 => Link::Start(other),
+                1 => Link::Callee(other),
+                2 => Link::Sibling(other),
+                3 => Link::Deferred(other, transfer),
+                4 => Link::Resumed,
+                5 => Link::Root(other),
+                6 => Link::Handler(other, Transfer::from_bits(transfer).interrupted),
+                _ => return None,
+            };
             let function = FunctionId { address, is_named: is_named != 0 };
             Some(Node { link, function, instructions, calls })
         };

@@ -1,22 +1,6 @@
 //! Recognizes the instructions that change the call stack or wait for an interrupt.
 
-/// The way in which execution leaves a basic block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Exit {
-    /// A jump, or the next instruction.
-    #[default]
-    Jump,
-    /// A call.
-    Call,
-    /// A return from a function.
-    Return,
-    /// An interrupt, an exception or a system call.
-    Trap,
-    /// A return from a trap handler.
-    TrapReturn,
-    /// An instruction that waits for an interrupt.
-    Halt,
-}
+pub use super::stack_rules::Exit;
 
 /// The instructions that an emulator can execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

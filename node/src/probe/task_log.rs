@@ -62,11 +62,14 @@ impl TaskLog {
     /// Examines the guest at one of [`Tasks::switches`].
     pub(super) fn observe(&mut self, hit: &RawHit, guest: &mut dyn Guest) -> Option<Switch> {
         (matches!(hit.kind, Kind::Point | Kind::Write) && !self.is_full()).then_some(())?;
-        let NextTask { task, is_fresh } =
+        let NextTask { mut task, is_fresh } =
             self.kernel.next(hit.pc, hit.address, guest).unwrap_or_else(|_| {
                 self.has_gaps = true;
                 Some(NextTask { task: Task::default(), is_fresh: false })
             })?;
+        if task.address.0 == 0 {
+            task.tid = Some(hit.cpu.into());
+        }
         let name = task.label().to_string();
         let task = self.index(task);
         let switch = TaskSwitch { icount: hit.icount + 1, cpu: hit.cpu.into(), task };

@@ -11,8 +11,9 @@ use crate::probe::Probe;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::profile::{Function, LineCount, Profile};
+use heddle_proto::query::stack_rules::Transfer;
 use heddle_proto::query::tasks::{SpanTasks, TaskRequest};
-use heddle_proto::query::{Coverage, Hex, Link, SpanNode, SpanProfile, Stitcher};
+use heddle_proto::query::{Coverage, Hex, Link, SpanDetails, SpanNode, SpanProfile, Stitcher};
 use heddle_proto::{Verdict, v1};
 use heddle_symbols::{Statement, Symbols};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,16 +22,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 pub(super) struct Profiled {
     pub verdict: Verdict,
     pub profile: SpanProfile,
-    pub tasks: Option<SpanTasks>,
+    pub details: SpanDetails,
     pub notes: Vec<String>,
 }
 
 /// Profiles a whole recording in this process, as one span.
 pub async fn whole(recording: &Recording, coverage: Coverage, control: Control) -> Result<Profile> {
     let mut stitcher = Stitcher::default();
-    stitcher.add(
-        span(recording, v1::SpanBounds::default(), Window::ALL, coverage, None, control).await?.profile,
-    )?;
+    let profiled = span(recording, v1::SpanBounds::default(), Window::ALL, coverage, None, control).await?;
+    stitcher.add_with_details(profiled.profile, &profiled.details)?;
     Ok(stitcher.finish())
 }
 
@@ -62,12 +62,7 @@ pub(super) async fn span(
     if log.as_ref().is_some_and(|log| log.has_gaps) {
         notes.push("some tasks cannot be read, so their instructions belong to no task".into());
     }
-    let mut tasks = log.map(|log| log.finish()).transpose()?;
-    for (node, index) in observed.counts.nodes.iter().zip(0..) {
-        if let (counts::Link::Root(task), Some(tasks)) = (node.link, &mut tasks) {
-            tasks.roots.insert(index, task);
-        }
-    }
+    let details = details(&observed.counts, log.map(|log| log.finish()).transpose()?);
     let describing = tokio::task::spawn_blocking(move || {
         let mut builder = Builder::new(&symbols.table);
         builder.add_counts(&observed.counts);
@@ -77,9 +72,25 @@ pub(super) async fn span(
         if lists_all {
             builder.add_all_lines();
         }
-        Profiled { verdict: observed.verdict, profile: builder.profile, tasks, notes }
+        Profiled { verdict: observed.verdict, profile: builder.profile, details, notes }
     });
     Ok(describing.await?)
+}
+
+fn details(counts: &SpanCounts, tasks: Option<SpanTasks>) -> SpanDetails {
+    let mut details = SpanDetails::default();
+    details.tasks = tasks;
+    for (node, index) in counts.nodes.iter().zip(0..) {
+        if let (counts::Link::Root(task), Some(tasks)) = (node.link, &mut details.tasks) {
+            tasks.roots.insert(index, task);
+        }
+        details
+            .transfers
+            .extend(node.link.transfer().map(|transfer| (index, (transfer.to_bits(), node.calls))));
+    }
+    details.histories =
+        counts.ends.iter().map(|[number, _, history]| (*number as u32, *history as u8)).collect();
+    details
 }
 
 struct Builder<'a> {
@@ -105,7 +116,11 @@ impl Builder<'_> {
                 counts::Link::Start(cpu) => Link::Start(cpu),
                 counts::Link::Callee(caller) | counts::Link::Handler(caller, _) => Link::Callee(caller),
                 counts::Link::Sibling(other) => Link::Sibling(other),
-                counts::Link::Caller(callee) => Link::Caller(callee),
+                // These two approximate the transfer, for a coordinator or a client that asks for no details.
+                counts::Link::Deferred(other, bits) if Transfer::from_bits(bits).is_entry => {
+                    Link::Sibling(other)
+                }
+                counts::Link::Deferred(callee, _) => Link::Caller(callee),
                 counts::Link::Resumed => Link::Resumed,
                 counts::Link::Root(_) => Link::Root,
             };
@@ -114,7 +129,7 @@ impl Builder<'_> {
                 link,
                 function,
                 instructions: node.instructions,
-                calls: node.calls,
+                calls: if matches!(link, Link::Caller(_)) { 0 } else { node.calls },
             });
         }
         for code in counts.executed.iter().filter(|code| code.end > code.start) {
@@ -124,7 +139,7 @@ impl Builder<'_> {
                 *first = Some(first.map_or(code.first_icount, |first| first.min(code.first_icount)));
             }
         }
-        self.profile.ends = counts.ends.iter().map(|[cpu, node]| (*cpu as u32, *node as u32)).collect();
+        self.profile.ends = counts.ends.iter().map(|[cpu, node, _]| (*cpu as u32, *node as u32)).collect();
         self.profile.guest_ns = counts.guest_ns;
         self.profile.idle_ns = counts.idle_ns;
     }
@@ -216,3 +231,6 @@ impl Builder<'_> {
         self.files[path]
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -59,11 +59,14 @@ async fn compute(asked: &SpanQuestion<'_>, control: Control) -> Result<Answers> 
         Question::Profile(coverage) => {
             let before = target.before_icount.unwrap_or(u64::MAX);
             let window = Window { from: target.from_icount, before, ..Window::ALL };
-            let profile::Profiled { verdict, profile, tasks, notes } =
+            let profile::Profiled { verdict, profile, details, notes } =
                 profile::span(recording, bounds, window, *coverage, options.tasks.as_ref(), control).await?;
             let results = [
                 Some(Answer::Replayed(verdict.into())),
-                tasks.as_ref().map(Answer::json),
+                options.tasks.as_ref().and_then(|request| match request.only_switches {
+                    true => details.tasks.as_ref().map(Answer::json),
+                    false => Some(Answer::json(&details)),
+                }),
                 Some(Answer::SpanProfile(profile.into())),
             ];
             results.into_iter().flatten().chain(notes.into_iter().map(Answer::Note)).collect()

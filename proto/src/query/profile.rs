@@ -37,18 +37,15 @@ pub struct Function {
 }
 
 impl Function {
+    /// The entry for code without a symbol whose entry point was not seen.
+    pub(super) const UNKNOWN: Function =
+        Function { address: Hex(0), name: None, file: None, line: None, first_icount: None };
     /// The address of the entries that stand for tasks.
     const TASK: Hex = Hex(u64::MAX);
 
     /// Returns the entry at the root of the stacks of all tasks with this name.
     pub(super) fn of_task(name: &str) -> Function {
-        Function {
-            address: Function::TASK,
-            name: Some(format!("[{name}]")),
-            file: None,
-            line: None,
-            first_icount: None,
-        }
+        Function { address: Function::TASK, name: Some(format!("[{name}]")), ..Function::UNKNOWN }
     }
 
     /// Returns the name of the tasks, if this entry is the root of their stacks instead of a function.
@@ -153,6 +150,17 @@ impl Profile {
         std::iter::successors(self.stacks.get(index), |stack| self.stacks.get(stack.caller? as usize))
     }
 
+    /// Returns the instructions of each stack together with those of its callees.
+    pub fn totals(&self) -> Vec<u64> {
+        let mut totals = Vec::from_iter(self.stacks.iter().map(|stack| stack.instructions));
+        for (index, stack) in self.stacks.iter().enumerate().rev() {
+            if let Some(caller) = stack.caller {
+                totals[caller as usize] += totals[index];
+            }
+        }
+        totals
+    }
+
     /// Returns the cost of each function that has run, the most expensive first.
     pub fn costs(&self) -> Vec<FunctionCost> {
         let mut costs = vec![];
@@ -166,8 +174,8 @@ impl Profile {
             })
         };
         let rows: Vec<usize> = self.functions.iter().map(&mut row_of).collect();
-        let mut totals: Vec<u64> = self.stacks.iter().map(|stack| stack.instructions).collect();
-        for (index, stack) in self.stacks.iter().enumerate().rev() {
+        let totals = self.totals();
+        for (index, stack) in self.stacks.iter().enumerate() {
             if self.functions[stack.function as usize].task().is_some() {
                 continue;
             }
@@ -178,9 +186,6 @@ impl Profile {
             if !self.path(index).skip(1).any(|caller| rows[caller.function as usize] == row) {
                 costs[row].total_instructions += totals[index];
             }
-            if let Some(caller) = stack.caller {
-                totals[caller as usize] += totals[index];
-            }
         }
         costs.retain(|cost| cost.total_instructions > 0 || cost.calls > 0);
         costs.sort_by(|a, b| b.instructions.cmp(&a.instructions).then_with(|| a.function.cmp(&b.function)));
@@ -189,18 +194,11 @@ impl Profile {
 
     /// Returns the cost of each task that has run, the most expensive first.
     pub fn task_costs(&self) -> Vec<TaskCost> {
-        let mut totals = Vec::from_iter(self.stacks.iter().map(|stack| stack.instructions));
-        let mut costs = vec![];
-        for (index, stack) in self.stacks.iter().enumerate().rev() {
-            let instructions = totals[index];
-            match (stack.caller, self.functions[stack.function as usize].task()) {
-                (Some(caller), _) => totals[caller as usize] += instructions,
-                (None, Some(task)) if instructions > 0 => {
-                    costs.push(TaskCost { task: task.into(), instructions })
-                }
-                (None, _) => {}
-            }
-        }
+        let cost = |(stack, instructions): (&Stack, u64)| {
+            let task = self.functions[stack.function as usize].task().filter(|_| instructions > 0)?;
+            Some(TaskCost { task: task.into(), instructions })
+        };
+        let mut costs = Vec::from_iter(self.stacks.iter().zip(self.totals()).filter_map(cost));
         costs.sort_by(|a, b| b.instructions.cmp(&a.instructions).then_with(|| a.task.cmp(&b.task)));
         costs
     }

@@ -6,12 +6,10 @@
 
 use super::Hex;
 use super::profile::{Function, LineCount, Profile, Stack};
+use super::stack_rules::{DEPTH_MAX, Exit, History, Stacks, Step, Transfer};
 use super::tasks::{FIRST_TASK, SpanTasks, Task, TaskSwitch};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
-
-/// The maximum depth of a stack. A deeper call starts a new stack.
-const DEPTH_MAX: u32 = 512;
+use std::collections::{BTreeMap, HashMap};
 
 /// The relation of a node in a span's call tree to an earlier node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +60,19 @@ pub struct SpanProfile {
     pub idle_ns: u64,
 }
 
+/// The facts about a span that [`SpanProfile`] has no room for. A node sends them before that profile, as JSON in
+/// [`Answer::Output`](super::Answer::Output), if the query has a [`TaskRequest`](super::tasks::TaskRequest).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SpanDetails {
+    /// The tasks, if the guest has any that Heddle knows.
+    pub tasks: Option<SpanTasks>,
+    /// For each node whose link is only approximate, the encoded [`Transfer`] from the linked node and its count.
+    pub transfers: BTreeMap<u32, (u16, u64)>,
+    /// The encoded [`History`] of each CPU and task at the end of the span.
+    pub histories: BTreeMap<u32, u8>,
+}
+
 /// The error for a [`SpanProfile`] with an index that is out of range.
 #[derive(Debug, thiserror::Error)]
 #[error("the profile of a span refers to a function, file or node that it does not have")]
@@ -73,17 +84,37 @@ pub struct Stitcher {
     profile: Profile,
     functions: HashMap<(Hex, bool), u32>,
     stacks: HashMap<(Option<u32>, u32), u32>,
-    depths: Vec<u32>,
-    /// The stack at which each thread has last stopped.
-    ends: HashMap<Thread, u32>,
+    frames: Vec<Frame>,
+    /// The index of each frame by its origin and its function.
+    frame_indices: HashMap<(Origin, u32), u32>,
+    /// The frame in which each thread has last stopped, and its history there.
+    ends: HashMap<Thread, (u32, History)>,
     /// The task of each CPU at the end of the last span, and whether the profile counts it.
     running: HashMap<u32, (Task, bool)>,
     /// The root of the stacks for each name of a task.
     roots: HashMap<String, u32>,
-    /// The newest stack of each function.
+    /// The newest frame of each function.
     newest: HashMap<u32, u32>,
     /// The executions of each statement so far, by address.
     statements: HashMap<u64, u64>,
+}
+
+/// A stack that also tells handlers from other callees. Several frames can share one stack of the profile.
+#[derive(Clone, Copy)]
+struct Frame {
+    origin: Origin,
+    function: u32,
+    depth: u32,
+    stack: u32,
+}
+
+/// The way in which a frame was entered.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Origin {
+    /// As the first function of a thread. The number is the stack at the root of its task.
+    Root(Option<u32>),
+    Call(u32),
+    Trap(u32, Exit),
 }
 
 /// The owner of a stack.
@@ -99,20 +130,23 @@ enum Thread {
 struct Group {
     root: Option<u32>,
     is_counted: bool,
+    /// The history at the start of the span.
+    history: History,
 }
 
 impl Stitcher {
     /// Adds the next span.
     pub fn add(&mut self, span: SpanProfile) -> Result<(), InvalidProfile> {
-        self.add_with_tasks(span, None)
+        self.add_with_details(span, &SpanDetails::default())
     }
 
-    /// Adds the next span, together with its tasks if the profile follows them.
-    pub fn add_with_tasks(
+    /// Adds the next span, together with its details.
+    pub fn add_with_details(
         &mut self,
         span: SpanProfile,
-        tasks: Option<&SpanTasks>,
+        details: &SpanDetails,
     ) -> Result<(), InvalidProfile> {
+        let tasks = details.tasks.as_ref();
         tasks.iter().try_for_each(|tasks| self.switch(tasks, &tasks.initial))?;
         let functions: Vec<u32> =
             span.functions.into_iter().map(|function| self.function(function)).collect();
@@ -124,32 +158,37 @@ impl Stitcher {
             let (base, group) = match node.link {
                 Link::Start(number) => {
                     let (thread, group) = self.thread(number, tasks)?;
-                    (self.ends.get(&thread).copied(), group)
+                    let (end, history) = self.ends.get(&thread).copied().unzip();
+                    (end, Group { history: history.unwrap_or_default(), ..group })
                 }
                 Link::Callee(other) | Link::Sibling(other) | Link::Caller(other) => {
-                    get(&placed, other).map(|(stack, group)| (Some(stack), group))?
+                    get(&placed, other).map(|(frame, group)| (Some(frame), group))?
                 }
                 Link::Resumed | Link::Root => {
                     let number = tasks.and_then(|tasks| tasks.roots.get(&index)).copied().unwrap_or(0);
                     (None, self.thread(number, tasks)?.1)
                 }
             };
-            let stack = self.place(node, base, group.root);
+            let (frame, calls) = match base.zip(details.transfers.get(&index)) {
+                Some((base, &(bits, count))) => {
+                    let (frame, is_call) = self.follow(base, Transfer::from_bits(bits), node.function, group);
+                    (frame, if is_call { count } else { 0 })
+                }
+                None => (self.place(node, base, group), node.calls),
+            };
             if group.is_counted {
-                let counts = &mut self.profile.stacks[stack as usize];
+                let counts = &mut self.profile.stacks[self.frames[frame as usize].stack as usize];
                 counts.instructions += node.instructions;
-                counts.calls += node.calls;
+                counts.calls += calls;
             }
-            placed.push((stack, group));
+            placed.push((frame, group));
             // The task with which a CPU has started may resume in the same span, under its own number.
             for (cpu, _) in first_ends.iter().filter(|(_, end)| *end == index) {
-                let (thread, _) = self.thread(*cpu, tasks)?;
-                self.ends.insert(thread, stack);
+                self.set_end(*cpu, (frame, group), details)?;
             }
         }
         for (number, node) in later_ends {
-            let (thread, _) = self.thread(number, tasks)?;
-            self.ends.insert(thread, get(&placed, node)?.0);
+            self.set_end(number, get(&placed, node)?, details)?;
         }
         tasks.iter().try_for_each(|tasks| self.switch(tasks, &tasks.switches))?;
         for (file, line, statement) in span.statements {
@@ -165,6 +204,18 @@ impl Stitcher {
         self.profile
     }
 
+    fn set_end(
+        &mut self,
+        number: u32,
+        (frame, group): (u32, Group),
+        details: &SpanDetails,
+    ) -> Result<(), InvalidProfile> {
+        let (thread, _) = self.thread(number, details.tasks.as_ref())?;
+        let history = details.histories.get(&number).map(|bits| History::from_bits(*bits).or(group.history));
+        self.ends.insert(thread, (frame, history.unwrap_or_default()));
+        Ok(())
+    }
+
     fn switch(&mut self, tasks: &SpanTasks, switches: &[TaskSwitch]) -> Result<(), InvalidProfile> {
         for switch in switches {
             self.running.insert(switch.cpu, get(&tasks.tasks, switch.task)?);
@@ -175,7 +226,10 @@ impl Stitcher {
     /// Looks up the number of a CPU or a task.
     fn thread(&mut self, number: u32, tasks: Option<&SpanTasks>) -> Result<(Thread, Group), InvalidProfile> {
         let Some(tasks) = tasks else {
-            return Ok((Thread::Cpu(number), Group { root: None, is_counted: true }));
+            return Ok((
+                Thread::Cpu(number),
+                Group { root: None, is_counted: true, history: History::default() },
+            ));
         };
         let (task, is_counted) = match number.checked_sub(FIRST_TASK) {
             Some(index) => get(&tasks.tasks, index)?,
@@ -183,37 +237,57 @@ impl Stitcher {
         };
         if !self.roots.contains_key(task.label()) {
             self.profile.functions.push(Function::of_task(task.label()));
-            let root = self.callee(None, self.profile.functions.len() as u32 - 1);
+            let root = self.stack(None, self.profile.functions.len() as u32 - 1);
             self.roots.insert(task.label().into(), root);
         }
         let root = self.roots[task.label()];
         let thread = if task.address.0 == 0 {
-            Thread::Cpu(number)
+            Thread::Cpu(task.tid.unwrap_or(number))
         } else {
             Thread::Task(task.address, task.tid, root)
         };
-        Ok((thread, Group { root: Some(root), is_counted }))
+        Ok((thread, Group { root: Some(root), is_counted, history: History::default() }))
     }
 
-    /// Returns the stack of a node. `base` is the stack that its link refers to, and `root` that of its task.
-    fn place(&mut self, node: SpanNode, base: Option<u32>, root: Option<u32>) -> u32 {
+    /// Returns the frame of a node. `base` is the frame that its link refers to.
+    fn place(&mut self, node: SpanNode, base: Option<u32>, group: Group) -> u32 {
         let SpanNode { link, function, instructions, .. } = node;
-        let sibling = base.and_then(|base| self.caller(base));
-        let is_unnamed = self.profile.functions[function as usize].name.is_none();
-        let mut callers = std::iter::successors(sibling, |stack| self.caller(*stack));
-        let caller = match (link, base) {
+        let origin = match (link, base) {
             (Link::Start(_), Some(end)) if self.is_in(end, function) => return end,
             // A span that starts with a trap does not know the interrupted function.
-            (Link::Start(..FIRST_TASK), Some(end)) if instructions == 0 && is_unnamed => return end,
-            (Link::Start(FIRST_TASK..) | Link::Callee(_), _) => base,
-            (Link::Caller(_), _) if let Some(found) = callers.find(|stack| self.is_in(*stack, function)) => {
-                return found;
+            (Link::Start(..FIRST_TASK), Some(end)) if instructions == 0 && !self.is_named(function) => {
+                return end;
             }
-            (Link::Caller(_) | Link::Resumed, _) if root.is_none() => return self.resumed(function),
-            (Link::Caller(_), Some(callee)) if self.is_in(callee, function) => return callee,
-            _ => sibling,
+            (Link::Start(FIRST_TASK..) | Link::Callee(_), Some(caller)) => Origin::Call(caller),
+            (Link::Caller(_), Some(callee)) => {
+                return self
+                    .follow(callee, Transfer { exit: Exit::Return, ..Transfer::default() }, function, group)
+                    .0;
+            }
+            (Link::Resumed, _) => return self.resumed(function),
+            (_, Some(sibling)) => self.frames[sibling as usize].origin,
+            (_, None) => Origin::Root(group.root),
         };
-        self.callee(caller.filter(|caller| self.depths[*caller as usize] < DEPTH_MAX).or(root), function)
+        self.frame(origin, function, group.root)
+    }
+
+    /// Applies a transfer to `function`. Returns the new frame, and whether the transfer is a call.
+    fn follow(&mut self, from: u32, transfer: Transfer, mut function: u32, group: Group) -> (u32, bool) {
+        let transfer = Transfer { history: transfer.history.or(group.history), ..transfer };
+        let stacks = WholeStacks { stitcher: self, target: function, follows_tasks: group.root.is_some() };
+        let step = transfer.step(&stacks, from);
+        if matches!(step, Step::Lost(_)) && !self.is_named(function) {
+            function = self.function(Function::UNKNOWN);
+        }
+        let origin = match step {
+            Step::Continue(frame) => return (frame, false),
+            Step::Lost(_) if group.root.is_none() => return (self.resumed(function), false),
+            Step::Call(frame) => Origin::Call(frame),
+            Step::Interrupt(frame, exit) => Origin::Trap(frame, exit),
+            Step::Replace(frame) | Step::Lost(frame) => self.frames[frame as usize].origin,
+            Step::Start => Origin::Root(group.root),
+        };
+        (self.frame(origin, function, group.root), transfer.is_call(step))
     }
 
     fn add_statement(&mut self, file: &str, line: u32, statement: LineCount) {
@@ -244,30 +318,84 @@ impl Stitcher {
         index
     }
 
-    fn caller(&self, stack: u32) -> Option<u32> {
-        self.profile.stacks[stack as usize].caller
+    fn is_named(&self, function: u32) -> bool {
+        self.profile.functions[function as usize].name.is_some()
     }
 
-    /// Returns whether the innermost function of a stack is `function`. Code without a symbol is in any function that
-    /// has no symbol.
-    fn is_in(&self, stack: u32, function: u32) -> bool {
-        let own = self.profile.stacks[stack as usize].function;
-        let is_unnamed = |index: u32| self.profile.functions[index as usize].name.is_none();
-        own == function || (is_unnamed(own) && is_unnamed(function))
+    fn is_in(&self, frame: u32, function: u32) -> bool {
+        let own = self.frames[frame as usize].function;
+        own == function || !(self.is_named(own) || self.is_named(function))
     }
 
     fn resumed(&mut self, function: u32) -> u32 {
-        self.newest.get(&function).copied().unwrap_or_else(|| self.callee(None, function))
+        self.newest.get(&function).copied().unwrap_or_else(|| self.frame(Origin::Root(None), function, None))
     }
 
-    fn callee(&mut self, caller: Option<u32>, function: u32) -> u32 {
+    /// Finds or creates a frame. If it would be too deep, it starts a new stack below `root`.
+    fn frame(&mut self, origin: Origin, function: u32, root: Option<u32>) -> u32 {
+        if let Some(known) = self.frame_indices.get(&(origin, function)) {
+            return *known;
+        }
+        let (caller, depth) = match origin {
+            Origin::Root(root) => (root, 1),
+            Origin::Call(caller) | Origin::Trap(caller, _) => {
+                let caller = self.frames[caller as usize];
+                (Some(caller.stack), caller.depth + 1)
+            }
+        };
+        if depth > DEPTH_MAX {
+            return self.frame(Origin::Root(root), function, root);
+        }
+        let index = self.frames.len() as u32;
+        let stack = self.stack(caller, function);
+        self.frames.push(Frame { origin, function, depth, stack });
+        self.frame_indices.insert((origin, function), index);
+        self.newest.insert(function, index);
+        index
+    }
+
+    fn stack(&mut self, caller: Option<u32>, function: u32) -> u32 {
         *self.stacks.entry((caller, function)).or_insert_with(|| {
-            let index = self.profile.stacks.len() as u32;
             self.profile.stacks.push(Stack { caller, function, instructions: 0, calls: 0 });
-            self.depths.push(caller.map_or(1, |caller| self.depths[caller as usize] + 1));
-            self.newest.insert(function, index);
-            index
+            self.profile.stacks.len() as u32 - 1
         })
+    }
+}
+
+/// The frames of all spans so far.
+struct WholeStacks<'a> {
+    stitcher: &'a Stitcher,
+    /// The function of the transfer's target.
+    target: u32,
+    follows_tasks: bool,
+}
+
+impl Stacks for WholeStacks<'_> {
+    fn follows_tasks(&self) -> bool {
+        self.follows_tasks
+    }
+
+    fn caller(&self, frame: u32) -> Option<u32> {
+        match self.stitcher.frames[frame as usize].origin {
+            Origin::Root(_) => None,
+            Origin::Call(caller) | Origin::Trap(caller, _) => Some(caller),
+        }
+    }
+
+    fn interrupted(&self, frame: u32) -> Option<Exit> {
+        if let Origin::Trap(_, exit) = self.stitcher.frames[frame as usize].origin {
+            Some(exit)
+        } else {
+            None
+        }
+    }
+
+    fn is_named(&self, frame: u32) -> bool {
+        self.stitcher.is_named(self.stitcher.frames[frame as usize].function)
+    }
+
+    fn has_target(&self, frame: u32) -> bool {
+        self.stitcher.is_in(frame, self.target)
     }
 }
 

@@ -58,11 +58,11 @@ pub struct TaskRequest {
     pub only_switches: bool,
 }
 
-/// The tasks of one span. A node sends them before the span's profile.
+/// The tasks of one span.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SpanTasks {
-    /// The tasks, each with whether the profile counts it.
+    /// The tasks, each with whether the profile counts it. Code outside any task has its CPU's number as `tid`.
     pub tasks: Vec<(Task, bool)>,
     /// Whether the profile counts only some tasks.
     pub is_filtered: bool,

@@ -53,7 +53,11 @@ __attribute__((noipa)) void start_task(void) {
     gap[1] = 0;
 }
 
+// Startup code clears the kernel's variables, which is no switch of tasks.
+__attribute__((noipa)) void clear(void) { CURRENT = 0; }
+
 void run(void) {
+    clear();
     CURRENT = &red;
 #ifndef ZEPHYR
     for (volatile unsigned i = 0; i < 1000; i++) {}

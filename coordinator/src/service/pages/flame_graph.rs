@@ -34,16 +34,13 @@ struct Flame {
 impl FlameGraph {
     pub(super) fn new(profile: &Profile) -> FlameGraph {
         let instructions = profile.instructions();
-        let mut totals = Vec::from_iter(profile.stacks.iter().map(|stack| stack.instructions));
+        let totals = profile.totals();
         let mut callees = vec![vec![]; totals.len()];
         let mut roots = vec![];
         for (index, stack) in profile.stacks.iter().enumerate().rev() {
             match stack.caller.map(|caller| caller as usize) {
                 _ if totals[index] == 0 => {}
-                Some(caller) => {
-                    totals[caller] += totals[index];
-                    callees[caller].push(index);
-                }
+                Some(caller) => callees[caller].push(index),
                 None => roots.push(index),
             }
         }

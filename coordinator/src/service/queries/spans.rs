@@ -11,7 +11,9 @@ use crate::work::plan::{self, Limits};
 use heddle_coordinator_client::queries::AnswerStream;
 use heddle_link::channel::is_transient;
 use heddle_proto::manifest::Manifest;
-use heddle_proto::query::{Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Question, Search, Stitcher, Subject};
+use heddle_proto::query::{
+    Answer, HAS_CACHE_HEADER, ONLY_KNOWN_HEADER, Question, Search, SpanDetails, Stitcher, Subject,
+};
 use heddle_proto::v1;
 use heddle_proto::v1::span_queries_client::SpanQueriesClient;
 use std::collections::{HashSet, VecDeque};
@@ -208,25 +210,25 @@ impl RecordingQuery {
             // A span that was replayed from power-on also sees the hit that belongs to the neighbour at its start.
             let mut neighbour = last_hit.clone();
             let mut replays = 0;
-            let mut tasks = None;
+            let mut details = SpanDetails::default();
             while answer != Answer::Finished {
                 replays += usize::from(matches!(answer, Answer::Replayed(_)));
                 let forwarded = match answer {
                     Answer::Output(json) if task_request.is_some_and(|request| !request.only_switches) => {
-                        tasks = Some(
-                            serde_json::from_slice(&json)
-                                .map_err(|error| Status::data_loss(error.to_string()))?,
-                        );
+                        details = serde_json::from_slice(&json)
+                            .map_err(|error| Status::data_loss(error.to_string()))?;
                         None
                     }
                     Answer::SpanProfile(profile) => {
-                        if tasks.is_none() && task_request.is_some_and(|request| request.process.is_some()) {
+                        if details.tasks.is_none()
+                            && task_request.is_some_and(|request| request.process.is_some())
+                        {
                             return Err(Status::unimplemented(
                                 "--process needs nodes of release 0.7.0 or later; upgrade them",
                             ));
                         }
                         stitcher
-                            .add_with_tasks(*profile, tasks.as_ref())
+                            .add_with_details(*profile, &details)
                             .map_err(|error| Status::data_loss(error.to_string()))?;
                         None
                     }

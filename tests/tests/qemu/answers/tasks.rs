@@ -6,8 +6,7 @@ const NAMES: [&str; 3] = ["red", "workers[0]", "workers[1]"];
 
 fn folded(guest: &Guest, options: &str) -> String {
     guest.heddle(&format!("profile guest --folded stacks {options}")).expect(0);
-    // The stacks of a BIOS without symbols depend on the spans.
-    guest.read("stacks").split_inclusive('\n').filter(|line| !line.starts_with("[no task]")).collect()
+    guest.read("stacks")
 }
 
 fn check(board: Board, options: &str) {
@@ -35,6 +34,7 @@ fn check(board: Board, options: &str) {
         assert_eq!(Vec::from_iter(folded(&guest, &format!("--process {name}")).lines()), own);
     }
     assert!(whole.lines().all(|line| line.matches("body_").count() <= 1), "{whole}");
+    assert!(whole.contains(";run;clear ") && whole.matches(";clear ").count() == 1, "{whole}");
     assert!(guest.index().len() > 5);
     assert_eq!(folded(&guest, "--spans 8"), whole);
     guest.heddle("profile guest --process blue").expect(4);
