@@ -6,7 +6,7 @@ use crate::observe::hits::{AccessFilter, Kind, RawHit};
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Job;
 use crate::observe::probe_messages::Reason;
-use crate::processes::{Origin, with_shifts};
+use crate::processes::{Origin, with_shift};
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
 use crate::{Hits, probe};
 use alloc::boxed::Box;
@@ -133,7 +133,7 @@ impl Accesses {
         let Accesses { qemu, changes, hits, pending, .. } = self;
         changes.compare(qemu, icount, |hit| {
             flush(pending, hits);
-            hits.push(with_shifts(hit));
+            hits.push(with_shift(hit));
         });
     }
 
@@ -185,7 +185,7 @@ impl Accesses {
         }
         let read = |skipped, bytes| self.qemu.value(access, virtual_address, offset + skipped, bytes);
         let Some(hit) = filter.select(
-            with_shifts(RawHit::new(
+            with_shift(RawHit::new(
                 kind,
                 end.saturating_sub(site.left),
                 running(),

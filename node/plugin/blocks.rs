@@ -14,7 +14,7 @@ use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
 use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
-use crate::processes::{Origin, shift_of_next, with_shifts};
+use crate::processes::{Origin, shift_of_next, with_shift};
 use crate::qemu::{self, Handle, NO_REGISTERS, Qemu, READS_REGISTERS};
 use crate::runtime::GrowingFile;
 use crate::segment::Segment;
@@ -42,6 +42,7 @@ struct ClockReading {
 #[derive(Clone, Copy)]
 struct Waiting {
     cursor: Cursor,
+    caller_shift: u64,
     lists_call: bool,
 }
 
@@ -52,6 +53,8 @@ pub struct Blocks {
     /// The log offset at the last call of `synchronize`, or `None` if the next block needs such a call in any case.
     log_offset: Option<u64>,
     cursor: Cursor,
+    /// The shift of the last result of [`Cursor::call_site`].
+    caller_shift: u64,
     qemu: Qemu,
     tree: CallTree,
     job: Job,
@@ -90,7 +93,11 @@ pub struct Blocks {
 impl Waiting {
     /// Returns the position of a CPU that has not run yet.
     fn new(cpu: u8, job: &Job, span: &SpanFacts) -> Waiting {
-        Waiting { cursor: Cursor::new(cpu.into(), span.from == 0), lists_call: job.goal == Goal::Handlers }
+        Waiting {
+            cursor: Cursor::new(cpu.into(), span.from == 0),
+            caller_shift: 0,
+            lists_call: job.goal == Goal::Handlers,
+        }
     }
 }
 
@@ -110,12 +117,13 @@ impl Blocks {
         let take_hits = || core::mem::replace(&mut hits, Hits::new(job.window, |_| {}));
         let mut races = (job.goal == Goal::Races).then(take_hits).map(RaceDetector::new);
         races.iter_mut().for_each(|races| races.run_on(span.first_cpu, span.from));
-        let Waiting { cursor, lists_call } = Waiting::new(span.first_cpu, &job, &span);
+        let Waiting { cursor, caller_shift, lists_call } = Waiting::new(span.first_cpu, &job, &span);
         Blocks {
             current: Segment::empty(0),
             icount: span.from,
             log_offset: None,
             cursor,
+            caller_shift,
             qemu,
             tree: CallTree::new(job.window, job.follows_tasks()),
             next_trap: 0,
@@ -211,7 +219,10 @@ impl Blocks {
         self.leave_at(self.qemu.paused_icount(), pc, self.traps_of_turn());
         let (shift, function) = self.locate_next(pc);
         self.arrive(pc, shift, function);
-        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
+        self.waiting.insert(
+            running(),
+            Waiting { cursor: self.cursor, caller_shift: self.caller_shift, lists_call: self.lists_call },
+        );
         self.switches += 1;
     }
 
@@ -220,6 +231,7 @@ impl Blocks {
         let cpu = running();
         let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
         self.cursor = resumed.cursor;
+        self.caller_shift = resumed.caller_shift;
         self.lists_call = resumed.lists_call;
         self.current = self.starts.entry(pc).or_insert_with(|| Segment::empty(pc));
         self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
@@ -276,7 +288,7 @@ impl Blocks {
         if next.is_point.get()
             || (next.can_move && matches!(self.job.goal, Goal::Loads) && self.is_new_load(next))
         {
-            self.hits.push(with_shifts(RawHit::new(Kind::Point, self.icount, running(), next.pc.get())));
+            self.hits.push(with_shift(RawHit::new(Kind::Point, self.icount, running(), next.pc.get())));
         }
         if next.count.replace(next.count.get() + 1) == 0 {
             next.first_icount.set(self.icount);
@@ -365,12 +377,19 @@ impl Blocks {
     fn enter(&mut self, pc: u64, shift: u64, function: u64) {
         let is_handler = self.cursor.exit == Exit::Trap;
         let related = self.cursor.call_site(self.current.end.get());
+        if related == self.current.end.get() || related == 0 {
+            self.caller_shift = if related == 0 { 0 } else { self.current.shift() };
+        }
         let code = if function == NO_FUNCTION { pc } else { pc.wrapping_add(shift) };
         if !self.tree.enter(&mut self.cursor, code, function, self.icount) || function == NO_FUNCTION {
             return;
         }
-        let call = || {
-            with_shifts(RawHit { related, is_handler, ..RawHit::new(Kind::Call, self.icount, running(), pc) })
+        let call = || RawHit {
+            related,
+            related_shift: self.caller_shift,
+            pc_shift: shift,
+            is_handler,
+            ..RawHit::new(Kind::Call, self.icount, running(), pc)
         };
         if let Some(calls) = &mut self.calls {
             calls.push(function, call());
@@ -391,13 +410,27 @@ impl Blocks {
         let is_faulting = next.left() == 1
             && end == self.icount + self.current.sizes.len() as u64
             && due(end).checked_sub(1).is_some_and(|last| traps[last] == [end, 0]);
-        let icount = if is_faulting { end } else { end.saturating_sub(next.left()) };
+        let icount = if is_faulting { end } else { self.start_of(next, end) };
         let traps_end = self.next_trap + due(icount) - usize::from(is_faulting);
         if self.job.is_profiled {
             let now = self.qemu.clock_after_block().saturating_sub((self.qemu.icount_to_ns)(end - icount));
             self.count_time(icount, now);
         }
         self.leave_at(icount, next.pc.get(), traps_end);
+    }
+
+    /// Returns the icount at the start of `next`, given that at the end of its block.
+    fn start_of(&self, next: &Segment, end: u64) -> u64 {
+        let start = end.saturating_sub(next.left());
+        if next.doubtful.is_none_or(|last| last.count.get() > 0) || start <= self.icount {
+            return start;
+        }
+        // The doubtful instruction has not run yet. It belongs to the block if the guest can have got here one earlier.
+        let executed = (start - 1 - self.icount) as usize;
+        let is_longer = executed >= self.current.sizes.len()
+            || (executed > 0 && self.current.address_after(executed) == next.pc.get())
+            || self.span.traps.get(self.next_trap).is_some_and(|[at, _]| *at == start - 1);
+        start - u64::from(is_longer)
     }
 
     /// Counts the guest's time since the last reading. QEMU logs an event whenever it warps the clock or changes the
@@ -511,7 +544,7 @@ impl Blocks {
         };
         if is_listed {
             self.lists_call = true;
-            self.hits.push(with_shifts(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit }));
+            self.hits.push(with_shift(RawHit { related: if is_handled { 0 } else { next_pc }, ..hit }));
         }
         (!is_handled).then_some(hit)
     }

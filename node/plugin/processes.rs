@@ -4,7 +4,7 @@
 //! upper bits of an address therefore come from the CPU. They are never stale, because QEMU chains only blocks of one page.
 
 use crate::observe::code_pages::{PAGE, is_user_address};
-use crate::observe::hits::{Kind, RawHit};
+use crate::observe::hits::RawHit;
 use crate::observe::job::Job;
 use crate::qemu::{Instruction, Qemu};
 use crate::registers;
@@ -57,10 +57,9 @@ pub fn shift_of_next(pc: u64, qemu: &Qemu, job: &Job, can_translate: bool) -> u6
     recent_shift(pc)
 }
 
-/// Adds the shifts to a hit whose code has just run.
-pub fn with_shifts(hit: RawHit) -> RawHit {
-    let related_shift = if hit.kind == Kind::Call { recent_shift(hit.related.wrapping_sub(1)) } else { 0 };
-    RawHit { pc_shift: recent_shift(hit.pc), related_shift, ..hit }
+/// Adds the shift to a hit whose code has just run.
+pub fn with_shift(hit: RawHit) -> RawHit {
+    RawHit { pc_shift: recent_shift(hit.pc), ..hit }
 }
 
 #[inline(always)]

@@ -104,7 +104,7 @@ fn backtrace(state: &Value) -> Vec<&str> {
 }
 
 /// Returns the row of a function in the output of `heddle profile`.
-fn cost<'a>(profile: &'a Value, function: &str) -> &'a Value {
+pub fn cost<'a>(profile: &'a Value, function: &str) -> &'a Value {
     let row = profile["functions"].as_array().unwrap().iter().find(|row| row["function"] == function);
     row.unwrap_or_else(|| panic!("the profile has no function {function}"))
 }

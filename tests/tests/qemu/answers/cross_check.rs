@@ -269,3 +269,19 @@ fn call_through_null_pointer_shows_its_caller() {
     let printed = guest.heddle("query guest traps --exceptions --last").expect(0).out;
     assert!(printed.contains("INVSTATE") && printed.contains(" in work at "), "{printed}");
 }
+
+/// QEMU 7.2 does not say whether an instruction near the end of a page belongs to its block.
+#[test]
+fn loop_at_the_end_of_a_page_keeps_the_icount() {
+    let source = r#"void spin(void);
+        __asm__(".balign 4096; .skip 4080; spin: mov $2, %ecx; 1: dec %ecx; jnz 1b; ret");
+        __attribute__((noipa)) void after(void) { finish(); }
+        void run(void) { spin(); after(); }"#;
+    let Some(guest) = Guest::running(X86_64, source) else { return };
+    let [start, end] =
+        ["spin", "after"].map(|name| number(&guest.hits(&format!("calls {name}"))[0]["icount"]));
+    assert_eq!(functions(&guest.state(&format!("--at {}", end - 1)))[0], "run");
+    assert_eq!(functions(&guest.state(&format!("--at {end}")))[0], "after");
+    let profile = guest.heddle(&format!("profile guest --after {start} -o json")).expect(0).json();
+    assert_eq!(crate::queries::cost(&profile, "spin")["instructions"], 6);
+}
