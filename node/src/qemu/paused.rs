@@ -35,6 +35,8 @@ pub(crate) struct Paused {
     target: String,
     /// The facts about the CPU, if Heddle can read all of its registers.
     readable: Option<Target>,
+    /// The numbers of the named registers in the gdb server, once they have been needed.
+    register_numbers: Option<HashMap<String, u64>>,
     blocks: BlockCache,
     /// The last icount that the replay can reach.
     end: u64,
@@ -64,6 +66,7 @@ impl Paused {
                     blocks,
                     end: span.to.icount,
                     readable: Target::of(&span.manifest),
+                    register_numbers: None,
                 });
             }
         };
@@ -157,6 +160,17 @@ impl Paused {
         self.saved_memory(bytes as usize)
     }
 
+    /// Reads virtual memory, including that which Linux hides from its programs or from itself.
+    pub(crate) fn read_virtual(&mut self, address: u64, bytes: u64, symbols: &Symbols) -> Result<Vec<u8>> {
+        let direct = self.read(address, bytes, true);
+        if direct.is_ok() || !symbols.has_running_linux() {
+            return direct;
+        }
+        let mut contents = vec![0; bytes as usize];
+        let guest = self.selected_guest(symbols.isolated_address()).ok();
+        guest.and_then(|mut guest| guest.read(address, &mut contents)).map_or(direct, |()| Ok(contents))
+    }
+
     /// Reads the file that `memsave` or `pmemsave` has written.
     fn saved_memory(&mut self, bytes: usize) -> Result<Vec<u8>> {
         let path = self.stepper.started().scratch.path().join("memory");
@@ -179,7 +193,7 @@ impl Paused {
                 let at = address.wrapping_add(offset);
                 let piece = pieces
                     .entry(at / PIECE)
-                    .or_insert_with(|| self.read(at / PIECE * PIECE, PIECE, true).ok());
+                    .or_insert_with(|| self.read_virtual(at / PIECE * PIECE, PIECE, symbols).ok());
                 *byte = piece.as_ref()?[(at % PIECE) as usize];
                 Some(())
             })

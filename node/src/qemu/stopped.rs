@@ -35,8 +35,8 @@ type Ask<'a> = Box<dyn FnMut(Command) -> Result<Vec<u8>, Reply> + 'a>;
 /// The facts about QEMU's CPU that decide how it is read.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
-    architecture: Architecture,
-    is_cortex_m: bool,
+    pub architecture: Architecture,
+    pub is_cortex_m: bool,
     can_translate: bool,
 }
 

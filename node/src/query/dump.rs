@@ -56,7 +56,8 @@ impl Dump {
                 Architecture::X86 if symbols.table.has_running_linux() => emulated,
                 running => running,
             };
-            let memory = machine.memory()?;
+            let mut memory = machine.memory()?;
+            let is_cut = architecture.word_bytes() == 4 && cut_to_32_bits(&mut memory);
             let read = |cpu| {
                 CoreCpu::read(architecture, &mut *machine.guest(cpu, None)?)
                     .with_context(|| format!("cannot read the registers of CPU {cpu} in its current mode"))
@@ -74,6 +75,9 @@ impl Dump {
                 cpu as usize,
                 &symbols.table,
             );
+            header
+                .notes
+                .extend(is_cut.then(|| "the file of a 32-bit CPU omits the memory above 4 GiB".into()));
             if cpus.len() > count as usize {
                 header.notes.push(format!(
                     "in gdb, `thread {}` shows the code that the trap has interrupted",
@@ -105,4 +109,16 @@ impl Dump {
     fn parts(&self) -> impl Iterator<Item = &Vec<u8>> {
         [&self.header.bytes].into_iter().chain(self.memory.iter().map(|(_, contents)| contents))
     }
+}
+
+/// Removes the memory that a 32-bit ELF file cannot describe. Returns whether there was any.
+fn cut_to_32_bits(memory: &mut Vec<(u64, Vec<u8>)>) -> bool {
+    let mut is_cut = false;
+    memory.retain_mut(|(address, contents)| {
+        let bytes_max = (1u64 << 32).saturating_sub(*address).min(u32::MAX.into()) as usize;
+        is_cut |= contents.len() > bytes_max;
+        contents.truncate(bytes_max);
+        bytes_max > 0
+    });
+    is_cut
 }

@@ -179,7 +179,7 @@ fn read_qemu(
         paused.stack_pointer(),
         word_bytes,
         is_big_endian,
-        |address, bytes| paused.read(address, bytes, true).ok(),
+        |address, bytes| paused.read_virtual(address, bytes, &symbols.table).ok(),
     );
     moment.task = wanted.unwinds.then(|| tasks::running(paused, moment.cpu, symbols)).flatten();
     Ok((moment, inner))

@@ -99,7 +99,10 @@ pub async fn loaded_files(
     at: Viewpoint,
     includes_others: bool,
 ) -> (Vec<UsedFile>, Option<String>) {
-    let program = |file: &UsedFile| symbols.table.programs.moved_at(file.program?).cloned();
+    let all = &symbols.table.programs;
+    let program = |file: &UsedFile| {
+        if includes_others { all.moved_at(file.program?) } else { all.at(file.program?) }.cloned()
+    };
     let (moved, mut files): (Vec<_>, Vec<_>) =
         symbols.files.iter().cloned().partition(|file| program(file).is_some());
     if moved.is_empty() {
@@ -109,7 +112,7 @@ pub async fn loaded_files(
     let (loads, shifts) = match current_shifts(recording, symbols, programs.clone(), at).await {
         Ok(found) => found,
         Err(error) => {
-            return (files, Some(format!("gdb gets no symbols of position-independent programs: {error:#}")));
+            return (files, Some(format!("gdb gets no symbols of some programs: {error:#}")));
         }
     };
     for ((file, program), shift) in moved.into_iter().zip(programs).zip(shifts) {
@@ -134,7 +137,8 @@ async fn current_shifts(
     at: Viewpoint,
 ) -> Result<(Arc<[Load]>, Vec<Option<u64>>)> {
     let control = &Control::default();
-    let loads = loads(recording, symbols, control).await?;
+    let are_fixed = programs.iter().all(|program| program.fixed_shift.is_some());
+    let loads = if are_fixed { Arc::default() } else { loads(recording, symbols, control).await? };
     let find = move |machine: &mut dyn PausedMachine| {
         let mut guest = machine.guest(at.cpu.unwrap_or(machine.running_cpu()), None)?;
         Ok((

@@ -70,7 +70,12 @@ async fn replay_to(
         let running_hart = paused.stepper.cpu_for_report();
         paused.select(request.hart.map(|hart| hart as u32))?;
         let memory = request.memory.map(|MemoryRequest { address, bytes, is_virtual }| {
-            paused.read(address, bytes, is_virtual).map(|bytes| MemoryDump { address, is_virtual, bytes })
+            let read = if is_virtual {
+                paused.read_virtual(address, bytes, &shared.table)
+            } else {
+                paused.read(address, bytes, false)
+            };
+            read.map(|bytes| MemoryDump { address, is_virtual, bytes })
         });
         let state = QemuState {
             icount: paused.stepper.icount,

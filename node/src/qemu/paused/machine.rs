@@ -12,6 +12,8 @@ use std::ops::RangeInclusive;
 
 /// The number of bytes that one monitor command saves.
 const SAVED_BYTES_MAX: usize = 16 << 20;
+/// The number of bytes that one monitor command prints.
+const PRINTED_BYTES_MAX: usize = 16 << 10;
 /// The maximum total size of RAM and ROM.
 const MEMORY_BYTES_MAX: u64 = 256 << 30;
 /// The maximum size of one file of the registers' description.
@@ -28,31 +30,7 @@ impl PausedMachine for Paused {
 
     fn guest(&mut self, cpu: u32, isolated: Option<u64>) -> Result<Box<dyn Guest + '_>> {
         self.select(Some(cpu))?;
-        let target = self.readable.context("cannot read the registers of this CPU")?;
-        // Connecting makes QEMU save a snapshot, so it waits until a register is needed.
-        let mut numbers = None;
-        let ask = move |command| {
-            if let Command::Read { address, is_virtual } = command {
-                return self.read(address, PIECE_BYTES as u64, is_virtual).or(Err(Reply::Untranslated));
-            }
-            let stepper = &mut self.stepper;
-            let numbers = numbers.get_or_insert_with(|| register_numbers(stepper, cpu));
-            stepper.has_failed |= numbers.is_err();
-            let number = match (command, numbers) {
-                (Command::Register(number), Ok(_)) => Some(number),
-                (Command::NamedRegister(name), Ok(numbers)) => {
-                    numbers.get(String::from_utf8_lossy(&name).trim_end_matches('\0')).copied()
-                }
-                _ => None,
-            };
-            let reply =
-                number.and_then(|number| stepper.ask_gdb_server(format!("p{number:x}").as_bytes()).ok());
-            reply
-                .and_then(|digits| hex::decode(digits).ok())
-                .filter(|bytes| !bytes.is_empty())
-                .ok_or(Reply::Absent)
-        };
-        Ok(Box::new(Stopped::new(Box::new(ask), target, cpu as u8, isolated)))
+        self.selected_guest(isolated)
     }
 
     fn unwind(&mut self, cpu: u32, symbols: &Symbols) -> Result<Backtrace> {
@@ -60,7 +38,11 @@ impl PausedMachine for Paused {
     }
 
     fn memory(&mut self) -> Result<Vec<(u64, Vec<u8>)>> {
-        let ranges = memory_ranges(&self.stepper.hmp("info mtree -f")?);
+        let tree = self.stepper.hmp("info mtree -f")?;
+        // Some boards, such as the micro:bit, attach their memory only to the CPU.
+        let is_private = memory_ranges(&tree, "memory").is_empty();
+        let ranges = memory_ranges(&tree, if is_private { "cpu-memory-0" } else { "memory" });
+        let part_bytes = if is_private { PRINTED_BYTES_MAX } else { SAVED_BYTES_MAX };
         let total =
             ranges.iter().fold(0, |total: u64, range| total.saturating_add(range.end() - range.start()));
         ensure!(
@@ -70,12 +52,12 @@ impl PausedMachine for Paused {
         let mut regions = vec![];
         for range in ranges {
             let mut contents = vec![0; (range.end() - range.start()) as usize + 1];
-            for (part, address) in
-                contents.chunks_mut(SAVED_BYTES_MAX).zip(range.clone().step_by(SAVED_BYTES_MAX))
-            {
-                let error = self.stepper.hmp(&format!("pmemsave {address:#x} {} \"memory\"", part.len()))?;
-                ensure!(error.is_empty(), "QEMU cannot save the memory at {address:#x}: {error}");
-                let saved = self.saved_memory(part.len())?;
+            for (part, address) in contents.chunks_mut(part_bytes).zip(range.clone().step_by(part_bytes)) {
+                let saved = if is_private {
+                    self.read(address, part.len() as u64, false)?
+                } else {
+                    self.save(address, part.len())?
+                };
                 // The host allocates only the pages that are written.
                 for (to, from) in
                     part.chunks_mut(4096).zip(saved.chunks(4096)).filter(|(to, from)| to != from)
@@ -89,10 +71,65 @@ impl PausedMachine for Paused {
     }
 }
 
-/// Selects a CPU in the gdb server, and returns the numbers of its named registers.
-fn register_numbers(stepper: &mut Stepper, cpu: u32) -> Result<HashMap<String, u64>> {
-    stepper.connect_gdb_server()?;
-    stepper.select_thread('g', cpu)?;
+impl Paused {
+    /// Like [`PausedMachine::guest`], for the selected CPU.
+    pub(super) fn selected_guest(&mut self, isolated: Option<u64>) -> Result<Box<dyn Guest + '_>> {
+        let cpu = self.stepper.cpu();
+        let mut target = self.readable.context("cannot read the registers of this CPU")?;
+        // The emulator for aarch64 also has 32-bit CPUs. A 64-bit CPU keeps its description while it runs 32-bit code.
+        let may_be_narrow = target.architecture == Architecture::Aarch64 && !target.is_cortex_m;
+        if may_be_narrow
+            && self.architecture() == Some(Architecture::Arm)
+            && self.connect()?.contains_key("r0")
+        {
+            target.architecture = Architecture::Arm;
+        }
+        let ask = move |command| match command {
+            Command::Read { address, is_virtual } => {
+                self.read(address, PIECE_BYTES as u64, is_virtual).or(Err(Reply::Untranslated))
+            }
+            _ => self.register(command).ok_or(Reply::Absent),
+        };
+        Ok(Box::new(Stopped::new(Box::new(ask), target, cpu as u8, isolated)))
+    }
+
+    /// Reads the register that a command asks for.
+    fn register(&mut self, command: Command) -> Option<Vec<u8>> {
+        // Connecting makes QEMU save a snapshot, so it waits until a register is needed.
+        let Ok(numbers) = self.connect() else {
+            self.stepper.has_failed = true;
+            self.readable = None;
+            return None;
+        };
+        let number = match command {
+            Command::Register(number) => number,
+            Command::NamedRegister(name) => {
+                *numbers.get(String::from_utf8_lossy(&name).trim_end_matches('\0'))?
+            }
+            _ => return None,
+        };
+        let digits = self.stepper.ask_gdb_server(format!("p{number:x}").as_bytes()).ok()?;
+        hex::decode(digits).ok().filter(|bytes| !bytes.is_empty())
+    }
+
+    /// Makes the gdb server read the selected CPU, and returns the numbers of the named registers.
+    fn connect(&mut self) -> Result<&HashMap<String, u64>> {
+        ensure!(self.readable.is_some(), "QEMU's gdb server has failed before");
+        self.stepper.connect_gdb_server()?;
+        self.stepper.select_thread('g', self.stepper.cpu())?;
+        let numbers = self.register_numbers.take().map_or_else(|| register_numbers(&mut self.stepper), Ok)?;
+        Ok(self.register_numbers.insert(numbers))
+    }
+
+    /// Reads a large range of the system's address space.
+    fn save(&mut self, address: u64, bytes: usize) -> Result<Vec<u8>> {
+        let error = self.stepper.hmp(&format!("pmemsave {address:#x} {bytes} \"memory\""))?;
+        ensure!(error.is_empty(), "QEMU cannot save the memory at {address:#x}: {error}");
+        self.saved_memory(bytes)
+    }
+}
+
+fn register_numbers(stepper: &mut Stepper) -> Result<HashMap<String, u64>> {
     let mut numbers = HashMap::new();
     let mut next = 0;
     for file in description(stepper, "target.xml")?.split('<').filter_map(|tag| attribute(tag, "href")) {
@@ -122,9 +159,10 @@ fn attribute<'a>(tag: &'a str, name: &str) -> Option<&'a str> {
     tag.split_once(&format!(" {name}=\""))?.1.split('"').next()
 }
 
-/// Returns the RAM and ROM of the system's address space, given the output of `info mtree -f`.
-fn memory_ranges(tree: &str) -> Vec<RangeInclusive<u64>> {
-    let view = tree.split("FlatView").find(|view| view.contains("AS \"memory\"")).unwrap_or_default();
+/// Returns the RAM and ROM of an address space, given the output of `info mtree -f`.
+fn memory_ranges(tree: &str, space: &str) -> Vec<RangeInclusive<u64>> {
+    let view =
+        tree.split("FlatView").find(|view| view.contains(&format!("AS \"{space}\""))).unwrap_or_default();
     let is_memory = |line: &&str| ["ram):", "rom):", "romd):"].iter().any(|kind| line.contains(kind));
     let range = |line: &str| {
         let (first, last) = line.split_whitespace().next()?.split_once('-')?;
