@@ -17,6 +17,8 @@ use heddle_node::query::{gdb_symbols, symbols};
 use heddle_proto::finding::shell_quote;
 use heddle_proto::query::tasks::Task;
 use serde::Serialize;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The JSON and YAML output of the command.
@@ -41,10 +43,7 @@ struct DumpView<'a> {
 /// Replays up to `--at`, writes the core file and its symbols, and prints the commands that open them.
 pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Result<u8> {
     let path = &command.to;
-    if path == Path::new("-") {
-        return Err(coded(USAGE, "--to needs the name of a file"));
-    }
-    check_directory(path)?;
+    check_destination(path)?;
     let recording = recordings::find(&cluster.store, &command.recording).await?;
     if recording.manifest.builtin().is_some() {
         recordings::reject_qemu_option(&command.qemu, &command.recording)?;
@@ -87,6 +86,27 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
         _ => output::line(text(&view, dump.header.has_vmcoreinfo))?,
     }
     Ok(OK)
+}
+
+/// Refuses standard output, which gets the summary, and any file whose contents are not an earlier dump.
+fn check_destination(path: &Path) -> Result<()> {
+    check_directory(path)?;
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    if path == Path::new("-") || (path.exists() && identity(path) == identity(Path::new("/dev/stdout"))) {
+        return Err(coded(USAGE, "--to needs the name of a file; a dump cannot go to standard output"));
+    }
+    if !fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) {
+        return Ok(());
+    }
+    // An ELF file has its type at offset 16, and a core's type is 4.
+    let mut start = [0; 18];
+    match File::open(path).and_then(|file| file.read_exact_at(&mut start, 0)).map(|()| start) {
+        Ok([0x7f, b'E', b'L', b'F', .., 4, 0]) => Ok(()),
+        _ => Err(coded(
+            USAGE,
+            format!("{} exists and is not a core file; remove it or choose another name", path.display()),
+        )),
+    }
 }
 
 fn text(view: &DumpView, is_linux: bool) -> String {

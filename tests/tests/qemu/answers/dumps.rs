@@ -1,6 +1,6 @@
 //! Compares what gdb reads from a core file with what it reads from the paused replay.
 
-use super::{AARCH64, BUILTIN, CORTEX_M, Guest, RISCV32, X86_64, number, sources};
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV32, X86_64, number, sources};
 use crate::queries::gdb_on_dump;
 
 #[test]
@@ -43,11 +43,57 @@ fn dumps_agree_with_the_paused_replay() {
         assert_eq!(answers(&dumped).len(), commands.len() + 2, "{dumped}");
         assert_eq!(answers(&dumped), answers(&guest.gdb(at, &commands).0));
         assert_eq!(dump["task"]["name"], "workers[0]");
+    }
+}
 
-        guest.write("kept", "old");
-        for mistake in ["--at 5G --to kept", "--at 5 --hart 9 --to kept", "--at 5 --to missing/core"] {
-            guest.heddle(&format!("dump guest {mistake}")).expect(2);
-        }
-        assert_eq!(guest.read("kept"), "old");
+#[test]
+fn mistakes_replace_no_file() {
+    let Some(guest) = Guest::running(BUILTIN, "void run(void) { finish(); }") else { return };
+    guest.heddle("dump guest --at 1 --to core").expect(0);
+    let contents =
+        || ["core", "guest.elf", "main.c"].map(|name| std::fs::read(guest.dir.path().join(name)).unwrap());
+    let before = contents();
+    std::os::unix::fs::symlink("/proc/self/fd/1", guest.dir.path().join("stdout")).unwrap();
+    for mistake in [
+        "5G --to core",
+        "2 --hart 9 --to core",
+        "2 --to missing/core",
+        "2 --to guest.elf",
+        "2 --to main.c",
+        "2 --to stdout",
+    ] {
+        guest.heddle(&format!("dump guest --at {mistake}")).expect(2);
+    }
+    assert!(contents() == before);
+    guest.heddle("dump guest --at 2 --to core").expect(0);
+    assert!(contents()[0] != before[0]);
+}
+
+#[test]
+fn dumps_of_boards_with_unusual_memory() {
+    const SOURCE: &str = r#"volatile int total = 40;
+        __attribute__((noipa)) void add(int number) { total += number; }
+        void run(void) { add(2); finish(); }"#;
+    let microbit = Board {
+        header: "minimal_arm.h",
+        options: "-mcpu=cortex-m0 -mfloat-abi=soft",
+        qemu: "qemu-system-arm -M microbit -semihosting -kernel guest.elf",
+        ..CORTEX_M
+    };
+    // This 32-bit CPU runs in the 64-bit emulator, and its RAM ends above 4 GiB.
+    let cortex_a = Board {
+        options: "-mcpu=cortex-a15 -mfloat-abi=soft",
+        layout: AARCH64.layout,
+        qemu: "qemu-system-aarch64 -M virt -cpu cortex-a15 -m 3100 -semihosting -kernel guest.elf",
+        ..microbit
+    };
+    for (board, is_cut) in [(microbit, false), (cortex_a, true)] {
+        let Some(guest) = Guest::running(board, SOURCE) else { return };
+        let values = &guest.hits("calls add --print number,total")[0]["values"];
+        assert_eq!([&values["number"], &values["total"]], [2, 40]);
+        let dump = guest.heddle("dump guest --at add --to core -o json").expect(0);
+        assert_eq!(dump.err.contains("omits the memory above 4 GiB"), is_cut);
+        let gdb = gdb_on_dump(&dump.json(), guest.dir.path(), &["p total + number"]);
+        assert!(gdb.contains("$1 = 42\n"), "{gdb}");
     }
 }
