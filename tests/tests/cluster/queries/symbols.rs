@@ -134,6 +134,9 @@ fn notes_a_symbol_file_of_another_build() {
             );
         }
     }
+    workspace.build("accesses", "moved.elf", "-DSTEPS=100 -Wl,-Ttext=0x80000040");
+    let printed = workspace.heddle("profile stripped --symbols moved.elf").expect(0).err;
+    assert!(printed.contains("has other code than the recorded"), "{printed}");
 }
 
 #[test]
