@@ -217,10 +217,10 @@ impl Symbols {
             }
             let step = unwinder.step(&cpu, pc, is_innermost);
             // After reliable frames, this is usually startup code, above which the stack holds only stale data.
-            let lacks_tables = function
-                .map_or(self.programs.pages.may_contain(pc) && !has_program, |function| {
-                    function.module.is_some()
-                });
+            let may_be_program =
+                self.programs.pages.may_contain(pc) || (is_innermost && unwinder.is_wild(pc));
+            let lacks_tables =
+                function.map_or(may_be_program && !has_program, |function| function.module.is_some());
             has_program |= self.programs.at(address).is_some();
             if step.is_none() && (!has_unwound || lacks_tables) {
                 unwinder.scan(&cpu, &mut found);
@@ -269,6 +269,7 @@ impl Unwinder<'_> {
             .by_linux_trap_frame(cpu, pc, is_innermost)
             .or_else(|| self.by_aarch64_user_frame(cpu, pc, is_innermost));
         let step = step.or_else(|| self.by_cfi(cpu, pc, is_innermost)).or_else(|| self.by_orc(cpu, pc));
+        let step = step.or_else(|| self.by_wild_call(cpu, is_innermost));
         if matches!(step, Some(Step::Caller(_) | Step::Interrupted(_))) {
             return step;
         }
@@ -366,6 +367,24 @@ impl Unwinder<'_> {
         // The kernel's permissions may hide the program's stack.
         (saved[33]? & 0x1f == 0 && self.word(saved[31]?).is_some()).then_some(())?;
         Some(Step::Interrupted(Box::new(Cpu::new(self.architecture, saved[32]?, saved.into_iter().take(32)))))
+    }
+
+    /// Returns whether there is no code at `pc`, as after a jump through a damaged pointer.
+    fn is_wild(&mut self, pc: u64) -> bool {
+        self.symbols.function_at(self.locate(pc)).is_none() && self.stack.read(pc, &mut [0]).is_none()
+    }
+
+    /// Unwinds a call to such an address on x86, which has changed nothing but the top of the stack.
+    fn by_wild_call(&mut self, cpu: &Cpu, is_innermost: bool) -> Option<Step> {
+        let is_x86 = matches!(self.architecture, Architecture::X86 | Architecture::X86_64);
+        let sp = cpu.sp().filter(|_| is_x86 && is_innermost && self.is_wild(cpu.pc))?;
+        let mut caller = Cpu { pc: self.word(sp).and_then(|word| self.return_address(word))?, ..cpu.clone() };
+        caller.registers[self.architecture.special_registers()[0]] =
+            sp.checked_add(self.architecture.word_bytes());
+        self.is_exact = false;
+        // A direct call uses no pointer, so its return address may be stale.
+        self.is_guessing |= self.word(caller.pc.wrapping_sub(5)).is_none_or(|code| code as u8 == 0xe8);
+        Some(Step::Caller(Box::new(caller)))
     }
 
     fn by_cfi(&mut self, cpu: &Cpu, pc: u64, is_innermost: bool) -> Option<Step> {

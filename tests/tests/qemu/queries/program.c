@@ -1,4 +1,5 @@
 // A Linux program that prints its own addresses, and crashes in its library if its argument is 2.
+// If the argument is 6, it calls a pointer that consists of text.
 // With -DLIBRARY, this is that library. Each value of SALT gives other code at the same addresses.
 
 #ifdef LIBRARY
@@ -18,18 +19,22 @@ int add_entry(int *entry);
 extern int libentry_round, *libentry_place;
 int *chosen_entry;
 
-void choose(int *entry, int round) {
+// These two functions are 1 MiB apart, so their pages would share an entry in a small cache.
+__attribute__((aligned(1 << 20))) void choose(int *entry, int round) {
     chosen_entry = round == 2 + SALT ? 0 : entry;
 }
 
-int main(int count, char **arguments) {
+__attribute__((aligned(1 << 20))) int main(int count, char **arguments) {
     int round = atoi(arguments[1]);
+    if (round == 6) ((void (*)(void))0x776f6c667265766c)();
     printf("@run %d %p %p\n", getpid(), choose, &chosen_entry);
     fflush(stdout);
     libentry_round = round;
     // The child writes to the library's variable without running the library's code.
     if (round == 4 && fork() == 0) _exit(*libentry_place = 77);
     wait(0);
+    // A call into a page that is not loaded would have no caller.
+    (void)*(volatile char *)choose;
     choose(&round, round);
     add_entry(chosen_entry);
     return round;

@@ -18,7 +18,7 @@ $build -DSALT=6 -no-pie -L. -lentry -o stranger
 for file in libentry.so movable fixed stranger; do $1strip $file -o root/$file; done
 for file in libc.so.6 $loader; do cp "$($1gcc -print-file-name=$file)" root; done
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc proc /proc' 'sleep 99 &' \
-    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5' \
+    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6' \
     'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
@@ -99,8 +99,10 @@ impl Boot {
         let exits = self.query("syscalls exit_group --process movable --print libentry_total");
         assert_eq!(Vec::from_iter(exits.iter().map(|hit| &hit["values"]["libentry_total"])), [1, 3]);
 
-        let signals = self.query("calls force_sig_fault --backtrace");
-        assert_eq!(pids(&signals), [pid(1)]);
+        let signals = self.query("calls do_coredump --backtrace");
+        assert_eq!(pids(&signals), [pid(1), pid(4) + 1]);
+        let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();
+        assert!(signals[1]["backtrace"].as_array().unwrap().iter().any(is_main), "{signals:?}");
         assert!(backtrace(&signals[0]).windows(2).any(|pair| pair == ["add_entry", "main"]), "{signals:?}");
         let fault = &self.query(&format!("traps --exceptions --process {}", pid(1)));
         let fault = fault.iter().rfind(|hit| hit["function"] == "add_entry").unwrap();
@@ -116,6 +118,8 @@ impl Boot {
 
         let dump =
             self.heddle(&format!("dump boot --at {} --to core", signals[0]["icount"])).expect(0).json();
+        let arguments = dump["gdb_arguments"].to_string();
+        assert!(arguments.contains("movable") && !arguments.contains("fixed"), "{arguments}");
         let gdb =
             gdb_on_dump(&dump, self.dir.path(), &["thread 2", "p entry", "up", "p round", "x/i schedule"]);
         for expected in ["$1 = (int *) 0x0\n", "$2 = 2\n", "<schedule>:\t"] {
@@ -156,7 +160,7 @@ fn programs_on_aarch64() {
     if is_full() {
         run(Command::new(root().join("tests/foreign-guests")).arg("arm64"), b"").expect(0);
         let machine = format!(
-            "qemu -- qemu-system-aarch64 -M virt -cpu cortex-a57 {QEMU} -kernel guest/kernel -append"
+            "qemu -- qemu-system-aarch64 -M virt -cpu cortex-a76 {QEMU} -kernel guest/kernel -append"
         );
         Boot::record("aarch64-linux-gnu-", "guests/arm64", &machine, "kpti=1").iter().for_each(Boot::check);
     }
