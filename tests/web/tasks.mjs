@@ -21,12 +21,35 @@ await withPage(given.chromium, given.url, async (page) => {
   assert.deepEqual(values, Array(20).fill('task = "workers[0]"number = 1'));
   await card("Search").locator("tbody button").nth(5).click();
   await card("Moment").getByText("task workers[0]").waitFor();
+  assert.match(await card("Search").locator("tr:has([aria-current=true])").textContent(), /from step/);
 
   // Zooming keeps the selected moment in view, which is just after a switch.
   await button("Processes").click();
   for (let step = 0; step < 4; step++) await button("Zoom in").click();
   await page.locator("text.task").first().waitFor();
   assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]"]);
+  await page.locator("text.task").first().click({ force: true });
+  await card("Moment").getByText("task red").waitFor();
+  assert.match(page.url(), /[?&]cpu=0/);
+
+  // `yield` and `step` read this variable over a hundred times.
+  const icounts = () => card("Search").locator("tbody button").allTextContents();
+  await page.getByLabel("Process or task").fill("");
+  await page.getByLabel("Name to search for").fill("turn");
+  await page.getByLabel("Question").selectOption("line");
+  await button("Find hits").click();
+  await card("Search").getByText("FILE:LINE").waitFor();
+  await page.getByLabel("Question").selectOption("reads");
+  await button("Find hits").click();
+  await card("Search").getByText("100 hits").waitFor();
+  const first = await icounts();
+  await button("Later hits").click();
+  await card("Search")
+    .getByText(/^\d\d hits$/)
+    .waitFor();
+  const all = [...first, ...(await icounts())];
+  // There are 62 calls of `yield` and 60 of `work`, and the three calls of `start_task` read it 5 times.
+  assert.deepEqual([all.length, new Set(all).size], [127, 127]);
 
   await button("profile everything").click();
   await card("Flame graph")

@@ -13,7 +13,7 @@ use heddle_link::caller::Caller;
 use heddle_proto::query::console::Middle;
 use heddle_proto::query::moment::MomentRequest;
 use heddle_proto::query::values::ValueRequest;
-use heddle_proto::query::{Hex, Subject};
+use heddle_proto::query::{Hex, Subject, split_line};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -237,6 +237,7 @@ async fn last_write(call: Call, Path(id): Path<String>) -> Reply {
 async fn hits(call: Call, Path(id): Path<String>) -> Reply {
     let recording = call.inspect(&id, Role::Replayer).await?;
     let Parameters { question, name, print, condition, process, from, .. } = call.parameters;
+    let is_line = split_line(&name).is_some();
     let subject = match question.as_str() {
         "calls" | "line" | "syscalls" => Subject::Calls(name),
         "writes" | "reads" => Subject::Accesses {
@@ -253,7 +254,13 @@ async fn hits(call: Call, Path(id): Path<String>) -> Reply {
     request.conditions.extend(condition);
     request.process = process;
     request.syscalls = question == "syscalls";
-    reply::lines(async move |steps| recording.hits(subject, request, from..u64::MAX, &steps).await)
+    reply::lines(async move |steps| match (question.as_str(), is_line) {
+        ("line", false) => Err(Status::invalid_argument("expected FILE:LINE, as in uart.c:88")),
+        ("calls", true) => {
+            Err(Status::invalid_argument("calls takes a function; choose line for a source line"))
+        }
+        _ => recording.hits(subject, request, from..u64::MAX, &steps).await,
+    })
 }
 
 async fn tasks(call: Call, Path(id): Path<String>) -> Reply {

@@ -28,11 +28,16 @@ export function h(selector, attributes, ...children) {
   return element;
 }
 
+/**
+ * Returns the text that an element shows for a string.
+ * @param {string} text
+ */
+export const visible = (text) => text.replace(HIDDEN, (character) => `\\u{${character.charCodeAt(0).toString(16)}}`);
+
 /** @param {Child[]} children */
 function nodes(children) {
-  const escaped = (/** @type {string} */ character) => `\\u{${character.charCodeAt(0).toString(16)}}`;
   const present = children.flat(2).filter((child) => child != null && child !== false);
-  return present.map((child) => (typeof child === "string" ? child.replace(HIDDEN, escaped) : child));
+  return present.map((child) => (typeof child === "string" ? visible(child) : child));
 }
 
 /**

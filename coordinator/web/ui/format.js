@@ -60,7 +60,7 @@ export function age(unixMs) {
 }
 
 /**
- * Removes the colour codes and carriage returns of console output.
+ * Removes the colour codes, terminal resets and carriage returns of console output.
  * @param {string} text
  */
-export const withoutColours = (text) => text.replace(/[^\P{Cc}\t\n\r]\[[\d;?]*[A-Za-z]|\r(?=\n|$)/gu, "");
+export const withoutColours = (text) => text.replace(/[^\P{Cc}\t\n\r](\[[\d;?]*[A-Za-z]|c)|\r(?=\n|$)/gu, "");

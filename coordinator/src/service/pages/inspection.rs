@@ -29,8 +29,8 @@ use tonic::Status;
 
 /// The number of console lines in a reply.
 const LINES: usize = 1000;
-/// The maximum number of hits in a reply.
-const HITS_MAX: u64 = 100;
+/// The maximum number of hits in a reply: one page, and the start of the next.
+const HITS_MAX: u64 = 101;
 
 /// A hit with its values.
 #[derive(serde::Serialize)]

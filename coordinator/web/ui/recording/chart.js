@@ -2,7 +2,7 @@
 
 /** @import {Point, TaskLanes, Timeline} from "../types.js" */
 
-import { h } from "../dom.js";
+import { h, visible } from "../dom.js";
 import { guestTime, scaled } from "../format.js";
 import { taskAt } from "./tasks.js";
 
@@ -126,6 +126,12 @@ function lanes({ data, view, width }, x) {
 }
 
 /**
+ * Returns the CPU whose lane lies at this distance from the top of the chart.
+ * @type {(tasks: TaskLanes | null, y: number) => string | undefined}
+ */
+export const cpuAt = (tasks, y) => Object.keys(tasks?.cpus ?? {})[Math.floor((y - HEIGHT) / TASK_ROW)];
+
+/**
  * Draws the task that each CPU runs at each pixel.
  * @type {(scene: Scene, tasks: TaskLanes) => Element[]}
  */
@@ -152,7 +158,8 @@ function taskLanes({ data, view, width }, tasks) {
       if (task) parts.push(path(`task-${colours.get(task.name)}`, [box([start, end], rows)]));
       const letters = Math.floor((end - start - 3) / LETTER_PIXELS);
       if (task && letters >= 4) {
-        const text = task.name.length > letters ? `${task.name.slice(0, letters - 1)}…` : task.name;
+        const name = visible(task.name);
+        const text = name.length > letters ? `${name.slice(0, letters - 1)}…` : name;
         parts.push(label("task", start + 3, top + 12, text));
       }
       start = end;

@@ -65,7 +65,7 @@ export function moment(place) {
 /** @type {(place: Place, state: State) => HTMLElement} */
 function summary(place, { icount, pc, task, mode, clock_ns, cpu, cpus }) {
   const choice = (/** @type {number} */ other) =>
-    h("button", { click: () => place.set({ cpu: other }), "aria-pressed": String(other === cpu) }, `Hart ${other}`);
+    h("button", { click: () => place.set({ cpu: other }), "aria-pressed": String(other === cpu) }, `CPU ${other}`);
   return h(
     "div.body.title.spread",
     null,

@@ -82,9 +82,12 @@ export class Place {
     for (const { keys, run } of this.#watchers) if (changed.some(([key]) => keys.some((own) => own === key))) run();
   }
 
-  /** @param {number} icount */
-  select(icount) {
-    this.set({ at: icount, write: null, cpu: null });
+  /**
+   * @param {number} icount
+   * @param {string | number | null} [cpu] The default is the CPU that runs there.
+   */
+  select(icount, cpu = null) {
+    this.set({ at: icount, write: null, cpu });
   }
 
   /**

@@ -10,8 +10,8 @@ import { counted, grouped } from "../format.js";
 import { asking, card, empty, facts, table } from "../widgets.js";
 import { form } from "./fields.js";
 
-/** The number of hits in a full reply. */
-const HITS_MAX = 100;
+/** The number of hits in a full reply: one page, and the start of the next. */
+const HITS_MAX = 101;
 /**
  * The placeholder of the name for each question.
  * @type {Record<string, string>}
@@ -50,28 +50,43 @@ export function searchCard(place, onLeave) {
     fields.name.required = question !== "syscalls";
   }
   const body = h("div");
-  /** @param {Hit} hit */
-  function row({ icount, cpu, at, syscall, text, value, kind, values }) {
+  const isSelected = (/** @type {number} */ icount) => String(icount === place.number("at"));
+  place.watch(["at"], () => {
+    for (const link of body.querySelectorAll("[data-key]"))
+      link.ariaCurrent = isSelected(Number(link.getAttribute("data-key")));
+  });
+  /**
+   * @param {Hit} hit
+   * @param {boolean} showsCpu
+   */
+  function row({ icount, cpu, at, related, syscall, text, value, kind, values }, showsCpu) {
     function click() {
-      place.set({ at: icount, cpu, write: null });
+      place.select(icount, cpu);
       onLeave();
     }
     const code = at && (at.function ? [functionName(at), " ", sourceLine(at)] : h("code", null, at.pc));
-    const detail = kind !== "call" && facts(kind, text ?? value);
+    const caller = !syscall && related && `from ${related.function ?? related.pc}`;
+    const details = facts(showsCpu && `CPU ${cpu}`, ...(kind === "call" ? [caller] : [kind, text ?? value]));
     return [
-      h("button.link", { click }, grouped(icount)),
-      syscall ? h("code.name", null, syscall) : h("div", null, code, detail),
+      h("button.link", { click, "data-key": icount, "aria-current": isSelected(icount) }, grouped(icount)),
+      h("div", null, syscall ? h("code.name", null, syscall) : code, details),
       valueList(values),
     ];
   }
-  /** @param {Hit[]} hits */
-  function render(hits) {
-    const last = hits.at(-1);
-    if (!last) return empty("No hits");
-    // One instruction can have several hits, so the next page repeats the last one.
-    const since = Math.max(last.icount, (place.number("since") ?? 0) + 1);
-    const more = hits.length === HITS_MAX && h("button", { click: () => place.set({ since }) }, "Later hits");
-    const list = table(["Instruction.number", "Where", "Values.wide"], hits.map(row));
+  /** @param {Hit[]} reply */
+  function render(reply) {
+    const last = reply.at(-1);
+    if (!last) return empty("No hits", place.text("process") && "Press Processes on the timeline to see their names.");
+    // One instruction can have several hits, so a full reply leaves its last instruction to the next page.
+    const isFull = reply.length === HITS_MAX;
+    const since = Math.max(last.icount, (reply[0]?.icount ?? 0) + 1);
+    const hits = isFull ? reply.filter((hit) => hit.icount < since) : reply;
+    const more = isFull && h("button", { click: () => place.set({ since }) }, "Later hits");
+    const showsCpu = hits.some((hit) => hit.cpu);
+    const list = table(
+      ["Instruction.number", "Where", "Values.wide"],
+      hits.map((hit) => row(hit, showsCpu)),
+    );
     return [h("div.scroll.tall", null, list), h("div.body.title", null, facts(counted(hits.length, "hit")), more)];
   }
   place.watch([...KEYS, "since"], (signal) => {

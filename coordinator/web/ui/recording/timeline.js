@@ -8,7 +8,7 @@ import { address, answer, get, sleep } from "../api.js";
 import { fill, h } from "../dom.js";
 import { capitalized, counted, grouped, guestTime, percent } from "../format.js";
 import { asking, card, empty, facts, failure, note, table } from "../widgets.js";
-import { chart, edges, ICOUNT, IDLE, interpolate, OVERVIEW_HEIGHT, overview, TIME } from "./chart.js";
+import { chart, cpuAt, edges, ICOUNT, IDLE, interpolate, OVERVIEW_HEIGHT, overview, TIME } from "./chart.js";
 import { taskAt, taskText } from "./tasks.js";
 
 /** The shortest view. An instruction takes at least a nanosecond. */
@@ -314,8 +314,9 @@ export class TimelineView {
     });
     this.#chart.addEventListener("pointerup", (event) => {
       const [after, before] = (this.#dragged ?? []).map((ns) => this.#icountAt(ns));
+      const cpu = cpuAt(this.#tasks, event.clientY - this.#chart.getBoundingClientRect().top);
       if (after !== before) this.#place.set({ after, before });
-      else if (pressed) this.#place.select(this.#icountAt(this.#timeAt(event, this.#view)));
+      else if (pressed) this.#place.select(this.#icountAt(this.#timeAt(event, this.#view)), cpu);
       endDrag();
     });
     this.#chart.addEventListener("pointercancel", endDrag);
