@@ -270,18 +270,18 @@ fn call_through_null_pointer_shows_its_caller() {
     assert!(printed.contains("INVSTATE") && printed.contains(" in work at "), "{printed}");
 }
 
-/// QEMU 7.2 does not say whether an instruction near the end of a page belongs to its block.
+/// QEMU 7.2 may list an instruction near the end of a page that does not belong to its block.
 #[test]
-fn loop_at_the_end_of_a_page_keeps_the_icount() {
-    let source = r#"void spin(void);
-        __asm__(".balign 4096; .skip 4080; spin: mov $2, %ecx; 1: dec %ecx; jnz 1b; ret");
+fn event_at_the_end_of_a_page_keeps_the_icount() {
+    let source = r#"void read_clock(void);
+        __asm__(".balign 4096; .skip 4080; read_clock: mov $0, %al; out %al, $0x70; in $0x71, %al; nop; ret");
         __attribute__((noipa)) void after(void) { finish(); }
-        void run(void) { spin(); after(); }"#;
+        void run(void) { read_clock(); after(); }"#;
     let Some(guest) = Guest::running(X86_64, source) else { return };
     let [start, end] =
-        ["spin", "after"].map(|name| number(&guest.hits(&format!("calls {name}"))[0]["icount"]));
+        ["read_clock", "after"].map(|name| number(&guest.hits(&format!("calls {name}"))[0]["icount"]));
     assert_eq!(functions(&guest.state(&format!("--at {}", end - 1)))[0], "run");
     assert_eq!(functions(&guest.state(&format!("--at {end}")))[0], "after");
     let profile = guest.heddle(&format!("profile guest --after {start} -o json")).expect(0).json();
-    assert_eq!(crate::queries::cost(&profile, "spin")["instructions"], 6);
+    assert_eq!(crate::queries::cost(&profile, "read_clock")["instructions"], 5);
 }
