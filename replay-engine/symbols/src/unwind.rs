@@ -364,8 +364,7 @@ impl Unwinder<'_> {
         (name.starts_with("el0t_64_") && is_linux_stub(name)).then_some(())?;
         let start = cpu.fp()?.wrapping_sub(296) & !15;
         let saved = Vec::from_iter((0..34).map(|index| self.word(start.wrapping_add(8 * index))));
-        // The kernel's permissions may hide the program's stack.
-        (saved[33]? & 0x1f == 0 && self.word(saved[31]?).is_some()).then_some(())?;
+        (saved[33]? & 0x1f == 0).then_some(())?;
         Some(Step::Interrupted(Box::new(Cpu::new(self.architecture, saved[32]?, saved.into_iter().take(32)))))
     }
 
@@ -460,12 +459,13 @@ impl Unwinder<'_> {
         for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
             let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };
             if let Some(pc) = self.return_address(word).filter(|pc| *pc != cpu.pc) {
-                found.frames.push(Frame {
+                let frames = self.symbols.frames(self.locate(pc - 1));
+                found.frames.extend(frames.into_iter().map(|frame| Frame {
                     pc: Hex(pc),
                     guessed: true,
-                    ..self.symbols.frame(self.locate(pc - 1))
-                });
-                found.stack_pointers.push(Some(at.wrapping_add(word_bytes)));
+                    ..frame
+                }));
+                found.stack_pointers.resize(found.frames.len(), Some(at.wrapping_add(word_bytes)));
             }
         }
     }

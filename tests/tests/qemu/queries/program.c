@@ -1,5 +1,5 @@
 // A Linux program that prints its own addresses, and crashes in its library if its argument is 2.
-// If the argument is 6, it calls a pointer that consists of text.
+// If the argument is 6, it calls a pointer that consists of text. With 7, its stack overflows.
 // With -DLIBRARY, this is that library. Each value of SALT gives other code at the same addresses.
 
 #ifdef LIBRARY
@@ -19,14 +19,23 @@ int add_entry(int *entry);
 extern int libentry_round, *libentry_place;
 int *chosen_entry;
 
+void recurse(void) {
+    volatile char frame[4096];
+    frame[0] = 0;
+    recurse();
+}
+
 // These two functions are 1 MiB apart, so their pages would share an entry in a small cache.
-__attribute__((aligned(1 << 20))) void choose(int *entry, int round) {
+__attribute__((aligned(4096))) void choose(int *entry, int round) {
     chosen_entry = round == 2 + SALT ? 0 : entry;
 }
 
-__attribute__((aligned(1 << 20))) int main(int count, char **arguments) {
+__asm__(".text; .skip (1 << 20) - 4096");
+
+__attribute__((aligned(4096))) int main(int count, char **arguments) {
     int round = atoi(arguments[1]);
     if (round == 6) ((void (*)(void))0x776f6c667265766c)();
+    if (round == 7) recurse();
     printf("@run %d %p %p\n", getpid(), choose, &chosen_entry);
     fflush(stdout);
     libentry_round = round;

@@ -18,7 +18,7 @@ $build -DSALT=6 -no-pie -L. -lentry -o stranger
 for file in libentry.so movable fixed stranger; do $1strip $file -o root/$file; done
 for file in libc.so.6 $loader; do cp "$($1gcc -print-file-name=$file)" root; done
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc proc /proc' 'sleep 99 &' \
-    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6' \
+    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7' \
     'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
@@ -100,7 +100,8 @@ impl Boot {
         assert_eq!(Vec::from_iter(exits.iter().map(|hit| &hit["values"]["libentry_total"])), [1, 3]);
 
         let signals = self.query("calls do_coredump --backtrace");
-        assert_eq!(pids(&signals), [pid(1), pid(4) + 1]);
+        assert_eq!(pids(&signals), [pid(1), pid(4) + 1, pid(4) + 2]);
+        assert!(backtrace(&signals[2]).ends_with(&["recurse"; 20]), "{signals:?}");
         let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();
         assert!(signals[1]["backtrace"].as_array().unwrap().iter().any(is_main), "{signals:?}");
         assert!(backtrace(&signals[0]).windows(2).any(|pair| pair == ["add_entry", "main"]), "{signals:?}");
