@@ -291,7 +291,7 @@ impl CallTree {
         let step = transfer.step(&known, cursor.node);
         let is_call = transfer.is_call(step);
         let target = FunctionId::new(function, if exit == Exit::Return { 0 } else { pc });
-        // The trap has interrupted a call instead. With tasks, the history must not depend on what this span has seen.
+        // An interrupted call is not in a retpoline. With tasks, ignore that, because a later span could not know it.
         if exit == Exit::TrapReturn && matches!(step, Step::Call(_)) && !self.follows_tasks {
             cursor.history.may_be_in_retpoline = Some(false);
         }

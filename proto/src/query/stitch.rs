@@ -60,7 +60,7 @@ pub struct SpanProfile {
     pub idle_ns: u64,
 }
 
-/// The facts about a span that [`SpanProfile`] has no room for. A node sends them before that profile, as JSON in
+/// The additions to [`SpanProfile`], whose released fields are fixed. A node sends them before that profile, as JSON in
 /// [`Answer::Output`](super::Answer::Output), if the query has a [`TaskRequest`](super::tasks::TaskRequest).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -99,7 +99,7 @@ pub struct Stitcher {
     statements: HashMap<u64, u64>,
 }
 
-/// A stack that also tells handlers from other callees. Several frames can share one stack of the profile.
+/// A stack that also distinguishes handlers from other callees. Several frames can share one stack of the profile.
 #[derive(Clone, Copy)]
 struct Frame {
     origin: Origin,
