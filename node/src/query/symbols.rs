@@ -259,6 +259,13 @@ impl GuestSymbols {
                 "{name} is a per-CPU variable; using the copy at {:#x}, which exists after setup_per_cpu_areas",
                 only.address
             )),
+            [only] if self.table.has_running_linux() && only.name().starts_with(&format!("{name}.")) => {
+                Some(format!(
+                    "using the static variable {} at {:#x}; if you mean that of another program, add it with --symbols",
+                    only.name(),
+                    only.address
+                ))
+            }
             _ => None,
         }
     }

@@ -306,6 +306,9 @@ impl Symbols {
         names.dedup();
         names.truncate(SUGGESTIONS_MAX);
         let hint = match (names.is_empty(), noun) {
+            _ if matches!(name, "do_coredump" | "vfs_coredump") => {
+                "; with CONFIG_COREDUMP, Linux has do_coredump before 6.17 and vfs_coredump since".into()
+            }
             (false, _) => format!("; similar names: {}", names.join(", ")),
             (true, "function") if name.starts_with("0x") || name.contains("+0x") => {
                 "; give a function's name, without an address or an offset".into()

@@ -18,7 +18,8 @@ impl Expression {
             Type::Array { element, .. } => Ok(Expression { ty: (**element).clone(), ..self }.address(word)),
             Type::Function => Ok(self.address(word)),
             Type::Unknown => invalid(
-                "the type of a variable is unknown; cast it, as in (long)jiffies or (struct task_struct)init_task",
+                "the type of a variable is unknown; add its ELF file with --symbols, or cast it, as in (long)jiffies or \
+                 (struct task_struct)init_task",
             ),
             ty if ty.is_scalar() => Ok(self),
             ty => invalid(format!("expected a number or a pointer, but found {}", ty.noun())),
