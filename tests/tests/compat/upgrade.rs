@@ -190,6 +190,15 @@ async fn mix_components(release: &Release) {
                     heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
                 assert_eq!(output["verdict"], "match", "{output}");
             }
+            // Earlier releases have no profiles.
+            if release.version == V0_6_0.version {
+                let [serial, parallel] = [(&old, "1"), (&new, "3")].map(|(client, spans)| {
+                    let profile =
+                        heddle(client, &["profile", name, "--spans", spans, "-o", "json"]).expect(0).json();
+                    profile["instructions"].as_u64().unwrap()
+                });
+                assert!(serial > 0 && serial == parallel, "{serial}, {parallel}");
+            }
         }
     }
 }
