@@ -8,7 +8,7 @@ use crate::qemu::stepper;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, QemuEvent};
+use heddle_proto::{Body, Event, QemuEvent};
 use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
@@ -28,7 +28,7 @@ pub async fn index(
 ) -> Result<Vec<u64>> {
     let row = store.get(span.manifest.id).await?;
     let existing: Vec<u64> = row.snapshots.iter().map(|snapshot| snapshot.icount).collect();
-    let wanted = choose_icounts(&span, count as usize, &existing);
+    let wanted = choose_icounts(&span.events, span.from.icount, count as usize, &existing);
     let store = store.clone();
     let runtime = Handle::current();
     let id = span.manifest.id;
@@ -53,9 +53,7 @@ pub async fn index(
 /// Each candidate lies strictly between two consecutive events, because there the log alone determines how a
 /// replay continues. At most one snapshot is taken between the same two events, because QEMU's saved state
 /// already accounts for all of the instructions between them.
-fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
-    let events = &span.events;
-    let begin = span.from.icount;
+fn choose_icounts(events: &[Event], begin: u64, count: usize, existing: &[u64]) -> Vec<Vec<u64>> {
     let cost = |at: usize| u128::from(events[at].icount - begin) + at as u128 * u128::from(EVENT_COST);
     let is_free = |at: &usize| {
         let from = events[*at].icount;
@@ -69,11 +67,18 @@ fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u6
     let Some(last) = events.last() else { return vec![] };
     // QEMU can log thousands of clock reads after the last instruction, and no snapshot can divide those.
     let whole = cost(events.partition_point(|event| event.icount < last.icount));
+    let share = |part: u128| whole * part / (count as u128 + 1);
+    let gap_at = |ideal: u128| gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1);
+    let follows_async_event = |at: &&usize| {
+        let mut simultaneous =
+            events[..=**at].iter().rev().take_while(|event| event.icount == events[**at].icount);
+        simultaneous.any(|event| matches!(event.body, Body::Async(_)))
+    };
     let mut next = 0;
     let mut candidates = vec![];
     for part in 1..=count as u128 {
-        let ideal = whole * part / (count as u128 + 1);
-        let first = gaps.partition_point(|at| cost(*at) < ideal).saturating_sub(1).max(next);
+        let ideal = share(part);
+        let first = gap_at(ideal).max(next);
         // In a long gap, choose the icount closest to the ideal split point.
         let icount_in_gap = |at: &usize| {
             let from = events[*at].icount;
@@ -81,9 +86,34 @@ fn choose_icounts(span: &QemuSpan, count: usize, existing: &[u64]) -> Vec<Vec<u6
             let inside = ideal.saturating_sub(*at as u128 * u128::from(EVENT_COST)) as u64;
             (begin + inside).clamp(from + 1, to - 1)
         };
-        let alternatives: Vec<u64> = gaps.iter().skip(first).take(ALTERNATIVES).map(icount_in_gap).collect();
+        let mut alternatives: Vec<u64> =
+            gaps.iter().skip(first).take(ALTERNATIVES).map(icount_in_gap).collect();
         next = first + alternatives.len();
+        // A slow disk request can stay queued during all of those, so also try directly after the next completions.
+        let later = gaps.get(next..gap_at(share(part + 1))).unwrap_or_default();
+        alternatives.extend(later.iter().filter(follows_async_event).take(ALTERNATIVES).map(icount_in_gap));
         candidates.push(alternatives);
     }
     candidates
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heddle_proto::{AsyncEvent, Role};
+
+    #[test]
+    fn tries_to_save_after_a_slow_disk_request() {
+        let event = |index: u64| Event {
+            icount: index * 1_000_000,
+            role: Role::Vcpu,
+            body: Body::Qemu(QemuEvent::Interrupt),
+        };
+        let mut events = Vec::from_iter((0..=100).map(event));
+        events[60].body = Body::Async(AsyncEvent::Block { id: 0 });
+        // The completion lies between the second and the third of three snapshots.
+        let candidates = choose_icounts(&events, 0, 3, &[]);
+        assert_eq!(candidates[1][ALTERNATIVES..], [60_000_001]);
+        assert!(candidates.concat().is_sorted());
+    }
 }
