@@ -11,13 +11,15 @@ use crate::qemu::target::{architecture, has_trustzone};
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
 use heddle_proto::query::tasks::Task;
-use heddle_symbols::{Architecture, CoreCpu, CoreHeader, Cpu, PhysicalMemory};
+use heddle_symbols::{Architecture, Backtrace, CoreCpu, CoreHeader, Cpu, PhysicalMemory};
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 use std::sync::Arc;
 
 /// The size of the pieces that become holes in the file if they hold only zeros.
 const HOLE_BYTES: usize = 64 << 10;
+/// The functions in which Linux handles the crash of a program.
+const CRASH_FUNCTIONS: [&str; 4] = ["do_coredump", "vfs_coredump", "force_sig_fault", "force_sig"];
 
 /// A core file in memory.
 pub struct Dump {
@@ -25,6 +27,8 @@ pub struct Dump {
     pub header: CoreHeader,
     /// The CPU whose virtual addresses the file has.
     pub cpu: u32,
+    /// The thread that gdb should select: that of this CPU, or that of a program that has crashed on it.
+    pub thread: usize,
     /// The task of that CPU, if it is known.
     pub task: Option<Task>,
     memory: Vec<(u64, Vec<u8>)>,
@@ -64,7 +68,7 @@ impl Dump {
             };
             let mut cpus = (0..count).map(read).collect::<Result<Vec<_>>>()?;
             let cpu = at.cpu.unwrap_or(machine.running_cpu());
-            let interrupted = machine.unwind(cpu, &symbols.table)?.interrupted;
+            let Backtrace { interrupted, frames, .. } = machine.unwind(cpu, &symbols.table)?;
             let is_wanted =
                 |frame: &Cpu| frame.cortex_m.is_some() || symbols.table.programs.pages.may_contain(frame.pc);
             cpus.extend(interrupted.filter(is_wanted).as_ref().and_then(CoreCpu::of_interrupted));
@@ -78,15 +82,30 @@ impl Dump {
             header
                 .notes
                 .extend(is_cut.then(|| "the file of a 32-bit CPU omits the memory above 4 GiB".into()));
+            let mut thread = cpu as usize + 1;
             if cpus.len() > count as usize {
-                header.notes.push(format!(
-                    "in gdb, `thread {}` shows the code that the trap has interrupted",
-                    cpus.len()
-                ));
+                let mut functions = frames.iter().filter_map(|frame| frame.function.as_deref());
+                if functions.any(|function| CRASH_FUNCTIONS.contains(&function)) {
+                    header.notes.push(format!(
+                        "gdb starts in the crashed program; `thread {thread}` shows the kernel"
+                    ));
+                    thread = cpus.len();
+                } else {
+                    header.notes.push(format!(
+                        "in gdb, `thread {}` shows the code that the trap has interrupted",
+                        cpus.len()
+                    ));
+                }
             }
-            Ok(Dump { header, cpu, task: tasks::running(machine, cpu, &symbols), memory })
+            Ok(Dump { header, cpu, thread, task: tasks::running(machine, cpu, &symbols), memory })
         };
         with_paused(recording, at.icount, Control::default(), capture).await
+    }
+
+    /// Returns whether a file is an earlier dump.
+    pub fn is_dump(file: File) -> bool {
+        let mut start = vec![];
+        file.take(CoreHeader::MARKED_BYTES).read_to_end(&mut start).is_ok() && CoreHeader::is_own(&start)
     }
 
     /// Returns the size of the file.

@@ -1,7 +1,7 @@
 //! Lays out an ELF core file, in the form that gdb and drgn read.
 //!
 //! ```text
-//! file header | program headers | notes: registers of each CPU, VMCOREINFO | padding | each range of RAM and ROM
+//! file header | program headers | notes: mark, registers of each CPU, VMCOREINFO | padding | each range of RAM and ROM
 //! ```
 //!
 //! The file holds each physical byte once. One segment covers each physical range, and one each virtual range, because
@@ -15,7 +15,8 @@ use crate::paging::{Mapping, Translation};
 use crate::table::Symbols;
 use crate::unwind::Cpu;
 use crate::value::{Guest, Register};
-use elf::abi;
+use elf::endian::LittleEndian;
+use elf::{ElfBytes, abi};
 
 /// The maximum number of segments for each half of the virtual addresses. The file header has 16 bits for all.
 const SEGMENTS_MAX: usize = 32_000;
@@ -24,6 +25,9 @@ const PHYSICAL_BASE: u64 = 0x8080 << 48;
 
 /// The type of the note with gdb's description of a CPU.
 const NT_GDB_TDESC: u64 = 0xff00_0000;
+
+/// The first note, which marks the file as Heddle's. It has the sizes of its name and contents, its type and its name.
+const MARK: &[u8] = b"\x07\0\0\0\0\0\0\0DUMPHeddle\0\0";
 
 /// The state of one CPU.
 pub struct CoreCpu {
@@ -119,12 +123,24 @@ impl Guest for Interrupted<'_> {
 }
 
 impl CoreHeader {
+    /// The number of bytes that [`CoreHeader::is_own`] needs.
+    pub const MARKED_BYTES: u64 = 4 << 20;
+
+    /// Returns whether Heddle has written the file that starts with these bytes.
+    pub fn is_own(start: &[u8]) -> bool {
+        let notes = || {
+            let first = ElfBytes::<LittleEndian>::minimal_parse(start).ok()?.segments()?.get(0).ok()?;
+            start.get(first.p_offset as usize..)
+        };
+        notes().is_some_and(|notes| notes.starts_with(MARK))
+    }
+
     /// Describes a machine. The virtual addresses are those that the CPU with the index `selected` sees.
     pub fn new(memory: &PhysicalMemory, cpus: &[CoreCpu], selected: usize, symbols: &Symbols) -> CoreHeader {
         let word = memory.architecture.word_bytes() as usize;
         let mut notes = vec![];
         let segments = segments(memory, &cpus[selected], symbols, &mut notes);
-        let mut elf_notes = vec![];
+        let mut elf_notes = MARK.to_vec();
         for (cpu, number) in cpus.iter().zip(0..) {
             put_note(&mut elf_notes, "CORE", abi::NT_PRSTATUS, &cpu.status(number, word));
         }

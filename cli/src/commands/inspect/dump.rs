@@ -18,7 +18,7 @@ use heddle_proto::finding::shell_quote;
 use heddle_proto::query::tasks::Task;
 use serde::Serialize;
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The JSON and YAML output of the command.
@@ -71,7 +71,7 @@ pub async fn run(cluster: &Cluster, command: args::Dump, format: Format) -> Resu
         write_output_file(&symbols.path, &symbols.contents)?;
         gdb_arguments.extend(["-ex".into(), symbols.command]);
     }
-    gdb_arguments.extend(["-c".into(), file.to_string(), "-ex".into(), format!("thread {}", dump.cpu + 1)]);
+    gdb_arguments.extend(["-c".into(), file.to_string(), "-ex".into(), format!("thread {}", dump.thread)]);
     let view = DumpView {
         recording: &recording.manifest.name,
         icount: at.icount,
@@ -95,18 +95,15 @@ fn check_destination(path: &Path) -> Result<()> {
     if path == Path::new("-") || (path.exists() && identity(path) == identity(Path::new("/dev/stdout"))) {
         return Err(coded(USAGE, "--to needs the name of a file; a dump cannot go to standard output"));
     }
-    if !fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0) {
-        return Ok(());
-    }
-    // An ELF file has its type at offset 16, and a core's type is 4.
-    let mut start = [0; 18];
-    match File::open(path).and_then(|file| file.read_exact_at(&mut start, 0)).map(|()| start) {
-        Ok([0x7f, b'E', b'L', b'F', .., 4, 0]) => Ok(()),
-        _ => Err(coded(
+    let has_contents = fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0);
+    if has_contents && !File::open(path).is_ok_and(Dump::is_dump) {
+        let path = path.display();
+        return Err(coded(
             USAGE,
-            format!("{} exists and is not a core file; remove it or choose another name", path.display()),
-        )),
+            format!("{path} exists and is not a dump by Heddle; remove it or choose another name"),
+        ));
     }
+    Ok(())
 }
 
 fn text(view: &DumpView, is_linux: bool) -> String {

@@ -50,8 +50,14 @@ fn dumps_agree_with_the_paused_replay() {
 fn mistakes_replace_no_file() {
     let Some(guest) = Guest::running(BUILTIN, "void run(void) { finish(); }") else { return };
     guest.heddle("dump guest --at 1 --to core").expect(0);
-    let contents =
-        || ["core", "guest.elf", "main.c"].map(|name| std::fs::read(guest.dir.path().join(name)).unwrap());
+    // This is the core file of another program.
+    let mut foreign = std::fs::read(guest.dir.path().join("guest.elf")).unwrap();
+    foreign[16] = 4;
+    std::fs::write(guest.dir.path().join("vmcore"), foreign).unwrap();
+    let contents = || {
+        ["core", "vmcore", "guest.elf", "main.c"]
+            .map(|name| std::fs::read(guest.dir.path().join(name)).unwrap())
+    };
     let before = contents();
     std::os::unix::fs::symlink("/proc/self/fd/1", guest.dir.path().join("stdout")).unwrap();
     for mistake in [
@@ -60,6 +66,7 @@ fn mistakes_replace_no_file() {
         "2 --to missing/core",
         "2 --to guest.elf",
         "2 --to main.c",
+        "2 --to vmcore",
         "2 --to stdout",
     ] {
         guest.heddle(&format!("dump guest --at {mistake}")).expect(2);
