@@ -4,6 +4,7 @@
 //! stack pointer. That may happen in a later span, whose replay then continues with the same probe.
 
 mod address_space;
+mod backtrace;
 pub mod plan;
 pub mod store;
 pub mod task_log;
@@ -14,11 +15,10 @@ use crate::observe::call_tree::Switch;
 use crate::observe::hits::{Kind, RawHit, Window, overlap};
 use address_space::{AddressSpace, KernelOnly};
 use anyhow::{Result, bail};
-use heddle_proto::query::Frame;
+use backtrace::{AtHit, Unwound};
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
-    Architecture, CortexM, Cpu, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint,
-    Symbols,
+    Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,
 };
 use plan::{Plan, Site};
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ pub struct Capture {
     /// The conditions that are not known to hold.
     conditions: Vec<Expression>,
     values: Vec<Captured>,
-    backtrace: Vec<Frame>,
+    backtrace: Unwound,
     /// The return to wait for.
     awaited: Option<ReturnPoint>,
     /// The address space, if there is a return to wait for.
@@ -148,7 +148,7 @@ impl Probe {
             overlap((guest.loaded_address(address)?, bytes), (hit.address, hit.bytes.into())).then_some(())?;
         }
         let mut conditions = vec![];
-        if let Some((tasks, wanted)) = &self.plan.process {
+        if let Some((tasks, wanted)) = self.plan.tasks.as_ref().zip(self.plan.process.as_ref()) {
             match tasks.running(guest) {
                 Ok(task) => tasks.is_selected(&task, wanted).then_some(())?,
                 Err(missing) => conditions.push(Expression::missing(missing)),
@@ -298,28 +298,19 @@ impl Probe {
         });
         let mut values = HitValues::default();
         values.values = capture.site.values.iter().map(|(name, _)| name.clone()).zip(texts).collect();
-        values.backtrace = capture.backtrace;
+        values.backtrace = capture.backtrace.frames;
+        values.notes = capture.backtrace.notes;
         values.syscall = capture.site.syscall.clone();
         self.store.fill(slot, hit, &values);
     }
 
-    fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> Vec<Frame> {
+    fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> Unwound {
         if !self.plan.has_backtraces
             || !matches!(hit.kind, Kind::Call | Kind::Point | Kind::Read | Kind::Write)
         {
-            return vec![];
+            return Unwound::default();
         }
-        let xpsr = guest.register(architecture, Register::System("xpsr"));
-        let cortex_m = xpsr.map(|xpsr| CortexM {
-            is_in_handler: xpsr & 0x1ff != 0,
-            process_sp: guest.register(architecture, Register::System("psp")),
-        });
-        let registers = (0..architecture.general_registers())
-            .map(|number| guest.register(architecture, Register::Dwarf(number)));
-        let cpu = Cpu { cortex_m, ..Cpu::new(architecture, hit.pc, registers) };
-        let mut found =
-            crate::observe::backtrace(&self.plan.symbols.table, cpu, |address, out| guest.read(address, out));
-        found.frames.truncate(found.handler.unwrap_or(usize::MAX));
-        found.frames
+        AtHit { hit, architecture, symbols: self.symbols(), tasks: self.plan.tasks.as_deref(), guest }
+            .unwind()
     }
 }

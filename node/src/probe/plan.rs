@@ -21,8 +21,10 @@ pub struct Plan {
     /// Whether the sites are the first instructions of functions.
     pub(super) has_calls: bool,
     pub(super) has_backtraces: bool,
-    /// The guest's tasks, and the name or the process id of the wanted ones.
-    pub(super) process: Option<(Arc<Tasks>, String)>,
+    /// The guest's tasks, if the plan uses them.
+    pub(super) tasks: Option<Arc<Tasks>>,
+    /// The name or the process id of the wanted tasks.
+    pub(super) process: Option<String>,
     /// The address in the symbol table and the size of the searched memory, if it belongs to a Linux program.
     pub(super) variable: Option<(u64, u64)>,
     /// Whether the plan uses the variables of a moved program outside that program's code.
@@ -90,9 +92,10 @@ impl Plan {
         }
         let mut notes = vec![];
         let programs = &symbols.table.programs;
-        let process =
-            request.process.clone().map(|wanted| globals.tasks().map(|tasks| (tasks, wanted))).transpose();
-        let process = process.map_err(|error| QueryError::Invalid(error.to_string()))?;
+        let tasks = match request.process {
+            Some(_) => Some(globals.tasks().map_err(|error| QueryError::Invalid(error.to_string()))?),
+            None => request.backtrace.then(|| globals.tasks().ok()).flatten(),
+        };
         if symbols.table.has_running_linux()
             && drafts
                 .iter()
@@ -134,7 +137,8 @@ impl Plan {
                 && (code.is_empty() || code.iter().any(|pc| !program.addresses.contains(pc)))
         });
         Ok(Plan {
-            process,
+            tasks,
+            process: request.process.clone(),
             variable,
             needs_loads,
             symbols: symbols.clone(),

@@ -38,7 +38,7 @@ pub struct Frame {
     pub file: Option<String>,
     /// The line in the source file.
     pub line: Option<u32>,
-    /// The Linux module that contains the function.
+    /// The Linux module that contains the function. In a hit's backtrace, also the file of a process's unnamed code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
     /// Whether the function was inlined into its caller.
@@ -73,6 +73,7 @@ impl fmt::Display for Frame {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.source() {
             Some(source) => write!(f, "{} in {source}", self.pc),
+            None if let Some(file) = &self.module => write!(f, "{} [{}]", self.pc, escape_controls(file)),
             None => write!(f, "{}", self.pc),
         }
     }

@@ -39,6 +39,9 @@ pub struct HitValues {
     pub values: Vec<(String, String)>,
     /// The stack, innermost frame first.
     pub backtrace: Vec<Frame>,
+    /// The reasons why frames have no names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// The name of the system call.
     pub syscall: Option<String>,
     /// The hit's own text.

@@ -2,6 +2,7 @@
 
 use crate::architecture::Architecture;
 use crate::expression::Expression;
+use crate::memory_areas::{Area, MemoryAreas};
 use crate::value::{Guest, Missing, Value, read_register};
 use heddle_proto::query::Hex;
 use heddle_proto::query::tasks::Task;
@@ -36,6 +37,7 @@ pub(crate) struct Linux {
     pub rename: Option<u64>,
     pub architecture: Architecture,
     pub argument_registers: Vec<u16>,
+    pub areas: Option<MemoryAreas>,
 }
 
 pub(crate) struct Rtos {
@@ -68,6 +70,14 @@ impl Tasks {
     /// Returns the task that a CPU is running.
     pub fn running(&self, guest: &mut dyn Guest) -> Read<Task> {
         self.read(self.current.integer(guest)? as u64, guest)
+    }
+
+    /// Describes an address in the running process of Linux 6.1 or later.
+    pub fn area(&self, address: u64, guest: &mut dyn Guest) -> Read<Area> {
+        let Kernel::Linux(Linux { areas: Some(areas), .. }) = &self.kernel else {
+            return Err(Missing::Unavailable);
+        };
+        areas.find(self.current.integer(guest)? as u64, address, guest)
     }
 
     /// Returns whether `wanted` is the process id or thread id of a task, its name or the name of its process.

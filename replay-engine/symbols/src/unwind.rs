@@ -459,13 +459,21 @@ impl Unwinder<'_> {
         for at in (0..SCANNED_WORDS_MAX).map(|index| sp.wrapping_add(index * word_bytes)) {
             let Some(word) = self.word(at).filter(|_| found.frames.len() < limit) else { break };
             if let Some(pc) = self.return_address(word).filter(|pc| *pc != cpu.pc) {
-                let frames = self.symbols.frames(self.locate(pc - 1));
+                let address = self.locate(pc - 1);
+                let frames = self.symbols.frames(address);
                 found.frames.extend(frames.into_iter().map(|frame| Frame {
                     pc: Hex(pc),
                     guessed: true,
                     ..frame
                 }));
                 found.stack_pointers.resize(found.frames.len(), Some(at.wrapping_add(word_bytes)));
+                if self
+                    .symbols
+                    .function_at(address)
+                    .is_some_and(|function| self.symbols.is_entry_point(function))
+                {
+                    break;
+                }
             }
         }
     }

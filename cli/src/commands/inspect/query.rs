@@ -152,6 +152,7 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                     recording,
                     hit::Layout { shows_recording: is_selection, is_line, format },
                 )?;
+                values.into_iter().flat_map(|values| values.notes).for_each(|note| notes.print(note));
                 // After a jump to a bad address, only the stack shows which code is at fault.
                 if let [hit] = &hits[..]
                     && shows_callers

@@ -4,6 +4,7 @@ use super::globals::Globals;
 use super::{Result, Scope};
 use crate::architecture::Architecture;
 use crate::expression::{Expression, ExpressionError};
+use crate::memory_areas::MemoryAreas;
 use crate::symbol::SymbolKind;
 use crate::tasks::{Kernel, Linux, Read, Rtos, Tasks};
 use crate::types::{Namespace, Type};
@@ -72,6 +73,9 @@ fn of_linux(globals: &Globals) -> Option<Tasks> {
         rename: symbols.address_of("__set_task_comm"),
         architecture,
         argument_registers: Scope::anywhere(globals).convention.argument_registers().to_vec(),
+        areas: MemoryAreas::new(|tag, name| {
+            Some(field(&globals.find_type(Namespace::Tag, tag)?, name)?.start)
+        }),
     };
     let name = field(&task, "comm");
     Some(Tasks {

@@ -1,5 +1,6 @@
 // A Linux program that prints its own addresses, and crashes in its library if its argument is 2.
 // If the argument is 6, it calls a pointer that consists of text. With 7, its stack overflows.
+// With 8, it overwrites a return address.
 // With -DLIBRARY, this is that library. Each value of SALT gives other code at the same addresses.
 
 #ifdef LIBRARY
@@ -25,6 +26,14 @@ void recurse(void) {
     recurse();
 }
 
+void smash(void) {
+    static int index;
+    volatile char name[8];
+    for (index = 0; index < 64; index++) name[index] = 'A' + index;
+}
+
+void call_smash(void) { smash(); }
+
 // These two functions are 1 MiB apart, so their pages would share an entry in a small cache.
 __attribute__((aligned(4096))) void choose(int *entry, int round) {
     chosen_entry = round == 2 + SALT ? 0 : entry;
@@ -36,6 +45,7 @@ __attribute__((aligned(4096))) int main(int count, char **arguments) {
     int round = atoi(arguments[1]);
     if (round == 6) ((void (*)(void))0x776f6c667265766c)();
     if (round == 7) recurse();
+    if (round == 8) call_smash();
     printf("@run %d %p %p\n", getpid(), choose, &chosen_entry);
     fflush(stdout);
     libentry_round = round;

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 /// Builds the programs with the tools whose prefix is `$1`, and appends stripped copies to the initramfs in `$0`.
 const BUILD_INITRD: &str = r#"set -e; mkdir root
 loader=$(basename "$(dirname "$($1gcc -print-file-name=libc.so.6)")"/ld-linux-*.so.?)
-build="$1gcc -g program.c -Wl,-rpath,/,--dynamic-linker=/$loader"
+build="$1gcc -g -fno-stack-protector program.c -Wl,-rpath,/,--dynamic-linker=/$loader"
 $build -DLIBRARY -shared -fPIC -o libentry.so
 $build -DSALT=0 -fPIE -pie -L. -lentry -o movable
 $build -DSALT=5 -no-pie -L. -lentry -o fixed
@@ -18,7 +18,7 @@ $build -DSALT=6 -no-pie -L. -lentry -o stranger
 for file in libentry.so movable fixed stranger; do $1strip $file -o root/$file; done
 for file in libc.so.6 $loader; do cp "$($1gcc -print-file-name=$file)" root; done
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc proc /proc' 'sleep 99 &' \
-    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7' \
+    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7; /movable 8' \
     'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
@@ -99,8 +99,21 @@ impl Boot {
         let exits = self.query("syscalls exit_group --process movable --print libentry_total");
         assert_eq!(Vec::from_iter(exits.iter().map(|hit| &hit["values"]["libentry_total"])), [1, 3]);
 
-        let signals = self.query("calls do_coredump --backtrace");
-        assert_eq!(pids(&signals), [pid(1), pid(4) + 1, pid(4) + 2]);
+        let crashes = self.heddle("query boot calls do_coredump --backtrace --after end-150M");
+        let hints = Vec::from_iter(crashes.err.lines().filter_map(|line| line.split('`').nth(1)));
+        assert!(hints.len() == 1 && !crashes.err.contains("no symbol file"), "{}", crashes.err);
+        assert_eq!(self.query(hints[0])[0]["function"], "smash");
+        let signals = hits(crashes);
+        assert!(signals[0]["backtrace"].to_string().contains(r#""module":"libc.so.6""#), "{signals:?}");
+        let other_build =
+            self.heddle("query boot calls add_entry --process stranger --backtrace --after end-150M");
+        assert!(
+            other_build.err.contains("no symbol file matches the frames of stranger"),
+            "{}",
+            other_build.err
+        );
+        assert_eq!(hits(other_build)[0]["backtrace"][1]["module"], "stranger");
+        assert_eq!(pids(&signals), [pid(1), pid(4) + 1, pid(4) + 2, pid(4) + 3]);
         assert!(backtrace(&signals[2]).ends_with(&["recurse"; 20]), "{signals:?}");
         let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();
         assert!(signals[1]["backtrace"].as_array().unwrap().iter().any(is_main), "{signals:?}");
@@ -121,8 +134,7 @@ impl Boot {
             self.heddle(&format!("dump boot --at {} --to core", signals[0]["icount"])).expect(0).json();
         let arguments = dump["gdb_arguments"].to_string();
         assert!(arguments.contains("movable") && !arguments.contains("fixed"), "{arguments}");
-        let gdb =
-            gdb_on_dump(&dump, self.dir.path(), &["thread 2", "p entry", "up", "p round", "x/i schedule"]);
+        let gdb = gdb_on_dump(&dump, self.dir.path(), &["p entry", "up", "p round", "x/i schedule"]);
         for expected in ["$1 = (int *) 0x0\n", "$2 = 2\n", "<schedule>:\t"] {
             assert!(gdb.contains(expected) && !gdb.contains("Cannot access"), "{gdb}");
         }
