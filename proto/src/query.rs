@@ -14,7 +14,9 @@ pub mod tasks;
 pub mod values;
 
 pub use frame::{Frame, Hex};
-pub use memory::{InvalidMemory, MemoryBase, MemoryRef, parse_number, split_file, split_line};
+pub use memory::{
+    InvalidCode, InvalidMemory, MemoryBase, MemoryRef, check_code, parse_number, split_file, split_line,
+};
 pub use stitch::{InvalidProfile, Link, SpanDetails, SpanNode, SpanProfile, Stitcher};
 pub use symbol_file::SymbolFile;
 

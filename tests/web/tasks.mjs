@@ -28,6 +28,7 @@ await withPage(given.chromium, given.url, async (page) => {
   for (let step = 0; step < 4; step++) await button("Zoom in").click();
   await page.locator("text.task").first().waitFor();
   assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]"]);
+  assert.deepEqual((await page.locator(".key[class*=task-]").allTextContents()).sort(), ["red", "workers[0]"]);
   await page.locator("text.task").first().click({ force: true });
   await card("Moment").getByText("task red").waitFor();
   assert.match(page.url(), /[?&]cpu=0/);
@@ -50,6 +51,17 @@ await withPage(given.chromium, given.url, async (page) => {
   const all = [...first, ...(await icounts())];
   // There are 62 calls of `yield` and 60 of `work`, and the three calls of `start_task` read it 5 times.
   assert.deepEqual([all.length, new Set(all).size], [127, 127]);
+
+  await page.getByLabel("Hits before").fill(all[120]);
+  await page.getByLabel("Latest first").check();
+  await page.getByLabel("Backtraces").check();
+  await button("Find hits").click();
+  await button("Earlier hits").waitFor();
+  const latest = await icounts();
+  assert.match(await card("Search").locator("details[open]").textContent(), /step.*body_\d/);
+  await button("Earlier hits").click();
+  await card("Search").getByText("20 hits").waitFor();
+  assert.deepEqual([...latest, ...(await icounts())].reverse(), all.slice(0, 120));
 
   await button("profile everything").click();
   await card("Flame graph")

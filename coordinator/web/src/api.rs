@@ -13,7 +13,7 @@ use heddle_link::caller::Caller;
 use heddle_proto::query::console::Middle;
 use heddle_proto::query::moment::MomentRequest;
 use heddle_proto::query::values::ValueRequest;
-use heddle_proto::query::{Hex, Subject, split_line};
+use heddle_proto::query::{Hex, Subject, check_code};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_server::{Coordinator as _, SERVICE_NAME};
 use serde::Deserialize;
@@ -75,6 +75,8 @@ struct Parameters {
     #[serde(rename = "if")]
     condition: Option<String>,
     process: Option<String>,
+    last: bool,
+    backtrace: bool,
 }
 
 /// One request, with the identity that the authorization layer has found.
@@ -236,8 +238,9 @@ async fn last_write(call: Call, Path(id): Path<String>) -> Reply {
 
 async fn hits(call: Call, Path(id): Path<String>) -> Reply {
     let recording = call.inspect(&id, Role::Replayer).await?;
-    let Parameters { question, name, print, condition, process, from, .. } = call.parameters;
-    let is_line = split_line(&name).is_some();
+    let Parameters { question, name, print, condition, process, from, before, last, backtrace, .. } =
+        call.parameters;
+    let checked = check_code(&question, &name);
     let subject = match question.as_str() {
         "calls" | "line" | "syscalls" => Subject::Calls(name),
         "writes" | "reads" => Subject::Accesses {
@@ -254,12 +257,10 @@ async fn hits(call: Call, Path(id): Path<String>) -> Reply {
     request.conditions.extend(condition);
     request.process = process;
     request.syscalls = question == "syscalls";
-    reply::lines(async move |steps| match (question.as_str(), is_line) {
-        ("line", false) => Err(Status::invalid_argument("expected FILE:LINE, as in uart.c:88")),
-        ("calls", true) => {
-            Err(Status::invalid_argument("calls takes a function; choose line for a source line"))
-        }
-        _ => recording.hits(subject, request, from..u64::MAX, &steps).await,
+    request.backtrace = backtrace;
+    reply::lines(async move |steps| {
+        checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        recording.hits(subject, request, from..before.unwrap_or(u64::MAX), last, &steps).await
     })
 }
 

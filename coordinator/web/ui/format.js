@@ -59,8 +59,11 @@ export function age(unixMs) {
   return new Date(unixMs).toLocaleDateString(undefined, { dateStyle: "medium" });
 }
 
+const ESCAPE = "\x1b";
+
 /**
  * Removes the colour codes, terminal resets and carriage returns of console output.
  * @param {string} text
  */
-export const withoutColours = (text) => text.replace(/[^\P{Cc}\t\n\r](\[[\d;?]*[A-Za-z]|c)|\r(?=\n|$)/gu, "");
+export const withoutColours = (text) =>
+  text.replace(new RegExp(`${ESCAPE}(\\[[\\d;?]*[A-Za-z]|c)|\r(?=\n|$)`, "g"), "");

@@ -56,6 +56,28 @@ pub fn split_line(name: &str) -> Option<(&str, u32)> {
     Some((file, line.parse().ok()?))
 }
 
+/// The reason why a name does not suit the question `calls` or `line`.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidCode {
+    /// `calls` has got this source line.
+    #[error("`calls` takes a function, not a source line; use `line {0}`")]
+    Function(String),
+    /// `line` has got this text.
+    #[error("invalid source line {0:?}; expected FILE:LINE, as in uart.c:88")]
+    Line(String),
+}
+
+/// Checks the name that follows `question`, if that is `calls` or `line`.
+pub fn check_code(question: &str, name: &str) -> Result<(), InvalidCode> {
+    match (question, split_line(name)) {
+        ("calls", Some(_)) => Err(InvalidCode::Function(name.into())),
+        ("line", line) if line.is_none_or(|(file, _)| file.contains(':')) => {
+            Err(InvalidCode::Line(name.into()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Splits a number off the end of `text`, if `separator` precedes it.
 fn split_number(text: &str, separator: char) -> (&str, Option<u64>) {
     let split =

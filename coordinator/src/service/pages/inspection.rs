@@ -15,7 +15,7 @@ use heddle_proto::query::moment::{MachineMoment, MomentRequest};
 use heddle_proto::query::tasks::TaskRequest;
 use heddle_proto::query::values::{HitValues, ValueRequest};
 use heddle_proto::query::{
-    Answer, Coverage, Hit, Located, MemoryRef, QueryOptions, Question, Search, Subject,
+    Answer, Coverage, Frame, Hit, Located, MemoryRef, QueryOptions, Question, Search, Subject,
 };
 use heddle_proto::{Manifest, RecordingId, v1};
 use heddle_store::StoreClient;
@@ -39,12 +39,15 @@ pub struct ValuedHit {
     hit: Hit,
     values: Vec<(String, String)>,
     syscall: Option<String>,
+    backtrace: Vec<Frame>,
+    notes: Vec<String>,
 }
 
 impl ValuedHit {
     fn new(mut hit: Hit) -> ValuedHit {
-        let HitValues { values, syscall, .. } = HitValues::detach(&mut hit).unwrap_or_default();
-        ValuedHit { hit, values, syscall }
+        let HitValues { values, syscall, backtrace, notes, .. } =
+            HitValues::detach(&mut hit).unwrap_or_default();
+        ValuedHit { hit, values, syscall, backtrace, notes }
     }
 }
 
@@ -151,18 +154,19 @@ impl Inspection {
         Ok(())
     }
 
-    /// Sends the first hits in a range of icounts.
+    /// Sends the first or the last hits in a range of icounts.
     pub async fn hits(
         &self,
         subject: Subject,
         request: ValueRequest,
         icounts: Range<u64>,
+        is_backward: bool,
         steps: &mpsc::Sender<Step<Vec<ValuedHit>>>,
     ) -> Result<(), Status> {
         let needs_values = request != ValueRequest::default();
         let mut options = QueryOptions::default();
         options.values = Some(request);
-        let question = Question::Search(Search { subject, limit: Some(HITS_MAX), is_backward: false });
+        let question = Question::Search(Search { subject, limit: Some(HITS_MAX), is_backward });
         let mut found = vec![];
         for answer in self.ask(question, options, icounts, steps).await? {
             if let Answer::Hits(hits) = answer {

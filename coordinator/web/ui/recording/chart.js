@@ -4,7 +4,7 @@
 
 import { h, visible } from "../dom.js";
 import { guestTime, scaled } from "../format.js";
-import { taskAt } from "./tasks.js";
+import { taskAt, taskColours } from "./tasks.js";
 
 /**
  * @typedef {[number, number]} Interval
@@ -26,7 +26,6 @@ const ROW = 15;
 const ROLE_GAP = 8;
 const HEIGHT = LANES_TOP + 7 * ROW + 2 * ROLE_GAP + 2;
 const TASK_ROW = 20;
-const TASK_COLOURS = 8;
 const LETTER_PIXELS = 6.5;
 const CLASSES = { checkpoint: "checkpoints", async: "async", other: "other" };
 
@@ -132,8 +131,8 @@ function lanes({ data, view, width }, x) {
 export const cpuAt = (tasks, y) => Object.keys(tasks?.cpus ?? {})[Math.floor((y - HEIGHT) / TASK_ROW)];
 
 /**
- * Draws the task that each CPU runs at each pixel.
- * @type {(scene: Scene, tasks: TaskLanes) => Element[]}
+ * Draws the task that each CPU runs at each pixel, and a key for the tasks with the most pixels.
+ * @type {(scene: Scene, tasks: TaskLanes) => {parts: Element[], keys: Element[]}}
  */
 function taskLanes({ data, view, width }, tasks) {
   const [left, right] = edges(width);
@@ -141,21 +140,23 @@ function taskLanes({ data, view, width }, tasks) {
   const icounts = Array.from({ length: right - left }, (_, pixel) =>
     Math.round(interpolate(data.points, TIME, time(pixel + 0.5), ICOUNT)),
   );
-  const colours = new Map(
-    [...new Set(tasks.tasks.map(({ name }) => name))].map((name, index) => [name, index % TASK_COLOURS]),
-  );
-  return Object.keys(tasks.cpus).flatMap((cpu, row) => {
+  const rowsOfTasks = Object.keys(tasks.cpus).map((cpu) => ({
+    cpu,
+    running: icounts.map((icount) => taskAt(tasks, cpu, icount)),
+  }));
+  const shown = rowsOfTasks.flatMap(({ running }) => running.flatMap((task) => task?.name ?? []));
+  const colours = taskColours(tasks, shown);
+  const drawn = rowsOfTasks.flatMap(({ cpu, running }, row) => {
     const top = HEIGHT + row * TASK_ROW;
     /** @type {Interval} */
     const rows = [top, top + TASK_ROW - 3];
     const parts = [path("track", [box([left, right], rows)]), label("end", left - 8, top + 12, `CPU ${cpu}`)];
     if (row === 0 && width >= 600) parts.push(label("role", 0, top + 12, "Processes"));
-    const running = icounts.map((icount) => taskAt(tasks, cpu, icount));
     let start = left;
     for (const [pixel, task] of running.entries()) {
       if (task === running[pixel + 1]) continue;
       const end = left + pixel + 1;
-      if (task) parts.push(path(`task-${colours.get(task.name)}`, [box([start, end], rows)]));
+      if (task) parts.push(path(`task-${colours.get(task.name) ?? "other"}`, [box([start, end], rows)]));
       const letters = Math.floor((end - start - 3) / LETTER_PIXELS);
       if (task && letters >= 4) {
         const name = visible(task.name);
@@ -166,16 +167,20 @@ function taskLanes({ data, view, width }, tasks) {
     }
     return parts;
   });
+  const keys = [...colours].map(([name, colour]) => h(`span.key.task-${colour}`, null, name));
+  if (shown.some((name) => !colours.has(name))) keys.push(h("span.key.task-other", null, "others"));
+  return { parts: drawn, keys };
 }
 
 /**
- * Returns the contents of the main chart, and its height.
+ * Returns the contents of the main chart, its height, and the keys of its tasks.
  * @param {Scene} scene
  */
 export function chart(scene) {
   const { data, view, width, moment, range, tasks } = scene;
   const height = HEIGHT + Object.keys(tasks?.cpus ?? {}).length * TASK_ROW;
   const [left, right] = edges(width);
+  const processes = tasks ? taskLanes(scene, tasks) : { parts: [], keys: [] };
   const points = clipped(data.points, view);
   const [low, high] = [points[0]?.[ICOUNT] ?? 0, points.at(-1)?.[ICOUNT] ?? 0];
   /** @type {Interval} */
@@ -214,11 +219,11 @@ export function chart(scene) {
     label("end", left - 8, consoleTop + 11, width < 600 ? "Console" : "lines shown"),
     width >= 600 && label("role", 0, consoleTop + 11, "Console"),
     band("lines", scene.console, [consoleTop + 4, HEIGHT - 6]),
-    ...(tasks ? taskLanes(scene, tasks) : []),
+    ...processes.parts,
     band("range", range, [CURVE.top, height - 2]),
     band("moment", moment, [CURVE.top - 8, height - 2]),
   ];
-  return { parts, height };
+  return { parts, height, keys: processes.keys };
 }
 
 /**

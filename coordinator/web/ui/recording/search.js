@@ -4,11 +4,11 @@
 /** @import {Place} from "./place.js" */
 
 import { address } from "../api.js";
-import { functionName, needsReplayer, sourceLine, valueList } from "../code.js";
+import { backtraceTable, functionName, needsReplayer, sourceLine, valueList } from "../code.js";
 import { fill, h } from "../dom.js";
-import { counted, grouped } from "../format.js";
-import { asking, card, empty, facts, table } from "../widgets.js";
-import { form } from "./fields.js";
+import { capitalized, counted, grouped } from "../format.js";
+import { asking, card, empty, facts, note, table } from "../widgets.js";
+import { form, icountField } from "./fields.js";
 
 /** The number of hits in a full reply: one page, and the start of the next. */
 const HITS_MAX = 101;
@@ -43,10 +43,15 @@ export function searchCard(place, onLeave) {
     if: field("Condition", "If, such as retval < 0"),
     process: field("Process or task", "Process or task"),
   };
+  const until = icountField(place, "Hits before");
+  const checkbox = () => /** @type {HTMLInputElement} */ (h("input", { type: "checkbox" }));
+  const latestFirst = checkbox();
+  const backtraces = checkbox();
   function explain() {
     const question = fields.question.value;
     fields.name.placeholder = QUESTIONS[question] ?? "";
     fields.name.disabled = question === "traps";
+    backtraces.disabled = question === "traps";
     fields.name.required = question !== "syscalls";
   }
   const body = h("div");
@@ -58,8 +63,9 @@ export function searchCard(place, onLeave) {
   /**
    * @param {Hit} hit
    * @param {boolean} showsCpu
+   * @param {boolean} isOpen Whether the backtrace starts expanded.
    */
-  function row({ icount, cpu, at, related, syscall, text, value, kind, values }, showsCpu) {
+  function row({ icount, cpu, at, related, syscall, text, value, kind, values, backtrace, notes }, showsCpu, isOpen) {
     function click() {
       place.select(icount, cpu);
       onLeave();
@@ -70,38 +76,70 @@ export function searchCard(place, onLeave) {
     return [
       h("button.link", { click, "data-key": icount, "aria-current": isSelected(icount) }, grouped(icount)),
       h("div", null, syscall ? h("code.name", null, syscall) : code, details),
-      valueList(values),
+      h(
+        "div",
+        null,
+        valueList(values),
+        backtrace.length > 0 &&
+          h("details", { open: isOpen }, h("summary", null, "Backtrace"), backtraceTable(backtrace)),
+        notes.map((text) => note(capitalized(text))),
+      ),
     ];
   }
   /** @param {Hit[]} reply */
   function render(reply) {
+    const isBackward = place.text("last") !== null;
+    if (isBackward) reply.sort((a, b) => b.icount - a.icount);
     const last = reply.at(-1);
     if (!last) return empty("No hits", place.text("process") && "Press Processes on the timeline to see their names.");
     // One instruction can have several hits, so a full reply leaves its last instruction to the next page.
     const isFull = reply.length === HITS_MAX;
-    const since = Math.max(last.icount, (reply[0]?.icount ?? 0) + 1);
-    const hits = isFull ? reply.filter((hit) => hit.icount < since) : reply;
-    const more = isFull && h("button", { click: () => place.set({ since }) }, "Later hits");
+    const isCut = isFull && last.icount !== reply[0]?.icount;
+    const hits = isCut ? reply.filter((hit) => hit.icount !== last.icount) : reply;
+    const next = isBackward ? { until: last.icount + Number(isCut) } : { since: last.icount + Number(!isCut) };
+    const more = isFull && h("button", { click: () => place.set(next) }, isBackward ? "Earlier hits" : "Later hits");
     const showsCpu = hits.some((hit) => hit.cpu);
     const list = table(
       ["Instruction.number", "Where", "Values.wide"],
-      hits.map((hit) => row(hit, showsCpu)),
+      hits.map((hit, index) => row(hit, showsCpu, index === 0)),
     );
     return [h("div.scroll.tall", null, list), h("div.body.title", null, facts(counted(hits.length, "hit")), more)];
   }
-  place.watch([...KEYS, "since"], (signal) => {
+  place.watch([...KEYS, "until", "last", "backtrace", "since"], (signal) => {
     for (const key of KEYS) fields[key].value = place.text(key) ?? "";
     fields.question.value ||= "calls";
+    until.write(place.number("until"));
+    latestFirst.checked = place.text("last") !== null;
+    backtraces.checked = place.text("backtrace") !== null;
     explain();
     if (!place.text("question")) return fill(body);
     const parameters = {
       ...Object.fromEntries(KEYS.map((key) => [key, place.text(key)])),
       from: place.number("since"),
+      before: place.number("until"),
+      last: String(latestFirst.checked),
+      backtrace: String(backtraces.checked),
     };
     fill(body, asking(address(["recordings", place.id, "hits"], parameters), signal, { doing: "Searching", render }));
   });
-  const submit = () =>
-    place.set({ ...Object.fromEntries(KEYS.map((key) => [key, fields[key].value.trim()])), since: null });
-  const controls = form(submit, Object.values(fields), h("button", null, "Find hits"));
+  function submit() {
+    const before = until.input.value.trim() && until.read();
+    if (before === null) return;
+    place.set({
+      ...Object.fromEntries(KEYS.map((key) => [key, fields[key].value.trim()])),
+      until: before,
+      last: latestFirst.checked ? 1 : null,
+      backtrace: backtraces.checked && !backtraces.disabled ? 1 : null,
+      since: null,
+    });
+  }
+  const controls = form(
+    submit,
+    Object.values(fields),
+    until.input,
+    h("label", null, latestFirst, " Latest first"),
+    h("label", null, backtraces, " Backtraces"),
+    h("button", null, "Find hits"),
+  );
   return card("Search", null, h("div.body.question", null, controls), body);
 }

@@ -39,6 +39,7 @@ export class TimelineView {
   #consoleIcounts = null;
   /** @type {TaskLanes | null} */
   #tasks = null;
+  #taskKeys = h("div.legend");
   #taskStatus = h("div");
   #taskButton = h(
     "button",
@@ -94,7 +95,7 @@ export class TimelineView {
       this.#whole.caveat && note(`${capitalized(this.#whole.caveat)}.`),
       this.#problem,
       this.#taskStatus,
-      h("div.body.timeline", null, this.#chart, this.#strip, legend, h("p.facts.minor", null, HELP)),
+      h("div.body.timeline", null, this.#chart, this.#strip, this.#taskKeys, legend, h("p.facts.minor", null, HELP)),
     );
   }
 
@@ -247,7 +248,7 @@ export class TimelineView {
     if (edges(width)[1] <= edges(width)[0]) return;
     const [after, before] = [this.#place.number("after"), this.#place.number("before")];
     const range = after === null && before === null ? null : this.#times([after ?? 0, before ?? this.#place.end]);
-    const { parts, height } = chart({
+    const { parts, height, keys } = chart({
       data: this.#data,
       tasks: this.#tasks,
       view: this.#view,
@@ -258,6 +259,7 @@ export class TimelineView {
     });
     this.#chart.setAttribute("height", String(height));
     this.#chart.replaceChildren(...parts.filter((part) => part instanceof Element));
+    fill(this.#taskKeys, keys);
     this.#strip.replaceChildren(...overview(this.#whole, this.#view, width));
   }
 

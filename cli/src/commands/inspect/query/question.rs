@@ -5,7 +5,7 @@ use crate::exit::{USAGE, coded};
 use anyhow::Result;
 use heddle_proto::query::race::RaceSearch;
 use heddle_proto::query::values::ValueRequest;
-use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject, split_line};
+use heddle_proto::query::{LAST_HITS_MAX, QueryOptions, Search, Subject, check_code};
 
 const QUESTIONS: [&str; 8] = ["writes", "reads", "calls", "line", "syscalls", "traps", "races", "console"];
 const EXPECTED: &str = "expected writes MEMORY, reads MEMORY, calls FUNCTION, line FILE:LINE, syscalls [NAMES], traps, \
@@ -37,13 +37,10 @@ pub(super) fn parse(command: &Query, format: Format) -> Result<(&str, Search, Qu
             is_physical: command.physical,
             value: command.value,
         },
-        ["calls", line] if split_line(line).is_some() => {
-            return Err(usage(format!("`calls` takes a function, not a source line; use `line {line}`")));
+        [kind @ ("calls" | "line"), name] => {
+            check_code(kind, name).map_err(|error| usage(error.to_string()))?;
+            Subject::Calls(name.to_string())
         }
-        ["line", line] if split_line(line).is_none_or(|(file, _)| file.contains(':')) => {
-            return Err(usage(format!("invalid source line {line:?}; expected FILE:LINE, as in uart.c:88")));
-        }
-        ["calls" | "line", name] => Subject::Calls(name.to_string()),
         ["syscalls", names @ ..] => Subject::Calls(names.join(",")),
         ["traps"] | ["races"] | ["races", _] => Subject::Traps,
         ["console", ""] => return Err(usage("the console text to search for is empty".into())),
