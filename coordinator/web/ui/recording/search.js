@@ -96,7 +96,7 @@ export function searchCard(place, onLeave) {
     const isFull = reply.length === HITS_MAX;
     const isCut = isFull && last.icount !== reply[0]?.icount;
     const hits = isCut ? reply.filter((hit) => hit.icount !== last.icount) : reply;
-    const next = isBackward ? { until: last.icount + Number(isCut) } : { since: last.icount + Number(!isCut) };
+    const next = { since: last.icount + Number(isBackward ? isCut : !isCut) };
     const more = isFull && h("button", { click: () => place.set(next) }, isBackward ? "Earlier hits" : "Later hits");
     const showsCpu = hits.some((hit) => hit.cpu);
     const list = table(
@@ -115,8 +115,8 @@ export function searchCard(place, onLeave) {
     if (!place.text("question")) return fill(body);
     const parameters = {
       ...Object.fromEntries(KEYS.map((key) => [key, place.text(key)])),
-      from: place.number("since"),
-      before: place.number("until"),
+      from: latestFirst.checked ? null : place.number("since"),
+      before: (latestFirst.checked ? place.number("since") : null) ?? place.number("until"),
       last: String(latestFirst.checked),
       backtrace: String(backtraces.checked),
     };
