@@ -5,9 +5,10 @@
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
 use crate::cpus::running;
-use crate::observe::call_tree::{CallTree, Cursor};
+use crate::observe::call_tree::CallTree;
 use crate::observe::code_pages::PAGE;
 use crate::observe::counts::{Executed, SpanCounts};
+use crate::observe::cursor::Cursor;
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::job::{FunctionAt, Goal, Job, NO_FUNCTION, SpanFacts};
@@ -42,7 +43,6 @@ struct ClockReading {
 #[derive(Clone, Copy)]
 struct Waiting {
     cursor: Cursor,
-    caller_shift: u64,
     lists_call: bool,
 }
 
@@ -53,8 +53,8 @@ pub struct Blocks {
     /// The log offset at the last call of `synchronize`, or `None` if the next block needs such a call in any case.
     log_offset: Option<u64>,
     cursor: Cursor,
-    /// The shift of the last result of [`Cursor::call_site`].
-    caller_shift: u64,
+    /// The address in the symbol table at which the running CPU's turn has started, or 0 if that is unknown.
+    turn_start: u64,
     qemu: Qemu,
     tree: CallTree,
     job: Job,
@@ -93,11 +93,7 @@ pub struct Blocks {
 impl Waiting {
     /// Returns the position of a CPU that has not run yet.
     fn new(cpu: u8, job: &Job, span: &SpanFacts) -> Waiting {
-        Waiting {
-            cursor: Cursor::new(cpu.into(), span.from == 0),
-            caller_shift: 0,
-            lists_call: job.goal == Goal::Handlers,
-        }
+        Waiting { cursor: Cursor::new(cpu.into(), span.from == 0), lists_call: job.goal == Goal::Handlers }
     }
 }
 
@@ -117,18 +113,23 @@ impl Blocks {
         let take_hits = || core::mem::replace(&mut hits, Hits::new(job.window, |_| {}));
         let mut races = (job.goal == Goal::Races).then(take_hits).map(RaceDetector::new);
         races.iter_mut().for_each(|races| races.run_on(span.first_cpu, span.from));
-        let Waiting { cursor, caller_shift, lists_call } = Waiting::new(span.first_cpu, &job, &span);
+        let mut tree = CallTree::new(job.window, job.follows_tasks());
+        let earlier = tree.take_over(&job.handover).into_iter();
+        let mut waiting =
+            BTreeMap::from_iter(earlier.map(|(cpu, cursor)| (cpu, Waiting { cursor, lists_call: false })));
+        let Waiting { cursor, lists_call } =
+            waiting.remove(&span.first_cpu).unwrap_or_else(|| Waiting::new(span.first_cpu, &job, &span));
         Blocks {
-            current: Segment::empty(0),
+            current: Segment::empty(job.handover.pc),
             icount: span.from,
             log_offset: None,
             cursor,
-            caller_shift,
+            turn_start: job.handover.pc.wrapping_add(job.handover.pc_shift),
             qemu,
-            tree: CallTree::new(job.window, job.follows_tasks()),
+            tree,
             next_trap: 0,
             switches: 0,
-            waiting: BTreeMap::new(),
+            waiting,
             starts: BTreeMap::new(),
             trap_log: GrowingFile::open(c"observer-traps"),
             lists_call,
@@ -155,15 +156,16 @@ impl Blocks {
         let origin = Origin::of(&all, &self.job);
         let code = |pc: u64| pc.wrapping_add(origin.shift);
         let function = last.first().map(|first| self.job.function_at(code(first.pc)).function);
-        let doubtful =
-            function.map(|function| Segment { exit, left: 1, ..Segment::new(last, origin, function) }.leak());
+        let doubtful = function.map(|function| {
+            Segment { exit, left: 1, ..Segment::new(last, origin, function, &self.qemu) }.leak()
+        });
         let mut parts = Vec::from_iter(last.first().zip(doubtful));
         while let Some(first) = rest.first() {
             let FunctionAt { function, boundary } = self.job.function_at(code(first.pc));
             let count = rest.partition_point(|instruction| code(instruction.pc) < boundary).max(1);
             let count = (1..count).find(|index| self.job.is_point(code(rest[*index].pc))).unwrap_or(count);
             let exit = if count == rest.len() && doubtful.is_none() { exit } else { Exit::Jump };
-            let part = Segment::new(&rest[..count], origin, function);
+            let part = Segment::new(&rest[..count], origin, function, &self.qemu);
             parts.push((first, Segment { exit, left: rest.len() as u64, doubtful, ..part }.leak()));
             rest = &rest[count..];
         }
@@ -190,11 +192,17 @@ impl Blocks {
         self.leave_at(self.span.to, pc, self.span.traps.len());
         // Count a call that the span's last instruction has made, because the next span cannot see it.
         let (shift, function) = self.locate_next(pc);
-        self.enter(pc, shift, function);
+        if !self.cursor.continues_in(function) {
+            self.enter(pc, shift, function);
+        }
         self.hits.flush();
         self.races.iter_mut().for_each(RaceDetector::finish);
         if !self.job.is_profiled {
-            return SpanCounts::default();
+            let mut counts =
+                self.tree.hand_over(self.waiting.values().map(|cpu| &cpu.cursor).chain([&self.cursor]));
+            counts.handover.pc = pc;
+            counts.handover.pc_shift = shift;
+            return counts;
         }
         self.count_time(self.span.to, self.qemu.paused_clock());
         let whole =
@@ -219,10 +227,7 @@ impl Blocks {
         self.leave_at(self.qemu.paused_icount(), pc, self.traps_of_turn());
         let (shift, function) = self.locate_next(pc);
         self.arrive(pc, shift, function);
-        self.waiting.insert(
-            running(),
-            Waiting { cursor: self.cursor, caller_shift: self.caller_shift, lists_call: self.lists_call },
-        );
+        self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
         self.switches += 1;
     }
 
@@ -231,11 +236,11 @@ impl Blocks {
         let cpu = running();
         let resumed = self.waiting.remove(&cpu).unwrap_or_else(|| Waiting::new(cpu, &self.job, &self.span));
         self.cursor = resumed.cursor;
-        self.caller_shift = resumed.caller_shift;
         self.lists_call = resumed.lists_call;
         self.current = self.starts.entry(pc).or_insert_with(|| Segment::empty(pc));
         self.races.iter_mut().for_each(|races| races.run_on(cpu, self.icount));
         let (shift, function) = self.locate_next(pc);
+        self.turn_start = pc.wrapping_add(shift);
         self.arrive(pc, shift, function);
     }
 
@@ -378,7 +383,7 @@ impl Blocks {
         let is_handler = self.cursor.exit == Exit::Trap;
         let related = self.cursor.call_site(self.current.end.get());
         if related == self.current.end.get() || related == 0 {
-            self.caller_shift = if related == 0 { 0 } else { self.current.shift() };
+            self.cursor.caller_shift = if related == 0 { 0 } else { self.current.shift() };
         }
         let code = if function == NO_FUNCTION { pc } else { pc.wrapping_add(shift) };
         if !self.tree.enter(&mut self.cursor, code, function, self.icount) || function == NO_FUNCTION {
@@ -386,7 +391,7 @@ impl Blocks {
         }
         let call = || RawHit {
             related,
-            related_shift: self.caller_shift,
+            related_shift: self.cursor.caller_shift,
             pc_shift: shift,
             is_handler,
             ..RawHit::new(Kind::Call, self.icount, running(), pc)
@@ -482,9 +487,14 @@ impl Blocks {
         let mut continuation = current.continuation(executed.max(0) as usize);
         for (hit, logged) in pending {
             if let Some(hit) = self.trap(hit, logged, next_pc) {
+                let is_exception = hit.kind == Kind::Exception;
+                let addresses = current
+                    .resumption(executed.max(0) as usize, is_exception)
+                    .unwrap_or([self.turn_start; 2]);
+                self.tree.trap(&mut self.cursor, self.job.resumption(addresses, is_exception));
                 // The handler of an exception repeats or skips the instruction.
                 let exact = Continuation::at([hit.pc, current.address_after(executed.max(0) as usize + 1)]);
-                self.enter_handler(hit, if hit.kind == Kind::Exception { exact } else { continuation });
+                self.enter_handler(hit, if is_exception { exact } else { continuation });
                 // A further trap interrupts the handler before its first instruction, whose address is unknown.
                 continuation = Continuation { addresses: [0; 2], reach: u64::MAX, may_call: true };
             }
@@ -533,9 +543,6 @@ impl Blocks {
         let continues = logged.is_none() && next_pc == self.current.end.get();
         let is_handled = hit.kind == Kind::Exception
             && (is_answered || continues || (self.span.is_cortex_m && cause.is_none()));
-        if !is_handled {
-            self.cursor.trap();
-        }
         let is_listed = match self.job.goal {
             Goal::Traps => true,
             Goal::Exceptions => !is_handled && hit.kind == Kind::Exception,

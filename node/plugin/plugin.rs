@@ -42,10 +42,13 @@ mod switches;
 #[allow(dead_code)]
 #[path = "../src/observe"]
 mod observe {
+    mod branches;
     pub mod call_tree;
     #[path = "../../../replay-engine/symbols/src/code_pages.rs"]
     pub mod code_pages;
     pub mod counts;
+    pub mod cursor;
+    pub mod entries;
     pub mod hits;
     pub mod instructions;
     pub mod job;

@@ -3,7 +3,7 @@
 use crate::observe::instructions::Exit;
 use crate::observe::races::Continuation;
 use crate::processes::Origin;
-use crate::qemu::Instruction;
+use crate::qemu::{Instruction, Qemu};
 use alloc::boxed::Box;
 use core::cell::Cell;
 
@@ -32,6 +32,8 @@ pub struct Segment {
     pub is_inner: Cell<bool>,
     /// A copy of that field of `origin`.
     pub can_move: bool,
+    /// Whether the last instruction may jump to the start of the function.
+    pub may_restart: bool,
     pub origin: Origin,
     /// The address at which the segment was translated.
     pub translated: u64,
@@ -44,10 +46,15 @@ pub struct Segment {
 
 impl Segment {
     /// Creates a segment that ends with a jump.
-    pub fn new(instructions: &[Instruction], origin: Origin, function: u64) -> Segment {
+    pub fn new(instructions: &[Instruction], origin: Origin, function: u64, qemu: &Qemu) -> Segment {
         let pc = instructions.first().map_or(0, |first| first.pc);
+        let is_loop = |last: &Instruction| {
+            let distance = function.wrapping_sub(last.pc.wrapping_add(origin.shift)) as i64;
+            qemu.instruction_set.may_jump_by(&qemu.encoding(last), distance)
+        };
         Segment {
             pc: pc.into(),
+            may_restart: instructions.last().is_some_and(is_loop),
             end: instructions.last().map_or(0, |last| last.pc.wrapping_add(last.bytes as u64)).into(),
             translated: pc,
             can_move: origin.can_move,
@@ -103,6 +110,20 @@ impl Segment {
             reach,
             may_call: self.exit == Exit::Call,
         }
+    }
+
+    /// Returns the [addresses](crate::observe::entries::Resumption) at which the guest may continue if a trap follows the
+    /// first `count` instructions. Returns `None` for an empty segment.
+    pub fn resumption(&self, count: usize, is_exception: bool) -> Option<[u64; 2]> {
+        let last = self.sizes.len().checked_sub(1)?;
+        let first = match count > last {
+            false => self.address_after(count),
+            // QEMU counts some instructions that fault, such as the first one that uses the FPU.
+            true if is_exception && self.exit == Exit::Jump => self.address_after(last),
+            true if self.may_restart => self.function.wrapping_sub(self.shift()),
+            true => self.target.get(),
+        };
+        Some([first, self.address_after(count + 1)].map(|pc| pc.wrapping_add(self.shift())))
     }
 
     /// Returns the address after the first `count` instructions.

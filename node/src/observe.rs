@@ -4,8 +4,11 @@
 //! The submodules hold the logic that both emulators share. The QEMU plugin in `node/plugin` includes them too, so
 //! they use only `core` and `alloc`.
 
+mod branches;
 pub mod call_tree;
 pub mod counts;
+pub mod cursor;
+pub mod entries;
 pub mod hits;
 pub mod instructions;
 pub mod job;
@@ -37,7 +40,7 @@ pub struct Observed {
     pub verdict: Verdict,
     /// A file without a name that holds the [`hits::RawHit`]s in order.
     pub hits: Option<File>,
-    /// The profile, if the job asked for one.
+    /// The results of following the calls. They include a profile if the job asked for one.
     pub counts: SpanCounts,
     /// The summary of the span, if the job asked for one.
     pub summary: Option<summary::Summary>,

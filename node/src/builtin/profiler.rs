@@ -3,8 +3,9 @@
 use super::hits::{Hits, hit_at};
 use super::shifts::Shifts;
 use crate::observe::Job;
-use crate::observe::call_tree::{CallTree, Cursor, Switch};
+use crate::observe::call_tree::{CallTree, Switch};
 use crate::observe::counts::{Executed, SpanCounts};
+use crate::observe::cursor::Cursor;
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::instructions::Exit;
 use crate::observe::job::{FunctionAt, Goal, NO_FUNCTION};
@@ -59,7 +60,11 @@ impl Profiler {
         let empty = Entry { pc: 0, function: 0, count: 0, shape: 0, exit: Exit::Jump };
         let mut tree = CallTree::new(job.window, job.follows_tasks());
         let mut shifts = Shifts::default();
+        let earlier = tree.take_over(&job.handover);
         let start = |(number, pc): (usize, u64)| {
+            if let Some(cursor) = earlier.get(&(number as u8)) {
+                return (*cursor, 0);
+            }
             let mut cursor = Cursor::new(number as u32, machine.icount() == 0);
             if machine.icount() > 0 {
                 // The hart's first event may be a trap, whose handler must know the function that it interrupts.
@@ -94,7 +99,7 @@ impl Profiler {
             }
         }
         if !self.job.is_profiled {
-            return SpanCounts::default();
+            return self.tree.hand_over(self.harts.iter().map(|(cursor, _)| cursor));
         }
         (0..CACHE_ENTRIES).for_each(|slot| self.evict(slot));
         SpanCounts {
@@ -303,7 +308,13 @@ impl Observer for Profiler {
         if self.job.is_profiled && is_interrupt {
             self.enter_mapped(machine);
         }
-        self.harts[machine.current_hart()].0.trap();
+        let hart = machine.current_hart();
+        let pc = machine.hart().pc;
+        let shift = self.shifts.get(&self.job.programs, machine, hart, pc);
+        let (cursor, end) = &mut self.harts[hart];
+        // The handler of an exception repeats or skips the instruction.
+        let addresses = [pc, if is_interrupt { pc } else { *end }].map(|pc| pc.wrapping_add(shift));
+        self.tree.trap(cursor, self.job.resumption(addresses, !is_interrupt));
         self.shifts.clear();
     }
 }

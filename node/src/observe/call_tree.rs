@@ -7,6 +7,8 @@
 //! return without a caller then replaces the innermost function.
 
 use super::counts::{FunctionId, Link, Node, SpanCounts};
+use super::cursor::{Cursor, DEFERRALS_MAX, NO_NODE};
+use super::entries::{Entries, Handover, Resumption};
 use super::hits::Window;
 use super::instructions::Exit;
 use super::job::NO_FUNCTION;
@@ -19,14 +21,9 @@ use core::cell::Cell;
 const UNNAMED_DEPTH_MAX: u32 = 448;
 /// The same if the tasks are unknown, so that each `exec` leaves such frames too.
 const UNNAMED_DEPTH_MAX_WITHOUT_TASKS: u32 = 64;
-/// The maximum number of deferred transfers per task. Each starts a new subtree.
-const DEFERRALS_MAX: u32 = 2 * DEPTH_MAX;
 /// The number of nodes from which new stacks lose their callers.
 const NODES_MAX: usize = 2_000_000;
-/// The distance from the start of a retpoline thunk to the end of its call.
-const THUNK_CALL_BYTES: u64 = 16;
 const CACHE_ENTRIES: usize = 1 << 18;
-const NO_NODE: u32 = u32::MAX;
 
 /// A change of the task that the current CPU runs. The numbers of tasks follow those of the CPUs.
 #[derive(Clone, Copy, Debug)]
@@ -39,133 +36,6 @@ pub struct Switch {
     pub group: u32,
     /// Whether the task starts with an empty stack.
     pub is_fresh: bool,
-}
-
-/// The position of one CPU in the tree.
-#[derive(Clone, Copy, Debug)]
-pub struct Cursor {
-    /// The way in which the CPU has left its last block.
-    pub exit: Exit,
-    /// The function of the last block, or [`NO_FUNCTION`].
-    pub function: u64,
-    /// The numbers from the last switch, or else the CPU's own number.
-    task: u32,
-    group: u32,
-    node: u32,
-    /// The exit of the block that a trap has interrupted.
-    interrupted: Exit,
-    history: History,
-    /// The address after the last block.
-    block_end: u64,
-    /// Whether code without a symbol, such as an entry of a PLT, has been called and has only jumped since.
-    is_in_stub: bool,
-    /// The address after the instruction that has entered the current function, or the retpoline.
-    entered_from: u64,
-    /// The previous value of `entered_from`, which applies again if the call was within a function.
-    entered_before: u64,
-    /// The number of transfers that may still be deferred. It is 0 after a switch of threads, because the stack from the
-    /// start of the span then no longer applies.
-    deferrals_left: u32,
-    is_at_power_on: bool,
-}
-
-impl Cursor {
-    /// Creates the cursor of a CPU that has not run yet.
-    pub fn new(cpu: u32, is_at_power_on: bool) -> Cursor {
-        // Any exit other than a jump takes the first block off the fast path.
-        let exit = Exit::Halt;
-        let interrupted = Exit::Jump;
-        Cursor {
-            exit,
-            function: NO_FUNCTION,
-            task: cpu,
-            group: cpu,
-            is_in_stub: false,
-            node: NO_NODE,
-            interrupted,
-            history: History { may_be_in_retpoline: is_at_power_on.then_some(false), is_fresh: None },
-            block_end: 0,
-            entered_from: 0,
-            entered_before: 0,
-            deferrals_left: DEFERRALS_MAX,
-            is_at_power_on,
-        }
-    }
-
-    /// Returns whether a block of `function` continues the current stack, so that [`CallTree::enter`] has no effect.
-    #[inline(always)]
-    pub fn continues_in(&self, function: u64) -> bool {
-        self.exit == Exit::Jump && self.function == function
-    }
-
-    /// Returns the address after the call or jump that leads to the next block, or 0 if a trap does. `end` is the address
-    /// after the last block. Call this before [`CallTree::enter`].
-    #[inline(always)]
-    pub fn call_site(&mut self, end: u64) -> u64 {
-        self.block_end = end;
-        let is_in_retpoline = self.history.may_be_in_retpoline == Some(true);
-        match self.exit {
-            Exit::Trap | Exit::TrapReturn => {
-                self.entered_from = 0;
-                0
-            }
-            // A retpoline enters its target with a return.
-            Exit::Return if is_in_retpoline => self.entered_from,
-            Exit::Jump if is_in_retpoline => end,
-            Exit::Jump if self.is_in_stub => self.entered_from,
-            _ => {
-                self.entered_before = core::mem::replace(&mut self.entered_from, end);
-                end
-            }
-        }
-    }
-
-    /// Notes that the next block starts a trap handler.
-    pub fn trap(&mut self) {
-        if self.exit != Exit::Trap {
-            self.interrupted = core::mem::replace(&mut self.exit, Exit::Trap);
-        }
-    }
-
-    /// Returns the CPU or its task, its node and its encoded history, if it has run.
-    pub fn end(&self) -> Option<[u64; 3]> {
-        (self.node != NO_NODE).then_some([self.task.into(), self.node.into(), self.history.to_bits().into()])
-    }
-
-    /// Describes the passage to the block at `pc`, and updates the history. Returns `None` if the stack cannot change.
-    #[inline(always)]
-    fn transfer(&mut self, exit: Exit, pc: u64, function: u64) -> Option<Transfer> {
-        let is_named = function != NO_FUNCTION;
-        let is_entry = pc == function;
-        let is_kernel = pc >> 56 == 0xff;
-        let is_same = function == self.function;
-        let history = self.history;
-        let mut interrupted = Exit::Jump;
-        // KPTI's trampoline on aarch64 has no symbol, so only the distance shows that its call stays inside.
-        let is_near = || is_kernel && pc.wrapping_sub(self.block_end) <= THUNK_CALL_BYTES;
-        match exit {
-            Exit::Jump | Exit::Halt if is_same => return None,
-            Exit::Jump | Exit::Halt => {}
-            Exit::Call if is_same && !is_entry && (is_named || is_near()) => {
-                self.history.may_be_in_retpoline = Some(true);
-                if self.entered_from.wrapping_sub(function) <= THUNK_CALL_BYTES {
-                    self.entered_from = self.entered_before;
-                }
-                return None;
-            }
-            Exit::Call | Exit::Return => self.history.may_be_in_retpoline = Some(false),
-            Exit::Trap => {
-                self.history.may_be_in_retpoline = Some(false);
-                interrupted = core::mem::take(&mut self.interrupted);
-            }
-            // Linux on x86 serializes a CPU with an `iret` to the next instruction.
-            Exit::TrapReturn if is_same && is_kernel && pc == self.block_end => return None,
-            Exit::TrapReturn => {
-                self.history = History { may_be_in_retpoline: Some(true), is_fresh: Some(false) }
-            }
-        }
-        Some(Transfer { exit, interrupted, is_named, is_entry, is_kernel, history })
-    }
 }
 
 /// The call stacks of one span.
@@ -189,6 +59,7 @@ pub struct CallTree {
     next_switch: u64,
     /// The cursors of the tasks that have stopped.
     suspended: BTreeMap<u32, Cursor>,
+    entries: Entries,
 }
 
 impl CallTree {
@@ -207,7 +78,56 @@ impl CallTree {
             switches: VecDeque::new(),
             next_switch: u64::MAX,
             suspended: BTreeMap::new(),
+            entries: Entries::default(),
         }
+    }
+
+    /// Continues after an earlier span. Returns the cursors of the CPUs that have run there.
+    pub fn take_over(&mut self, handover: &Handover) -> BTreeMap<u8, Cursor> {
+        self.entries.restarts.clone_from(&handover.restarts);
+        let decode = |words: &[u64; 7]| {
+            let [cpu, function, history, is_in_stub, entered_from, entered_before, caller_shift] = *words;
+            let mut cursor = Cursor::new(cpu as u32, false);
+            self.enter(&mut cursor, 0, function, 0);
+            let history = History::from_bits(history as u8);
+            let is_in_stub = is_in_stub != 0;
+            (cpu as u8, Cursor { history, is_in_stub, entered_from, entered_before, caller_shift, ..cursor })
+        };
+        handover.cursors.iter().map(decode).collect()
+    }
+
+    /// Returns the results that a search for calls needs.
+    pub fn hand_over<'a>(&self, cursors: impl Iterator<Item = &'a Cursor>) -> SpanCounts {
+        let encode = |cursor: &Cursor| {
+            let Cursor { function, is_in_stub, entered_from, entered_before, caller_shift, .. } = *cursor;
+            let [cpu, _, history] = cursor.end()?;
+            Some([cpu, function, history, is_in_stub.into(), entered_from, entered_before, caller_shift])
+        };
+        let cursors = cursors.filter_map(encode).collect();
+        SpanCounts {
+            doubtful: self
+                .entries
+                .doubtful
+                .iter()
+                .map(|(function, lacks_caller)| [*function, u64::from(*lacks_caller)])
+                .collect(),
+            handover: Handover { restarts: self.entries.restarts.clone(), cursors, ..Handover::default() },
+            ..SpanCounts::default()
+        }
+    }
+
+    /// Notes that the next block starts a trap handler.
+    pub fn trap(&mut self, cursor: &mut Cursor, resumption: Resumption) {
+        let stays = matches!(cursor.exit, Exit::Jump | Exit::Halt);
+        if cursor.exit == Exit::Trap {
+            return;
+        }
+        if resumption.is_entry && cursor.exit != Exit::TrapReturn {
+            self.entries.stop(stays.then_some(cursor.function), resumption.addresses);
+        }
+        cursor.is_loading |=
+            resumption.is_exception && (cursor.exit == Exit::Call || (stays && cursor.is_in_stub));
+        cursor.interrupted = core::mem::replace(&mut cursor.exit, Exit::Trap);
     }
 
     /// Announces a switch. It takes effect when [`CallTree::add`] reaches its icount.
@@ -250,16 +170,32 @@ impl CallTree {
             }
             _ => self.follow(cursor, exit, pc, function, icount),
         };
+        if cursor.may_lack_caller {
+            self.check_caller(cursor, exit, function, is_call);
+        }
         cursor.is_in_stub = exit == Exit::Call && function == NO_FUNCTION;
         cursor.function = function;
         self.nodes[cursor.node as usize].calls += u64::from(is_call && self.window.contains(icount));
-        is_call
+        if exit != Exit::TrapReturn {
+            return is_call;
+        }
+        self.entries.resume(pc, function, core::mem::take(&mut cursor.is_loading)).unwrap_or(is_call)
     }
 
     /// Takes the nodes out of the tree, and adds the ends of the stacks.
     pub fn finish<'a>(&'a mut self, cursors: impl Iterator<Item = &'a Cursor>) -> SpanCounts {
         let ends = self.suspended.values().chain(cursors).filter_map(Cursor::end).collect();
         SpanCounts { nodes: core::mem::take(&mut self.nodes), ends, ..SpanCounts::default() }
+    }
+
+    /// Examines one of a CPU's first transfers. Marks `function` as doubtful if its caller has run before the span.
+    #[cold]
+    fn check_caller(&mut self, cursor: &mut Cursor, exit: Exit, function: u64, is_call: bool) {
+        let is_passed_on = exit == Exit::Return || (exit == Exit::Jump && cursor.function == NO_FUNCTION);
+        if is_call && is_passed_on {
+            self.entries.doubtful.insert(function, true);
+        }
+        cursor.may_lack_caller = matches!(exit, Exit::Jump | Exit::Halt) || (exit == Exit::Call && !is_call);
     }
 
     /// Moves the cursor to the next task's stack. The CPU stays in its function.
@@ -532,7 +468,7 @@ mod tests {
     fn span_that_starts_with_a_trap_counts_the_handler() {
         let mut tree = CallTree::new(Window::ALL, false);
         let mut cursor = Cursor::new(0, false);
-        cursor.trap();
+        tree.trap(&mut cursor, Resumption::default());
         assert!(tree.enter(&mut cursor, 200, 200, 0));
     }
 }

@@ -1,9 +1,10 @@
 //! The profile of one span, and the form in which QEMU's plugin returns it.
 
+use super::entries::Handover;
 use super::instructions::Exit;
 use super::job::NO_FUNCTION;
 use super::stack_rules::Transfer;
-use super::words::{split_list, to_bytes, to_words};
+use super::words::{push_list, split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
 /// The relation of a node to an earlier node. The kinds other than `Callee` and `Handler` make the node a root, whose
@@ -99,13 +100,19 @@ pub struct SpanCounts {
     pub guest_ns: u64,
     /// The guest's time during which all CPUs waited for an interrupt.
     pub idle_ns: u64,
+    /// The [doubtful](super::entries) functions, each with 1 if a caller is unknown. A profile omits them.
+    pub doubtful: Vec<[u64; 2]>,
+    /// The state for the next span. A profile omits it.
+    pub handover: Handover,
 }
 
 impl SpanCounts {
     /// Encodes the counts as the plugin's result.
     pub fn encode(&self) -> Vec<u8> {
-        let mut words = Vec::from([self.guest_ns, self.idle_ns, self.ends.len() as u64]);
-        words.extend(self.ends.as_flattened());
+        let mut words = Vec::from([self.guest_ns, self.idle_ns]);
+        push_list(&mut words, &self.ends);
+        push_list(&mut words, &self.doubtful);
+        self.handover.encode(&mut words);
         words.push(self.executed.len() as u64);
         words.extend(
             self.executed.iter().flat_map(|code| [code.start, code.end, code.count, code.first_icount]),
@@ -138,6 +145,8 @@ impl SpanCounts {
         let words = to_words(bytes);
         let (&[guest_ns, idle_ns], mut rest) = words.split_first_chunk()?;
         let ends = split_list(&mut rest)?.to_vec();
+        let doubtful = split_list(&mut rest)?.to_vec();
+        let handover = Handover::decode(&mut rest)?;
         let code =
             |&[start, end, count, first_icount]: &[u64; 4]| Executed { start, end, count, first_icount };
         let executed = split_list(&mut rest)?.iter().map(code).collect();
@@ -158,6 +167,6 @@ impl SpanCounts {
             Some(Node { link, function, instructions, calls })
         };
         let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
-        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns })
+        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns, doubtful, handover })
     }
 }

@@ -1,9 +1,10 @@
 //! Describes what an observation collects. The node passes a job to the QEMU plugin as a list of 64-bit words.
 
 use super::code_pages::CodePages;
+use super::entries::{Handover, Resumption};
 use super::hits::{AccessFilter, Window};
 use super::ranges::Ranges;
-use super::words::{split_list, to_bytes, to_words};
+use super::words::{push_list, split_list, to_bytes, to_words};
 use alloc::vec::Vec;
 
 /// The value that stands for the function of code that has no symbol.
@@ -54,6 +55,8 @@ pub struct Job {
     pub has_processes: bool,
     /// The code of its programs. Functions and points have their addresses in the symbol table.
     pub programs: CodePages,
+    /// The end of the previous span. It is empty unless a search for calls has needed it.
+    pub handover: Handover,
 }
 
 /// The virtual memory on which a [summary](super::summary) has details.
@@ -113,6 +116,15 @@ impl Job {
         }
     }
 
+    /// Describes a trap after which the code may continue at these addresses.
+    pub fn resumption(&self, addresses: [u64; 2], is_exception: bool) -> Resumption {
+        Resumption {
+            addresses,
+            is_entry: self.function_at(addresses[0]).function == addresses[0],
+            is_exception,
+        }
+    }
+
     /// Returns whether a profile receives the switches between tasks.
     pub fn follows_tasks(&self) -> bool {
         self.is_profiled && self.goal != Goal::Points(Vec::new())
@@ -138,24 +150,20 @@ impl Job {
                 .map(u64::from),
         );
         for list in [&span.traps, &self.functions, &self.doubts] {
-            words.push(list.len() as u64);
-            words.extend(list.as_flattened());
+            push_list(&mut words, list);
         }
         for list in [&span.inputs, &span.switches] {
-            words.push(list.len() as u64);
-            words.extend(list.as_flattened());
+            push_list(&mut words, list);
         }
-        let pages = self.programs.encode();
-        words.push(pages.len() as u64);
-        words.extend(pages.as_flattened());
+        push_list(&mut words, &self.programs.encode());
+        self.handover.encode(&mut words);
         words.push(self.copies.len() as u64);
         words.extend(&self.copies);
         words.extend([self.is_profiled, self.has_processes].map(u64::from));
         words.push(span.first_cpu.into());
         words.push(self.summarized.is_some().into());
         for ranges in self.summarized.iter().flat_map(|variables| [&variables.pages, &variables.words]) {
-            words.push(ranges.as_slice().len() as u64);
-            words.extend(ranges.as_slice().as_flattened());
+            push_list(&mut words, ranges.as_slice());
         }
         match &self.goal {
             Goal::Accesses(filter) => {
@@ -189,6 +197,7 @@ impl Job {
         let inputs = split_list(&mut rest)?.to_vec();
         let switches = split_list(&mut rest)?.to_vec();
         let programs = CodePages::decode(split_list(&mut rest)?);
+        let handover = Handover::decode(&mut rest)?;
         let copies = split_list::<1>(&mut rest)?.as_flattened().to_vec();
         let is_profiled = *rest.split_off_first()? != 0;
         let has_processes = *rest.split_off_first()? != 0;
@@ -228,7 +237,18 @@ impl Job {
             inputs,
         };
         Some((
-            Job { goal, window, functions, doubts, summarized, is_profiled, copies, has_processes, programs },
+            Job {
+                goal,
+                window,
+                functions,
+                doubts,
+                summarized,
+                is_profiled,
+                copies,
+                has_processes,
+                programs,
+                handover,
+            },
             span,
         ))
     }

@@ -27,6 +27,8 @@ pub struct Summary {
     pub calls: Vec<RawHit>,
     /// The starts of the functions of which `calls` has only the first and the last call.
     pub frequent_functions: Ranges,
+    /// The starts of the [doubtful](super::entries) functions.
+    pub doubtful_functions: Ranges,
     /// Stores with their whole address, size and value, in order.
     pub last_stores: Vec<RawHit>,
     /// The words that nothing has written after the stores that `last_stores` has for their page.
@@ -61,6 +63,9 @@ impl Summary {
     }
 
     fn calls_of(&self, functions: &[u64], window: Window) -> Option<Vec<RawHit>> {
+        if functions.iter().any(|function| self.doubtful_functions.contains(*function, 1)) {
+            return None;
+        }
         let function_of = |call: &RawHit| call.pc.wrapping_sub(call.address);
         let calls = Vec::from_iter(self.calls.iter().filter(|call| functions.contains(&function_of(call))));
         for function in functions.iter().filter(|function| self.frequent_functions.contains(**function, 1)) {
@@ -119,16 +124,15 @@ impl Summary {
         for hits in [&self.calls, &self.last_stores] {
             (0..RawHit::WORDS).for_each(|field| add(&mut hits.iter().map(|hit| hit.encode()[field])));
         }
-        let Summary {
-            frequent_functions,
-            listed,
-            unread,
-            unwritten,
-            unread_physical,
-            unwritten_physical,
-            ..
-        } = self;
-        for ranges in [frequent_functions, listed, unread, unwritten, unread_physical, unwritten_physical] {
+        for ranges in [
+            &self.frequent_functions,
+            &self.doubtful_functions,
+            &self.listed,
+            &self.unread,
+            &self.unwritten,
+            &self.unread_physical,
+            &self.unwritten_physical,
+        ] {
             add(&mut ranges.as_slice().as_flattened().iter().copied());
         }
         to_bytes(&words)
@@ -142,6 +146,7 @@ impl Summary {
             calls: split_hits(rest)?,
             last_stores: split_hits(rest)?,
             frequent_functions: split_ranges(rest)?,
+            doubtful_functions: split_ranges(rest)?,
             listed: split_ranges(rest)?,
             unread: split_ranges(rest)?,
             unwritten: split_ranges(rest)?,

@@ -2,6 +2,12 @@
 
 use alloc::vec::Vec;
 
+/// Appends a count, and that many items of `N` words.
+pub fn push_list<const N: usize>(words: &mut Vec<u64>, list: &[[u64; N]]) {
+    words.push(list.len() as u64);
+    words.extend(list.as_flattened());
+}
+
 /// Splits a count, and that many items of `N` words, off the start of `words`.
 pub fn split_list<'a, const N: usize>(words: &mut &'a [u64]) -> Option<&'a [[u64; N]]> {
     let count = usize::try_from(*words.split_off_first()?).ok()?;

@@ -78,7 +78,7 @@ impl Describer {
                 hit.related = related.map(|after_call| {
                     self.frame(after_call, (after_call - 1).wrapping_add(raw.related_shift))
                 });
-                // A span that starts in a thunk has not seen the caller.
+                // A recording that starts in a thunk does not have the caller.
                 hit.related.take_if(|caller| caller.function.as_deref().is_some_and(is_thunk));
             }
             HitKind::Interrupt | HitKind::Exception => {

@@ -35,6 +35,7 @@ pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
         summarized: None,
         is_profiled: false,
         copies: vec![],
+        handover: Default::default(),
         has_processes: symbols.table.has_running_linux(),
         programs: symbols.table.programs.pages.clone(),
     }

@@ -1,20 +1,23 @@
 //! Searches one span for accesses, calls, source lines or traps.
 
+use super::cached::cached;
 use super::describe::Describer;
-use super::observation::{job, probe, with_summary};
+use super::observation::{job, observe, probe, with_summary};
 use super::raw_hits::HitFile;
 use super::subject::{Resolved, has_points, resolve};
 use super::summaries::Summaries;
 use super::{programs, symbols, values};
 use crate::backend::Recording;
+use crate::bounds::{bounds_before, ending_at, usable_snapshots};
 use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
+use crate::observe::entries::Handover;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::job::{Goal, Job};
 use crate::probe::Probe;
 use crate::probe::plan::Plan;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::query::{Answer, HITS_PER_ANSWER, QueryOptions, Search};
 use heddle_proto::{Verdict, v1};
@@ -26,6 +29,9 @@ use std::sync::Arc;
 const NARROWINGS_MAX: usize = 2;
 /// The maximum number of bytes that such a replay compares. It compares the whole range before each instruction.
 const COMPARED_BYTES_MAX: u64 = 1 << 37;
+
+/// The minimum number of instructions before a span that are replayed to decide its doubtful calls.
+const LOOKBACK_INSTRUCTIONS: u64 = 10_000_000;
 
 /// The maximum number of runs of a program whose variables one span watches.
 const COPIES_MAX: usize = 1024;
@@ -191,7 +197,7 @@ impl Searcher<'_> {
         }
     }
 
-    /// Replays a span until its hits have exact positions. Also summarizes the span, if it has no summary.
+    /// Replays a span until its hits are certain and have exact positions. Also summarizes the span, if it has no summary.
     #[boxed]
     async fn replay(
         &self,
@@ -206,16 +212,35 @@ impl Searcher<'_> {
         let mut unsummarized = summaries.filter(|summaries| may_summarize && !summaries.has_own());
         let mut doubts = vec![];
         let mut narrowings = 0;
+        let mut handover = None;
         loop {
-            let mut job =
-                Job { doubts: doubts.clone(), copies: copies.clone(), ..job(goal.clone(), window, symbols) };
+            let mut job = Job {
+                doubts: doubts.clone(),
+                copies: copies.clone(),
+                handover: handover.clone().unwrap_or_default(),
+                ..job(goal.clone(), window, symbols)
+            };
             if unsummarized.is_some() {
                 job = with_summary(job, symbols);
             }
             let fresh = plan.map(|plan| Probe::new(plan.clone(), window, loads.clone())).transpose()?;
             let (observed, probe) = probe(recording, bounds.clone(), job, fresh, control.clone()).await?;
-            if let (Some(summaries), Some(summary)) = (unsummarized.take(), observed.summary) {
+            let mut doubtful = observed.counts.doubtful;
+            doubtful.retain(|_| handover.is_none() && bounds.from_icount > recording.first_icount());
+            if let (Some(summaries), Some(mut summary)) = (unsummarized.take(), observed.summary) {
+                summary.doubtful_functions =
+                    doubtful.iter().map(|[start, _]| *start..start.saturating_add(1)).collect();
                 summaries.add(summary, control).await;
+            }
+            doubtful.retain(|[function, _]| matches!(goal, Goal::Calls(wanted) if wanted.contains(function)));
+            if !doubtful.is_empty() {
+                let earlier = handover.insert(self.handover(bounds).await?);
+                if doubtful
+                    .iter()
+                    .any(|&[function, lacks_caller]| lacks_caller != 0 || earlier.may_restart(function))
+                {
+                    continue;
+                }
             }
             let found = Found { verdicts: vec![observed.verdict], file: HitFile::new(observed.hits)?, probe };
             let wanted = match goal {
@@ -228,6 +253,29 @@ impl Searcher<'_> {
             doubts = wanted;
             narrowings += 1;
         }
+    }
+
+    /// Replays the instructions before a span, to learn what its CPUs and threads were doing.
+    #[boxed]
+    async fn handover(&self, span: &v1::SpanBounds) -> Result<Handover> {
+        tracing::debug!(span.from_icount, "a call depends on the previous span");
+        let row = &self.recording.row;
+        let end = usable_snapshots(row).find(|snapshot| snapshot.root == span.snapshot_root);
+        let Some(end) = end else { return Ok(Handover::default()) };
+        let bounds = ending_at(bounds_before(row, end.icount.saturating_sub(LOOKBACK_INSTRUCTIONS)), end);
+        let job = job(Goal::Calls(vec![]), Window::ALL, &self.symbols);
+        let key = ("handover", bounds.from_event, bounds.to_event);
+        let replay = async {
+            let mut words = vec![];
+            observe(self.recording, bounds, job, self.control.clone())
+                .await?
+                .counts
+                .handover
+                .encode(&mut words);
+            Ok(words)
+        };
+        let words = cached(self.recording, key, &self.control, replay).await?;
+        Handover::decode(&mut &words[..]).context("the cached state of the previous span is invalid")
     }
 }
 

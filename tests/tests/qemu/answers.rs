@@ -1,6 +1,7 @@
 //! Checks debugging answers against a second way to get each of them, on every architecture and both emulators.
 
 mod cached;
+mod calls;
 mod cpus;
 mod cross_check;
 mod dumps;

@@ -1,7 +1,8 @@
 //! Checks that the joined profiles of spans equal the profile of one span, wherever an execution is cut.
 
 use super::*;
-use crate::observe::call_tree::{CallTree, Cursor, Switch};
+use crate::observe::call_tree::{CallTree, Switch};
+use crate::observe::cursor::Cursor;
 use crate::observe::instructions::Exit;
 use crate::observe::job::NO_FUNCTION;
 use heddle_proto::query::tasks::{FIRST_TASK, Task, TaskSwitch};
@@ -59,7 +60,7 @@ fn profile_span(blocks: &[Block], is_first: bool) -> (SpanProfile, SpanDetails) 
         tree.add(&mut cursor, icount - 1, icount);
         cursor.exit = next.exit;
         if next.is_handler {
-            cursor.trap();
+            tree.trap(&mut cursor, Default::default());
         }
         cursor.call_site(block.pc + 8);
         tree.enter(&mut cursor, next.pc, next.function, icount);

@@ -106,13 +106,13 @@ impl Boot {
         let signals = hits(crashes);
         assert!(signals[0]["backtrace"].to_string().contains(r#""module":"libc.so.6""#), "{signals:?}");
         let other_build =
-            self.heddle("query boot calls add_entry --process stranger --backtrace --after end-150M");
+            self.heddle(&format!("query boot writes {}:8 --process stranger --last --backtrace", runs[3][2]));
         assert!(
             other_build.err.contains("no symbol file matches the frames of stranger"),
             "{}",
             other_build.err
         );
-        assert_eq!(hits(other_build)[0]["backtrace"][1]["module"], "stranger");
+        assert_eq!(hits(other_build)[0]["backtrace"][0]["module"], "stranger");
         assert_eq!(pids(&signals), [pid(1), pid(4) + 1, pid(4) + 2, pid(4) + 3]);
         assert!(backtrace(&signals[2]).ends_with(&["recurse"; 20]), "{signals:?}");
         let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();

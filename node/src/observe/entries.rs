@@ -1,0 +1,171 @@
+//! Decides whether a handler's return to the first instruction of a function is a call.
+//!
+//! It is one if the trap came between the call and that instruction. It is not if the instruction has faulted, or if a
+//! loop starts there. Call stacks cannot tell these apart, because the handler may resume another thread.
+//!
+//! The trap may also precede the span. The function is then *doubtful*, and a search for its calls repeats the span with
+//! the [`Handover`] of the previous one.
+
+use super::words::{push_list, split_list};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+/// The maximum length of each list of stopped threads, some of which are never resumed.
+const THREADS_MAX: usize = 256;
+
+/// The places at which code may continue after a trap, as addresses in the symbol table.
+#[derive(Clone, Copy, Default)]
+pub struct Resumption {
+    /// The likely address, and another one.
+    pub addresses: [u64; 2],
+    /// Whether a function starts at the first address.
+    pub is_entry: bool,
+    /// Whether the trap is an exception.
+    pub is_exception: bool,
+}
+
+/// The threads that traps have stopped at the first instruction of a function.
+#[derive(Default)]
+pub struct Entries {
+    /// The [addresses](Resumption::addresses) of the threads that are already in that function, oldest first.
+    pub restarts: Vec<[u64; 2]>,
+    /// The same for the threads that are calling it.
+    calls: Vec<[u64; 2]>,
+    /// The doubtful functions. The value is true if a caller is unknown, and false if only the trap is.
+    pub doubtful: BTreeMap<u64, bool>,
+}
+
+/// The state at the end of a span on which the next span's first calls depend.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Handover {
+    /// The value of [`Entries::restarts`].
+    pub restarts: Vec<[u64; 2]>,
+    /// The encoded cursor of each CPU that has run, which starts with the CPU and its function.
+    pub cursors: Vec<[u64; 7]>,
+    /// The address of the next instruction, which QEMU does not reveal before an interrupt.
+    pub pc: u64,
+    /// The shift of that address.
+    pub pc_shift: u64,
+}
+
+impl Entries {
+    /// Notes a trap that has stopped a thread in `function`, or during its call if that is `None`.
+    pub fn stop(&mut self, function: Option<u64>, addresses: [u64; 2]) {
+        let list = if function == Some(addresses[0]) { &mut self.restarts } else { &mut self.calls };
+        if list.len() == THREADS_MAX {
+            list.remove(0);
+        }
+        list.push(addresses);
+    }
+
+    /// Notes that a handler returns to `pc` in `function`. Returns whether this is a call, if `pc` starts that function.
+    /// `is_loading` is set if the CPU's last trap was a call's fault, whose target may be unknown.
+    #[inline(never)]
+    pub fn resume(&mut self, pc: u64, function: u64, is_loading: bool) -> Option<bool> {
+        let remove = |list: &mut Vec<[u64; 2]>| {
+            let index = list.iter().rposition(|addresses| addresses[usize::from(pc != function)] == pc);
+            index.map(|index| list.remove(index)).is_some()
+        };
+        // A call comes first, because a thread with a restart may turn out to continue elsewhere.
+        let is_call = remove(&mut self.calls) || is_loading;
+        let is_restart = !is_call && remove(&mut self.restarts);
+        if pc == function && !is_call && !is_restart {
+            self.doubtful.entry(function).or_default();
+        }
+        (pc == function).then_some(!is_restart)
+    }
+}
+
+impl Handover {
+    /// Returns whether a thread may have stopped at the first instruction of `function`.
+    pub fn may_restart(&self, function: u64) -> bool {
+        self.restarts.iter().any(|[start, _]| *start == function)
+            || self.cursors.iter().any(|[_, running, ..]| *running == function)
+    }
+
+    /// Appends the encoded handover to `words`.
+    pub fn encode(&self, words: &mut Vec<u64>) {
+        push_list(words, &self.restarts);
+        push_list(words, &self.cursors);
+        words.extend([self.pc, self.pc_shift]);
+    }
+
+    /// Splits the result of [`Handover::encode`] off the start of `words`.
+    pub fn decode(words: &mut &[u64]) -> Option<Handover> {
+        Some(Handover {
+            restarts: split_list(words)?.to_vec(),
+            cursors: split_list(words)?.to_vec(),
+            pc: *words.split_off_first()?,
+            pc_shift: *words.split_off_first()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::call_tree::CallTree;
+    use super::super::counts::SpanCounts;
+    use super::super::cursor::Cursor;
+    use super::super::hits::Window;
+    use super::super::instructions::Exit::{self, *};
+    use super::super::job::NO_FUNCTION;
+    use super::*;
+
+    /// Blocks of 4 bytes, each with the exit that leads to it. Functions start at the multiples of 100 below 900.
+    #[rustfmt::skip]
+    const BLOCKS: [(Exit, u64); 18] = [
+        (Jump, 104),
+        // A retpoline.
+        (Call, 300), (Call, 312), (Return, 200), (Return, 108),
+        // An entry of a PLT.
+        (Call, 900), (Jump, 904), (Jump, 200),
+        // The first instruction faults, and another thread runs before it is repeated.
+        (Trap, 400), (Jump, 404), (TrapReturn, 504), (Jump, 508), (Trap, 400), (TrapReturn, 200),
+        (Jump, 204), (Return, 112), (Call, 200), (Jump, 204),
+    ];
+
+    /// Returns the return addresses of the calls of function 200. The first block is the last of the previous span.
+    fn calls(blocks: &[(Exit, u64)], handover: &Handover) -> (Vec<u64>, SpanCounts) {
+        let function = |pc: u64| if pc < 900 { pc / 100 * 100 } else { NO_FUNCTION };
+        let mut tree = CallTree::new(Window::ALL, false);
+        let mut cursor = tree.take_over(handover).remove(&0).unwrap_or_else(|| {
+            let mut cursor = Cursor::new(0, false);
+            tree.enter(&mut cursor, blocks[0].1, function(blocks[0].1), 0);
+            cursor
+        });
+        let mut found = vec![];
+        for &[(_, last), (exit, pc)] in blocks.array_windows() {
+            match exit {
+                Trap => tree.trap(
+                    &mut cursor,
+                    Resumption {
+                        addresses: [last, last + 4],
+                        is_entry: last == function(last),
+                        is_exception: true,
+                    },
+                ),
+                _ => cursor.exit = exit,
+            }
+            if !cursor.continues_in(function(pc)) {
+                let site = cursor.call_site(last + 4);
+                found.extend((tree.enter(&mut cursor, pc, function(pc), 0) && pc == 200).then_some(site));
+            }
+        }
+        (found, SpanCounts::decode(&tree.hand_over([&cursor].into_iter()).encode()).unwrap())
+    }
+
+    #[test]
+    fn calls_do_not_depend_on_where_a_span_starts() {
+        let mut repeated = vec![];
+        for cut in 0..BLOCKS.len() {
+            let (first, before) = calls(&BLOCKS[..=cut], &Handover::default());
+            let (mut second, after) = calls(&BLOCKS[cut..], &Handover::default());
+            if !after.doubtful.is_empty() {
+                repeated.push(cut);
+                second = calls(&BLOCKS[cut..], &before.handover).0;
+            }
+            assert_eq!([first, second].concat(), [108, 112, 116], "cut at {cut}");
+        }
+        assert_eq!(repeated, [1, 2, 5, 6, 8, 9, 10, 11, 12]);
+    }
+}

@@ -1,0 +1,80 @@
+//! Checks that interrupts, switches of threads and snapshots neither add nor hide calls.
+
+use super::{AARCH64, BUILTIN, Board, CORTEX_M, Guest, RISCV64, X86_64, sources};
+use heddle_node::observe::instructions::InstructionSet;
+
+/// The number of calls of each function in `calls.c`.
+const CALLS: usize = 60_000;
+
+fn check(board: Board, options: &str) {
+    let Some(guest) = Guest::new(board) else { return };
+    guest.record(&format!("{} {options}", sources("calls.c")));
+    guest.heddle("index guest --snapshots 30").expect(0);
+    for function in ["mix", "count_down"] {
+        let [whole, split] = [1, 32].map(|spans| {
+            guest.heddle(&format!("query guest calls {function} --no-values --spans {spans}")).expect(0).out
+        });
+        assert_eq!([whole.lines().count(), split.lines().count()], [CALLS; 2], "{function}");
+        assert_eq!(whole.lines().zip(split.lines()).find(|(a, b)| a != b), None);
+    }
+}
+
+#[test]
+fn calls_of_preempted_threads() {
+    check(BUILTIN, "-DTHREADS");
+    check(RISCV64, "-DTHREADS");
+}
+
+#[test]
+fn calls_through_a_retpoline() {
+    check(X86_64, "-mindirect-branch=thunk -fcf-protection=none");
+}
+
+#[test]
+fn first_instruction_that_runs_twice_is_one_call() {
+    const SOURCE: &str = r#"void on_tick(void) {}
+        // Enables the FPU, and repeats the instruction.
+        void on_fault(void) { asm("csrs mstatus, %0; csrr t0, mepc; addi t0, t0, -4; csrw mepc, t0" : : "r"(0x2000) : "t0"); }
+        __attribute__((noipa)) void add(void) { asm("fadd.s f0, f0, f0"); }
+        void run(void) {
+            for (int i = 0; i < 5; i++, add()) asm("csrc mstatus, %0" : : "r"(0x6000));
+            finish();
+        }"#;
+    for guest in [BUILTIN, RISCV64].into_iter().filter_map(Guest::new) {
+        guest.write("main.c", SOURCE);
+        guest.record("main.c -march=rv64gc");
+        assert_eq!(["calls on_fault", "calls add"].map(|question| guest.hits(question).len()), [5, 5]);
+    }
+}
+
+#[test]
+fn branch_targets_are_those_of_the_assembler() {
+    for (board, set, mode, branches) in [
+        (X86_64, InstructionSet::X86, "", "jmp;jne"),
+        (AARCH64, InstructionSet::Arm, "", "b;b.ne;cbz w1,;cbnz x1,;tbz w1,3,;tbnz x1,40,"),
+        (CORTEX_M, InstructionSet::Arm, ".syntax unified; .thumb", "b;bne;b.w;bne.w"),
+        (CORTEX_M, InstructionSet::Arm, ".arm", "b;bne"),
+        (RISCV64, InstructionSet::Riscv64, ".option rvc", "j;bnez a0,;beqz a0,;bltu a0,a1,"),
+    ] {
+        let Some(guest) = Guest::new(board) else { continue };
+        for (branch, distance) in
+            branches.split(';').flat_map(|branch| [0, 36, 200, 1364, 2728].map(|n| (branch, n)))
+        {
+            guest.write(
+                "a.s",
+                &format!("{mode}\n1: .fill {distance}\n{branch} 1b\n2: .data\n.long 2b - 1b - {distance}\n"),
+            );
+            guest.tool("as a.s -o a.o");
+            guest.tool("ld a.o -o a.elf");
+            let [code, length] = [".text", ".data"].map(|section| {
+                guest.tool(&format!("objcopy -O binary -j {section} a.elf a.bin"));
+                std::fs::read(guest.dir.path().join("a.bin")).unwrap()
+            });
+            let bytes = &code[distance as usize..][..length[0].into()];
+            assert!(
+                set.may_jump_by(bytes, -distance) && !set.may_jump_by(bytes, 4 - distance),
+                "{branch} {bytes:x?}"
+            );
+        }
+    }
+}
