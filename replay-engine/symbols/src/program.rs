@@ -1,11 +1,12 @@
 //! Gives each Linux program or library its range in the symbol table, and finds it in the memory of a process.
 
 use crate::architecture::Architecture;
-use crate::code_pages::{CodePage, CodePages, PAGE, hash};
+use crate::code_pages::{CodePage, CodePages, PAGE, Parts, hash};
 use crate::value::{Guest, Register, Value};
 use elf::endian::AnyEndian;
 use elf::section::SectionHeader;
 use elf::{ElfBytes, abi};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -90,38 +91,18 @@ impl Program {
         let end =
             of_type(abi::PT_LOAD).map(|segment| segment.p_vaddr.saturating_add(segment.p_memsz)).max()?;
         (is_hosted && !is_writable && end < PROGRAM_BYTES_MAX).then_some(())?;
-        // `strip` may change the padding between sections, so only the largest section in each page is compared.
-        let mut pages: BTreeMap<u64, CodePage> = BTreeMap::new();
-        let mut bytes_left = file_bytes;
-        for header in code.filter(|header| (start..end).contains(&header.sh_addr)) {
-            let (mut rest, _) = file.section_data(header).ok()?;
-            bytes_left = bytes_left.checked_sub(rest.len())?;
-            let mut start = header.sh_addr;
-            while !rest.is_empty() {
-                let bytes = (PAGE - start % PAGE).min(rest.len() as u64);
-                let page = CodePage {
-                    start,
-                    bytes,
-                    hash: hash(rest.split_off(..bytes as usize)?),
-                    fixed_shift: None,
-                };
-                if pages.get(&(start / PAGE)).is_none_or(|other| other.bytes < bytes) {
-                    pages.insert(start / PAGE, page);
-                }
-                start += bytes;
-            }
-        }
-        let partial = pages.values().filter(|page| page.bytes < PAGE).count();
+        let pages =
+            code_pages(file, code.filter(|header| (start..end).contains(&header.sh_addr)), file_bytes)?;
         let word = if file.ehdr.class == elf::file::Class::ELF64 { 8 } else { 4 };
         let dynamic_at = of_type(abi::PT_DYNAMIC).next().map_or(0, |segment| segment.p_vaddr.min(end));
         let entries = file.dynamic().ok().flatten().into_iter().flatten().take(DYNAMIC_ENTRIES_MAX).zip(0..);
         let marks = entries
             .filter(|(entry, _)| entry.d_tag != abi::DT_DEBUG)
             .map(|(entry, index)| (dynamic_at + (2 * index + 1) * word, entry.d_val() as u8));
-        (!pages.is_empty() && partial <= PARTIAL_PAGES_MAX).then(|| Program {
+        (!pages.is_empty()).then(|| Program {
             addresses: start..end,
             fixed_shift: (file.ehdr.e_type == abi::ET_EXEC).then_some(0),
-            pages: pages.into_values().collect(),
+            pages,
             marks: marks.collect(),
             exported: exported_variables(file, end).unwrap_or_default(),
         })
@@ -146,7 +127,7 @@ impl Program {
         self.exported.iter().find(|(variable, _)| variable.contains(&address))
     }
 
-    /// Compares the first page of the code that is mapped, or else only the dynamic section.
+    /// Compares the first and the last mapped page of the code, or else only the dynamic section.
     fn is_loaded(&self, shift: u64, guest: &mut dyn Guest) -> bool {
         let mut byte = |address: u64| Value::Memory(address.wrapping_sub(shift)).byte(0, guest);
         if self.marks.first().is_some_and(|(address, _)| byte(*address).is_err()) {
@@ -156,11 +137,48 @@ impl Program {
             !self.marks.is_empty() && self.marks.iter().all(|(address, mark)| byte(*address) == Ok(*mark));
         let contents = &mut [0; PAGE as usize];
         let mut pages =
-            self.pages.iter().filter(|page| page.bytes >= DISTINCTIVE_BYTES_MIN || self.pages.len() <= 2);
-        let mapped =
-            pages.find(|page| guest.read((page.start / PAGE * PAGE).wrapping_sub(shift), contents).is_some());
-        mapped.map_or(has_marks, |page| page.matches(contents))
+            self.pages.iter().filter(|page| page.bytes() >= DISTINCTIVE_BYTES_MIN || self.pages.len() <= 2);
+        let mut compare = |page: &CodePage| {
+            guest.read(page.start.wrapping_sub(shift), contents).map(|()| page.matches(contents))
+        };
+        pages.find_map(&mut compare).unwrap_or(has_marks) && pages.rev().find_map(compare).unwrap_or(true)
     }
+}
+
+/// Returns `None` if the sections are invalid, or if too many pages are partial.
+fn code_pages<'a>(
+    file: &ElfBytes<AnyEndian>,
+    code: impl Iterator<Item = &'a SectionHeader>,
+    mut bytes_left: usize,
+) -> Option<Vec<CodePage>> {
+    let mut pieces: BTreeMap<u64, Vec<(u16, &[u8])>> = BTreeMap::new();
+    for header in code {
+        let (mut rest, _) = file.section_data(header).ok()?;
+        bytes_left = bytes_left.checked_sub(rest.len())?;
+        let mut start = header.sh_addr;
+        while !rest.is_empty() {
+            let bytes = (PAGE - start % PAGE).min(rest.len() as u64);
+            pieces
+                .entry(start / PAGE)
+                .or_default()
+                .push(((start % PAGE) as u16, rest.split_off(..bytes as usize)?));
+            start += bytes;
+        }
+    }
+    let partial =
+        pieces.values().filter(|pieces| !matches!(pieces[..], [(_, only)] if only.len() == PAGE as usize));
+    (partial.count() <= PARTIAL_PAGES_MAX).then_some(())?;
+    let describe = |(number, mut pieces): (u64, Vec<(u16, &[u8])>)| {
+        pieces.sort_by_key(|(_, code)| Reverse(code.len()));
+        let mut contents = [0; PAGE as usize];
+        let mut parts = Parts::default();
+        for (part, (offset, code)) in parts.iter_mut().zip(pieces) {
+            *part = [offset, offset + code.len() as u16];
+            contents[offset.into()..][..code.len()].copy_from_slice(code);
+        }
+        Some(CodePage { start: number * PAGE, parts, hash: hash(&contents, parts)?, fixed_shift: None })
+    };
+    pieces.into_iter().map(describe).collect()
 }
 
 fn exported_variables(file: &ElfBytes<AnyEndian>, end: u64) -> Option<Vec<(Range<u64>, u64)>> {
@@ -241,5 +259,36 @@ impl Guest for Process<'_> {
             return Some((start as u64).wrapping_add(address - variable.start));
         }
         Some(address.wrapping_sub(shift))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn builds_with_the_same_large_plt_have_different_pages() {
+        let section = |start, sh_size| SectionHeader {
+            sh_name: 0,
+            sh_type: abi::SHT_PROGBITS,
+            sh_flags: 0,
+            sh_addr: start,
+            sh_offset: start,
+            sh_size,
+            sh_link: 0,
+            sh_info: 0,
+            sh_addralign: 0,
+            sh_entsize: 0,
+        };
+        let mut contents = [0; PAGE as usize];
+        contents[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
+        let file = ElfBytes::minimal_parse(&contents).unwrap();
+        let pages =
+            code_pages(&file, [section(1000, 2000), section(3008, 100)].iter(), contents.len()).unwrap();
+        for (changed, is_padding) in [(1000, false), (3004, true), (3107, false)] {
+            let mut other = contents;
+            other[changed] = 1;
+            assert_eq!(pages[0].matches(&other), is_padding, "byte {changed}");
+        }
     }
 }
