@@ -99,7 +99,7 @@ impl<F: FnMut(u64, &mut [u8]) -> Option<()>> Stack for GuestStack<F> {
 
     fn follows_call(&mut self, address: u64) -> bool {
         let (set, lengths): (_, &[usize]) = match self.architecture {
-            Architecture::X86 | Architecture::X86_64 => (InstructionSet::X86, &[5, 2, 3, 6, 7]),
+            Architecture::X86 | Architecture::X86_64 => (InstructionSet::X86, &[5, 2, 3, 4, 6, 7]),
             Architecture::Arm => (InstructionSet::Arm, &[4, 2]),
             Architecture::Aarch64 => (InstructionSet::Arm, &[4]),
             Architecture::Riscv32 => (InstructionSet::Riscv32, &[4, 2]),

@@ -15,7 +15,7 @@ use crate::observe::call_tree::Switch;
 use crate::observe::hits::{Kind, RawHit, Window, overlap};
 use address_space::{AddressSpace, KernelOnly};
 use anyhow::{Result, bail};
-use backtrace::{AtHit, Unwound};
+use backtrace::AtHit;
 use heddle_proto::query::values::HitValues;
 use heddle_symbols::{
     Architecture, Expression, Guest, Load, Missing, NoGuest, Process, Register, ReturnPoint, Symbols,
@@ -56,7 +56,8 @@ pub struct Capture {
     /// The conditions that are not known to hold.
     conditions: Vec<Expression>,
     values: Vec<Captured>,
-    backtrace: Unwound,
+    /// The fields that describe the stack.
+    backtrace: HitValues,
     /// The return to wait for.
     awaited: Option<ReturnPoint>,
     /// The address space, if there is a return to wait for.
@@ -296,19 +297,17 @@ impl Probe {
             Captured::Formatted(text) => text,
             Captured::Waiting(expression) => rest(expression).format(guest),
         });
-        let mut values = HitValues::default();
+        let mut values = capture.backtrace;
         values.values = capture.site.values.iter().map(|(name, _)| name.clone()).zip(texts).collect();
-        values.backtrace = capture.backtrace.frames;
-        values.notes = capture.backtrace.notes;
         values.syscall = capture.site.syscall.clone();
         self.store.fill(slot, hit, &values);
     }
 
-    fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> Unwound {
+    fn backtrace(&self, hit: &RawHit, architecture: Architecture, guest: &mut dyn Guest) -> HitValues {
         if !self.plan.has_backtraces
             || !matches!(hit.kind, Kind::Call | Kind::Point | Kind::Read | Kind::Write)
         {
-            return Unwound::default();
+            return HitValues::default();
         }
         AtHit { hit, architecture, symbols: self.symbols(), tasks: self.plan.tasks.as_deref(), guest }
             .unwind()

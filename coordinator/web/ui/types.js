@@ -175,7 +175,8 @@
  * @typedef {{first: number, total: number, lines: [number, string][], is_approximate: boolean}} ConsoleLines
  * @typedef {{icount: number, kind: string, cpu: number | null, at: Frame | null, address: string | null,
  *   bytes: number | null, value: string | null, text: string | null, values: [string, string][],
- *   related: Frame | null, syscall: string | null, backtrace: Frame[], notes: string[]}} Hit
+ *   related: Frame | null, syscall: string | null, backtrace: Frame[], unmatched: string | null,
+ *   overwritten: {is_write: boolean, memory: string, pid: number | null} | null}} Hit
  * @typedef {{address: string, name: string, pid: number | null, tid: number | null}} GuestTask
  * @typedef {{tasks: GuestTask[], cpus: Record<string, [number, number][]>, end: number | null}} TaskLanes
  * @typedef {{name: string, source: string | null, depth: number, start: number, instructions: number,

@@ -2,6 +2,7 @@
 
 use crate::observe::hits::{Kind, RawHit, overlap};
 use heddle_proto::query::Frame;
+use heddle_proto::query::values::{HitValues, Overwritten};
 use heddle_symbols::code_pages::{PAGE, is_user_address};
 use heddle_symbols::{Architecture, Area, Backtrace, CortexM, Cpu, Guest, Register, Symbols, Tasks};
 
@@ -9,14 +10,6 @@ use heddle_symbols::{Architecture, Area, Backtrace, CortexM, Cpu, Guest, Registe
 const FRAME_BYTES_MAX: u64 = 64 << 10;
 /// The bits of a return address that neither pointer authentication nor the jump changes.
 const ADDRESS_BITS: u64 = 0xffff_ffff_fffe;
-
-/// The stack at a hit.
-#[derive(Clone, Default)]
-pub(super) struct Unwound {
-    pub frames: Vec<Frame>,
-    /// The reasons why frames have no names, with the next step.
-    pub notes: Vec<String>,
-}
 
 /// A guest that waits at a hit.
 pub(super) struct AtHit<'a> {
@@ -28,17 +21,19 @@ pub(super) struct AtHit<'a> {
 }
 
 impl AtHit<'_> {
-    pub fn unwind(mut self) -> Unwound {
+    /// Returns the values that describe the stack.
+    pub fn unwind(mut self) -> HitValues {
         let cpu = self.cpu();
         let mut found =
             crate::observe::backtrace(self.symbols, cpu, |address, out| self.guest.read(address, out));
         found.frames.truncate(found.handler.unwrap_or(usize::MAX));
-        let mut notes = vec![];
+        let mut values = HitValues::default();
         if self.symbols.has_running_linux() {
-            notes.extend(self.name_files(&mut found.frames));
-            notes.extend(self.explain_bad_return(&found));
+            values.unmatched = self.name_files(&mut found.frames);
+            values.overwritten = self.find_overwritten(&found);
         }
-        Unwound { frames: found.frames, notes }
+        values.backtrace = found.frames;
+        values
     }
 
     fn cpu(&mut self) -> Cpu {
@@ -52,79 +47,92 @@ impl AtHit<'_> {
         Cpu { cortex_m, ..Cpu::new(architecture, self.hit.pc, registers) }
     }
 
-    /// Adds its file to each unnamed frame of the process. Returns a note if no symbol file describes the program.
+    /// Adds its file to each unnamed frame of the process. Returns the file that most needs symbols.
     fn name_files(&mut self, frames: &mut [Frame]) -> Option<String> {
         let is_own = |frame: &Frame| is_user_address(frame.pc.0);
         let has_names = frames.iter().any(|frame| is_own(frame) && frame.function.is_some());
-        let mut lacks_symbols = false;
+        let expects_names = !has_names && !self.symbols.programs.pages.is_empty();
+        let mut unmatched = None;
         for frame in frames.iter_mut().filter(|frame| is_own(frame) && frame.function.is_none()) {
             let area = self.area(frame.pc.0);
-            let is_needed =
-                matches!(area, Some(Area::Program(_))) || (!has_names && area != Some(Area::NoCode));
-            lacks_symbols |= is_needed && self.is_unmatched(frame.pc.0);
-            if let Some(Area::Program(name) | Area::Library(name)) = area {
-                frame.module = Some(name);
+            let is_needed = expects_names || matches!(area, Some(Area::Program(_)));
+            frame.module = match area {
+                Some(Area::Program(name) | Area::Library(name)) => Some(name),
+                Some(Area::NoCode | Area::AnonymousCode) => continue,
+                None => None,
+            };
+            if is_needed && self.is_unmatched(frame.pc.0) {
+                unmatched = frame.module.clone().or_else(|| Some("a process".into()));
             }
         }
-        lacks_symbols.then(|| {
-            let name = self.tasks.and_then(|tasks| tasks.running(self.guest).ok()?.process);
-            format!(
-                "no symbol file matches the frames of {}; pass the build that the guest ran with --symbols",
-                name.as_deref().unwrap_or("the process")
-            )
-        })
+        unmatched
     }
 
     fn area(&mut self, address: u64) -> Option<Area> {
         self.tasks?.area(address, self.guest).ok()
     }
 
-    /// Returns whether there are symbol files of programs, and the code at `pc` is loaded but in none of them.
+    /// Returns whether the code at `pc` is loaded, but is in no symbol file.
     fn is_unmatched(&mut self, pc: u64) -> bool {
         let pages = &self.symbols.programs.pages;
         let contents = &mut [0; PAGE as usize];
-        !pages.is_empty()
-            && self.guest.read(pc / PAGE * PAGE, contents).is_some()
+        self.guest.read(pc / PAGE * PAGE, contents).is_some()
             && !pages.contains(pc.wrapping_add(pages.shift(pc, Some(contents))))
     }
 
-    /// Returns the query that finds the writer, if the process's frames end at a return address that leads to no code.
-    fn explain_bad_return(&mut self, found: &Backtrace) -> Option<String> {
+    /// Checks whether the process's frames end at a return address that leads to no code.
+    fn find_overwritten(&mut self, found: &Backtrace) -> Option<Overwritten> {
         let last = found.frames.iter().rposition(|frame| !frame.guessed)?;
-        let pc = Some(&found.frames[last]).filter(|frame| frame.function.is_none())?.pc.0;
+        let frame = &found.frames[last];
+        let pc = frame.pc.0;
         let sp = found.stack_pointers[last].filter(|sp| is_user_address(*sp))?;
-        self.area(pc).map_or(!is_user_address(pc), |area| area == Area::NoCode).then_some(())?;
-        let slot = self.return_slot(pc, sp, found.interrupted.as_ref().filter(|cpu| cpu.pc == pc))?;
-        let RawHit { kind, address, bytes, icount, .. } = *self.hit;
-        if kind == Kind::Write && overlap((address, bytes.into()), (slot, 8)) {
-            return None;
-        }
+        let RawHit { kind, address, bytes, .. } = *self.hit;
+        let is_wild = frame.function.is_none()
+            && self.area(pc).map_or(pc == 0 || !is_user_address(pc), |area| area == Area::NoCode);
+        let slot = match found.return_slot {
+            Some(slot) if is_wild => slot,
+            // Some runtimes end a healthy stack with 0, so that value counts only if something has failed or is returning.
+            Some(slot) => {
+                let is_returning = kind == Kind::Read && slot.abs_diff(address) <= 8;
+                let has_failed = found.is_crash() || found.has_any(&["__stack_chk_fail"]);
+                let is_outside_main = found.has_any(&["main"]) && frame.function.as_deref() != Some("main");
+                ((is_returning || has_failed) && !is_outside_main && self.word(slot)? == 0).then_some(slot)?
+            }
+            None => {
+                found.interrupted.as_ref().filter(|cpu| is_wild && cpu.pc == pc && may_have_returned(cpu))?;
+                // On aarch64, the address lies below the frame's variables, among which zeros are common.
+                if pc == 0 && self.architecture == Architecture::Aarch64 {
+                    let memory = format!("{:#x}:{FRAME_BYTES_MAX}", sp.checked_sub(FRAME_BYTES_MAX)?);
+                    return Some(Overwritten { is_write: false, memory, pid: None });
+                }
+                self.search_frame(pc, sp)?
+            }
+        };
+        let is_writer = kind == Kind::Write && overlap((address, bytes.into()), (slot, 8));
         let pid = self.tasks.and_then(|tasks| tasks.running(self.guest).ok()?.pid);
-        let process = pid.map_or_else(String::new, |pid| format!(" --process {pid}"));
-        Some(format!(
-            "a return address seems to be overwritten; to find the writer, query \
-             `writes {slot:#x}:8 --last --before {icount}{process} --backtrace`"
-        ))
+        (!is_writer).then(|| Overwritten { is_write: true, memory: format!("{slot:#x}:8"), pid })
     }
 
-    /// Returns the place of the return address `pc` in the frame below `sp`. `jumped` has the registers if the CPU has
-    /// already jumped there.
-    fn return_slot(&mut self, pc: u64, sp: u64, jumped: Option<&Cpu>) -> Option<u64> {
-        let is_same = |address: u64| (address ^ pc) & ADDRESS_BITS == 0;
-        let (link_register, frame_bytes) = match self.architecture {
-            Architecture::X86_64 => (None, 8),
-            // The registers are saved below the frame's variables, among which zeros are common.
-            Architecture::Aarch64 if pc != 0 => (Some(30), FRAME_BYTES_MAX),
-            Architecture::Riscv64 => (Some(1), FRAME_BYTES_MAX),
-            _ => return None,
-        };
-        jumped
-            .zip(link_register)
-            .is_none_or(|(cpu, link)| cpu.registers[link].is_some_and(is_same))
-            .then_some(())?;
-        (8..=frame_bytes).step_by(16).map(|distance| sp.wrapping_sub(distance)).find(|slot| {
-            let mut word = [0; 8];
-            self.guest.read(*slot, &mut word).is_some() && is_same(u64::from_le_bytes(word))
-        })
+    /// Returns the highest place below `sp` from which a function can have loaded the return address `pc`.
+    fn search_frame(&mut self, pc: u64, sp: u64) -> Option<u64> {
+        let bytes = if self.architecture == Architecture::X86_64 { 8 } else { FRAME_BYTES_MAX };
+        let mut slots = (8..=bytes).step_by(16).map(|distance| sp.wrapping_sub(distance));
+        slots.find(|slot| self.word(*slot).is_some_and(|word| (word ^ pc) & ADDRESS_BITS == 0))
     }
+
+    fn word(&mut self, address: u64) -> Option<u64> {
+        let mut bytes = [0; 8];
+        self.guest.read(address, &mut bytes).map(|()| u64::from_le_bytes(bytes))
+    }
+}
+
+/// Returns whether a CPU can have reached its pc by a return.
+fn may_have_returned(cpu: &Cpu) -> bool {
+    let link = match cpu.architecture {
+        Architecture::X86_64 => return true,
+        Architecture::Aarch64 => cpu.registers[30],
+        Architecture::Riscv64 => cpu.registers[1],
+        _ => None,
+    };
+    link.is_some_and(|link| (link ^ cpu.pc) & ADDRESS_BITS == 0)
 }

@@ -11,15 +11,13 @@ use crate::qemu::target::{architecture, has_trustzone};
 use anyhow::{Context, Result, bail};
 use heddle_link::boxed;
 use heddle_proto::query::tasks::Task;
-use heddle_symbols::{Architecture, Backtrace, CoreCpu, CoreHeader, Cpu, PhysicalMemory};
+use heddle_symbols::{Architecture, CoreCpu, CoreHeader, Cpu, PhysicalMemory};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::sync::Arc;
 
 /// The size of the pieces that become holes in the file if they hold only zeros.
 const HOLE_BYTES: usize = 64 << 10;
-/// The functions in which Linux handles the crash of a program.
-const CRASH_FUNCTIONS: [&str; 4] = ["do_coredump", "vfs_coredump", "force_sig_fault", "force_sig"];
 
 /// A core file in memory.
 pub struct Dump {
@@ -68,10 +66,12 @@ impl Dump {
             };
             let mut cpus = (0..count).map(read).collect::<Result<Vec<_>>>()?;
             let cpu = at.cpu.unwrap_or(machine.running_cpu());
-            let Backtrace { interrupted, frames, .. } = machine.unwind(cpu, &symbols.table)?;
-            let is_wanted =
-                |frame: &Cpu| frame.cortex_m.is_some() || symbols.table.programs.pages.may_contain(frame.pc);
-            cpus.extend(interrupted.filter(is_wanted).as_ref().and_then(CoreCpu::of_interrupted));
+            let unwound = machine.unwind(cpu, &symbols.table)?;
+            let is_crash = unwound.is_crash();
+            let is_wanted = |frame: &Cpu| {
+                is_crash || frame.cortex_m.is_some() || symbols.table.programs.pages.may_contain(frame.pc)
+            };
+            cpus.extend(unwound.interrupted.filter(is_wanted).as_ref().and_then(CoreCpu::of_interrupted));
             let regions = memory.iter().map(|(address, contents)| (*address, &contents[..])).collect();
             let mut header = CoreHeader::new(
                 &PhysicalMemory { architecture, regions },
@@ -84,8 +84,7 @@ impl Dump {
                 .extend(is_cut.then(|| "the file of a 32-bit CPU omits the memory above 4 GiB".into()));
             let mut thread = cpu as usize + 1;
             if cpus.len() > count as usize {
-                let mut functions = frames.iter().filter_map(|frame| frame.function.as_deref());
-                if functions.any(|function| CRASH_FUNCTIONS.contains(&function)) {
+                if is_crash {
                     header.notes.push(format!(
                         "gdb starts in the crashed program; `thread {thread}` shows the kernel"
                     ));

@@ -39,13 +39,27 @@ pub struct HitValues {
     pub values: Vec<(String, String)>,
     /// The stack, innermost frame first.
     pub backtrace: Vec<Frame>,
-    /// The reasons why frames have no names.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
+    /// The file of a process for whose frames no symbol file matches.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unmatched: Option<String>,
+    /// The next step, if the backtrace has an overwritten return address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overwritten: Option<Overwritten>,
     /// The name of the system call.
     pub syscall: Option<String>,
     /// The hit's own text.
     text: Option<String>,
+}
+
+/// The search whose last hit leads towards the code that has overwritten a return address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overwritten {
+    /// Whether to search for a write. Otherwise the place of the address is unknown, and the last read reveals it.
+    pub is_write: bool,
+    /// The memory, as `ADDRESS:BYTES`.
+    pub memory: String,
+    /// The process to select.
+    pub pid: Option<u32>,
 }
 
 impl HitValues {

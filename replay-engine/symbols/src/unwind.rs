@@ -92,9 +92,21 @@ pub struct Backtrace {
     pub is_complete: bool,
     /// The registers of the outermost frame that a trap has interrupted.
     pub interrupted: Option<Cpu>,
+    /// The place from which the last step has read its return address, if that step has used an unwind table.
+    pub return_slot: Option<u64>,
 }
 
 impl Backtrace {
+    /// Returns whether one of these functions has a frame.
+    pub fn has_any(&self, functions: &[&str]) -> bool {
+        self.frames.iter().filter_map(|frame| frame.function.as_deref()).any(|name| functions.contains(&name))
+    }
+
+    /// Returns whether Linux is handling the crash of a program.
+    pub fn is_crash(&self) -> bool {
+        self.has_any(&["do_coredump", "vfs_coredump", "force_sig_fault", "force_sig"])
+    }
+
     /// Returns the CPU's stack pointer.
     pub fn innermost_sp(&self) -> Option<u64> {
         *self.stack_pointers.first()?
@@ -154,6 +166,8 @@ struct Unwinder<'a> {
     is_exact: bool,
     /// The [shift](crate::code_pages) of each page of a process that has been looked at.
     shifts: BTreeMap<u64, u64>,
+    /// The value of [`Backtrace::return_slot`] for the current step.
+    return_slot: Option<u64>,
 }
 
 impl Symbols {
@@ -166,6 +180,7 @@ impl Symbols {
             is_guessing: false,
             is_exact: true,
             shifts: BTreeMap::new(),
+            return_slot: None,
         };
         let is_in_program = self.programs.at(unwinder.locate(cpu.pc)).is_some();
         let crosses_traps = cpu.cortex_m.is_some() || self.is_in_linux(cpu.pc) || is_in_program;
@@ -229,13 +244,22 @@ impl Symbols {
             let Some(Step::Caller(caller) | Step::Interrupted(caller)) = step else {
                 break function.is_some_and(|function| self.is_entry_point(function));
             };
+            found.return_slot = unwinder.return_slot.take();
             if is_innermost {
                 found.interrupted = Some((*caller).clone());
             }
             // The first function of a thread returns to the start of another function, and a retpoline does too.
             let target = unwinder.locate(caller.pc);
             let is_entry = self.function_at(target).is_some_and(|function| function.address == target);
-            let is_own_entry = function.is_some_and(|function| function.address == target);
+            // In glibc, `__stack_chk_fail` ends with a call of the next function.
+            let returns_to_program = !is_innermost && self.programs.at(target).is_some();
+            let is_own_entry =
+                !returns_to_program && function.is_some_and(|function| function.address == target);
+            // A return address that is partly overwritten can still lead into some function.
+            unwinder.is_guessing |= returns_to_program
+                && self.function_at(target).is_some()
+                && unwinder.word(caller.pc.wrapping_sub(8)).is_some()
+                && !unwinder.stack.follows_call(caller.pc);
             is_hidden =
                 !is_innermost && is_entry && (is_own_entry || !unwinder.stack.follows_call(caller.pc));
             if !is_innermost && (caller.pc == 0 || (is_hidden && !is_in_thunk)) {
@@ -407,6 +431,12 @@ impl Unwinder<'_> {
             };
         }
         caller.registers[sp] = Some(frame);
+        self.return_slot = row.registers().find_map(|(register, rule)| match rule {
+            RegisterRule::Offset(offset) if usize::from(register.0) == ra => {
+                Some(frame.wrapping_add_signed(*offset))
+            }
+            _ => None,
+        });
         let Some(return_address) = caller.registers[ra] else { return Some(Step::End) };
         caller.pc = self.code_address(return_address);
         if let Some(CortexM { is_in_handler, .. }) = cpu.cortex_m {

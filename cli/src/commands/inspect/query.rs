@@ -150,9 +150,16 @@ pub async fn run(cluster: &Cluster, command: args::Query, format: Format) -> Res
                     &hits,
                     &values,
                     recording,
-                    hit::Layout { shows_recording: is_selection, is_line, format },
+                    hit::Layout {
+                        shows_recording: is_selection,
+                        is_line,
+                        format,
+                        symbols: &command.symbols.files,
+                    },
                 )?;
-                values.into_iter().flat_map(|values| values.notes).for_each(|note| notes.print(note));
+                for file in values.into_iter().filter_map(|values| values.unmatched) {
+                    notes.print(format!("no symbol file matches the code of {file}; pass the build that the guest ran with --symbols"));
+                }
                 // After a jump to a bad address, only the stack shows which code is at fault.
                 if let [hit] = &hits[..]
                     && shows_callers

@@ -13,7 +13,7 @@ use heddle_link::caller::Caller;
 use heddle_proto::query::console::{ConsoleLines, LineWindow, Middle};
 use heddle_proto::query::moment::{MachineMoment, MomentRequest};
 use heddle_proto::query::tasks::TaskRequest;
-use heddle_proto::query::values::{HitValues, ValueRequest};
+use heddle_proto::query::values::{HitValues, Overwritten, ValueRequest};
 use heddle_proto::query::{
     Answer, Coverage, Frame, Hit, Located, MemoryRef, QueryOptions, Question, Search, Subject,
 };
@@ -40,14 +40,15 @@ pub struct ValuedHit {
     values: Vec<(String, String)>,
     syscall: Option<String>,
     backtrace: Vec<Frame>,
-    notes: Vec<String>,
+    unmatched: Option<String>,
+    overwritten: Option<Overwritten>,
 }
 
 impl ValuedHit {
     fn new(mut hit: Hit) -> ValuedHit {
-        let HitValues { values, syscall, backtrace, notes, .. } =
+        let HitValues { values, syscall, backtrace, unmatched, overwritten, .. } =
             HitValues::detach(&mut hit).unwrap_or_default();
-        ValuedHit { hit, values, syscall, backtrace, notes }
+        ValuedHit { hit, values, syscall, backtrace, unmatched, overwritten }
     }
 }
 

@@ -7,7 +7,7 @@ import { page } from "../widgets.js";
  * `before` are those of the selected range. `memory` is the memory to show, and `write` the memory to search.
  * `tasks` shows the lanes of tasks. The other keys are the fields of a search, and the icount from which it lists hits.
  * @typedef {"from" | "to" | "at" | "cpu" | "memory" | "write" | "after" | "before" | "tasks"
- *   | "question" | "name" | "print" | "if" | "process" | "until" | "last" | "backtrace" | "since"} Key
+ *   | "question" | "name" | "print" | "if" | "process" | "start" | "until" | "last" | "backtrace" | "since"} Key
  * @typedef {Partial<Record<Key, string | number | null>>} Changes
  */
 

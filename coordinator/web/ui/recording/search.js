@@ -6,7 +6,7 @@
 import { address } from "../api.js";
 import { backtraceTable, functionName, needsReplayer, sourceLine, valueList } from "../code.js";
 import { fill, h } from "../dom.js";
-import { capitalized, counted, grouped } from "../format.js";
+import { counted, grouped } from "../format.js";
 import { asking, card, empty, facts, note, table } from "../widgets.js";
 import { form, icountField } from "./fields.js";
 
@@ -27,6 +27,21 @@ const QUESTIONS = {
 const KEYS = /** @type {const} */ (["question", "name", "print", "if", "process"]);
 
 /**
+ * Offers the search for the code that has overwritten a return address.
+ * @type {(place: Place, hit: Hit) => HTMLElement | null}
+ */
+function overwrittenNote(place, { overwritten, icount }) {
+  if (!overwritten) return null;
+  const { is_write, memory, pid } = overwritten;
+  const search = { question: is_write ? "writes" : "reads", name: memory, process: pid, until: icount, last: 1 };
+  const click = () => place.set({ ...search, print: null, if: null, start: null, since: null });
+  return note(
+    "A return address seems overwritten. ",
+    h("button.link", { click }, is_write ? "Find the writer" : "Find the return"),
+  );
+}
+
+/**
  * `onLeave` is called when the user goes to the moment of a hit.
  * @type {(place: Place, onLeave: () => void) => HTMLElement}
  */
@@ -43,6 +58,7 @@ export function searchCard(place, onLeave) {
     if: field("Condition", "If, such as retval < 0"),
     process: field("Process or task", "Process or task"),
   };
+  const start = icountField(place, "Hits from");
   const until = icountField(place, "Hits before");
   const checkbox = () => /** @type {HTMLInputElement} */ (h("input", { type: "checkbox" }));
   const latestFirst = checkbox();
@@ -65,7 +81,8 @@ export function searchCard(place, onLeave) {
    * @param {boolean} showsCpu
    * @param {boolean} isOpen Whether the backtrace starts expanded.
    */
-  function row({ icount, cpu, at, related, syscall, text, value, kind, values, backtrace, notes }, showsCpu, isOpen) {
+  function row(hit, showsCpu, isOpen) {
+    const { icount, cpu, at, related, syscall, text, value, kind, values, backtrace } = hit;
     function click() {
       place.select(icount, cpu);
       onLeave();
@@ -80,9 +97,9 @@ export function searchCard(place, onLeave) {
         "div",
         null,
         valueList(values),
+        overwrittenNote(place, hit),
         backtrace.length > 0 &&
           h("details", { open: isOpen }, h("summary", null, "Backtrace"), backtraceTable(backtrace)),
-        notes.map((text) => note(capitalized(text))),
       ),
     ];
   }
@@ -101,13 +118,19 @@ export function searchCard(place, onLeave) {
     const showsCpu = hits.some((hit) => hit.cpu);
     const list = table(
       ["Instruction.number", "Where", "Values.wide"],
-      hits.map((hit, index) => row(hit, showsCpu, index === 0)),
+      hits.map((hit, index) => row(hit, showsCpu, index === 0 && (isBackward || hits.length === 1))),
     );
-    return [h("div.scroll.tall", null, list), h("div.body.title", null, facts(counted(hits.length, "hit")), more)];
+    const unmatched = [...new Set(hits.flatMap((hit) => hit.unmatched ?? []))].join(", ");
+    return [
+      unmatched && note(`No attached symbol file matches the code of ${unmatched}.`),
+      h("div.scroll.tall", null, list),
+      h("div.body.title", null, facts(counted(hits.length, "hit")), more),
+    ];
   }
-  place.watch([...KEYS, "until", "last", "backtrace", "since"], (signal) => {
+  place.watch([...KEYS, "start", "until", "last", "backtrace", "since"], (signal) => {
     for (const key of KEYS) fields[key].value = place.text(key) ?? "";
     fields.question.value ||= "calls";
+    start.write(place.number("start"));
     until.write(place.number("until"));
     latestFirst.checked = place.text("last") !== null;
     backtraces.checked = place.text("backtrace") !== null;
@@ -115,7 +138,7 @@ export function searchCard(place, onLeave) {
     if (!place.text("question")) return fill(body);
     const parameters = {
       ...Object.fromEntries(KEYS.map((key) => [key, place.text(key)])),
-      from: latestFirst.checked ? null : place.number("since"),
+      from: (latestFirst.checked ? null : place.number("since")) ?? place.number("start"),
       before: (latestFirst.checked ? place.number("since") : null) ?? place.number("until"),
       last: String(latestFirst.checked),
       backtrace: String(backtraces.checked),
@@ -123,10 +146,11 @@ export function searchCard(place, onLeave) {
     fill(body, asking(address(["recordings", place.id, "hits"], parameters), signal, { doing: "Searching", render }));
   });
   function submit() {
-    const before = until.input.value.trim() && until.read();
-    if (before === null) return;
+    const [from, before] = [start, until].map(({ input, read }) => input.value.trim() && read());
+    if (from === null || before === null) return;
     place.set({
       ...Object.fromEntries(KEYS.map((key) => [key, fields[key].value.trim()])),
+      start: from,
       until: before,
       last: latestFirst.checked ? 1 : null,
       backtrace: backtraces.checked && !backtraces.disabled ? 1 : null,
@@ -136,6 +160,7 @@ export function searchCard(place, onLeave) {
   const controls = form(
     submit,
     Object.values(fields),
+    start.input,
     until.input,
     h("label", null, latestFirst, " Latest first"),
     h("label", null, backtraces, " Backtraces"),

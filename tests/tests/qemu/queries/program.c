@@ -1,6 +1,6 @@
 // A Linux program that prints its own addresses, and crashes in its library if its argument is 2.
 // If the argument is 6, it calls a pointer that consists of text. With 7, its stack overflows.
-// With 8, it overwrites a return address.
+// With 8, it overwrites a return address with text, and with 9, with zeros. With 10, it traps.
 // With -DLIBRARY, this is that library. Each value of SALT gives other code at the same addresses.
 
 #ifdef LIBRARY
@@ -26,13 +26,20 @@ void recurse(void) {
     recurse();
 }
 
+static int is_text;
+
 void smash(void) {
     static int index;
     volatile char name[8];
-    for (index = 0; index < 64; index++) name[index] = 'A' + index;
+    for (index = 0; index < 64; index++) name[index] = is_text * ('A' + index);
 }
 
 void call_smash(void) { smash(); }
+
+// On x86, the return address of this call is the start of its target.
+_Noreturn void fail(void);
+void give_up(void) { fail(); }
+void fail(void) { __builtin_trap(); }
 
 // These two functions are 1 MiB apart, so their pages would share an entry in a small cache.
 __attribute__((aligned(4096))) void choose(int *entry, int round) {
@@ -45,7 +52,9 @@ __attribute__((aligned(4096))) int main(int count, char **arguments) {
     int round = atoi(arguments[1]);
     if (round == 6) ((void (*)(void))0x776f6c667265766c)();
     if (round == 7) recurse();
-    if (round == 8) call_smash();
+    if (round == 10) give_up();
+    is_text = round == 8;
+    if (round >= 8) call_smash();
     printf("@run %d %p %p\n", getpid(), choose, &chosen_entry);
     fflush(stdout);
     libentry_round = round;

@@ -18,7 +18,8 @@ $build -DSALT=6 -no-pie -L. -lentry -o stranger
 for file in libentry.so movable fixed stranger; do $1strip $file -o root/$file; done
 for file in libc.so.6 $loader; do cp "$($1gcc -print-file-name=$file)" root; done
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc proc /proc' 'sleep 99 &' \
-    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7; /movable 8' \
+    '/movable 1; /movable 2; /movable 3; /stranger 4; /fixed 5; /movable 6; ulimit -s 512; /movable 7' \
+    '/movable 8; /movable 9; /movable 10' \
     'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
@@ -77,6 +78,31 @@ impl Boot {
             .collect()
     }
 
+    /// Checks the crashes of the rounds 2 and 6 to 10. Returns the icount of the first.
+    fn check_crashes(&self, pids: &[u32]) -> u64 {
+        let output = self.heddle("query boot calls do_coredump --backtrace --after end-150M");
+        assert!(!output.err.contains("no symbol file"), "{}", output.err);
+        let crashes = hits(output);
+        assert_eq!(Vec::from_iter(crashes.iter().map(|hit| number(&hit["values"]["pid"]) as u32)), pids);
+        let [null, wild, deep, text, zeros, trap] = &crashes[..] else { panic!("{crashes:?}") };
+        assert!(backtrace(null).windows(2).any(|pair| pair == ["add_entry", "main"]), "{null}");
+        assert!(null["backtrace"].to_string().contains(r#""module":"libc.so.6""#), "{null}");
+        assert!(backtrace(deep).ends_with(&["recurse"; 20]), "{deep}");
+        for crash in [wild, trap] {
+            let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();
+            assert!(crash["backtrace"].as_array().unwrap().iter().any(is_main), "{crash}");
+        }
+        assert!([null, wild, deep, trap].iter().all(|crash| crash["find_writer"].is_null()), "{crashes:?}");
+        let follow =
+            |hit: &Value| hits(self.heddle(hit["find_writer"].as_str()?.strip_prefix("heddle ")?)).pop();
+        for crash in [text, zeros] {
+            let next = follow(crash).unwrap_or_else(|| panic!("{crash}"));
+            let write = if next["kind"] == "read" { follow(&next).unwrap() } else { next };
+            assert_eq!([&write["kind"], &write["function"]], ["write", "smash"]);
+        }
+        number(&null["icount"])
+    }
+
     fn check(&self) {
         let runs = self.printed("@run ");
         assert!(runs[0][1] != runs[1][1] && runs[3][1..] == runs[4][1..], "{}", self.console);
@@ -99,25 +125,15 @@ impl Boot {
         let exits = self.query("syscalls exit_group --process movable --print libentry_total");
         assert_eq!(Vec::from_iter(exits.iter().map(|hit| &hit["values"]["libentry_total"])), [1, 3]);
 
-        let crashes = self.heddle("query boot calls do_coredump --backtrace --after end-150M");
-        let hints = Vec::from_iter(crashes.err.lines().filter_map(|line| line.split('`').nth(1)));
-        assert!(hints.len() == 1 && !crashes.err.contains("no symbol file"), "{}", crashes.err);
-        assert_eq!(self.query(hints[0])[0]["function"], "smash");
-        let signals = hits(crashes);
-        assert!(signals[0]["backtrace"].to_string().contains(r#""module":"libc.so.6""#), "{signals:?}");
+        let crash = self.check_crashes(&[pid(1), pid(4) + 1, pid(4) + 2, pid(4) + 3, pid(4) + 4, pid(4) + 5]);
         let other_build =
             self.heddle(&format!("query boot writes {}:8 --process stranger --last --backtrace", runs[3][2]));
         assert!(
-            other_build.err.contains("no symbol file matches the frames of stranger"),
+            other_build.err.contains("no symbol file matches the code of stranger"),
             "{}",
             other_build.err
         );
         assert_eq!(hits(other_build)[0]["backtrace"][0]["module"], "stranger");
-        assert_eq!(pids(&signals), [pid(1), pid(4) + 1, pid(4) + 2, pid(4) + 3]);
-        assert!(backtrace(&signals[2]).ends_with(&["recurse"; 20]), "{signals:?}");
-        let is_main = |frame: &Value| frame["function"] == "main" && frame["guessed"].is_null();
-        assert!(signals[1]["backtrace"].as_array().unwrap().iter().any(is_main), "{signals:?}");
-        assert!(backtrace(&signals[0]).windows(2).any(|pair| pair == ["add_entry", "main"]), "{signals:?}");
         let fault = &self.query(&format!("traps --exceptions --process {}", pid(1)));
         let fault = fault.iter().rfind(|hit| hit["function"] == "add_entry").unwrap();
         assert_eq!(fault["line"], line);
@@ -130,8 +146,7 @@ impl Boot {
         let at_exit = format!("state boot --at {} --memory libentry_total", exits[1]["icount"]);
         assert_eq!(self.heddle(&at_exit).expect(0).json()["memory"]["bytes"], "03000000");
 
-        let dump =
-            self.heddle(&format!("dump boot --at {} --to core", signals[0]["icount"])).expect(0).json();
+        let dump = self.heddle(&format!("dump boot --at {crash} --to core")).expect(0).json();
         let arguments = dump["gdb_arguments"].to_string();
         assert!(arguments.contains("movable") && !arguments.contains("fixed"), "{arguments}");
         let gdb = gdb_on_dump(&dump, self.dir.path(), &["p entry", "up", "p round", "x/i schedule"]);

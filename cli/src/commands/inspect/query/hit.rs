@@ -7,7 +7,8 @@ use crate::output::source::backtrace_lines;
 use crate::output::{self, counted, grouped, plain};
 use anyhow::Result;
 use heddle_proto::RecordingId;
-use heddle_proto::query::values::HitValues;
+use heddle_proto::finding::shell_quote;
+use heddle_proto::query::values::{HitValues, Overwritten};
 use heddle_proto::query::{Frame, Hex, Hit, HitKind};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -56,6 +57,9 @@ pub(super) struct HitView<'a> {
     /// The frames of the stack with `--backtrace`, innermost first.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     backtrace: &'a [Frame],
+    /// The query that leads to the writer, if the backtrace has an overwritten return address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    find_writer: Option<String>,
     /// The command that opens gdb at the hit.
     next: String,
     /// The page in the web UI, if the cluster has a public URL.
@@ -65,30 +69,39 @@ pub(super) struct HitView<'a> {
 
 /// The way in which hits are printed.
 #[derive(Clone, Copy)]
-pub(super) struct Layout {
+pub(super) struct Layout<'a> {
     /// Whether each line of text starts with the recording's name.
     pub shows_recording: bool,
     /// Whether the hits are executions of a source line, which arrive as calls.
     pub is_line: bool,
     pub format: Format,
+    /// The values of `--symbols`, which a suggested query repeats.
+    pub symbols: &'a [String],
 }
 
 /// Prints hits of one recording, each with its values.
 pub(super) fn print(hits: &[Hit], values: &[HitValues], recording: &Recording, layout: Layout) -> Result<()> {
-    let Layout { shows_recording, is_line, format } = layout;
+    let Layout { shows_recording, is_line, format, symbols } = layout;
     let id = recording.id();
     let name = &recording.manifest.name;
     let prefix = if shows_recording { format!("{}  ", plain(name)) } else { String::new() };
     let width = grouped(recording.row.committed_icount).len();
     let line = |(hit, values): (&Hit, &HitValues)| {
+        let find_writer =
+            values.overwritten.as_ref().map(|search| writer_command(search, id, hit.icount, symbols));
         Ok(match format {
-            Format::Json | Format::Yaml => {
-                serde_json::to_string(&view(hit, id, name).with_values(values, is_line))?
-            }
+            Format::Json | Format::Yaml => serde_json::to_string(&HitView {
+                find_writer,
+                ..view(hit, id, name).with_values(values, is_line)
+            })?,
             Format::Name => format!("{prefix}{}", hit.icount),
             Format::Table | Format::Wide => {
                 let frames = backtrace_lines(&values.backtrace)
                     .into_iter()
+                    .chain(
+                        find_writer
+                            .map(|command| format!("a return address seems overwritten; next: {command}")),
+                    )
                     .map(|frame| format!("\n{:width$}    {frame}", ""));
                 format!(
                     "{prefix}{:>width$}  {}  [{}]{}",
@@ -101,6 +114,18 @@ pub(super) fn print(hits: &[Hit], values: &[HitValues], recording: &Recording, l
         })
     };
     output::line(hits.iter().zip(values).map(line).collect::<Result<Vec<String>>>()?.join("\n"))
+}
+
+fn writer_command(search: &Overwritten, id: RecordingId, before: u64, symbols: &[String]) -> String {
+    let question = if search.is_write { "writes" } else { "reads" };
+    let mut command = format!(
+        "heddle query {} {question} {} --last --before {before} --backtrace",
+        id.short(),
+        shell_quote(&search.memory)
+    );
+    command.extend(search.pid.map(|pid| format!(" --process {pid}")));
+    command.extend(symbols.iter().map(|file| format!(" --symbols {}", shell_quote(file))));
+    command
 }
 
 pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> HitView<'a> {
@@ -125,6 +150,7 @@ pub(super) fn view<'a>(hit: &'a Hit, id: RecordingId, recording: &'a str) -> Hit
         handler: related.filter(|_| hit.kind != HitKind::Call),
         values: BTreeMap::new(),
         backtrace: &[],
+        find_writer: None,
         next: debug_command(id, hit.icount),
         url: crate::output::links::moment(id, hit.icount),
     }
