@@ -489,7 +489,7 @@ impl Blocks {
             if let Some(hit) = self.trap(hit, logged, next_pc) {
                 let is_exception = hit.kind == Kind::Exception;
                 let addresses = current
-                    .resumption(executed.max(0) as usize, is_exception)
+                    .resumption(executed.max(0) as usize, is_exception, self.qemu.instruction_set)
                     .unwrap_or([self.turn_start; 2]);
                 self.tree.trap(&mut self.cursor, self.job.resumption(addresses, is_exception));
                 // The handler of an exception repeats or skips the instruction.

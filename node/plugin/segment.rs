@@ -1,6 +1,6 @@
 //! The parts into which the plugin splits a translated block.
 
-use crate::observe::instructions::Exit;
+use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::races::Continuation;
 use crate::processes::Origin;
 use crate::qemu::{Instruction, Qemu};
@@ -32,8 +32,8 @@ pub struct Segment {
     pub is_inner: Cell<bool>,
     /// A copy of that field of `origin`.
     pub can_move: bool,
-    /// Whether the last instruction may jump to the start of the function.
-    pub may_restart: bool,
+    /// The bytes of the last instruction.
+    pub last: Box<[u8]>,
     pub origin: Origin,
     /// The address at which the segment was translated.
     pub translated: u64,
@@ -48,13 +48,9 @@ impl Segment {
     /// Creates a segment that ends with a jump.
     pub fn new(instructions: &[Instruction], origin: Origin, function: u64, qemu: &Qemu) -> Segment {
         let pc = instructions.first().map_or(0, |first| first.pc);
-        let is_loop = |last: &Instruction| {
-            let distance = function.wrapping_sub(last.pc.wrapping_add(origin.shift)) as i64;
-            qemu.instruction_set.may_jump_by(&qemu.encoding(last), distance)
-        };
         Segment {
             pc: pc.into(),
-            may_restart: instructions.last().is_some_and(is_loop),
+            last: instructions.last().map(|last| qemu.encoding(last).into()).unwrap_or_default(),
             end: instructions.last().map_or(0, |last| last.pc.wrapping_add(last.bytes as u64)).into(),
             translated: pc,
             can_move: origin.can_move,
@@ -114,14 +110,20 @@ impl Segment {
 
     /// Returns the [addresses](crate::observe::entries::Resumption) at which the guest may continue if a trap follows the
     /// first `count` instructions. Returns `None` for an empty segment.
-    pub fn resumption(&self, count: usize, is_exception: bool) -> Option<[u64; 2]> {
+    pub fn resumption(&self, count: usize, is_exception: bool, set: InstructionSet) -> Option<[u64; 2]> {
         let last = self.sizes.len().checked_sub(1)?;
+        let start = self.function.wrapping_sub(self.shift());
+        let target = self.target.get();
+        let leads_to =
+            |pc: u64| set.may_jump_by(&self.last, pc.wrapping_sub(self.address_after(last)) as i64);
         let first = match count > last {
             false => self.address_after(count),
             // QEMU counts some instructions that fault, such as the first one that uses the FPU.
             true if is_exception && self.exit == Exit::Jump => self.address_after(last),
-            true if self.may_restart => self.function.wrapping_sub(self.shift()),
-            true => self.target.get(),
+            true if leads_to(start) || (target == start && self.exit == Exit::Jump) => start,
+            true if leads_to(target) => target,
+            // An indirect call may have another target than last time.
+            true => return Some([0; 2]),
         };
         Some([first, self.address_after(count + 1)].map(|pc| pc.wrapping_add(self.shift())))
     }

@@ -1,9 +1,9 @@
-//! Decodes the targets of direct jumps and branches.
+//! Decodes the targets of direct jumps, branches and calls.
 
 use super::instructions::InstructionSet;
 
 impl InstructionSet {
-    /// Returns whether the instruction in `bytes` is a direct jump or branch to this distance from its own start. On Arm,
+    /// Returns whether the instruction in `bytes` leads directly to this distance from its own start. On Arm,
     /// any of the three instruction sets may match.
     pub fn may_jump_by(self, bytes: &[u8], distance: i64) -> bool {
         let bits = bytes.iter().take(4).rfold(0, |bits, byte| bits << 8 | u32::from(*byte));
@@ -28,7 +28,9 @@ fn signed(bits: u32, fields: &[(u32, u32)]) -> i64 {
 fn x86(bytes: &[u8]) -> Option<i64> {
     let from_end: i64 = match *bytes {
         [0x70..=0x7f | 0xe0..=0xe3 | 0xeb, offset] => (offset as i8).into(),
-        [0xe9, a, b, c, d] | [0x0f, 0x80..=0x8f, a, b, c, d] => i32::from_le_bytes([a, b, c, d]).into(),
+        [0xe8 | 0xe9, a, b, c, d] | [0x0f, 0x80..=0x8f, a, b, c, d] => {
+            i32::from_le_bytes([a, b, c, d]).into()
+        }
         _ => return None,
     };
     Some(from_end + bytes.len() as i64)
@@ -42,23 +44,25 @@ fn thumb(bits: u32) -> Option<i64> {
     }
 }
 
-/// Omits the unconditional branches over more than 4 MiB.
+/// Omits the branches and calls over more than 4 MiB.
 fn wide_thumb(bits: u32) -> Option<i64> {
     match bits & 0xd000_f800 {
         0x8000_f000 => Some(4 + 2 * signed(bits, &[(10, 10), (27, 27), (29, 29), (5, 0), (26, 16)])),
-        0x9000_f000 if !bits & 0x2800_0000 == 0 => Some(4 + 2 * signed(bits, &[(10, 0), (26, 16)])),
+        0x9000_f000 | 0xd000_f000 if !bits & 0x2800_0000 == 0 => {
+            Some(4 + 2 * signed(bits, &[(10, 0), (26, 16)]))
+        }
         _ => None,
     }
 }
 
 fn a32(bits: u32) -> Option<i64> {
-    (bits >> 24 & 0xf == 0xa).then(|| 8 + 4 * signed(bits, &[(23, 0)]))
+    (bits >> 24 & 0xe == 0xa).then(|| 8 + 4 * signed(bits, &[(23, 0)]))
 }
 
 fn a64(bits: u32) -> Option<i64> {
-    // b; b.cond, cbz and cbnz; tbz and tbnz.
+    // b and bl; b.cond, cbz and cbnz; tbz and tbnz.
     let field = match bits >> 24 {
-        0x14..=0x17 => (25, 0),
+        0x14..=0x17 | 0x94..=0x97 => (25, 0),
         0x54 | 0x34 | 0x35 | 0xb4 | 0xb5 => (23, 5),
         0x36 | 0x37 | 0xb6 | 0xb7 => (18, 5),
         _ => return None,
@@ -67,9 +71,9 @@ fn a64(bits: u32) -> Option<i64> {
 }
 
 fn riscv(bits: u32) -> Option<i64> {
-    // j; the branches; c.j; c.beqz and c.bnez.
+    // jal; the branches; c.j; c.beqz and c.bnez.
     let fields: &[(u32, u32)] = match () {
-        () if bits & 0xfff == 0x6f => &[(31, 31), (19, 12), (20, 20), (30, 21)],
+        () if bits & 0x7f == 0x6f => &[(31, 31), (19, 12), (20, 20), (30, 21)],
         () if bits & 0x7f == 0x63 => &[(31, 31), (7, 7), (30, 25), (11, 8)],
         () if bits & 0xe003 == 0xa001 => {
             &[(12, 12), (8, 8), (10, 9), (6, 6), (7, 7), (2, 2), (11, 11), (5, 3)]

@@ -16,7 +16,7 @@ const THREADS_MAX: usize = 256;
 /// The places at which code may continue after a trap, as addresses in the symbol table.
 #[derive(Clone, Copy, Default)]
 pub struct Resumption {
-    /// The likely address, and another one.
+    /// The likely address and another one, or zeros if they are unknown.
     pub addresses: [u64; 2],
     /// Whether a function starts at the first address.
     pub is_entry: bool,

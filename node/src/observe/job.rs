@@ -120,7 +120,7 @@ impl Job {
     pub fn resumption(&self, addresses: [u64; 2], is_exception: bool) -> Resumption {
         Resumption {
             addresses,
-            is_entry: self.function_at(addresses[0]).function == addresses[0],
+            is_entry: addresses != [0; 2] && self.function_at(addresses[0]).function == addresses[0],
             is_exception,
         }
     }

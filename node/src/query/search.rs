@@ -255,7 +255,7 @@ impl Searcher<'_> {
         }
     }
 
-    /// Replays the instructions before a span, to learn what its CPUs and threads were doing.
+    /// Replays the instructions before a span, and returns the state of their CPUs and threads.
     #[boxed]
     async fn handover(&self, span: &v1::SpanBounds) -> Result<Handover> {
         tracing::debug!(span.from_icount, "a call depends on the previous span");

@@ -12,7 +12,6 @@ void on_tick(void) {
     for (volatile unsigned left = 500 + ticks++ % 7; left; left--) {}
 }
 
-// Each thread passes consecutive numbers to these functions.
 FUNCTION unsigned mix(unsigned number) { return number * number + 1; }
 
 // The loop starts at the function's first instruction.
@@ -21,6 +20,14 @@ FUNCTION void count_down(unsigned number, volatile unsigned *left) {
 }
 
 unsigned (*volatile indirect)(unsigned) = mix;
+
+#ifdef ALTERNATES
+// One instruction calls this function and `count_down` in turn.
+FUNCTION void skip(unsigned number, volatile unsigned *left) {}
+
+void (*volatile targets[])(unsigned, volatile unsigned *) = { skip, count_down };
+#define count_down(number, left) for (volatile int i = 0; i < 2; i++) targets[i](number, left)
+#endif
 
 FUNCTION void work(unsigned first) {
     for (unsigned number = first; number < first + 30000; number++) {

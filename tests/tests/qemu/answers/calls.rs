@@ -31,6 +31,11 @@ fn calls_through_a_retpoline() {
 }
 
 #[test]
+fn calls_through_a_changing_pointer() {
+    check(RISCV64, "-DALTERNATES");
+}
+
+#[test]
 fn first_instruction_that_runs_twice_is_one_call() {
     const SOURCE: &str = r#"void on_tick(void) {}
         // Enables the FPU, and repeats the instruction.
@@ -50,11 +55,11 @@ fn first_instruction_that_runs_twice_is_one_call() {
 #[test]
 fn branch_targets_are_those_of_the_assembler() {
     for (board, set, mode, branches) in [
-        (X86_64, InstructionSet::X86, "", "jmp;jne"),
-        (AARCH64, InstructionSet::Arm, "", "b;b.ne;cbz w1,;cbnz x1,;tbz w1,3,;tbnz x1,40,"),
-        (CORTEX_M, InstructionSet::Arm, ".syntax unified; .thumb", "b;bne;b.w;bne.w"),
-        (CORTEX_M, InstructionSet::Arm, ".arm", "b;bne"),
-        (RISCV64, InstructionSet::Riscv64, ".option rvc", "j;bnez a0,;beqz a0,;bltu a0,a1,"),
+        (X86_64, InstructionSet::X86, "", "jmp;jne;call"),
+        (AARCH64, InstructionSet::Arm, "", "b;bl;b.ne;cbz w1,;cbnz x1,;tbz w1,3,;tbnz x1,40,"),
+        (CORTEX_M, InstructionSet::Arm, ".syntax unified; .thumb", "b;bl;bne;b.w;bne.w"),
+        (CORTEX_M, InstructionSet::Arm, ".arm", "b;bl;bne"),
+        (RISCV64, InstructionSet::Riscv64, ".option rvc", "j;jal;bnez a0,;beqz a0,;bltu a0,a1,"),
     ] {
         let Some(guest) = Guest::new(board) else { continue };
         for (branch, distance) in
