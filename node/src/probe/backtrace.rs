@@ -29,7 +29,9 @@ impl AtHit<'_> {
         found.frames.truncate(found.handler.unwrap_or(usize::MAX));
         let mut values = HitValues::default();
         if self.symbols.has_running_linux() {
-            values.unmatched = self.name_files(&mut found.frames);
+            let concerns_programs =
+                !self.symbols.programs.pages.is_empty() || found.is_crash() || is_user_address(self.hit.pc);
+            values.unmatched = self.name_files(&mut found.frames).filter(|_| concerns_programs);
             values.overwritten = self.find_overwritten(&found);
         }
         values.backtrace = found.frames;
@@ -91,12 +93,12 @@ impl AtHit<'_> {
             && self.area(pc).map_or(pc == 0 || !is_user_address(pc), |area| area == Area::NoCode);
         let slot = match found.return_slot {
             Some(slot) if is_wild => slot,
-            // Some runtimes end a healthy stack with 0, so that value counts only if something has failed or is returning.
+            // Some runtimes end a healthy stack with 0, so that value needs further evidence.
             Some(slot) => {
                 let is_returning = kind == Kind::Read && slot.abs_diff(address) <= 8;
-                let has_failed = found.is_crash() || found.has_any(&["__stack_chk_fail"]);
                 let is_outside_main = found.has_any(&["main"]) && frame.function.as_deref() != Some("main");
-                ((is_returning || has_failed) && !is_outside_main && self.word(slot)? == 0).then_some(slot)?
+                let is_smashed = found.has_any(&["__stack_chk_fail"]) && !is_outside_main;
+                ((is_returning || is_smashed) && self.word(slot)? == 0).then_some(slot)?
             }
             None => {
                 found.interrupted.as_ref().filter(|cpu| is_wild && cpu.pc == pc && may_have_returned(cpu))?;
@@ -108,7 +110,9 @@ impl AtHit<'_> {
                 self.search_frame(pc, sp)?
             }
         };
-        let is_writer = kind == Kind::Write && overlap((address, bytes.into()), (slot, 8));
+        // With a repeated pattern, the earlier search of the frame finds a word above the slot.
+        let is_writer =
+            kind == Kind::Write && overlap((address, bytes.into()), (slot, sp.saturating_sub(slot).max(8)));
         let pid = self.tasks.and_then(|tasks| tasks.running(self.guest).ok()?.pid);
         (!is_writer).then(|| Overwritten { is_write: true, memory: format!("{slot:#x}:8"), pid })
     }

@@ -3,7 +3,6 @@
 //! Since Linux 6.1, the areas of a process are in a maple tree. Each node has a parent, then the last address of each
 //! child but the last, and then the children. The low byte of a pointer to a node has the node's type.
 
-use crate::tasks::Read;
 use crate::value::{Guest, Missing, Value};
 
 const DEPTH_MAX: usize = 16;
@@ -54,7 +53,7 @@ impl MemoryAreas {
     }
 
     /// Describes an address in the process of `task`.
-    pub fn find(&self, task: u64, address: u64, guest: &mut dyn Guest) -> Read<Area> {
+    pub fn find(&self, task: u64, address: u64, guest: &mut dyn Guest) -> Result<Area, Missing> {
         let mut word =
             |base: u64, offset: u64| Ok(Value::Memory(base).skip(offset).unsigned(8, guest)? as u64);
         let mm = word(task, self.mm)?;
@@ -74,7 +73,11 @@ impl MemoryAreas {
 }
 
 /// Returns the entry for `address` in the tree at `pointer`, which is 0 between the areas.
-fn look_up(mut pointer: u64, address: u64, word: &mut impl FnMut(u64, u64) -> Read<u64>) -> Read<u64> {
+fn look_up(
+    mut pointer: u64,
+    address: u64,
+    word: &mut impl FnMut(u64, u64) -> Result<u64, Missing>,
+) -> Result<u64, Missing> {
     for _ in 0..DEPTH_MAX {
         let node = pointer & !0xff;
         let kind = pointer >> 3 & 0xf;
