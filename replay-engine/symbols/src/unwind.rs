@@ -265,7 +265,10 @@ impl Symbols {
             if !is_innermost && (caller.pc == 0 || (is_hidden && !is_in_thunk)) {
                 break true;
             }
-            if (caller.pc, caller.sp()) == (cpu.pc, cpu.sp()) || (is_in_thunk && caller.sp() <= cpu.sp()) {
+            // A function that has just been called by the preceding instruction has the same pc as its caller.
+            let is_just_called = returns_to_program && is_entry && pc == cpu.pc;
+            let is_stuck = (caller.pc, caller.sp()) == (cpu.pc, cpu.sp()) && !is_just_called;
+            if is_stuck || (is_in_thunk && caller.sp() <= cpu.sp()) {
                 break false;
             }
             is_innermost |= is_hidden;

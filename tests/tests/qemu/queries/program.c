@@ -36,7 +36,7 @@ void smash(void) {
 
 void call_smash(void) { smash(); }
 
-// On x86, the return address of this call is the start of its target.
+// The return address of this call is the start of its target.
 _Noreturn void fail(void);
 void give_up(void) { fail(); }
 void fail(void) { __builtin_trap(); }
