@@ -1,5 +1,5 @@
 # Turns nextest's JUnit report into one line for each test: "passed SUITE TEST", "failed SUITE TEST: MESSAGE" or
-# "skipped SUITE TEST: REASON". The message is the start of the panic, so that a shortened log still shows the cause.
+# "skipped SUITE TEST: REASON". The message has both ends of the panic, so that a shortened log still shows the cause.
 #
 # Rust's test harness cannot skip a test at run time. Such a test prints "skipped: REASON" and returns, which the
 # harness reports as a pass.
@@ -12,7 +12,8 @@ function attribute(key) {
 function report() {
     gsub(/&apos;/, "'", reason)
     gsub(/&quot;/, "\"", reason)
-    if (name != "") print result, name (reason == "" ? "" : ": " substr(reason, 1, 800))
+    if (length(reason) > 800) reason = substr(reason, 1, 600) " ... " substr(reason, length(reason) - 194)
+    if (name != "") print result, name (reason == "" ? "" : ": " reason)
 }
 
 /<testcase / {

@@ -456,7 +456,7 @@ impl CommandOutput {
 
     /// Asserts that the command exited with `code`, and returns `self`.
     pub fn expect(self, code: i32) -> CommandOutput {
-        assert_eq!(self.code, code, "stdout: {}\nstderr: {}", self.out, self.err);
+        assert_eq!(self.code, code, "stderr: {}\nstdout: {}", self.err, self.out);
         self
     }
 }
