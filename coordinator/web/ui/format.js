@@ -60,10 +60,10 @@ export function age(unixMs) {
 }
 
 const ESCAPE = "\x1b";
+const TERMINAL_CODES = new RegExp(`${ESCAPE}(\\[[\\d;?]*[A-Za-z]|c)|\r(?=\n|$)`, "g");
 
 /**
  * Removes the colour codes, terminal resets and carriage returns of console output.
  * @param {string} text
  */
-export const withoutColours = (text) =>
-  text.replace(new RegExp(`${ESCAPE}(\\[[\\d;?]*[A-Za-z]|c)|\r(?=\n|$)`, "g"), "");
+export const withoutColours = (text) => text.replace(TERMINAL_CODES, "");

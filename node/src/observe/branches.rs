@@ -1,12 +1,13 @@
 //! Decodes the targets of direct jumps, branches and calls.
 
+use super::hits::number;
 use super::instructions::InstructionSet;
 
 impl InstructionSet {
     /// Returns whether the instruction in `bytes` leads directly to this distance from its own start. On Arm,
     /// any of the three instruction sets may match.
     pub fn may_jump_by(self, bytes: &[u8], distance: i64) -> bool {
-        let bits = bytes.iter().take(4).rfold(0, |bits, byte| bits << 8 | u32::from(*byte));
+        let bits = number(&bytes[..bytes.len().min(4)], false) as u32;
         let wanted = Some(distance);
         match (self, bytes.len()) {
             (InstructionSet::X86, _) => x86(bytes) == wanted,

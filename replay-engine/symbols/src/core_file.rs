@@ -26,9 +26,6 @@ const PHYSICAL_BASE: u64 = 0x8080 << 48;
 /// The type of the note with gdb's description of a CPU.
 const NT_GDB_TDESC: u64 = 0xff00_0000;
 
-/// The first note, which marks the file as Heddle's. It has the sizes of its name and contents, its type and its name.
-const MARK: &[u8] = b"\x07\0\0\0\0\0\0\0DUMPHeddle\0\0";
-
 /// The state of one CPU.
 pub struct CoreCpu {
     /// The general registers, in the order of Linux's `elf_gregset_t`.
@@ -132,7 +129,7 @@ impl CoreHeader {
             let first = ElfBytes::<LittleEndian>::minimal_parse(start).ok()?.segments()?.get(0).ok()?;
             start.get(first.p_offset as usize..)
         };
-        notes().is_some_and(|notes| notes.starts_with(MARK))
+        notes().is_some_and(|notes| notes.starts_with(&own_mark()))
     }
 
     /// Describes a machine. The virtual addresses are those that the CPU with the index `selected` sees.
@@ -140,7 +137,7 @@ impl CoreHeader {
         let word = memory.architecture.word_bytes() as usize;
         let mut notes = vec![];
         let segments = segments(memory, &cpus[selected], symbols, &mut notes);
-        let mut elf_notes = MARK.to_vec();
+        let mut elf_notes = own_mark();
         for (cpu, number) in cpus.iter().zip(0..) {
             put_note(&mut elf_notes, "CORE", abi::NT_PRSTATUS, &cpu.status(number, word));
         }
@@ -278,6 +275,13 @@ fn put_program_header(out: &mut Vec<u8>, word: usize, kind: u32, offset: u64, ma
         &[offset, mapping.address, mapping.physical, mapping.bytes, mapping.bytes].map(|field| (field, word)),
     );
     put(out, &[flags(4), (0, word)]);
+}
+
+/// Returns the first note, which marks the file as Heddle's.
+fn own_mark() -> Vec<u8> {
+    let mut note = vec![];
+    put_note(&mut note, "Heddle", u32::from_le_bytes(*b"DUMP").into(), &[]);
+    note
 }
 
 fn put_note(out: &mut Vec<u8>, name: &str, kind: u64, contents: &[u8]) {
