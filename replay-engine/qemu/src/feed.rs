@@ -254,9 +254,7 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
         .filter(|(_, event)| matches!(event.body, Body::Checkpoint(CheckpointKind::ResetRequested)));
     for (at, request) in requests {
         let interleaved = events[at + 1..].iter().take_while(|event| {
-            event.role == Role::Vcpu
-                && event.icount == request.icount
-                && (matches!(event.body, Body::Checkpoint(_) | Body::Clock { .. }) || event.body.is_async())
+            event.role == Role::Vcpu && event.icount == request.icount && can_precede_stop(&event.body)
         });
         let count = interleaved.count();
         let rest = &events[at + 1 + count..];
@@ -272,6 +270,15 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
         }
     }
     order.into_iter().map(|at| (at, &events[at]))
+}
+
+/// Returns whether the vCPU thread can log such an event after it was told to stop. If it was about to run the guest, it
+/// still takes a pending interrupt or exception first.
+fn can_precede_stop(body: &Body) -> bool {
+    matches!(
+        body,
+        Body::Checkpoint(_) | Body::Clock { .. } | Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception)
+    ) || body.is_async()
 }
 
 /// Returns whether the vCPU thread can handle `event` while QEMU's main loop sleeps. This includes the vCPU's
@@ -489,6 +496,10 @@ mod tests {
         let marked =
             [&events[..3], &[read, event(Role::Iothread, TapRecord::Reset.to_event(vec![]))]].concat();
         assert_eq!(places(&marked), [101, 102, 100, 103, 104]);
+        for trap in [QemuEvent::Interrupt, QemuEvent::Exception] {
+            let trapped = [&marked[..1], &[event(Role::Vcpu, Body::Qemu(trap))], &marked[1..]].concat();
+            assert_eq!(places(&trapped), [101, 102, 103, 100, 104, 105]);
+        }
         assert_eq!(
             places(&events[..3]),
             [100, 101, 102],
