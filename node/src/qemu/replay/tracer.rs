@@ -8,7 +8,7 @@ use heddle_proto::qemu::RoleSource;
 use heddle_proto::verdict::Side;
 use heddle_proto::{Body, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role};
 use heddle_qemu::feed::{EventRange, Feed};
-use heddle_qemu::roles::{ThreadOffsets, is_pinned};
+use heddle_qemu::roles::{ThreadOffsets, is_pinned, is_warp_after_timer};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -54,6 +54,10 @@ struct Part<'a> {
 impl Part<'_> {
     fn event(&self, range: &EventRange) -> &Event {
         &self.events[(range.event - self.first_event) as usize]
+    }
+
+    fn events_through(&self, range: &EventRange) -> &[Event] {
+        &self.events[..=(range.event - self.first_event) as usize]
     }
 }
 
@@ -125,7 +129,7 @@ impl<'a> Tracer<'a> {
     /// returns a divergence for the first that was not.
     ///
     /// The thread that reads the byte after an event counts as the one that handled it. No byte follows the
-    /// last event of a span, so that event cannot be checked.
+    /// last event of a span, so that event cannot be checked. Nor can a [warp that a timer takes](is_warp_after_timer).
     pub(super) fn advance_to_offset(
         &mut self,
         ring: &mut Ring,
@@ -145,6 +149,7 @@ impl<'a> Tracer<'a> {
             let is_checked = !is_last && self.has_observed_roles && is_pinned(&event.body);
             if let Some(role) = self.marks.at(range.end).and_then(|thread| thread.role())
                 && is_checked
+                && (role == event.role || !is_warp_after_timer(part.events_through(range)))
             {
                 if let Body::Checkpoint(kind) = &event.body {
                     let roles = self.checkpoints.entry(format!("{kind:?}")).or_default();
