@@ -13,6 +13,8 @@ impl InstructionSet {
             (InstructionSet::X86, _) => x86(bytes) == wanted,
             (InstructionSet::Arm, 2) => thumb(bits) == wanted,
             (InstructionSet::Arm, _) => [a64(bits), a32(bits), wide_thumb(bits)].contains(&wanted),
+            // c.jal has the fields of c.j.
+            (InstructionSet::Riscv32, 2) if bits & 0xe003 == 0x2001 => riscv(bits | 0x8000) == wanted,
             (InstructionSet::Riscv32 | InstructionSet::Riscv64, _) => riscv(bits) == wanted,
             (InstructionSet::Other, _) => false,
         }
@@ -29,7 +31,7 @@ fn signed(bits: u32, fields: &[(u32, u32)]) -> i64 {
 fn x86(bytes: &[u8]) -> Option<i64> {
     let from_end: i64 = match *bytes {
         [0x70..=0x7f | 0xe0..=0xe3 | 0xeb, offset] => (offset as i8).into(),
-        [0xe8 | 0xe9, a, b, c, d] | [0x0f, 0x80..=0x8f, a, b, c, d] => {
+        [0xe8 | 0xe9, a, b, c, d] | [0x67, 0xe8, a, b, c, d] | [0x0f, 0x80..=0x8f, a, b, c, d] => {
             i32::from_le_bytes([a, b, c, d]).into()
         }
         _ => return None,

@@ -56,6 +56,8 @@ fn first_instruction_that_runs_twice_is_one_call() {
 fn branch_targets_are_those_of_the_assembler() {
     for (board, set, mode, branches) in [
         (X86_64, InstructionSet::X86, "", "jmp;jne;call"),
+        (X86_64, InstructionSet::X86, "", ".byte 0x67\ncall"),
+        (RISCV64, InstructionSet::Riscv32, ".option rvc", ".insn cj 1,1,"),
         (AARCH64, InstructionSet::Arm, "", "b;bl;b.ne;cbz w1,;cbnz x1,;tbz w1,3,;tbnz x1,40,"),
         (CORTEX_M, InstructionSet::Arm, ".syntax unified; .thumb", "b;bl;bne;b.w;bne.w"),
         (CORTEX_M, InstructionSet::Arm, ".arm", "b;bl;bne"),
