@@ -253,32 +253,30 @@ fn feed_order(events: &[Event]) -> impl Iterator<Item = (usize, &Event)> {
         .enumerate()
         .filter(|(_, event)| matches!(event.body, Body::Checkpoint(CheckpointKind::ResetRequested)));
     for (at, request) in requests {
-        let interleaved = events[at + 1..].iter().take_while(|event| {
-            event.role == Role::Vcpu && event.icount == request.icount && can_precede_stop(&event.body)
-        });
-        let count = interleaved.count();
-        let rest = &events[at + 1 + count..];
-        // In QEMU 10, some devices read the clock before the tap learns of the reset.
-        let is_read =
-            |event: &&Event| event.role == Role::Iothread && matches!(event.body, Body::Clock { .. });
-        let after_reads =
-            rest.iter().find(|event| !is_read(event)).and_then(|event| TapRecord::from_event(&event.body));
-        if matches!(after_reads, Some((TapRecord::Reset, _)))
-            || rest.first().is_some_and(|next| matches!(next.body, Body::Qemu(QemuEvent::Random { .. })))
-        {
-            order[at..=at + count].rotate_left(1);
-        }
+        order[at..=at + count_before_reset(&events[at + 1..], request.icount)].rotate_left(1);
     }
     order.into_iter().map(|at| (at, &events[at]))
 }
 
-/// Returns whether the vCPU thread can log such an event after it was told to stop. If it was about to run the guest, it
-/// still takes a pending interrupt or exception first.
-fn can_precede_stop(body: &Body) -> bool {
-    matches!(
-        body,
-        Body::Checkpoint(_) | Body::Clock { .. } | Body::Qemu(QemuEvent::Interrupt | QemuEvent::Exception)
-    ) || body.is_async()
+/// Counts the vCPU's events between a reset request at `icount` and the reset. `events` start after the request.
+fn count_before_reset(events: &[Event], icount: u64) -> usize {
+    // These can be of any kind. For example, a vCPU takes a pending interrupt before it notices that it must stop.
+    let count = events.iter().take_while(|event| event.role == Role::Vcpu && event.icount == icount).count();
+    // In QEMU 10, some devices read the clock before the tap learns of the reset.
+    let is_read = |event: &&Event| event.role == Role::Iothread && matches!(event.body, Body::Clock { .. });
+    let next = events[count..].iter().find(|event| !is_read(event));
+    if let Some((TapRecord::Reset, _)) = next.and_then(|event| TapRecord::from_event(&event.body)) {
+        return count;
+    }
+    // Without the tap's record, only its random numbers show the reset, and the guest's own events may come after it.
+    let is_from_loop = |event: &&Event| {
+        matches!(event.body, Body::Checkpoint(_) | Body::Clock { .. }) || event.body.is_async()
+    };
+    let count = events[..count].iter().take_while(is_from_loop).count();
+    match events.get(count) {
+        Some(Event { body: Body::Qemu(QemuEvent::Random { .. }), .. }) => count,
+        _ => 0,
+    }
 }
 
 /// Returns whether the vCPU thread can handle `event` while QEMU's main loop sleeps. This includes the vCPU's
@@ -480,7 +478,7 @@ mod tests {
             event(Role::Iothread, Body::Checkpoint(ResetRequested)),
             event(Role::Vcpu, Body::Checkpoint(ClockWarpAccount)),
             event(Role::Vcpu, Body::Clock { clock: ClockKind::VirtualRt, value: 7 }),
-            event(Role::Iothread, Body::Qemu(random)),
+            event(Role::Iothread, Body::Qemu(random.clone())),
         ];
         let bounds = FeedBounds { offset: 12, icount: 5, first_event: 100, to_icount: 5 };
         let places = |events: &[Event]| -> Vec<u64> {
@@ -496,9 +494,9 @@ mod tests {
         let marked =
             [&events[..3], &[read, event(Role::Iothread, TapRecord::Reset.to_event(vec![]))]].concat();
         assert_eq!(places(&marked), [101, 102, 100, 103, 104]);
-        for trap in [QemuEvent::Interrupt, QemuEvent::Exception] {
-            let trapped = [&marked[..1], &[event(Role::Vcpu, Body::Qemu(trap))], &marked[1..]].concat();
-            assert_eq!(places(&trapped), [101, 102, 103, 100, 104, 105]);
+        for late in [QemuEvent::Interrupt, QemuEvent::Exception, random] {
+            let log = [&marked[..1], &[event(Role::Vcpu, Body::Qemu(late))], &marked[1..]].concat();
+            assert_eq!(places(&log), [101, 102, 103, 100, 104, 105]);
         }
         assert_eq!(
             places(&events[..3]),

@@ -1,6 +1,6 @@
 //! Tests monitor commands that use the disks of a guest that is being recorded.
 
-use heddle_tests::{CommandOutput, Embedded, run};
+use heddle_tests::{CommandOutput, Embedded, count, root, run};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::process::Command;
@@ -59,6 +59,23 @@ fn resets_of_an_idle_guest_replay() {
     run(&mut exec, b"").expect(0);
     let events = embedded.heddle(&["events", "guest"]).expect(0).out;
     assert!(events.matches("ResetRequested").count() >= 12);
+}
+
+/// Without an APIC, some resets coincide with an interrupt. With one, which blocks the interrupts, the vCPU often goes idle
+/// directly after a timer.
+#[test]
+fn resets_between_frequent_timers_replay() {
+    let script = r#"as "$SOURCE" -o bios.o; objcopy -O binary -j .text bios.o bios
+        { for n in $(seq 500); do sleep 0.003; echo system_reset; done; echo quit; } |
+            ${QEMU% -S*} -monitor stdio -icount shift=3 -bios bios -cpu qemu64,apic=$APIC > out"#;
+    for apic in (0..count(1, 10)).flat_map(|_| ["on", "off"]) {
+        let dir = TempDir::new().unwrap();
+        let embedded = Embedded::default();
+        let mut exec = embedded.command();
+        exec.current_dir(&dir).env("QEMU", QEMU).env("APIC", apic);
+        exec.env("SOURCE", root().join("tests/guests/fast_timer.s"));
+        run(exec.args(["exec", "--strict", "--verify", "--", "sh", "-ec", script]), b"").expect(0);
+    }
 }
 
 #[test]
