@@ -75,6 +75,7 @@ fn resets_between_frequent_timers_replay() {
         exec.current_dir(&dir).env("QEMU", QEMU).env("APIC", apic);
         exec.env("SOURCE", root().join("tests/guests/fast_timer.s"));
         run(exec.args(["exec", "--strict", "--verify", "--", "sh", "-ec", script]), b"").expect(0);
+        assert!(embedded.heddle(&["events", "bios"]).expect(0).out.contains("ResetRequested"));
     }
 }
 
