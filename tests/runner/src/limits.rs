@@ -20,11 +20,11 @@ pub struct Limits {
 
 impl Limits {
     pub fn from_environment() -> Result<Limits> {
-        let hours = if std::env::var_os("HEDDLE_FULL").is_some() { 8 } else { 1 };
+        let minutes = if std::env::var_os("HEDDLE_FULL").is_some() { 8 * 60 } else { 80 };
         let host_mib = host_memory_mib("MemTotal").context("cannot read MemTotal from /proc/meminfo")?;
         let cores = std::thread::available_parallelism()?.get() as u64;
         Ok(Limits {
-            time: Duration::from_secs(variable("HEDDLE_TEST_SECONDS", hours * 3600)?),
+            time: Duration::from_secs(variable("HEDDLE_TEST_SECONDS", minutes * 60)?),
             memory_mib: variable("HEDDLE_TEST_MEMORY_MIB", host_mib * 2 / 3)?,
             threads: variable("HEDDLE_TEST_PROCESSES", cores * THREADS_PER_CORE)?,
             disk_mib: variable("HEDDLE_TEST_DISK_MIB", DISK_MIB)?,
