@@ -59,6 +59,16 @@ pub fn program() -> PathBuf {
     program
 }
 
+/// Returns the program of an earlier release. Reports a skipped test if it has not been built.
+pub fn old_release(version: &str) -> Option<PathBuf> {
+    let program = root().join("target/released").join(version).join("heddle");
+    if !program.exists() {
+        leave_out(format_args!("release {version} is not built: run tests/old-release"));
+        return None;
+    }
+    Some(program)
+}
+
 /// Returns `full` if `HEDDLE_FULL` is set, and `sample` otherwise.
 pub fn count(sample: u64, full: u64) -> u64 {
     if std::env::var_os("HEDDLE_FULL").is_some() { full } else { sample }

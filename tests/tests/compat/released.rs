@@ -218,6 +218,57 @@ fn firmware_of_0_6_0_replays_and_keeps_its_symbols() {
 }
 
 #[test]
+fn qemu_recordings_of_0_7_0_replay() {
+    for (name, program, events, roles) in [
+        ("chaos-m3", "qemu-system-arm", 268, 264),
+        ("monitor-reset", "qemu-system-arm", 1269, 1239),
+        ("nvme", "qemu-system-x86_64", 28_013, 28_009),
+        ("reboots", "qemu-system-x86_64", 43_572, 43_515),
+        ("two-cpus", "qemu-system-x86_64", 28_589, 28_544),
+    ] {
+        let Some(heddle) = import_for_installed_qemu("0.7.0", name, events, program) else { continue };
+        assert_eq!(checked_roles(&heddle, name, 1), roles, "{name}");
+    }
+}
+
+/// The guest reads four pages of a file, and copies page 0 to page 6. After the snapshots, it reads the other four.
+#[test]
+fn qemu_recording_of_0_7_0_replays_without_its_shared_folder() {
+    let name = "shared-folder";
+    let Some(heddle) = import_for_installed_qemu("0.7.0", name, 1922, "qemu-system-x86_64") else { return };
+    replays(&heddle, name, &[1, 3]);
+    let expected = [1, 5, 0].map(|page| format!("page {page} of the shared file\n")).concat();
+    assert_eq!(heddle.heddle(&["replay", name, "--console"]).expect(0).out, expected);
+}
+
+#[test]
+fn export_of_0_7_0_keeps_its_sources() {
+    let heddle = Embedded::default();
+    let cache = tempfile::tempdir().unwrap();
+    let mut import = heddle.command();
+    import.env("XDG_CACHE_HOME", cache.path()).arg("import").arg(sample("0.7.0/chaos-m3.heddle"));
+    run(&mut import, b"").expect(0);
+    let sources = cache.path().join("heddle/sources/82d517286b2af62acea228322c65038c/srv/heddle-0.7/src");
+    for (name, start, bytes) in [("ring.c", "/* Ring buffer index", 798), ("rt.h", "/* A tiny runtime", 2664)]
+    {
+        let text = std::fs::read_to_string(sources.join(name)).unwrap();
+        assert!(text.starts_with(start), "{text}");
+        assert_eq!(text.len(), bytes, "{name}");
+    }
+}
+
+#[test]
+fn builtin_recordings_of_0_7_0_replay_and_keep_their_outcome() {
+    let heddle = Embedded::default();
+    for (name, roles) in [("tasks", 12), ("races", 43)] {
+        heddle.heddle(&["import", sample(&format!("0.7.0/{name}.heddle")).to_str().unwrap()]).expect(0);
+        assert_eq!(checked_roles(&heddle, name, 1), roles, "{name}");
+    }
+    let passed = heddle.heddle(&["get", "recordings", "-l", "outcome=passed", "-o", "name"]).expect(0).out;
+    assert_eq!(passed, "tasks\nraces\n");
+}
+
+#[test]
 fn exit_codes_are_unchanged() {
     use heddle_cli::exit::*;
     let codes = [OK, UNEXPECTED, USAGE, DIVERGED, NOTHING, CORRUPT, INCOMPATIBLE, NO_QUORUM, TIMEOUT];

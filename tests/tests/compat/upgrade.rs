@@ -6,8 +6,8 @@ use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
 use heddle_storage::state::levels::{LEVEL, PACKS};
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
-use heddle_tests::{Child, append, chunks, leave_out, new_id, program, root, run, three_replicas, until};
-use std::path::{Path, PathBuf};
+use heddle_tests::{Child, append, chunks, new_id, old_release, program, root, run, three_replicas, until};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// An earlier release, and which of the current version's data it can read.
@@ -22,16 +22,7 @@ struct Release {
 const V0_4_0: Release = Release { version: "0.4.0", level: 0, machine: None };
 const V0_5_0: Release = Release { version: "0.5.0", level: 2, machine: Some("2") };
 const V0_6_0: Release = Release { version: "0.6.0", level: 2, machine: Some("3") };
-
-/// Returns the program of a release, if it was built.
-fn old_release(Release { version, .. }: &Release) -> Option<PathBuf> {
-    let program = root().join("target/released").join(version).join("heddle");
-    if !program.exists() {
-        leave_out(format_args!("release {version} is not built: run tests/old-release"));
-        return None;
-    }
-    Some(program)
-}
+const V0_7_0: Release = Release { version: "0.7.0", level: 2, machine: Some("3") };
 
 struct Stored {
     id: RecordingId,
@@ -88,10 +79,15 @@ async fn replicas_upgrade_one_by_one_from_0_6_0() {
     upgrade_replicas(&V0_6_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_upgrade_one_by_one_from_0_7_0() {
+    upgrade_replicas(&V0_7_0).await;
+}
+
 /// Upgrades three replicas in turn. Each replica can still be downgraded until the cluster raises its feature
 /// level.
 async fn upgrade_replicas(release: &Release) {
-    let Some(old) = old_release(release) else { return };
+    let Some(old) = old_release(release.version) else { return };
     let mut stores = Stores::with_program(&old, 3, &[]);
     let client = stores.client();
     let mut all = vec![store(&client, 1).await];
@@ -148,9 +144,14 @@ async fn components_work_with_those_of_0_6_0() {
     mix_components(&V0_6_0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn components_work_with_those_of_0_7_0() {
+    mix_components(&V0_7_0).await;
+}
+
 /// Records and replays with each combination of old and new components that occurs during an upgrade.
 async fn mix_components(release: &Release) {
-    let Some(old) = old_release(release) else { return };
+    let Some(old) = old_release(release.version) else { return };
     let new = program();
     for (storage, coordinator, node) in [(&new, &old, &old), (&old, &new, &new), (&new, &new, &old)] {
         let stores = Stores::with_program(storage, 1, &[]);
@@ -190,8 +191,8 @@ async fn mix_components(release: &Release) {
                     heddle(replayer, &["replay", name, "--spans", "3", "-o", "json"]).expect(0).json();
                 assert_eq!(output["verdict"], "match", "{output}");
             }
-            // Earlier releases have no profiles.
-            if release.version == V0_6_0.version {
+            // These two releases have no profiles.
+            if ![V0_4_0.version, V0_5_0.version].contains(&release.version) {
                 let [serial, parallel] = [(&old, "1"), (&new, "3")].map(|(client, spans)| {
                     let profile =
                         heddle(client, &["profile", name, "--spans", spans, "-o", "json"]).expect(0).json();
@@ -207,7 +208,7 @@ async fn mix_components(release: &Release) {
 /// them to the archive.
 #[test]
 fn push_completes_a_qemu_that_0_5_0_archived() {
-    let Some(old) = old_release(&V0_5_0) else { return };
+    let Some(old) = old_release(V0_5_0.version) else { return };
     let dir = tempfile::tempdir().unwrap();
     let heddle = |program: &Path, line: &str| {
         let mut command = Command::new(program);

@@ -4,7 +4,7 @@ mod other_build;
 mod outcomes;
 
 use heddle_tests::gdb::Session;
-use heddle_tests::{CommandOutput, is_installed, program, root, run, skip};
+use heddle_tests::{CommandOutput, is_installed, old_release, program, root, run, skip};
 use serde_json::json;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -130,6 +130,19 @@ fn imported_emulator_runs_only_with_consent_and_gdb_shows_the_faulting_line() {
     let output = session.gdb_after(&[], &["reverse-stepi", "frame"]);
     assert!(output.contains(FAULTING_LINE), "{output}");
     assert!(!output.contains("relative paths"), "gdb warns about a directory: {output}");
+}
+
+/// Such a file is too large to be a sample in `tests/released`.
+#[test]
+fn emulator_that_0_7_0_exported_replays_after_an_upgrade() {
+    let Some(old) = old_release("0.7.0") else { return };
+    let Some(mut ci) = Machine::ci() else { return };
+    ci.search_path = format!("{}:/usr/bin", old.parent().unwrap().display());
+    assert_eq!(ci.sh("heddle --version").expect(0).out, "heddle 0.7.0\n");
+    ci.sh("heddle exec -- make test FAILS=-DFAILS").expect(2);
+    let laptop = ci.hand_over();
+    laptop.sh("heddle import bad.heddle --trust-emulator").expect(0);
+    assert_eq!(laptop.sh("heddle replay bad -o json").expect(0).json()["conclusion"], "match");
 }
 
 #[test]

@@ -10,11 +10,13 @@ use std::process::Command;
 pub const ACCEPTED_FAULT: &str = "+flip:5000000:x2:20";
 
 /// The releases that have a small sample.
-const RELEASES: [&str; 2] = ["0.5.0", "0.6.0"];
+const RELEASES: [&str; 3] = ["0.5.0", "0.6.0", "0.7.0"];
 /// The recordings in the small sample's archive. The first two are compacted.
 const ARCHIVED: [&str; 3] = ["base", "compacted", "plain"];
 /// All recordings of the small sample.
 const ALL: [&str; 4] = ["base", "compacted", "plain", "local"];
+/// The grace period of the small sample's policy, and of the recording in its trash.
+const GRACE_SECONDS: u64 = 30 * 86_400;
 
 /// An unpacked copy of the sample that `tests/released/make-cluster` wrote.
 pub struct Sample(Embedded);
@@ -51,8 +53,8 @@ impl Sample {
     }
 }
 
-/// Asserts that a cluster has exactly these recordings of the small sample, its legal hold, its accepted finding
-/// and its symbol file.
+/// Asserts that a cluster has exactly these recordings of the small sample, its legal hold, its accepted finding,
+/// its symbol file and its trash.
 fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
     if release != "0.5.0" {
         // No replay has run yet, so the data directory answers this from the console index that the release wrote.
@@ -72,6 +74,18 @@ fn assert_complete(cluster: &Sample, release: &str, names: &[&str]) {
     cluster.heddle(&format!("replay -l name=compacted --against {ACCEPTED_FAULT}")).expect(0);
     let held = cluster.heddle("get recordings -l legal-hold -o name").expect(0).out;
     assert_eq!(held.trim(), "base");
+    if has_trash(release) {
+        assert_eq!(cluster.heddle("get recordings --deleted -o name").expect(0).out, "trashed\n");
+        let trash = cluster.heddle("get recordings --deleted -o json").expect(0).json();
+        assert_eq!(trash[0]["deleted_by"], "archive apply");
+        assert_eq!(trash[0]["grace_seconds"], GRACE_SECONDS);
+        cluster.heddle("undelete trashed").expect(0);
+        cluster.heddle("replay trashed --spans 4").expect(0);
+    }
+}
+
+fn has_trash(release: &str) -> bool {
+    !["0.5.0", "0.6.0"].contains(&release)
 }
 
 #[test]
@@ -84,7 +98,8 @@ fn check_data_directory(release: &str) {
     for objects in ["archive/data", "archive/dense"] {
         assert!(std::fs::read_dir(cluster.dir().join(objects)).unwrap().count() > 1, "{objects}");
     }
-    assert_eq!(cluster.heddle("get batches -o name").expect(0).out.lines().count(), 5);
+    let batches = if has_trash(release) { 7 } else { 5 };
+    assert_eq!(cluster.heddle("get batches -o name").expect(0).out.lines().count(), batches);
     cluster.heddle("archive verify -l suite=nightly").expect(0);
     // This version continues to use the archive and the backup without losing anything.
     for line in [
@@ -120,7 +135,16 @@ fn backup_restores_into_a_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_of_0_6_0_keeps_its_settings_and_runs_again() {
-    let sample = Sample::unpack("0.6.0");
+    check_policy("0.6.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_of_0_7_0_keeps_its_settings_and_runs_again() {
+    check_policy("0.7.0").await;
+}
+
+async fn check_policy(release: &str) {
+    let sample = Sample::unpack(release);
     let cluster = sample.start_up().await;
     let describe = || sample.heddle("--cluster up describe policy nightly -o json").expect(0).json();
     let policy = describe();
@@ -131,6 +155,7 @@ async fn policy_of_0_6_0_keeps_its_settings_and_runs_again() {
         "audit": "1%",
         "every_seconds": 7 * 86_400,
         "delete_after_seconds": 90 * 365 * 86_400_u64,
+        "grace_seconds": has_trash(release).then_some(GRACE_SECONDS),
     });
     for (key, value) in settings.as_object().unwrap() {
         assert_eq!(&policy[key], value, "{key}");

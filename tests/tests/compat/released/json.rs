@@ -176,6 +176,7 @@ fn qemu_commands_keep_their_keys() {
     let qemu = "qemu-system-x86_64 -M pc -m 16 -nographic -nic none -kernel tick.elf";
     keys.add("record-qemu", 0, &format!("record qemu --name tick -- {qemu}"));
     keys.add("replay-qemu", 0, "replay tick");
+    keys.add("exec", 0, &format!("exec --verify -- {}", qemu.replace("-nographic", "-display none")));
     keys.add_debug("debug-qemu", "tick");
     // These keys count the kinds of events, which depend on the timing of the recording.
     keys.seen.retain(|key| !key.contains(".checkpoints."));
@@ -200,15 +201,56 @@ fn query_commands_keep_their_keys() {
     surface::assert_keys_kept("json-queries.txt", &keys.seen);
 }
 
+#[test]
+fn values_tasks_and_races_keep_their_keys() {
+    let mut keys = Keys::new("0.7.0");
+    for name in ["tasks", "races"] {
+        keys.add("import", 0, &format!("import {}", sample(&format!("0.7.0/{name}.heddle")).display()));
+    }
+    for (name, code, line) in [
+        ("query-calls", 0, "query tasks calls work --first --backtrace"),
+        ("query-line", 0, "query tasks line tasks.c:34 --first --print number,task"),
+        ("query-races", 0, "query races races"),
+        ("state", 0, "state tasks --at 1000000"),
+        ("dump", 0, "dump tasks --at 1000000 --to core"),
+        ("profile-against", 0, "profile tasks --against races"),
+        ("diff-three", 3, "diff tasks tasks races"),
+        ("rerun-repeat", 0, "rerun races --repeat 2 --chaos=7"),
+    ] {
+        keys.add(name, code, line);
+    }
+    surface::assert_keys_kept("json-inspection.txt", &keys.seen);
+}
+
+#[test]
+fn commands_that_manage_recordings_keep_their_keys() {
+    let mut keys = Keys::new("0.7.0");
+    for (name, line) in [
+        ("get-recordings-deleted", "get recordings --deleted"),
+        ("undelete", "undelete trashed"),
+        ("label", "label local a=b"),
+        ("export", "export -l name=local --to exports"),
+        ("delete", "delete recording local"),
+        ("record-verify", "record builtin --name new --verify --until order"),
+    ] {
+        keys.add(name, 0, line);
+    }
+    surface::assert_keys_kept("json-recordings.txt", &keys.seen);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_commands_keep_their_keys() {
     let mut keys = Keys::new("0.6.0");
     let cluster = keys.cluster.start_up().await;
+    let policies = "policies: [{ name: other, selector: name=kept, deleteAfter: 80y }]";
+    std::fs::write(keys.cluster.dir().join("policies.yaml"), policies).unwrap();
     for (name, line) in [
         ("get-policies", "get policies"),
         ("describe-policy", "describe policy nightly"),
         ("policy-run", "policy run nightly --wait"),
         ("policy-set-dry-run", "policy set other -l name=kept --delete-after 1s --dry-run"),
+        ("policy-apply-dry-run", "policy apply -f policies.yaml --dry-run"),
+        ("policy-apply", "policy apply -f policies.yaml"),
     ] {
         keys.add(name, 0, &format!("--cluster up {line}"));
     }

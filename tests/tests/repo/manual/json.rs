@@ -19,7 +19,7 @@ struct Table {
     introduction: &'static str,
     /// The struct, and those that it flattens, each as `FILE NAME`. If two have the same key, the later one wins.
     structs: &'static [&'static str],
-    /// A list of release 0.6.0, and the path of the object in that list.
+    /// A list of release 0.7.0, and the path of the object in that list.
     released: Option<(&'static str, &'static str)>,
 }
 
@@ -59,7 +59,7 @@ const TABLES: [Table; 16] = [
         title: "Race",
         introduction: "`heddle query RECORDING races` prints one line for each race, and `diff` lists them as `interleavings`.",
         structs: &["cli/src/commands/inspect/query/races.rs RaceView"],
-        released: None,
+        released: Some(("json-inspection.txt", "query-races")),
     },
     Table {
         title: "Race step",
@@ -78,13 +78,13 @@ const TABLES: [Table; 16] = [
         title: "Task",
         introduction: "`heddle state` and `heddle dump` print this as `task`.",
         structs: &["proto/src/query/tasks.rs Task"],
-        released: None,
+        released: Some(("json-inspection.txt", "state.task")),
     },
     Table {
         title: "Dump",
         introduction: "`heddle dump` prints these keys.",
         structs: &["cli/src/commands/inspect/dump.rs DumpView"],
-        released: None,
+        released: Some(("json-inspection.txt", "dump")),
     },
     Table {
         title: "Profile",
@@ -105,7 +105,7 @@ const TABLES: [Table; 16] = [
         title: "Changed function",
         introduction: "Each item of a profile's `changes` has these keys.",
         structs: &["proto/src/query/profile.rs CostChange"],
-        released: None,
+        released: Some(("json-inspection.txt", "profile-against.changes[]")),
     },
     Table {
         title: "Policy",
@@ -219,7 +219,7 @@ fn first_paragraph(attributes: &[Attribute]) -> String {
 fn json_tables_explain_the_keys_of_real_output() {
     for table in TABLES {
         let Some((list, object)) = table.released else { continue };
-        let lines = surface::released("0.6.0", list).unwrap();
+        let lines = surface::released("0.7.0", list).unwrap();
         let paths = lines.iter().filter_map(|line| line.strip_prefix(object)?.strip_prefix('.'));
         let keys: Vec<&str> = paths.filter_map(|path| path.split(['.', '[', ' ']).next()).collect();
         assert!(!keys.is_empty(), "{list} has no object {object}");
