@@ -71,6 +71,32 @@ pub unsafe extern "C" fn fread(data: *mut c_void, size: usize, count: usize, fil
     count
 }
 
+/// Replaces the variant of `fread` that `_FORTIFY_SOURCE` selects if the compiler knows the buffer's `capacity`. At
+/// level 3, which Ubuntu uses, QEMU reads the data of input events in this way.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn __fread_chk(
+    data: *mut c_void,
+    capacity: usize,
+    size: usize,
+    count: usize,
+    file: *mut File,
+) -> usize {
+    if is_log(file) && size.checked_mul(count).is_some_and(|bytes| bytes <= capacity) {
+        // SAFETY: `data` has space for `size * count` bytes.
+        return unsafe { fread(data, size, count, file) };
+    }
+    // If the buffer is too small, the C library aborts the program before it reads anything.
+    next!(
+        c"__fread_chk",
+        fn(*mut c_void, usize, usize, usize, *mut File) -> usize,
+        data,
+        capacity,
+        size,
+        count,
+        file
+    )
+}
+
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -> c_int {
     if !is_log(file) {
