@@ -159,7 +159,8 @@ pub fn keys(name: &str, value: &Value) -> BTreeSet<String> {
                 return fields.iter().for_each(|(key, value)| add(format!("{path}.{key}"), value, lines));
             }
             Value::Array(list) => {
-                return list.iter().for_each(|value| add(format!("{path}[]"), value, lines));
+                list.iter().for_each(|value| add(format!("{path}[]"), value, lines));
+                "list"
             }
             Value::Null => "null",
             Value::Bool(_) => "bool",
@@ -177,6 +178,12 @@ pub fn keys(name: &str, value: &Value) -> BTreeSet<String> {
 mod tests {
     use super::*;
     use clap::builder::PossibleValue;
+
+    #[test]
+    fn lists_the_key_of_an_empty_array() {
+        let lines = keys("run", &serde_json::json!({ "notes": ["text"], "problems": [] }));
+        assert_eq!(Vec::from_iter(lines), ["run.notes list", "run.notes[] text", "run.problems list"]);
+    }
 
     #[test]
     fn lists_aliases_and_hidden_items() {
