@@ -116,7 +116,7 @@ impl Dump {
     pub fn write(&self, mut file: &File) -> io::Result<()> {
         let is_sparse = file.metadata()?.is_file();
         for piece in self.parts().flat_map(|part| part.chunks(HOLE_BYTES)) {
-            match is_sparse && piece.iter().all(|byte| *byte == 0) {
+            match is_sparse && [0; HOLE_BYTES].starts_with(piece) {
                 true => file.seek_relative(piece.len() as i64)?,
                 false => file.write_all(piece)?,
             }
