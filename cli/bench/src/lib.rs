@@ -43,6 +43,9 @@ pub async fn run(args: Args) -> Result<u8> {
             "unset HEDDLE_INTERPRET, because each benchmark chooses whether to use the JIT",
         ));
     }
+    if heddle().parent().is_some_and(|dir| dir.ends_with("debug")) {
+        eprintln!("heddle: warning: this build is not fully optimized; use `cargo run --release -- bench`");
+    }
     match args.command {
         Command::Bench(Bench::Machine(command)) => {
             machine::machine(command, args.cluster.as_deref(), args.output).await
