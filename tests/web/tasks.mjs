@@ -29,7 +29,14 @@ await withPage(given.chromium, given.url, async (page) => {
   await page.locator("text.task").first().waitFor();
   assert.deepEqual(await page.locator("text.task").allTextContents(), ["red", "workers[0]"]);
   assert.deepEqual((await page.locator(".key[class*=task-]").allTextContents()).sort(), ["red", "workers[0]"]);
-  await page.locator("text.task").first().click({ force: true });
+  // Each redraw replaces the label, so find and measure it in one step.
+  const label = await page.waitForFunction(() => {
+    const element = document.querySelector("text.task");
+    element?.scrollIntoView({ block: "center", behavior: "instant" });
+    return element?.getBoundingClientRect().toJSON();
+  });
+  const { x, y, width, height } = await label.jsonValue();
+  await page.mouse.click(x + width / 2, y + height / 2);
   await card("Moment").getByText("task red").waitFor();
   assert.match(page.url(), /[?&]cpu=0/);
 
