@@ -11,7 +11,10 @@ pub struct FakeClock {
 impl FakeClock {
     /// Creates a clock with the right time, whose file is in `dir`. Returns `None` if libfaketime is not installed.
     pub fn new(dir: &Path) -> Option<FakeClock> {
-        let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+        let library = crate::packaged(format!(
+            "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
+            std::env::consts::ARCH
+        ));
         let clock = Path::new(&library).exists().then(|| FakeClock { library, file: dir.join("clock") })?;
         clock.set("+0");
         Some(clock)

@@ -1,21 +1,24 @@
 //! A disk for tests of full disks and power loss: an ext4 or btrfs image, mounted through a loop device.
 //! Requires root.
 
-use crate::{Child, leave_out, run};
+use crate::{Child, leave_out, run, skip};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Returns whether tests may mount file systems. If `HEDDLE_NO_MOUNT` is set, reports the test as skipped and
-/// returns `false`.
+/// Returns whether tests may mount file systems. If not, reports the test as skipped.
 pub fn may_mount() -> bool {
-    let may = std::env::var_os("HEDDLE_NO_MOUNT").is_none();
-    if !may {
+    if std::env::var_os("HEDDLE_NO_MOUNT").is_some() {
         leave_out("HEDDLE_NO_MOUNT is set");
+        return false;
     }
-    may
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root {
+        skip("mounting a file system needs root");
+    }
+    is_root
 }
 
 /// A mounted disk image. Dropping it unmounts and deletes the image, even during a panic. Declare it before

@@ -4,8 +4,6 @@
 //!
 //! - `HEDDLE_FULL=1`, which `./test --full` sets, runs more seeds and repetitions.
 //! - `HEDDLE_SEED=N` sets the seed of randomized tests.
-//! - `HEDDLE_REQUIRE=1` fails a test instead of skipping it when a dependency that `./test` installs is
-//!   missing.
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)]
 
@@ -19,6 +17,7 @@ pub mod formats;
 pub mod gated_guest;
 pub mod gdb;
 pub mod google;
+mod host;
 pub mod http;
 pub mod lan;
 pub mod linearizability;
@@ -31,6 +30,7 @@ pub mod surface;
 pub mod workload;
 
 pub use child::{Child, CommandOutput, is_installed, run};
+pub use host::{is_full, leave_out, packaged, qemu_path, qemu_prefix, skip};
 
 use bytes::Bytes;
 use heddle_cli::cluster::Cluster;
@@ -42,7 +42,6 @@ use heddle_proto::{Chunk, ChunkBuilder, Event, Hash, Manifest, RecordingId, Snap
 use heddle_store::StoreClient;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -50,6 +49,15 @@ use tempfile::TempDir;
 
 /// The log filter that [`CommandOutput::has_used_jit`] needs.
 pub const JIT_LOG: &str = "warn,heddle_node::builtin::execution=debug";
+
+/// Options with which Debian's Linux omits its self-tests and the setup of tracing, which take most of a boot.
+pub const QUICK_BOOT: &str = "cryptomgr.notests \
+    initcall_blacklist=cubictcp_register,ftrace_check_for_weak_functions,trace_eval_init,tracer_init_tracefs";
+
+/// Returns [`QUICK_BOOT`], except with `--full`.
+pub fn boot_options() -> &'static str {
+    if is_full() { "" } else { QUICK_BOOT }
+}
 
 /// Returns the path of the `heddle` binary that was built together with the test.
 pub fn program() -> PathBuf {
@@ -63,7 +71,12 @@ pub fn program() -> PathBuf {
 pub fn old_release(version: &str) -> Option<PathBuf> {
     let program = root().join("target/released").join(version).join("heddle");
     if !program.exists() {
-        leave_out(format_args!("release {version} is not built: run tests/old-release"));
+        let why = format!("release {version} is not built: run tests/old-release");
+        if is_full() {
+            skip(why)
+        } else {
+            leave_out(why)
+        }
         return None;
     }
     Some(program)
@@ -71,20 +84,7 @@ pub fn old_release(version: &str) -> Option<PathBuf> {
 
 /// Returns `full` if `HEDDLE_FULL` is set, and `sample` otherwise.
 pub fn count(sample: u64, full: u64) -> u64 {
-    if std::env::var_os("HEDDLE_FULL").is_some() { full } else { sample }
-}
-
-/// Reports that a test is skipped because a dependency that `./test` installs is missing. `./test` counts
-/// these reports. Panics if `HEDDLE_REQUIRE` is set.
-pub fn skip(why: impl Display) {
-    assert!(std::env::var_os("HEDDLE_REQUIRE").is_none(), "HEDDLE_REQUIRE is set, but {why}");
-    leave_out(why);
-}
-
-/// Reports that a test is skipped because the user disabled it or the host does not permit it. Unlike
-/// [`skip`], this never panics.
-pub fn leave_out(why: impl Display) {
-    println!("skipped: {why}");
+    if is_full() { full } else { sample }
 }
 
 /// Prints and returns the seed for a randomized test. The seed is `HEDDLE_SEED` if that is set, random if
@@ -130,9 +130,10 @@ impl Embedded {
 
     /// Like [`Embedded::command`], but puts the directory of `qemu` first in `PATH`.
     pub fn command_with_qemu(&self, qemu: &Path) -> Command {
-        let first = qemu.parent().filter(|dir| dir.is_absolute()).unwrap_or(Path::new("/usr/bin"));
         let mut command = self.command();
-        command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
+        if let Some(first) = qemu.parent().filter(|dir| dir.is_absolute()) {
+            command.env("PATH", format!("{}:{}", first.display(), std::env::var("PATH").unwrap()));
+        }
         command
     }
 

@@ -13,7 +13,7 @@
 //! discards them. This method works on kernels without `tc` actions. Unlike a blackhole route, it reports no
 //! error to the sender.
 
-use crate::{Child, CommandOutput, leave_out, run};
+use crate::{Child, CommandOutput, run, skip};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -45,7 +45,7 @@ impl Network {
         let output = ip(&["netns", "add", &network.namespace(HUB)], "");
         let forbidden = ["Operation not permitted", "Permission denied"];
         if output.code != 0 && forbidden.iter().any(|why| output.err.contains(why)) {
-            leave_out(format_args!("network namespaces are not permitted here ({})", output.err.trim()));
+            skip(format_args!("network namespaces are not permitted here ({})", output.err.trim()));
             return None;
         }
         output.expect(0);

@@ -287,7 +287,7 @@ mount --make-rprivate /
 for file in /usr/bin/qemu-* /usr/lib/*/libcapstone* /usr/lib/*/libfdt* /usr/lib/*/libslirp*; do
     if [ -e "$file" ]; then mount --bind /dev/null "$file"; fi
 done
-for dir in /usr/share/qemu /usr/share/seabios /usr/lib/*/qemu "$NEWER"; do
+for dir in /usr/share/qemu /usr/share/seabios /usr/lib/*/qemu "$UNPACKED" "$NEWER"; do
     if [ -d "$dir" ]; then mount -t tmpfs none "$dir"; fi
 done
 "$1" up --data "$2/cluster" --restore "$3" --emulators emulator > "$2/up.log" 2>&1 &
@@ -320,7 +320,7 @@ fn archived_qemu_of_another_debian_release_replays() {
 fn check_replay_without_installed_qemu(qemu: &str) {
     let unshared = run(Command::new("unshare").args(["-m", "mount", "--make-rprivate", "/"]), b"");
     if unshared.code != 0 {
-        return leave_out("this host does not allow mount namespaces");
+        return skip("this host does not allow mount namespaces");
     }
     let dir = tempfile::tempdir().unwrap();
     let old = Embedded::default();
@@ -342,7 +342,8 @@ fn check_replay_without_installed_qemu(qemu: &str) {
     old.heddle(&["archive", "compact", "--level", "1"]).expect(0);
     drop(old);
     let mut bare = Command::new("unshare");
-    bare.env("NEWER", root().join(NEWER))
+    bare.env("UNPACKED", root().join("target/unpacked"))
+        .env("NEWER", root().join(NEWER))
         .args(["-m", "bash", "-c", REPLAY_WITHOUT_QEMU, "bash"])
         .arg(heddle_tests::program())
         .arg(dir.path())

@@ -1,14 +1,11 @@
 //! Simulates a batch on nodes that fail. `./test --full` uses 1,000 nodes and more seeds.
 
+use heddle_tests::is_full;
 use heddle_tests::sim::fleet::{Plan, run};
-
-fn is_full() -> bool {
-    std::env::var_os("HEDDLE_FULL").is_some()
-}
 
 #[test]
 fn every_recording_gets_one_result_despite_failures() {
-    let seeds = if is_full() { 500 } else { 25 };
+    let seeds = if is_full() { 500 } else { 12 };
     let mut twice = 0;
     let mut replaced = 0;
     for seed in 0..seeds {

@@ -3,7 +3,7 @@
 
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_tests::stores::free_port;
-use heddle_tests::{Child, CommandOutput, leave_out, page, program, root, run, three_replicas, until};
+use heddle_tests::{Child, CommandOutput, page, program, root, run, skip, three_replicas, until};
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_server::{
     MetricsService, MetricsServiceServer,
 };
@@ -237,11 +237,11 @@ async fn one_trace_covers_a_command_and_every_component() {
     cluster.stop().await;
 }
 
-/// Checks a metrics page with `promtool`, if `tests/chart` has installed it.
+/// Checks a metrics page with `promtool`.
 fn check_metrics(text: &str) {
-    let promtool = root().join("target/tools/usr/bin/promtool");
+    let promtool = root().join("target/tools/bin/promtool");
     if !promtool.exists() {
-        return leave_out("promtool is not installed");
+        return skip("promtool is not installed");
     }
     let output = run(Command::new(promtool).args(["check", "metrics"]), text.as_bytes()).expect(0);
     assert_eq!(output.err.trim(), "");

@@ -14,7 +14,7 @@ use heddle_proto::wire::JobKind;
 use heddle_proto::{Manifest, RecordingId};
 use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
-    Child, CommandOutput, Processes, count, is_installed, root, run, skip, three_replicas, until,
+    Child, CommandOutput, Processes, count, is_installed, qemu_prefix, root, run, skip, three_replicas, until,
 };
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -378,8 +378,9 @@ async fn replay_resumes_on_another_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patched_emulator_diverges_on_affected_recordings() {
-    let original = Path::new("/usr/bin/qemu-system-x86_64");
-    let modules = Path::new("/usr/lib/x86_64-linux-gnu/qemu");
+    let prefix = qemu_prefix();
+    let original = &Path::new(&prefix).join("bin/qemu-system-x86_64");
+    let modules = &Path::new(&prefix).join("lib/x86_64-linux-gnu/qemu");
     let Ok(mut program) = std::fs::read(original) else {
         return skip(format_args!("{} is missing", original.display()));
     };

@@ -7,7 +7,7 @@ mod json;
 
 use heddle_cli::local::ClusterFile;
 use heddle_node::qemu::install::builds::QemuBuild;
-use heddle_tests::{Child, Embedded, leave_out, root, run};
+use heddle_tests::{Child, Embedded, is_full, leave_out, root, run, skip};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,8 @@ fn check_exported(file: &Path, name: &str, spans: u32) {
     let heddle = Embedded::default();
     let archive = tempfile::tempdir().unwrap();
     heddle.heddle(&["import", file.to_str().unwrap()]).expect(0);
-    replays(&heddle, name, &[1, spans]);
+    // The restored copy has the same snapshots, so only `--full` replays from them twice.
+    replays(&heddle, name, &[1, if is_full() { spans } else { 1 }]);
     replays(&restored(|| heddle.command(), name, archive.path()), name, &[spans]);
 }
 
@@ -170,16 +171,18 @@ fn qemu_recording_of_0_4_0_replays_with_added_firmware() {
     replays(&restored(|| with_qemu(&heddle), "seabios", &dir.path().join("archive")));
 }
 
-/// Imports a QEMU recording and reads its events. Returns the cluster only if the QEMU that made the recording is
-/// installed, and reports a skipped test otherwise.
+/// Imports a QEMU recording and reads its events. Returns the cluster only if the installed QEMU is of the recording's
+/// series, and reports a skipped test otherwise. After an update of the package, Heddle uses it as a substitute.
 fn import_for_installed_qemu(release: &str, name: &str, events: usize, program: &str) -> Option<Embedded> {
     let heddle = Embedded::default();
     heddle.heddle(&["import", sample(&format!("{release}/{name}.heddle")).to_str().unwrap()]).expect(0);
     assert_eq!(heddle.heddle(&["events", name, "-o", "name"]).expect(0).out.lines().count(), events);
     let recordings = heddle.heddle(&["get", "recordings", "-o", "json"]).expect(0).json();
     let needed = recordings[0]["build"].as_str().unwrap();
-    if !QemuBuild::probe(Path::new(program)).is_ok_and(|build| build.name == needed) {
-        leave_out(format_args!("{needed} is not installed"));
+    let (series, _) = needed.rsplit_once('.').unwrap();
+    if !QemuBuild::probe(Path::new(program)).is_ok_and(|build| build.name.starts_with(&format!("{series}.")))
+    {
+        skip(format_args!("{series} is not installed"));
         return None;
     }
     Some(heddle)

@@ -6,7 +6,7 @@ use heddle_store::StoreClient;
 use heddle_tests::clock::FakeClock;
 use heddle_tests::stores::{Store, free_port};
 use heddle_tests::{
-    Child, Embedded, Processes, count, leave_out, new_id, page, program, run, skip, three_replicas, until,
+    Child, Embedded, Processes, count, new_id, page, program, run, skip, three_replicas, until,
 };
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Signal, geteuid};
@@ -39,7 +39,7 @@ fn files(dir: &Path) -> Vec<std::path::PathBuf> {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_local_users_are_refused() {
     if !geteuid().is_root() {
-        return leave_out("switching to another user needs root");
+        return skip("switching to another user needs root");
     }
     let p = Processes::start(1, 10_000).await;
     p.heddle(&["record", "builtin", "--name", "mine", "--until", "round 1"]).await.expect(0);

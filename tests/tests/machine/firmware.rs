@@ -1,6 +1,6 @@
 //! Records and replays third-party firmware: Debian's OpenSBI and U-Boot.
 
-use heddle_tests::{Embedded, run};
+use heddle_tests::{Embedded, is_full, leave_out, packaged, run};
 use std::path::Path;
 
 const OPENSBI: &str = "/usr/lib/riscv64-linux-gnu/opensbi/generic";
@@ -9,9 +9,10 @@ const TYPED: &[u8] =
     b"\nversion\nsetenv loom warp\nprintenv loom\nmd.l 0x80200000 2\nsleep 1\nvirtio info\npoweroff\n";
 
 fn check_uboot(firmware: &str) {
-    let bios = format!("{OPENSBI}/{firmware}");
+    let bios = packaged(format!("{OPENSBI}/{firmware}"));
+    let uboot = packaged(UBOOT);
     assert!(
-        Path::new(&bios).exists() && Path::new(UBOOT).exists(),
+        Path::new(&bios).exists() && Path::new(&uboot).exists(),
         "OpenSBI or U-Boot is missing: run `./test install`"
     );
     let embedded = Embedded::default();
@@ -19,7 +20,7 @@ fn check_uboot(firmware: &str) {
     std::fs::write(&disk, vec![7; 1 << 20]).unwrap();
     let mut record = embedded.command();
     record.args([
-        "record", "builtin", "--name", "uboot", "--bios", &bios, "--kernel", UBOOT, "--prompt", "=> ",
+        "record", "builtin", "--name", "uboot", "--bios", &bios, "--kernel", &uboot, "--prompt", "=> ",
     ]);
     record.arg("--drive").arg(&disk).args(["--label", "kind=firmware"]);
     let recorded = run(&mut record, TYPED).expect(0);
@@ -56,6 +57,9 @@ fn uboot_under_fw_jump_takes_commands_and_replays() {
 
 #[test]
 fn uboot_under_fw_dynamic_takes_commands_and_replays() {
+    if !is_full() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
     check_uboot("fw_dynamic.elf");
 }
 
@@ -67,10 +71,10 @@ fn bios_accepts_default_and_none_as_in_qemu() {
             .heddle(&["record", "builtin", "--bios", bios, "--kernel", kernel, "--until", until])
             .expect(0)
     };
-    let output = record("default", UBOOT, "autoboot");
+    let output = record("default", &packaged(UBOOT), "autoboot");
     assert!(output.out.contains("OpenSBI") && output.out.contains("U-Boot"), "{}", output.out);
     // The guest stops in the middle of a line, but the summary must start on a new line.
     assert!(output.out.ends_with('\n') || output.err.contains("\nrecorded "), "{:?}", output.err);
-    let output = record("none", &format!("{OPENSBI}/fw_jump.elf"), "Boot HART ID");
+    let output = record("none", &packaged(format!("{OPENSBI}/fw_jump.elf")), "Boot HART ID");
     assert_eq!(output.out.matches("OpenSBI v").count(), 1, "{}", output.out);
 }

@@ -5,7 +5,7 @@ mod passes;
 mod repeats;
 mod reruns;
 
-use heddle_tests::{CommandOutput, Embedded, run};
+use heddle_tests::{CommandOutput, Embedded, qemu_path, run};
 use serde_json::Value;
 use std::process::Command;
 use tempfile::TempDir;
@@ -44,8 +44,7 @@ impl Bench {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("guest.ld"), LINKER_SCRIPT).unwrap();
         // Heddle probes every QEMU on the path, so offer only one.
-        std::os::unix::fs::symlink("/usr/bin/qemu-system-riscv64", dir.path().join("qemu-system-riscv64"))
-            .unwrap();
+        std::os::unix::fs::symlink(qemu_path("riscv64"), dir.path().join("qemu-system-riscv64")).unwrap();
         Bench { embedded: Embedded::default(), dir }
     }
 

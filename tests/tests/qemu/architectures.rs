@@ -4,7 +4,7 @@
 mod upstream;
 
 use heddle_tests::gdb::{Session, values};
-use heddle_tests::{Embedded, leave_out, root, run};
+use heddle_tests::{Embedded, boot_options, count, is_full, leave_out, qemu_path, root, run, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -43,12 +43,12 @@ const STEPS: usize = 3;
 /// the timer.
 fn qemu_program(arch: &str, board: &str, is_linux: bool) -> Option<PathBuf> {
     let is_newer = |word| ["s390-ccw-virtio", "pseries", "powernv", "clipper"].contains(&word);
-    let dir = if board.split(' ').any(is_newer) || (is_linux && arch.starts_with("mips")) {
-        root().join("target/qemu10")
+    let program = if board.split(' ').any(is_newer) || (is_linux && arch.starts_with("mips")) {
+        root().join(format!("target/qemu10/qemu-system-{arch}"))
     } else {
-        "/usr/bin".into()
+        qemu_path(arch).into()
     };
-    Some(dir.join(format!("qemu-system-{arch}"))).filter(|program| program.exists())
+    Some(program).filter(|program| program.exists())
 }
 
 /// Builds an architecture's kernel and initramfs if necessary, and returns their directory.
@@ -108,7 +108,13 @@ fn record_and_classify(name: &str, line: &str) -> Option<Replays> {
         "type a line",
         "--",
     ]);
-    record.arg(&qemu).args(line.split(' ')).args(["-m", "512", "-nographic", "-no-reboot", "-nic", "none"]);
+    let (board, console) = line.rsplit_once(' ').unwrap();
+    record.arg(&qemu).args(board.split(' ')).arg(format!(
+        "{console} {} rounds={}",
+        boot_options(),
+        count(1, 6)
+    ));
+    record.args(["-m", "512", "-nographic", "-no-reboot", "-nic", "none"]);
     record.args(["-drive", "file=disk.img,format=raw,if=virtio"]);
     record.arg("-kernel").arg(guest.join("kernel")).arg("-initrd").arg(guest.join("initrd"));
     let recorded = run(&mut record, b"warp and weft\n").expect(0);
@@ -140,12 +146,11 @@ fn check_reverse_steps(heddle: &Embedded, qemu: &Path, at: u64) {
 /// Checks rows of a table: the quick rows by default, all rows with `--full`, or the rows that `HEDDLE_ROWS`
 /// names.
 fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() -> Option<Replays>)>) {
-    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
     let named = std::env::var("HEDDLE_ROWS").ok();
     let mut mismatches = vec![];
     let mut tried = 0;
     for (name, expected, is_quick, found) in rows {
-        if !named.as_ref().map_or(is_full || is_quick, |named| named.split(',').any(|row| row == name)) {
+        if !named.as_ref().map_or(is_full() || is_quick, |named| named.split(',').any(|row| row == name)) {
             continue;
         }
         tried += 1;
@@ -154,7 +159,7 @@ fn check(rows: impl IntoIterator<Item = (&'static str, Replays, bool, impl Fn() 
         // unusable by chance, so record once more.
         let found = if (first, expected) == (Some(Whole), InPart) { found() } else { first };
         match found.inspect(|found| println!("{name}: {found:?}")) {
-            None => leave_out(format!("no QEMU for {name} is installed")),
+            None => skip(format!("no QEMU for {name} is installed")),
             Some(InSpans) if expected == InPart => {}
             Some(InPart) if expected == Whole => {}
             Some(found) if found != expected => {

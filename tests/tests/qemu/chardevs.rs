@@ -5,7 +5,9 @@ use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::record::{QemuRequest, plan, record};
 use heddle_qemu::command::PlanMode;
 use heddle_tests::stores::free_port;
-use heddle_tests::{Child, CommandOutput, Embedded, Processes, multiboot, run, until};
+use heddle_tests::{
+    Child, CommandOutput, Embedded, Processes, multiboot, qemu_path, qemu_prefix, run, until,
+};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -316,14 +318,16 @@ async fn stand_in_has_the_keys_of_nographic() {
 /// Copies the installed QEMU to `name/bin`, and hides the symbols that the tap needs for devices, as in a build without
 /// module support. Unless the copy `is_stripped`, its symbol table still has them. Returns the copy's path.
 fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String {
-    const INSTALLED: &str = "/usr/bin/qemu-system-x86_64";
+    let installed = qemu_path("x86_64");
     let prefix = guest.path(name);
-    let mut bytes = std::fs::read(INSTALLED).unwrap();
+    let mut bytes = std::fs::read(&installed).unwrap();
     std::fs::create_dir_all(prefix.join("bin")).unwrap();
-    for dir in ["lib", "share"] {
-        std::os::unix::fs::symlink(format!("/usr/{dir}"), prefix.join(dir)).unwrap();
-    }
-    let exported = run(Command::new("nm").args(["-D", INSTALLED]), b"").expect(0).out;
+    std::os::unix::fs::symlink(qemu_prefix() + "/share", prefix.join("share")).unwrap();
+    // The sandbox would not follow a link to modules outside the system's directories.
+    let mut copy = Command::new("cp");
+    copy.current_dir(qemu_prefix()).args(["-r", "--parents", "lib/x86_64-linux-gnu/qemu"]).arg(&prefix);
+    run(&mut copy, b"").expect(0);
+    let exported = run(Command::new("nm").args(["-D", &installed]), b"").expect(0).out;
     let mut objcopy = Command::new("objcopy");
     for symbol in ["qemu_chr_new", "replay_get_current_icount"] {
         let entry = format!("\0{symbol}\0");
@@ -336,7 +340,7 @@ fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String 
     let program = prefix.join("bin/qemu-system-x86_64");
     std::fs::write(&patched, bytes).unwrap();
     run(objcopy.arg(patched).arg(&program), b"").expect(0);
-    std::fs::set_permissions(&program, std::fs::metadata(INSTALLED).unwrap().permissions()).unwrap();
+    std::fs::set_permissions(&program, std::fs::metadata(&installed).unwrap().permissions()).unwrap();
     program.display().to_string()
 }
 
@@ -369,5 +373,5 @@ fn recording_without_module_support_replays_on_a_qemu_that_has_it() {
         guest.run(&format!("record qemu --name r -- {qemu} {options}")).expect(0).out.chars().next(),
         Some('<')
     );
-    guest.run_against("replay r", "/usr/bin/qemu-system-x86_64").expect(0);
+    guest.run_against("replay r", &qemu_path("x86_64")).expect(0);
 }

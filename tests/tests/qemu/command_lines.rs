@@ -3,7 +3,10 @@
 use heddle_replay_engine::guest;
 use heddle_tests::gdb::{Session, values};
 use heddle_tests::stores::{Store, free_port};
-use heddle_tests::{Child, CommandOutput, Embedded, child, is_installed, multiboot, run, skip, until};
+use heddle_tests::{
+    Child, CommandOutput, Embedded, child, is_installed, multiboot, packaged, qemu_path, qemu_prefix, run,
+    skip, until,
+};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -344,9 +347,10 @@ fn directory_drive_and_flash_replay_without_changing_host_files() {
     std::fs::create_dir(guests.path("files")).unwrap();
     let erased = vec![0xff; 64 << 10];
     std::fs::write(guests.path("variables"), &erased).unwrap();
+    let bios = packaged("/usr/share/seabios/bios-256k.bin");
     let line = format!(
         "{X86} -m 16 -nic none -serial stdio -kernel k.elf -drive file=fat:rw:files,format=raw \
-         -drive if=pflash,format=raw,readonly=on,file=/usr/share/seabios/bios-256k.bin \
+         -drive if=pflash,format=raw,readonly=on,file={bios} \
          -drive if=pflash,format=raw,file=variables"
     );
     assert_eq!(guests.check("flash", "--until F", &line).out.trim(), "UF");
@@ -520,15 +524,15 @@ async fn no_timer_fires_while_a_snapshot_is_saved() {
 #[test]
 fn warns_if_qemu_timers_cannot_be_paused() {
     let guests = Guests::new();
-    let mut program = std::fs::read(format!("/usr/bin/{X86}")).unwrap();
+    let mut program = std::fs::read(qemu_path("x86_64")).unwrap();
     let name = program.windows(14).position(|name| name == b"timerlist_new\0").unwrap();
     program[name] = b'T';
     std::fs::create_dir(guests.path("bin")).unwrap();
     for beside in ["lib", "share"] {
-        std::os::unix::fs::symlink(format!("/usr/{beside}"), guests.path(beside)).unwrap();
+        std::os::unix::fs::symlink(format!("{}/{beside}", qemu_prefix()), guests.path(beside)).unwrap();
     }
     let own = guests.path("bin").join(X86);
-    std::fs::copy(format!("/usr/bin/{X86}"), &own).unwrap();
+    std::fs::copy(qemu_path("x86_64"), &own).unwrap();
     std::fs::write(&own, program).unwrap();
     let own = own.to_str().unwrap();
     for (qemu, shift, warns) in [(own, "auto", true), (own, "3", false), (X86, "auto", false)] {

@@ -1,6 +1,6 @@
 //! Tests the ways to record several CPUs. `answers/cpus.rs` checks the answers about such a recording.
 
-use heddle_tests::{CommandOutput, Embedded, root, run};
+use heddle_tests::{CommandOutput, Embedded, is_full, qemu_path, root, run};
 use std::path::PathBuf;
 use tempfile::TempDir;
 
@@ -25,7 +25,7 @@ impl Site {
 
     /// Returns a site for the installed QEMU, and with `--full` also for the later versions.
     fn for_each_version() -> impl Iterator<Item = Site> {
-        let later = ["qemu10", "qemu11"].into_iter().filter(|_| std::env::var_os("HEDDLE_FULL").is_some());
+        let later = ["qemu10", "qemu11"].into_iter().filter(|_| is_full());
         let later = later.map(|name| Site {
             qemu: root().join(format!("target/{name}/qemu-system-x86_64")),
             ..Site::new()
@@ -85,7 +85,7 @@ fn resets_of_several_cpus_replay() {
 #[test]
 fn qemu_that_cannot_run_several_cpus_records_one() {
     let site = Site::new();
-    let checks = site.heddle("doctor -o json /usr/bin/qemu-system-x86_64", "").expect(0).json();
+    let checks = site.heddle("doctor -o json", &qemu_path("x86_64")).expect(0).json();
     let check = checks.as_array().unwrap().iter().find(|check| check["check"] == "smp").unwrap();
     assert_eq!(check["state"], "ok", "{check}");
     let results = site.dir.path().join("heddle/doctor").join(check["build"].as_str().unwrap());

@@ -1,7 +1,7 @@
 //! Tests which PC devices replay. The firmware boots from each disk controller and network card, and a boot
 //! sector reads and writes the disk. The results must match the table in `docs/qemu-machines.md`.
 
-use heddle_tests::{Embedded, boot_sector, is_installed, run, skip};
+use heddle_tests::{Embedded, boot_sector, is_full, is_installed, run, skip};
 use std::path::Path;
 use std::process::Stdio;
 
@@ -104,10 +104,9 @@ fn devices_replay_as_documented() {
     let dir = tempfile::tempdir().unwrap();
     boot_sector::write(dir.path());
     let heddle = Embedded::default();
-    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
     let mut mismatches = vec![];
     for (number, (name, device, expected, _)) in
-        DEVICES.iter().enumerate().filter(|(_, (.., is_quick))| is_full || *is_quick)
+        DEVICES.iter().enumerate().filter(|(_, (.., is_quick))| is_full() || *is_quick)
     {
         // A device that fails because of a race between QEMU's threads can succeed by chance, so retry.
         let mut tries = (0..TRIES)

@@ -7,7 +7,7 @@ mod harness;
 mod scripted;
 
 use case::Case;
-use heddle_tests::{Embedded, count, run, seed};
+use heddle_tests::{Embedded, count, packaged, run, seed};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,8 +15,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const BUILD: &str = "gcc -m32 -O1 -ffreestanding -fno-pic -fno-stack-protector -fno-toplevel-reorder -mgeneral-regs-only \
-                     -c guest.c && ld -N -m elf_i386 -Ttext 0x100000 -z max-page-size=0x1000 guest.o -o guest.elf \
-                     && cp /usr/share/seabios/bios-256k.bin firmware";
+                     -c guest.c && ld -N -m elf_i386 -Ttext 0x100000 -z max-page-size=0x1000 guest.o -o guest.elf";
 
 /// Runs a shell script that must succeed, and returns its output.
 fn shell(dir: &Path, script: &str) -> String {
@@ -108,6 +107,7 @@ fn build_guest() -> TempDir {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("guest.c"), include_str!("differential/guest.c")).unwrap();
     shell(dir.path(), BUILD);
+    std::fs::copy(packaged("/usr/share/seabios/bios-256k.bin"), dir.path().join("firmware")).unwrap();
     dir
 }
 

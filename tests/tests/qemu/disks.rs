@@ -3,7 +3,7 @@
 use heddle_node::qemu::record::{self, SourceLocks, WriteBack};
 use heddle_qemu::command::{Disk, Plan, PlanMode, WritableImage};
 use heddle_tests::gdb::Session;
-use heddle_tests::{Child, CommandOutput, Embedded, boot_sector, multiboot, run};
+use heddle_tests::{Child, CommandOutput, Embedded, boot_sector, multiboot, packaged, run};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -13,9 +13,13 @@ use tempfile::TempDir;
 const PC: &str = "qemu-system-x86_64 -m 16 -nic none -display none -serial stdio -kernel k.elf \
                   -device isa-debug-exit,iobase=0xf4,iosize=4";
 const VIRTIO: &str = "-device virtio-blk-pci,drive=d,addr=5,queue-size=256 -drive if=none,id=d,discard=unmap";
-const FLASH: &str = "-drive if=pflash,format=raw,readonly=on,file=/usr/share/seabios/bios-256k.bin \
-                     -drive if=pflash,format=raw,file=variables";
 const CLUSTER: usize = 64 << 10;
+
+/// Returns the options for a BIOS in flash, and for the writable flash `variables`.
+fn flash() -> String {
+    let bios = packaged("/usr/share/seabios/bios-256k.bin");
+    format!("-drive if=pflash,format=raw,readonly=on,file={bios} -drive if=pflash,format=raw,file=variables")
+}
 /// The exit code of [`GUEST`].
 const EXITED: i32 = 33;
 
@@ -158,7 +162,7 @@ fn written_disk() -> Vec<u8> {
 #[test]
 fn raw_image_and_flash_change_only_with_write_back() {
     let site = Site::new();
-    let drives = format!("{VIRTIO},file=disk.img,format=raw {FLASH}");
+    let drives = format!("{VIRTIO},file=disk.img,format=raw {}", flash());
     let original = site.read("disk.img");
     let err = site.record("", &drives);
     assert!(err.contains("wrote to disk.img, but") && err.contains("wrote to variables, but"), "{err}");
@@ -264,7 +268,7 @@ fn image_is_locked_and_a_changed_image_is_left_alone() {
 fn killed_qemu_is_reported_to_have_lost_writes() {
     let site = Site::new();
     let recorder =
-        site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw {FLASH} -pidfile pid"));
+        site.start("--write-back", &format!("{VIRTIO},file=disk.img,format=raw {} -pidfile pid", flash()));
     site.shell("kill -KILL $(cat pid)").expect(0);
     let err = String::from_utf8(recorder.wait_with_output().stderr).unwrap();
     assert!(err.contains("disk.img may lack writes"), "{err}");
@@ -275,7 +279,7 @@ fn killed_qemu_is_reported_to_have_lost_writes() {
 fn spans_of_a_guest_with_writable_flash_replay_from_their_snapshots() {
     let site = Site::new();
     let line =
-        format!("record qemu --name f --until ready -- {PC} {VIRTIO},file=disk.img,format=raw {FLASH}");
+        format!("record qemu --name f --until ready -- {PC} {VIRTIO},file=disk.img,format=raw {}", flash());
     let recorded = site.heddle(&format!("-o json {line}")).expect(0);
     site.heddle("index f --snapshots 1").expect(0);
     let replayed = site.heddle("replay f --spans 2 -o json").expect(0);

@@ -1,6 +1,6 @@
 //! Tests `heddle exec` and `heddle shim` with small shell scripts that use QEMU as test harnesses do.
 
-use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run, skip, until};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, qemu_path, qemu_prefix, run, skip, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -75,7 +75,7 @@ impl Suite {
 fn parallel_guests_are_recorded_and_the_harness_sees_only_qemu() {
     let suite = Suite::new();
     let script = r#"umask > umask; for n in 1 2 3; do
-        (env -i PATH="$PATH" $QEMU -serial stdio -kernel exits.elf > out$n 2>&1; echo $? >> out$n) &
+        (env -i PATH="$PATH" LD_LIBRARY_PATH="$LD_LIBRARY_PATH" $QEMU -serial stdio -kernel exits.elf > out$n 2>&1; echo $? >> out$n) &
     done; wait; exit 7"#;
     let output = suite.exec("--label team=a --verify", script).expect(7);
     for n in 1..=3 {
@@ -150,9 +150,12 @@ fn harness_with_a_fixed_path_is_recorded_with_qemu_option() {
         return skip("this host allows no user namespaces");
     }
     let suite = Suite::new();
-    let path = "/usr/bin/qemu-system-x86_64";
-    let script = "env -i /usr/bin/$QEMU -serial stdio -kernel exits.elf; $QEMU -kernel exits.elf; echo $?
-                  /usr/bin/$QEMU --version | head -c 4";
+    let bin = qemu_prefix() + "/bin";
+    let path = &qemu_path("x86_64");
+    let script = &format!(
+        "env -i {bin}/$QEMU -serial stdio -kernel exits.elf; $QEMU -kernel exits.elf; echo $?
+                  {bin}/$QEMU --version | head -c 4"
+    );
     let output = suite.exec(&format!("--strict --verify --qemu {path}"), script).expect(0);
     assert_eq!(output.out, "ready\n33\nQEMU");
     assert_eq!(suite.recordings(), ["exits sealed", "exits-2 sealed"]);

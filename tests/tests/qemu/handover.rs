@@ -4,7 +4,7 @@ mod other_build;
 mod outcomes;
 
 use heddle_tests::gdb::Session;
-use heddle_tests::{CommandOutput, is_installed, old_release, program, root, run, skip};
+use heddle_tests::{CommandOutput, is_installed, old_release, packaged, program, root, run, skip};
 use serde_json::json;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ impl Machine {
         }
         symlink(program(), bin.join("heddle")).unwrap();
         for tool in ["cat", "dirname", "env", "setpriv", "true", "unshare"] {
-            symlink(format!("/usr/bin/{tool}"), bin.join(tool)).unwrap();
+            symlink(packaged(format!("/usr/bin/{tool}")), bin.join(tool)).unwrap();
         }
         Machine { _dir: dir, home, search_path: bin.display().to_string() }
     }
@@ -47,7 +47,7 @@ impl Machine {
             return None;
         }
         let mut machine = Machine::laptop();
-        machine.search_path += ":/usr/bin";
+        machine.search_path += &format!(":{}:/usr/bin", packaged("/usr/bin"));
         machine.sh(&format!("cp {}/* .", root().join("tests/guests/handover").display())).expect(0);
         Some(machine)
     }
@@ -137,7 +137,7 @@ fn imported_emulator_runs_only_with_consent_and_gdb_shows_the_faulting_line() {
 fn emulator_that_0_7_0_exported_replays_after_an_upgrade() {
     let Some(old) = old_release("0.7.0") else { return };
     let Some(mut ci) = Machine::ci() else { return };
-    ci.search_path = format!("{}:/usr/bin", old.parent().unwrap().display());
+    ci.search_path = format!("{}:{}", old.parent().unwrap().display(), ci.search_path);
     assert_eq!(ci.sh("heddle --version").expect(0).out, "heddle 0.7.0\n");
     ci.sh("heddle exec -- make test FAILS=-DFAILS").expect(2);
     let laptop = ci.hand_over();

@@ -3,9 +3,9 @@
 use heddle_proto::{Body, Event, QemuEvent, RecordingId};
 use heddle_tests::assembler::Assembler;
 use heddle_tests::gdb::Session;
-use heddle_tests::{CommandOutput, Embedded, Processes, copy, run};
+use heddle_tests::{CommandOutput, Embedded, Processes, copy, packaged, run};
 use serde_json::Value;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 const RAM: u64 = 0x8000_0000;
@@ -22,7 +22,7 @@ impl Site {
     fn new(qemu: Option<&str>) -> Option<Site> {
         let tools = Assembler::new()?;
         if let Some(qemu) = qemu {
-            std::os::unix::fs::symlink(Path::new("/usr/bin").join(qemu), tools.file(qemu)).unwrap();
+            std::os::unix::fs::symlink(packaged(format!("/usr/bin/{qemu}")), tools.file(qemu)).unwrap();
         }
         Some(Site { cluster: Embedded::default(), tools })
     }

@@ -1,6 +1,6 @@
 //! Tests devices whose timers are not the same after QEMU has paused the guest or loaded its state.
 
-use heddle_tests::{CommandOutput, Embedded, multiboot, root, run};
+use heddle_tests::{CommandOutput, Embedded, is_full, multiboot, root, run};
 use std::path::PathBuf;
 use std::process::Command;
 use tempfile::TempDir;
@@ -93,7 +93,7 @@ impl Site {
 /// Checks the installed QEMU, and with `--full` also the later versions, which handle overdue timers differently.
 fn assert_replays_from_snapshots(driver: &str, options: &str) {
     let mut programs = vec![PathBuf::from("qemu-system-x86_64")];
-    if std::env::var_os("HEDDLE_FULL").is_some() {
+    if is_full() {
         programs.extend(
             ["qemu10", "qemu11"].map(|name| root().join(format!("target/{name}/qemu-system-x86_64"))),
         );

@@ -22,6 +22,7 @@ mod keep_last;
 mod late_timers;
 mod loaded_timers;
 mod monitor;
+mod newer_versions;
 mod queries;
 mod record_replay;
 mod semihosting;

@@ -1,6 +1,6 @@
 //! Tests monitor commands that use the disks of a guest that is being recorded.
 
-use heddle_tests::{CommandOutput, Embedded, count, root, run};
+use heddle_tests::{CommandOutput, Embedded, count, packaged, root, run};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::process::Command;
@@ -170,12 +170,13 @@ fn no_commit_changes_an_image_without_write_back() {
 #[test]
 fn users_files_are_not_taken_for_those_of_heddle() {
     let dir = TempDir::new().unwrap();
-    let script = r#"cp /usr/share/seabios/bios.bin firmware; truncate -s 1M file0 disk0
+    std::fs::copy(packaged("/usr/share/seabios/bios.bin"), dir.path().join("original")).unwrap();
+    let script = r#"cp original firmware; truncate -s 1M file0 disk0
         for name in file0 disk0; do
             echo "drive_add 0 if=none,id=$name,format=raw,file=$name"; echo "qemu-io $name \"write -P 65 0 512\""
         done > commands
         echo quit | cat commands - | $QEMU -bios firmware -drive file=d.qcow2,if=virtio
-        cmp firmware /usr/share/seabios/bios.bin"#;
+        cmp firmware original"#;
     exec(&dir, script);
     for (image, byte) in [("file0", 65), ("disk0", 65), ("d.qcow2", 0)] {
         assert_starts_with(&dir, image, byte);

@@ -12,7 +12,8 @@ use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::{infer_role, is_pinned};
 use heddle_replay_engine::guest;
 use heddle_tests::{
-    Child, CommandOutput, Embedded, Processes, copy, count, leave_out, root, run, surface, until,
+    Child, CommandOutput, Embedded, Processes, boot_options, copy, count, is_full, leave_out, packaged,
+    qemu_path, root, run, surface, until,
 };
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -97,7 +98,7 @@ fn qemu_pids(cluster_dir: &str) -> Vec<u32> {
     ids.filter(|id| {
         let line = std::fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line).into_owned();
-        line.starts_with("/usr/bin/qemu-system") || line.starts_with("qemu-system")
+        line.split('\0').next().is_some_and(|program| program.contains("qemu-system"))
     })
     .filter(|id| {
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
@@ -117,8 +118,9 @@ fn qemu_pids(cluster_dir: &str) -> Vec<u32> {
 async fn linux_with_typed_input_and_disk_replays_whole_and_in_spans() {
     let p = Processes::start(2, 10_000).await;
     let files = Files::new();
-    let options = ["--snapshot-every", "150000000", "--prompt", "type a line"];
-    let output = record(&p, "linux", &options, &linux(&files, "quiet"), b"hello\n").await.expect(0);
+    let options = ["--snapshot-every", "100000000", "--prompt", "type a line"];
+    let line = linux(&files, &format!("quiet {}", boot_options()));
+    let output = record(&p, "linux", &options, &line, b"hello\n").await.expect(0);
     for part in ["guest: block 3", "guest: you typed hello", "guest: done"] {
         assert!(output.out.contains(part), "{part}: {}", output.out);
     }
@@ -250,8 +252,8 @@ async fn u_boot_on_riscv64_with_typed_input_and_a_reset() {
     let p = Processes::start(1, 10_000).await;
     let line = format!(
         "{RISCV} -M virt -m 128 -nographic -nic none -bios {} -kernel {}",
-        "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_jump.elf",
-        "/usr/lib/u-boot/qemu-riscv64_smode/u-boot.bin"
+        packaged("/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_jump.elf"),
+        packaged("/usr/lib/u-boot/qemu-riscv64_smode/u-boot.bin")
     );
     let line: Vec<String> = line.split(' ').map(String::from).collect();
     // This input is longer than a UART's FIFO.
@@ -282,10 +284,10 @@ async fn qemu_11_replays_whole_in_spans_and_indexed() {
     check_newer_qemu(11).await;
 }
 
-/// Tests a newer QEMU. `./test --full` unpacks it under `target/`, with a wrapper script that sets its
+/// Tests a newer QEMU. `./test` unpacks it under `target/`, with a wrapper script that sets its
 /// firmware directory.
 async fn check_newer_qemu(version: u32) {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
+    if !is_full() {
         return leave_out("HEDDLE_FULL is not set");
     }
     let program = root().join(format!("target/qemu{version}")).join(X86);
@@ -321,7 +323,7 @@ async fn roles_can_be_inferred_without_the_tap() {
     use std::os::unix::fs::PermissionsExt;
     let files = Files::new();
     let program = files.0.path().join("qemu-system-riscv64");
-    std::fs::copy(format!("/usr/bin/{RISCV}"), &program).unwrap();
+    std::fs::copy(qemu_path("riscv64"), &program).unwrap();
     std::os::unix::fs::chown(&program, None, Some(1)).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o2755)).unwrap();
     let p = Processes::with_qemu(1, 10_000, vec![program.clone()]).await;
@@ -377,7 +379,7 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
     let value: Value = serde_json::from_str(&text).unwrap();
     let target = format!("target remote {}", value["socket"].as_str().unwrap());
     let steps = ["p/x $pc", "stepi", "stepi", "reverse-stepi", "reverse-stepi", "p/x $pc", "disconnect"];
-    let mut gdb = Command::new("gdb");
+    let mut gdb = Command::new("gdb-multiarch");
     gdb.args(["-batch", "-nx", "-ex", "set architecture i386:x86-64", "-ex", &target]);
     steps.iter().for_each(|step| {
         gdb.args(["-ex", step]);
@@ -397,12 +399,7 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
     assert!(std::fs::read_to_string(files.path("plot.svg")).unwrap().contains("clock-warp-account"));
 
     let mut doctor = p.command();
-    doctor.env("XDG_STATE_HOME", files.0.path()).args([
-        "doctor",
-        "-o",
-        "json",
-        "/usr/bin/qemu-system-x86_64",
-    ]);
+    doctor.env("XDG_STATE_HOME", files.0.path()).args(["doctor", "-o", "json", &qemu_path("x86_64")]);
     let output = tokio::task::spawn_blocking(move || run(&mut doctor, b"")).await.unwrap().expect(0).json();
     let states: Vec<&str> =
         output.as_array().unwrap().iter().map(|row| row["state"].as_str().unwrap()).collect();

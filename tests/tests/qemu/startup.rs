@@ -3,7 +3,7 @@
 use heddle_node::qemu::install::discovery::find;
 use heddle_node::qemu::record::{MissingFile, plan};
 use heddle_qemu::command::PlanMode;
-use heddle_tests::{Child, CommandOutput, Embedded, multiboot, run};
+use heddle_tests::{Child, CommandOutput, Embedded, multiboot, qemu_path, run};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,6 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 const X86: &str = "qemu-system-x86_64";
-const INSTALLED: &str = "/usr/bin/qemu-system-x86_64";
 /// The options of a small PC whose guest can set QEMU's exit code.
 const PC: &str = "-m 16 -nodefaults -display none -device isa-debug-exit,iobase=0xf4,iosize=4";
 
@@ -32,7 +31,7 @@ impl Host {
 
     fn with_qemu() -> Host {
         let host = Host::new();
-        symlink(INSTALLED, host.path("bin").join(X86)).unwrap();
+        symlink(qemu_path("x86_64"), host.path("bin").join(X86)).unwrap();
         host
     }
 
@@ -105,7 +104,7 @@ fn joining_process_replays_with_qemu_outside_the_path() {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
     let before = host.offered();
-    host.record("guest", INSTALLED);
+    host.record("guest", &qemu_path("x86_64"));
     host.heddle("replay guest").expect(0);
     host.heddle(&format!("replay guest --against {}", host.offered()[0])).expect(0);
     let missing = host.heddle("replay guest --against qemu-x86_64-7.0.0-000000000000").expect(6);
@@ -135,7 +134,7 @@ fn stand_ins_are_skipped() {
 #[test]
 fn wrapper_that_chooses_from_its_environment_is_probed_again() {
     let host = Host::new();
-    let wrapper = host.script("wrapper", &format!("exec {INSTALLED} -L \"$ROMS\" \"$@\""));
+    let wrapper = host.script("wrapper", &format!("exec {} -L \"$ROMS\" \"$@\"", qemu_path("x86_64")));
     for (roms, code) in [("roms", 33), ("first", 35)] {
         host.bios(&format!("{roms}/own.bin"), 64 << 10, code);
         let mut record = host.command(&format!("record qemu -- {} {PC} -bios own.bin", wrapper.display()));
@@ -161,7 +160,7 @@ fn firmware_from_a_given_directory_is_stored() {
 fn firmware_is_watched_if_qemu_cannot_trace() {
     let host = Host::new();
     // A later `-D` sends the trace elsewhere, so that QEMU appears to have no trace backend.
-    let wrapper = host.script("wrapper", &format!("exec {INSTALLED} \"$@\" -D /dev/null"));
+    let wrapper = host.script("wrapper", &format!("exec {} \"$@\" -D /dev/null", qemu_path("x86_64")));
     host.bios("roms/bios-256k.bin", 5 << 20, 33);
     host.heddle(&format!("record qemu --name guest -- {} {PC} -L ../roms", wrapper.display())).expect(33);
     std::fs::remove_dir_all(host.path("roms")).unwrap();
@@ -216,7 +215,7 @@ fn similar_machine_starts_qemu_only_once() {
 fn changed_executable_gets_a_new_name() {
     let host = Host::new();
     let program = host.path("bin").join(X86);
-    std::fs::copy(INSTALLED, &program).unwrap();
+    std::fs::copy(qemu_path("x86_64"), &program).unwrap();
     let before = host.offered();
     std::fs::File::options().append(true).open(&program).unwrap().write_all(b"rebuilt").unwrap();
     let after = host.offered();

@@ -2,7 +2,7 @@
 
 use super::{large, sample, unpack};
 use heddle_cli::local::{LocalCluster, LocalConfig};
-use heddle_tests::{CommandOutput, Embedded, leave_out, program, run, three_replicas};
+use heddle_tests::{CommandOutput, Embedded, program, run, skip, three_replicas};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -174,7 +174,7 @@ set -e
 mount -t tmpfs none /srv
 mkdir -p /srv/heddle/archive
 mount --bind archive /srv/heddle/archive
-if [ -e /usr/bin/qemu-system-x86_64 ]; then mount --bind /dev/null /usr/bin/qemu-system-x86_64; fi
+while qemu=$(command -v qemu-system-x86_64) && [ -f "$qemu" ]; do mount --bind /dev/null "$qemu"; done
 mkfifo started
 "$HEDDLE" up --data cluster --offer-planted --emulators emulator > /dev/null 2> started &
 trap 'kill %1; wait' EXIT
@@ -191,7 +191,7 @@ heddle get recordings -o name
 fn cluster_of_three_replicas_opens_with_its_archived_qemu() {
     let Some(file) = large("0.5.0/cluster-and-archive.tar.zst") else { return };
     if !Path::new("/srv").is_dir() || run(Command::new("unshare").args(["-rm", "true"]), b"").code != 0 {
-        return leave_out("this host cannot mount /srv in a namespace");
+        return skip("this host cannot mount /srv in a namespace");
     }
     let dir = tempfile::tempdir().unwrap();
     unpack(&file, dir.path());

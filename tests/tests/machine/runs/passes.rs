@@ -2,7 +2,7 @@
 //! an unexpected way.
 
 use super::Bench;
-use heddle_tests::{Embedded, multiboot, program, run};
+use heddle_tests::{Embedded, multiboot, packaged, program, run};
 use std::process::Command;
 
 /// A shell script that prepares the case, the command, its exit code, and a part of its output. The scripts use the
@@ -191,7 +191,7 @@ fn check(guests: &Bench, (setup, command, code, text): Case) -> Option<String> {
     std::fs::create_dir(&bin).unwrap();
     std::os::unix::fs::symlink(program(), bin.join("heddle")).unwrap();
     for tool in TOOLS {
-        std::os::unix::fs::symlink(format!("/usr/bin/{tool}"), bin.join(tool)).unwrap();
+        std::os::unix::fs::symlink(packaged(format!("/usr/bin/{tool}")), bin.join(tool)).unwrap();
     }
     for guest in guests.dir.path().read_dir().unwrap().map(Result::unwrap) {
         std::os::unix::fs::symlink(guest.path(), dir.path().join(guest.file_name())).unwrap();

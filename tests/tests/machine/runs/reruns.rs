@@ -1,7 +1,7 @@
 //! Tests how `rerun` repeats a run's input and end, and how it compares the console.
 
 use super::{Bench, EMULATORS, Emulator, json_lines};
-use heddle_tests::{Child, multiboot, until};
+use heddle_tests::{Child, multiboot, qemu_path, until};
 use serde_json::json;
 use std::process::Stdio;
 
@@ -138,8 +138,7 @@ async fn unfinished_embedded_batch_is_not_said_to_be_running() {
 #[test]
 fn debug_exit_code_of_the_original_run_counts_as_success() {
     let bench = Bench::new();
-    std::os::unix::fs::symlink("/usr/bin/qemu-system-x86_64", bench.dir.path().join("qemu-system-x86_64"))
-        .unwrap();
+    std::os::unix::fs::symlink(qemu_path("x86_64"), bench.dir.path().join("qemu-system-x86_64")).unwrap();
     let kernel = |value: u8| {
         let source = format!(
             ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: mov ${value},%eax\nout %eax,$0xf4\n"

@@ -1,11 +1,13 @@
 //! Tests recordings whose own QEMU build is missing.
 
 use super::{LINE, Machine, QEMU};
+use heddle_tests::qemu_path;
 
 /// Writes a copy of the installed QEMU that has one more byte, and so is another build.
 fn other_build(machine: &Machine, dir: &str, byte: char) {
     let copy = format!("{dir}/{QEMU}");
-    let script = format!("PATH=/usr/bin; mkdir -p {dir}; cp /usr/bin/{QEMU} {copy}; printf {byte} >> {copy}");
+    let installed = qemu_path("arm");
+    let script = format!("PATH=/usr/bin; mkdir -p {dir}; cp {installed} {copy}; printf {byte} >> {copy}");
     machine.sh(&script).expect(0);
 }
 
@@ -93,5 +95,5 @@ fn failure_of_the_closest_build_names_the_needed_one() {
     }
     let listed = &laptop.sh("heddle get recordings hung -o json").json();
     assert_eq!((&listed["result"], &listed["verified"]), (&serde_json::Value::Null, &"no".into()));
-    laptop.sh(&format!("heddle state hung --at 5 --qemu /usr/bin/{QEMU}")).expect(0);
+    laptop.sh(&format!("heddle state hung --at 5 --qemu {}", qemu_path("arm"))).expect(0);
 }

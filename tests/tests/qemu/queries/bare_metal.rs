@@ -172,9 +172,6 @@ fn diff_names_the_function_that_only_the_bad_run_calls() {
 
 #[test]
 fn qemu_10_answers_although_it_exits_with_the_guests_code() {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
-        return heddle_tests::leave_out("HEDDLE_FULL is not set");
-    }
     let dir = tempfile::tempdir().unwrap();
     let embedded = heddle_tests::Embedded::default();
     let source = ".long 0x1badb002,0,-0x1badb002\n.globl _start\n_start: movb $17, 0x200000; mov $17, %al; out %al, $0xf4; hlt\n";

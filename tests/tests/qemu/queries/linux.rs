@@ -2,7 +2,7 @@
 
 use super::{assert_close, backtrace, cost, hits, number};
 use heddle_tests::gdb::{Session, values};
-use heddle_tests::{CommandOutput, Processes, count, leave_out, root, run, seed};
+use heddle_tests::{CommandOutput, Processes, is_full, leave_out, qemu_path, root, run, seed};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
@@ -62,9 +62,7 @@ impl Boot {
     /// Runs the checks that apply to every architecture. They share the recording, because a boot is expensive.
     /// `jiffies` is the address of `jiffies_64`.
     fn check(&self, jiffies: u64) {
-        if std::env::var_os("HEDDLE_FULL").is_some() {
-            self.check_profile();
-        }
+        self.check_profile();
         let start = self.check_names();
         // From the first tick until the kernel starts init. Later, a user program's page table may hide the variable.
         let tick = number(&self.hit(&format!("writes {jiffies:#x}:8 --first --after {start}"))["icount"]);
@@ -147,7 +145,7 @@ impl Boot {
     /// Compares the last write before random icounts with the position at which `reverse-continue` stops.
     fn check_writes_against_gdb(&self, jiffies: u64, icounts: Range<u64>) {
         let mut random = ChaCha8Rng::seed_from_u64(seed());
-        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(count(1, 5) as usize) {
+        for at in std::iter::repeat_with(|| random.gen_range(icounts.clone())).take(5) {
             let write = self.hit(&format!("writes {jiffies:#x}:8 --last --before {at}"));
             let watch = format!("watch *(unsigned long *){jiffies:#x}");
             let print = format!("p/x *(unsigned long *){jiffies:#x}");
@@ -184,21 +182,22 @@ async fn check_pc(qemu: PathBuf, kernel: &str) {
     tokio::task::block_in_place(|| {
         boot.check(boot.check_variables());
         boot.check_kaslr_on_pc();
-        if std::env::var_os("HEDDLE_FULL").is_some() {
-            boot.check_interrupt_and_current_task();
-        }
+        boot.check_interrupt_and_current_task();
     });
     boot.p.cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn x86_64_boot_has_names_and_agrees_with_gdb() {
-    check_pc("/usr/bin/qemu-system-x86_64".into(), "vmlinuz").await;
+    if !is_full() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    check_pc(qemu_path("x86_64").into(), "vmlinuz").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn qemu_10_boot_has_names_and_agrees_with_gdb() {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
+    if !is_full() {
         return leave_out("HEDDLE_FULL is not set");
     }
     check_pc(root().join("target/qemu10/qemu-system-x86_64"), "vmlinuz").await;
@@ -206,22 +205,22 @@ async fn qemu_10_boot_has_names_and_agrees_with_gdb() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oldest_and_newest_kernel_have_names_and_agree_with_gdb() {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
+    if !is_full() {
         return leave_out("HEDDLE_FULL is not set");
     }
     run(&mut Command::new(root().join("tests/linux-kernels")), b"").expect(0);
-    check_pc("/usr/bin/qemu-system-x86_64".into(), "oldest/vmlinuz").await;
+    check_pc(qemu_path("x86_64").into(), "oldest/vmlinuz").await;
     check_pc(root().join("target/qemu11/qemu-system-x86_64"), "newest/vmlinuz").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn aarch64_boot_has_names_and_agrees_with_gdb() {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
+    if !is_full() {
         return leave_out("HEDDLE_FULL is not set");
     }
     run(Command::new(root().join("tests/foreign-guests")).arg("arm64"), b"").expect(0);
     let machine = "-M virt -cpu cortex-a57 -m 512 -kernel kernel -initrd initrd -append console=ttyAMA0";
-    let boot = Boot::record("/usr/bin/qemu-system-aarch64".into(), "guests/arm64", machine).await;
+    let boot = Boot::record(qemu_path("aarch64").into(), "guests/arm64", machine).await;
     tokio::task::block_in_place(|| boot.check(boot.jiffies_on_arm64()));
     boot.p.cluster.stop().await;
 }

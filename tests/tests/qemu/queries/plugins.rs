@@ -2,7 +2,7 @@
 
 use super::{MACHINE, ROUNDS, Workspace};
 use heddle_node::qemu::install::uploaded::check_namespaces;
-use heddle_tests::{Processes, leave_out, run};
+use heddle_tests::{Processes, run, skip};
 
 /// Builds `plugin.so` for the installed QEMU, and returns the option that runs it.
 fn build_plugin(workspace: &Workspace) -> String {
@@ -16,7 +16,7 @@ fn build_plugin(workspace: &Workspace) -> String {
 /// Records the guest and builds the plugin. Returns `None` if the host cannot isolate a plugin.
 fn recorded_guest() -> Option<(Workspace, String)> {
     if let Err(error) = check_namespaces() {
-        leave_out(format!("{error:#}"));
+        skip(format!("{error:#}"));
         return None;
     }
     let workspace = Workspace::new();

@@ -1,7 +1,7 @@
 //! Checks processes, programs and dumps of Linux against what the guest prints about itself. Addresses are randomized.
 
 use super::{backtrace, cost, gdb_on_dump, hits, number};
-use heddle_tests::{CommandOutput, Embedded, is_installed, leave_out, root, run, skip};
+use heddle_tests::{CommandOutput, Embedded, QUICK_BOOT, is_full, is_installed, leave_out, root, run, skip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -23,8 +23,8 @@ printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin; mount -t proc
     'ps -o pid,comm > /ps; sed "s/^/@ps /" /ps' 'poweroff -f' > root/start
 chmod +x root/start; (cat "$0"; cd root; find . | cpio --quiet -o -H newc) > initrd"#;
 const SOURCE: &str = include_str!("program.c");
-const QEMU: &str = "-m 256 -nographic -no-reboot -nic none -initrd initrd";
-const APPEND: &str = "quiet cryptomgr.notests rdinit=/start";
+const QEMU: &str = "-nographic -no-reboot -nic none -initrd initrd";
+const APPEND: &str = "quiet rdinit=/start";
 
 /// The recording `boot`, with the symbols of all programs but `stranger`.
 struct Boot {
@@ -52,13 +52,15 @@ impl Boot {
              --symbols movable --symbols libentry.so --symbols fixed {machine}"
         );
         let mut record = embedded.command();
-        record.current_dir(&dir).args(line.split(' ')).arg(format!("{APPEND} {append}"));
+        record.current_dir(&dir).args(line.split(' ')).arg(format!("{APPEND} {QUICK_BOOT} {append}"));
         let console = run(&mut record, b"").expect(0).out;
         Some(Boot { dir, embedded, console })
     }
 
     fn on_x86_64(options: &str, append: &str) -> Option<Boot> {
-        let machine = format!("qemu -- qemu-system-x86_64 {QEMU} {options} -kernel guest/vmlinuz -append");
+        let machine = format!(
+            "qemu -- qemu-system-x86_64 -m 128 -vga none {QEMU} {options} -kernel guest/vmlinuz -append"
+        );
         Boot::record("x86_64-linux-gnu-", "guests", &machine, &format!("console=ttyS0 {append}"))
     }
 
@@ -67,7 +69,7 @@ impl Boot {
     }
 
     fn query(&self, question: &str) -> Vec<Value> {
-        hits(self.heddle(&format!("query boot {question} --after end-150M")))
+        hits(self.heddle(&format!("query boot {question} --after end-100M")))
     }
 
     /// Returns the words of the console lines that start with `mark`.
@@ -80,7 +82,7 @@ impl Boot {
 
     /// Checks the crashes of the rounds 2 and 6 to 10. Returns the icount of the first.
     fn check_crashes(&self, pids: &[u32]) -> u64 {
-        let output = self.heddle("query boot calls do_coredump --backtrace --after end-150M");
+        let output = self.heddle("query boot calls do_coredump --backtrace --after end-100M");
         assert!(!output.err.contains("no symbol file"), "{}", output.err);
         let crashes = hits(output);
         assert_eq!(Vec::from_iter(crashes.iter().map(|hit| number(&hit["values"]["pid"]) as u32)), pids);
@@ -164,14 +166,6 @@ impl Boot {
     }
 }
 
-fn is_full() -> bool {
-    let is_full = std::env::var_os("HEDDLE_FULL").is_some();
-    if !is_full {
-        leave_out("HEDDLE_FULL is not set");
-    }
-    is_full
-}
-
 #[test]
 fn programs_on_x86_64_with_isolated_page_tables() {
     Boot::on_x86_64("-smp 1", "pti=on").iter().for_each(Boot::check);
@@ -185,19 +179,23 @@ fn programs_on_the_builtin_machine() {
 
 #[test]
 fn programs_on_aarch64() {
-    if is_full() {
-        run(Command::new(root().join("tests/foreign-guests")).arg("arm64"), b"").expect(0);
-        let machine = format!(
-            "qemu -- qemu-system-aarch64 -M virt -cpu cortex-a76 {QEMU} -kernel guest/kernel -append"
-        );
-        Boot::record("aarch64-linux-gnu-", "guests/arm64", &machine, "kpti=1").iter().for_each(Boot::check);
+    if !is_full() {
+        return leave_out("HEDDLE_FULL is not set");
     }
+    run(Command::new(root().join("tests/foreign-guests")).arg("arm64"), b"").expect(0);
+    let machine = format!(
+        "qemu -- qemu-system-aarch64 -M virt -cpu cortex-a76 -m 256 {QEMU} -kernel guest/kernel -append"
+    );
+    Boot::record("aarch64-linux-gnu-", "guests/arm64", &machine, "kpti=1").iter().for_each(Boot::check);
 }
 
 #[test]
 fn tasks_in_a_dump_are_those_that_ps_lists() {
     const LIST: &str = "for task in for_each_task(): print(task.pid.value_(), task.comm.string_().decode())";
-    let Some(boot) = is_full().then(|| Boot::on_x86_64("-smp 2", "")).flatten() else { return };
+    if !is_full() {
+        return leave_out("HEDDLE_FULL is not set");
+    }
+    let Some(boot) = Boot::on_x86_64("-smp 2", "") else { return };
     let at = &boot.query("syscalls exit_group --process ps")[0]["icount"];
     boot.heddle(&format!("dump boot --at {at} --to core")).expect(0);
     let mut drgn = Command::new(root().join("target/venv/bin/drgn"));

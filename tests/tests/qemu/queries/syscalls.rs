@@ -1,8 +1,8 @@
 //! Compares the system calls that a query lists with those that strace prints in the guest. Linux runs with KASLR, and
 //! without a symbol file.
 
-use super::hits;
-use heddle_tests::{Embedded, is_installed, leave_out, root, run, skip};
+use super::{backtrace, hits};
+use heddle_tests::{Embedded, QUICK_BOOT, is_full, is_installed, leave_out, root, run, skip};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use std::process::Command;
 /// Appends strace, its libraries, the C program `$1` and an init program to the initramfs in `$0`.
 const BUILD_INITRD: &str = r#"set -e; mkdir root; cd root
 echo "$1" | cc -xc - -g -static -Wl,-Ttext-segment=0x20000000 -o forks
-cp --parents -L /usr/bin/strace $(ldd /usr/bin/strace | grep -o '/[^ ]*') .
+install -D -t usr/bin "$(command -v strace)"; cp --parents -L $(ldd usr/bin/strace | grep -o '/[^ ]*') .
 printf '%s\n' '#!/bin/busybox sh' '/bin/busybox --install -s /bin' \
     '/usr/bin/strace -f -e raw=all -o /trace /bin/ls -l /modules /missing' 'sed s/^/@/ /trace' /forks 'poweroff -f' > traced
 chmod +x traced; (cat "$0"; find . | cpio --quiet -o -H newc) > ../initrd"#;
@@ -18,7 +18,7 @@ chmod +x traced; (cat "$0"; find . | cpio --quiet -o -H newc) > ../initrd"#;
 const FORKS: &str = "#include <unistd.h>\n#include <sys/wait.h>
     int nap(int ms) { usleep(1000 * ms); return ms + 1; }
     int main(void) { nap(fork() ? 40 : 60); wait(0); }";
-const APPEND: &str = "console=ttyS0 quiet cryptomgr.notests rdinit=/traced";
+const APPEND: &str = "console=ttyS0 quiet rdinit=/traced";
 
 #[test]
 fn system_calls_agree_with_strace() {
@@ -27,7 +27,7 @@ fn system_calls_agree_with_strace() {
 
 #[test]
 fn system_calls_agree_with_strace_on_qemu_10() {
-    if std::env::var_os("HEDDLE_FULL").is_none() {
+    if !is_full() {
         return leave_out("HEDDLE_FULL is not set");
     }
     check(&root().join("target/qemu10/qemu-system-x86_64"));
@@ -53,10 +53,15 @@ fn check(qemu: &Path) {
         command
     };
     let mut record = heddle("record qemu --name boot --snapshot-every 100000000 --");
-    record.arg(qemu).args("-m 256 -nographic -no-reboot -nic none -initrd initrd -kernel".split(' '));
-    let console = run(record.arg(guests.join("vmlinuz")).args(["-append", APPEND]), b"").expect(0).out;
+    record
+        .arg(qemu)
+        .args("-m 128 -vga none -nographic -no-reboot -nic none -initrd initrd -kernel".split(' '));
+    let console =
+        run(record.arg(guests.join("vmlinuz")).args(["-append", &format!("{APPEND} {QUICK_BOOT}")]), b"")
+            .expect(0)
+            .out;
     let query = |question: &str| {
-        hits(run(&mut heddle(&format!("query boot {question} --after end-300M -o json")), b""))
+        hits(run(&mut heddle(&format!("query boot {question} --after end-100M -o json")), b""))
     };
 
     // The first line is the `execve`, which the process makes under its old name.
@@ -80,6 +85,13 @@ fn check(qemu: &Path) {
             _ => assert_eq!(result.trim(), raw(&values["hex(retval)"]).replace("<no return>", "?"), "{hit}"),
         }
     }
+
+    // The kernel's own symbols also name variables, and the frames of its stack.
+    let at = &query("calls free_initmem --last")[0]["icount"];
+    let line = format!("state boot --at {at} --memory linux_banner:14 -o json");
+    let state = run(&mut heddle(&line), b"").expect(0).json();
+    assert_eq!(state["memory"]["bytes"], hex::encode("Linux version "));
+    assert_eq!(backtrace(&state)[..2], ["free_initmem", "kernel_init"]);
 
     // The path is a constant of the program, whose page may be absent when the call starts.
     let pid = &listed[0]["values"]["pid"];

@@ -7,7 +7,7 @@ use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::uploaded::{check_namespaces, ensure_stored, pack};
 use heddle_proto::{Manifest, v1};
-use heddle_tests::{program, run, skip, three_replicas};
+use heddle_tests::{program, qemu_path, qemu_prefix, run, skip, three_replicas};
 use std::path::Path;
 use std::process::Command;
 
@@ -27,13 +27,13 @@ fn install(prefix: &Path, modules: &[&str]) {
     }
     std::fs::create_dir_all(&dir).unwrap();
     for module in modules {
-        std::fs::copy(Path::new("/usr").join(MODULES).join(module), dir.join(module)).unwrap();
+        std::fs::copy(Path::new(&qemu_prefix()).join(MODULES).join(module), dir.join(module)).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_qemu_uses_modules_that_were_stored_later() {
-    let installed = Path::new("/usr").join(MODULES);
+    let installed = Path::new(&qemu_prefix()).join(MODULES);
     if let Some(module) = VIRTIO_GPU.iter().chain(&QXL).find(|module| !installed.join(module).exists()) {
         return skip(format_args!("QEMU's module {module} is not installed"));
     }
@@ -47,7 +47,7 @@ async fn node_without_qemu_uses_modules_that_were_stored_later() {
     let binary = prefix.join("bin").join(X86);
     std::fs::create_dir_all(prefix.join("bin")).unwrap();
     // A child process writes the copy, so that no process forked by another test holds it open for writing.
-    run(Command::new("cp").arg(Path::new("/usr/bin").join(X86)).arg(&binary), b"").expect(0);
+    run(Command::new("cp").arg(qemu_path("x86_64")).arg(&binary), b"").expect(0);
 
     // The node has a different QEMU installed, so it has to fetch the recording's QEMU from the store.
     let config = LocalConfig {
