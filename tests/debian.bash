@@ -1,7 +1,36 @@
 # Functions that download and unpack Debian packages of any architecture without installing them. Source this
-# file. apt keeps its lists and cache in $work, so the system is not changed and root is not needed.
+# file at the top of the source tree. apt keeps its lists and cache in target/apt and $work, so the system is not
+# changed and root is not needed.
+# shellcheck disable=SC2154 # The caller sets $work and $root.
 
-packages_of() { # Downloads the package lists. Arguments: architecture, suites, keyring.
+host_lists=$PWD/target/apt
+
+packages_of_host() { # Downloads the package lists of the host's own sources, unless they are recent.
+    mkdir -p "$host_lists/lists/partial" "$work"/apt/cache/archives/partial "$work/debs"
+    export APT_CONFIG=$work/apt/host.conf
+    cat > "$APT_CONFIG" <<CONF
+APT::Sandbox::User "root";
+Dir::State::lists "$host_lists/lists";
+Dir::Cache "$work/apt/cache";
+CONF
+    (
+        flock 9
+        [ -z "$(find "$host_lists" -name mirror -size +0 -mmin -60)" ] || exit 0
+        # A broken third-party source does not matter here.
+        apt-get update -qq || true
+        # shellcheck disable=SC2016 # apt expands this.
+        apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | sed -n 1p > "$host_lists/mirror"
+    ) 9> "$host_lists/lock"
+}
+
+debian_mirror() ( # Prints the address of the host's Debian mirror.
+    packages_of_host >&2
+    grep . "$host_lists/mirror" || { echo "apt's sources have no reachable Debian mirror" >&2 && exit 1; }
+)
+
+packages_of() { # Downloads Debian's package lists. Arguments: architecture, suites, keyring.
+    local mirror suite
+    mirror=$(debian_mirror 2> "$work/output") || return
     mkdir -p "$work"/apt/{state/lists/partial,cache/archives/partial,empty} "$work/debs"
     touch "$work/apt/status"
     # These settings override the system's apt.conf.
@@ -16,9 +45,8 @@ Dir::State::status "$work/apt/status";
 Dir::Cache "$work/apt/cache";
 CONF
     export APT_CONFIG="$work/apt/apt.conf"
-    local suite
     for suite in $2; do
-        echo "deb [arch=$1 signed-by=$3 target=Packages] http://deb.debian.org/debian $suite main"
+        echo "deb [arch=$1 signed-by=$3 target=Packages] $mirror $suite main"
     done > "$work/apt/sources.list"
     apt-get update -qq --error-on=any > "$work/output" 2>&1
 }
@@ -28,6 +56,16 @@ unpack() { # Arguments: package, destination directory inside $work.
     basename "$work"/debs/*.deb >> "$work/packages"
     mkdir "$work/$2"
     dpkg-deb -x "$work"/debs/*.deb "$work/$2" && rm "$work"/debs/*.deb
+}
+
+qemu_wrapper() { # Writes a script that starts the QEMU in DIRECTORY/root. Arguments: DIRECTORY, target.
+    local usr=$1/root/usr
+    cat > "$work/wrapper" <<WRAPPER
+#!/bin/sh
+export QEMU_MODULE_DIR="$usr/lib/x86_64-linux-gnu/qemu"
+exec "$usr/bin/qemu-system-$2" -L "$usr/share/qemu" -L "$usr/share/seabios" -L "$usr/lib/ipxe/qemu" "\$@"
+WRAPPER
+    install "$work/wrapper" "$1/qemu-system-$2"
 }
 
 # Copies a kernel module and its dependencies into $root/modules, and appends them to the load order. A module
