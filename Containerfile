@@ -6,7 +6,7 @@ COPY . .
 # Remap paths and fix timestamps, so that the build is reproducible.
 ENV RUSTFLAGS="-C target-feature=+crt-static --remap-path-prefix=/heddle=. --remap-path-prefix=/usr/local/cargo=cargo" \
     SOURCE_DATE_EPOCH=0
-RUN cargo build --locked --profile dist --target "$(uname -m)-unknown-linux-gnu" --bin heddle \
+RUN cargo build --locked --profile dist --target "$(uname -m)-unknown-linux-gnu" -p heddle-cli \
     && install -D target/*-unknown-linux-gnu/dist/heddle /out/usr/bin/heddle \
     && install -d -m 1777 /out/tmp \
     && install -d /data \

@@ -1,8 +1,8 @@
 # Turns nextest's JUnit report into one line for each test: "passed SUITE TEST", "failed SUITE TEST: MESSAGE" or
 # "skipped SUITE TEST: REASON". The message has both ends of the panic, so that a shortened log still shows the cause.
 #
-# Rust's test harness cannot skip a test at run time. Such a test prints "skipped: REASON" and returns, which the
-# harness reports as a pass.
+# Rust's test harness cannot skip a test at run time. Such a test prints a reason and returns, which the harness reports
+# as a pass. After "left out: " the result is "skipped", and after "skipped: " it is the variable `unavailable`.
 
 function attribute(key) {
     match($0, " " key "=\"[^\"]*\"")
@@ -40,7 +40,12 @@ result == "failed" && reason == "" && match($0, /(^|<system-err>)\.\/test: /) {
     reason = substr($0, RSTART + RLENGTH)
 }
 
-result == "passed" && match($0, /(^|<system-out>|\.\.\. )skipped: /) {
+result != "failed" && match($0, /(^|<system-out>|\.\.\. )skipped: /) {
+    result = unavailable
+    reason = substr($0, RSTART + RLENGTH)
+}
+
+result == "passed" && match($0, /(^|<system-out>|\.\.\. )left out: /) {
     result = "skipped"
     reason = substr($0, RSTART + RLENGTH)
 }

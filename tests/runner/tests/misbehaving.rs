@@ -30,3 +30,16 @@ fn leaves_a_daemon_and_a_mount() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/litter");
     assert!(Command::new(script).status().unwrap().success());
 }
+
+#[test]
+#[ignore = "run by ./test runner"]
+fn is_left_out() {
+    println!("left out: nobody has asked for it");
+}
+
+#[test]
+#[ignore = "run by ./test runner"]
+fn lacks_a_program() {
+    println!("left out: nobody has asked for one variant");
+    println!("skipped: it is not installed");
+}
