@@ -198,8 +198,10 @@ impl SeriesWriter {
                 if (first..=first + events.len() as u64).contains(&at.event) =>
             {
                 let own = events.into_iter().skip((at.event - first) as usize);
-                let events: Vec<Event> = tail.prologue.iter().cloned().chain(own).collect();
-                let before = tail.prologue.len() as u64;
+                // A guest with few events can reach the snapshot before the end of the prologue.
+                let before = at.event.min(tail.prologue.len() as u64);
+                let events: Vec<Event> =
+                    tail.prologue[..before as usize].iter().cloned().chain(own).collect();
                 let is_start_stored: Arc<AtomicBool> = Arc::default();
                 let beginning =
                     TailOrigin { previous: main.writer.manifest.clone(), is_stored: is_start_stored.clone() };

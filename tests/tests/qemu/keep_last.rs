@@ -60,6 +60,24 @@ async fn only_the_tail_is_kept_and_replays() {
     assert_eq!(output["begins_at"], 0);
 }
 
+#[test]
+fn qemu_guest_with_few_events_keeps_its_tail() {
+    let Some(assembler) = heddle_tests::assembler::Assembler::new() else { return };
+    // The guest prints 150 dots, and so is still within the events that every tail repeats when the first tail starts.
+    let code = "li s0, 150; li s1, 0x10000000; li s2, 46; 1: li t0, 2000000; 2: addi t0, t0, -1; bnez t0, 2b; sb s2, (s1)
+                addi s0, s0, -1; bnez s0, 1b; li t0, 0x100000; li t1, 0x5555; sw t1, (t0)";
+    let elf = assembler.elf("dots", 0x8000_0000, code);
+    let line = format!(
+        "record qemu --name dots --keep-last 10M -o json -- qemu-system-riscv64 -M virt -bios none -nographic -nic none \
+         -icount shift=7 -kernel {}",
+        elf.display()
+    );
+    let heddle = Embedded::default();
+    let recorded = heddle.heddle(&Vec::from_iter(line.split(' '))).expect(0).json();
+    assert_eq!(count(&heddle), 1, "{recorded}");
+    heddle.heddle(&["replay", "dots"]).expect(0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn limit_can_be_given_in_bytes() {
     let Some(guest) = GatedGuest::new() else { return };
