@@ -5,6 +5,7 @@
 
 mod builtin;
 mod context;
+mod own_output;
 mod qemu;
 mod rerun;
 mod substitute;

@@ -35,6 +35,11 @@ pub struct Control {
 }
 
 impl Control {
+    /// Returns the control for a further replay that this task needs, whose progress is not the task's.
+    pub(crate) fn for_side_replay(&self) -> Control {
+        Control { cancel: self.cancel.clone(), stall_timeout: self.stall_timeout, ..Control::default() }
+    }
+
     /// Waits until the task may run an emulator. Dropping the returned permit frees the slot.
     pub(crate) async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
         self.slot.as_ref()?.acquire().await

@@ -5,8 +5,8 @@
 //! instead.
 
 use super::internals::IoVec;
-use super::runtime::errno;
-use super::{VCPU, is_recording, thread, usleep};
+use super::runtime::{errno, set_errno};
+use super::{VCPU, is_recording, output, thread, usleep};
 use core::ffi::{c_int, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
@@ -34,8 +34,16 @@ pub struct Message {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sendmsg(fd: c_int, message: *const Message, flags: c_int) -> isize {
     let send = || next!(c"sendmsg", fn(c_int, *const Message, c_int) -> isize, fd, message, flags);
-    // SAFETY: the message and its buffers are valid, because the kernel has just read them.
-    write_blocking(fd, send).unwrap_or_else(|| unsafe { length((*message).buffers, (*message).count) })
+    // SAFETY: the message and its buffers are valid, because the kernel has read them by then.
+    unsafe {
+        let written =
+            write_blocking(fd, send).unwrap_or_else(|| length((*message).buffers, (*message).count));
+        // In a replay, only monitors and debuggers have sockets.
+        if is_recording() {
+            report(fd, (*message).buffers, (*message).count, written);
+        }
+        written
+    }
 }
 
 /// Replaces `writev`, which QEMU uses for pipes and terminals.
@@ -43,7 +51,20 @@ pub unsafe extern "C" fn sendmsg(fd: c_int, message: *const Message, flags: c_in
 pub unsafe extern "C" fn writev(fd: c_int, buffers: *const IoVec, count: c_int) -> isize {
     let write = || next!(c"writev", fn(c_int, *const IoVec, c_int) -> isize, fd, buffers, count);
     // SAFETY: the buffers are valid, because the kernel has just read them.
-    write_blocking(fd, write).unwrap_or_else(|| unsafe { length(buffers, count as usize) })
+    let written = write_blocking(fd, write).unwrap_or_else(|| unsafe { length(buffers, count as usize) });
+    // SAFETY: as above.
+    unsafe { report(fd, buffers, count as usize, written) };
+    written
+}
+
+/// Passes a write on to [`output`] if it may come from a character device, which uses a single buffer.
+unsafe fn report(fd: c_int, buffers: *const IoVec, count: usize, written: isize) {
+    if count == 1 {
+        let error = errno();
+        // SAFETY: the caller passes `count` buffers.
+        unsafe { output::port_written(fd, &*buffers, written) };
+        set_errno(error);
+    }
 }
 
 /// Retries `write` while it fails with `EAGAIN`, and returns its result. Returns `None` after

@@ -79,6 +79,12 @@ pub fn function_bytes(name: &CStr) -> Option<Range<usize>> {
     }
 }
 
+/// Returns whether `address` lies in the executable or in a library, as a constant does.
+pub fn is_static(address: *const c_void) -> bool {
+    // SAFETY: without flags, `dladdr1` writes only a `Dl_info`.
+    unsafe { dladdr1(address, &mut [0; 4], null_mut(), 0) != 0 }
+}
+
 /// Returns the address of the first pointer that equals `wanted`, among the `words` readable ones from `start` on.
 pub unsafe fn find_word(
     start: *mut *mut c_void,

@@ -188,6 +188,11 @@ pub const EXIT_DEBUG: c_int = 0x10002;
 pub const EXIT_HALTED: c_int = 0x10003;
 pub const EXIT_YIELD: c_int = 0x10004;
 
+/// `CPU_DUMP_FPU | CPU_DUMP_VPU`.
+pub const DUMP_ALL_REGISTERS: c_int = 0xa_0000;
+/// The number of words of a `CPUState` among which `env_ptr` lies, if this QEMU has that field.
+pub const CPU_STATE_WORDS: usize = 128;
+
 /// `Notifier`.
 #[repr(C)]
 pub struct Notifier {

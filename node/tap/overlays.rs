@@ -1,20 +1,61 @@
-//! Flushes the disk overlays when a guest ends QEMU through `exit`.
+//! Completes the work on the disk overlays when a guest ends QEMU through `exit`.
 //!
 //! `isa-debug-exit`, semihosting and RISC-V's test finisher call `exit` on the vCPU thread, which skips QEMU's
 //! shutdown. The guest's data is then in the overlay's file, but the qcow2 tables that say where it belongs are
 //! only in QEMU's memory.
+//!
+//! Call these functions after the log has been closed. They return `None` if this QEMU has no symbols for the functions
+//! needed.
 
 use super::exported::any_symbol;
-use super::strcmp;
-use core::ffi::{c_char, c_int, c_void};
+use super::internals::Opaque;
+use super::usleep;
+use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
 
 /// QEMU's `BlockDriverState`.
 type Node = *mut c_void;
 
-/// Flushes every qcow2 image. Call this on the vCPU thread, after the log has been closed. Returns `None` if this
-/// QEMU has no symbols for the functions needed.
+/// The longest wait for the requests in flight, in milliseconds.
+const WAIT_MAX_MS: u32 = 5000;
+
+/// Flushes every qcow2 image.
 pub fn flush() -> Option<()> {
+    // SAFETY: this is the type that QEMU declares.
+    let flush: extern "C" fn(Node) -> c_int = unsafe { any_symbol(c"bdrv_flush")? };
+    for image in lock_images(&[c"qcow2"])? {
+        flush(image);
+    }
+    Some(())
+}
+
+/// Waits for the requests in flight, because a read changes the guest's RAM at a moment that the log omits. Also returns
+/// `None` if that takes too long.
+pub fn finish_requests() -> Option<()> {
+    // SAFETY: these are the types that QEMU declares, except as noted below.
+    unsafe {
+        let is_busy: extern "C" fn(Node, usize, usize, usize) -> bool = any_symbol(c"bdrv_drain_poll")?;
+        let context: extern "C" fn() -> Opaque = any_symbol(c"qemu_get_aio_context")?;
+        let poll: extern "C" fn(Opaque, bool) -> bool = any_symbol(c"aio_poll")?;
+        let has_drive: extern "C" fn(Node) -> bool = any_symbol(c"bdrv_has_blk")?;
+        // QEMU aborts if it is asked about the top node of a drive, but a request also keeps a node below that one busy.
+        let images = lock_images(&[c"qcow2", c"file"])?.filter(|image| !has_drive(*image));
+        let mut waits = 0..WAIT_MAX_MS;
+        // The last argument excludes the nodes above the image. It is the third since QEMU 8.0. Before that, the third is a
+        // pointer that is only compared.
+        while images.clone().any(|image| is_busy(image, 0, 1, 1)) {
+            if !poll(context(), false) {
+                waits.next()?;
+                usleep(1000);
+            }
+        }
+    }
+    Some(())
+}
+
+/// Takes QEMU's global lock for good, and returns the nodes of these formats. A request to a `blkreplay` node above them would wait
+/// for a checkpoint, which never comes.
+fn lock_images(formats: &[&CStr]) -> Option<impl Iterator<Item = Node> + Clone> {
     // SAFETY: these are the types that QEMU declares. QEMU 9 renamed the functions for its global lock. A format's
     // name is a NUL-terminated string or null.
     unsafe {
@@ -24,19 +65,12 @@ pub fn flush() -> Option<()> {
             any_symbol(c"bql_lock_impl").or_else(|| any_symbol(c"qemu_mutex_lock_iothread_impl"))?;
         let next: extern "C" fn(Node) -> Node = any_symbol(c"bdrv_next_all_states")?;
         let format: extern "C" fn(Node) -> *const c_char = any_symbol(c"bdrv_get_format_name")?;
-        let flush: extern "C" fn(Node) -> c_int = any_symbol(c"bdrv_flush")?;
         if !is_locked() {
             lock(c"overlays.rs".as_ptr(), 0);
         }
-        let mut node = next(null_mut());
-        while !node.is_null() {
-            // A request to a `blkreplay` node would wait for a checkpoint, which never comes.
-            let name = format(node);
-            if !name.is_null() && strcmp(name, c"qcow2".as_ptr()) == 0 {
-                flush(node);
-            }
-            node = next(node);
-        }
+        let after = move |node: &Node| Some(next(*node)).filter(|node| !node.is_null());
+        let is_wanted =
+            move |node: &Node| !format(*node).is_null() && formats.contains(&CStr::from_ptr(format(*node)));
+        Some(core::iter::successors(after(&null_mut()), after).filter(is_wanted))
     }
-    Some(())
 }

@@ -9,11 +9,12 @@ mod handles;
 pub mod records;
 mod stdin;
 
-use super::exported::{function_bytes, symbol};
+use super::exported::{function_bytes, is_static, symbol};
 use super::layout::Semihosting;
+use super::output::{self, Kind};
 use super::runtime::{SetOnce, errno, set_errno, thread_state};
 use super::{File, Timespec, VCPU, budget, directory, header, is_recording, libc, usleep};
-use core::ffi::{c_char, c_int, c_long, c_void};
+use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ops::Range;
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
@@ -21,6 +22,8 @@ use records::Call;
 
 unsafe extern "C" {
     fn fileno(file: *mut File) -> c_int;
+    fn asprintf(text: *mut *mut c_void, format: *const c_char, ...) -> c_int;
+    fn free(text: *mut c_void);
 }
 
 /// The value of the header's semihosting field if the guest may use the host's files and commands.
@@ -160,12 +163,47 @@ fn print(fd: c_int, from: *const c_void, bytes: usize) -> i64 {
     result
 }
 
+/// Calls `write`. If that records or replays a request, also reports the `bytes` bytes at `from` as the guest's output.
+fn reported(kind: Kind, fd: c_int, from: *const c_void, bytes: usize, write: impl FnOnce() -> i64) -> i64 {
+    let was_open = records::is_unanswered();
+    let result = write();
+    let error = errno();
+    // QEMU's own messages, such as those of `-d in_asm`, reach these functions only if they are constants.
+    if was_open && !records::is_unanswered() && !is_static(from) {
+        // SAFETY: the caller passes a buffer of `bytes` bytes.
+        let data = if bytes == 0 { &[] } else { unsafe { core::slice::from_raw_parts(from.cast(), bytes) } };
+        output::report_write(kind, fd, data);
+    }
+    set_errno(error);
+    result
+}
+
+/// Calls `perform`. If that is for the guest, also reports the request, whose two `arguments` must fit `format`.
+unsafe fn requested(format: &CStr, arguments: [usize; 2], perform: impl FnOnce() -> i64) -> i64 {
+    if !is_guest() {
+        return perform();
+    }
+    let mut line = null_mut();
+    // SAFETY: the caller guarantees the types, and the line is freed after its last use.
+    unsafe {
+        let bytes = asprintf(&raw mut line, format.as_ptr(), arguments[0], arguments[1]);
+        assert!(bytes >= 0);
+        let result = reported(Kind::Request, 0, line, bytes as usize, perform);
+        let error = errno();
+        free(line);
+        set_errno(error);
+        result
+    }
+}
+
 /// Handles a `write` if it is the guest's.
 pub fn write(fd: c_int, from: *const c_void, bytes: usize) -> Option<isize> {
     let written = match fd {
         _ if !is_guest_fd(fd) => return None,
-        STDOUT | STDERR => print(fd, from, bytes),
-        _ => on_fd(Call::Write, fd, |fd| write_all(fd, from, bytes)),
+        STDOUT | STDERR => reported(Kind::HostStream, fd, from, bytes, || print(fd, from, bytes)),
+        _ => reported(Kind::HostFile, handles::of(fd), from, bytes, || {
+            on_fd(Call::Write, fd, |fd| write_all(fd, from, bytes))
+        }),
     };
     Some(written as isize)
 }
@@ -173,7 +211,8 @@ pub fn write(fd: c_int, from: *const c_void, bytes: usize) -> Option<isize> {
 /// Handles an `fwrite` of single bytes if it is the guest's. QEMU prints `SYS_WRITEC` and `SYS_WRITE0` this way.
 pub unsafe fn fwrite(from: *const c_void, bytes: usize, file: *mut File) -> Option<usize> {
     // SAFETY: the caller passes an open stream.
-    (is_guest() && unsafe { fileno(file) } == STDERR).then(|| print(STDERR, from, bytes).max(0) as usize)
+    (is_guest() && unsafe { fileno(file) } == STDERR)
+        .then(|| write(STDERR, from, bytes).unwrap_or(0).max(0) as usize)
 }
 
 /// Records or replaces `time`, which the code at address `caller` has read, if it is the answer to `SYS_ELAPSED`.
@@ -194,8 +233,11 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: u32) ->
         // SAFETY: as above.
         return unsafe { directory::reopen(path, flags) }.unwrap_or_else(open);
     }
+    let perform = || privileged(Call::Open, || open().into());
+    // SAFETY: as above.
+    let result = unsafe { requested(c"open %s with flags %#lo\n", [path as usize, flags as usize], perform) };
     // The mark is added after a replay has read the result, so that a crafted log cannot name one of QEMU's descriptors.
-    match privileged(Call::Open, || open().into()) as c_int {
+    match result as c_int {
         ..0 => -1,
         fd => fd | GUEST_FILE,
     }
@@ -235,7 +277,9 @@ pub unsafe extern "C" fn close(fd: c_int) -> c_int {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn lseek64(fd: c_int, offset: i64, whence: c_int) -> i64 {
-    on_fd(Call::Seek, fd, |fd| libc::lseek64(fd, offset, whence))
+    let perform = || on_fd(Call::Seek, fd, |fd| libc::lseek64(fd, offset, whence));
+    // SAFETY: the argument is a number.
+    unsafe { requested(c"seek to %ld\n", [offset as usize, 0], perform) }
 }
 
 #[unsafe(no_mangle)]
@@ -273,18 +317,25 @@ pub unsafe extern "C" fn __fxstat64(version: c_int, fd: c_int, out: *mut i64) ->
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn remove(path: *const c_char) -> c_int {
-    privileged(Call::Remove, || next!(c"remove", fn(*const c_char) -> c_int, path).into()) as c_int
+    let perform = || privileged(Call::Remove, || next!(c"remove", fn(*const c_char) -> c_int, path).into());
+    // SAFETY: the caller passes a NUL-terminated path.
+    unsafe { requested(c"remove %s\n", [path as usize, 0], perform) as c_int }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let rename = || next!(c"rename", fn(*const c_char, *const c_char) -> c_int, from, to).into();
-    privileged(Call::Rename, rename) as c_int
+    let perform = || privileged(Call::Rename, rename);
+    // SAFETY: the caller passes NUL-terminated paths.
+    unsafe { requested(c"rename %s to %s\n", [from as usize, to as usize], perform) as c_int }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn system(command: *const c_char) -> c_int {
-    privileged(Call::System, || next!(c"system", fn(*const c_char) -> c_int, command).into()) as c_int
+    let perform =
+        || privileged(Call::System, || next!(c"system", fn(*const c_char) -> c_int, command).into());
+    // SAFETY: the caller passes a NUL-terminated command.
+    unsafe { requested(c"run %s\n", [command as usize, 0], perform) as c_int }
 }
 
 #[unsafe(no_mangle)]

@@ -3,8 +3,8 @@
 use super::layout::Stage;
 use super::semihosting::{self, records};
 use super::{
-    AT, END, EOF, File, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus, header, is_log,
-    is_recording, overlays, read_byte, sleep, thread, write,
+    AT, END, EOF, File, HAS_RUN, IOTHREAD, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus,
+    final_state, header, is_log, is_recording, overlays, read_byte, sleep, thread, write,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -164,6 +164,11 @@ pub unsafe extern "C" fn fclose(file: *mut File) -> c_int {
         }
         if is_recording() && thread() == VCPU {
             overlays::flush();
+        }
+        if HAS_RUN.load(Ordering::Relaxed) && [VCPU, IOTHREAD].contains(&thread()) {
+            // A recording has gone back to write the header.
+            AT.fetch_max(END.load(Ordering::Relaxed), Ordering::Relaxed);
+            final_state::report();
         }
     }
     next!(c"fclose", fn(*mut File) -> c_int, file)

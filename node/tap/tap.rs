@@ -16,7 +16,7 @@
 
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64, Ordering};
 use layout::{Freeze, Header, MAGIC, PAGE, PROGRAM_BYTES, Stage, TapMode, VERSION};
 use libc::{close, lseek64, open64};
 use semihosting::{getpid, records};
@@ -90,6 +90,8 @@ static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
 /// The log offset just past the latest access. If the same thread continues at this offset, no new mark is
 /// written.
 static MARKED_NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
+/// Whether the vCPU thread has accessed the log, which shows that QEMU has created the whole machine.
+static HAS_RUN: AtomicBool = AtomicBool::new(false);
 
 /// Returns the header of the ring file, or `None` if the file is not mapped.
 fn header() -> Option<&'static Header> {
@@ -142,6 +144,14 @@ fn mark(offset: u64, thread: u8) {
         return;
     }
     MARKED.store(thread, Ordering::Relaxed);
+    if thread == u64::from(VCPU) {
+        HAS_RUN.store(true, Ordering::Relaxed);
+    }
+    push_mark(offset << 8 | thread);
+}
+
+/// Appends an entry to the mark ring. The caller holds the replay lock.
+fn push_mark(entry: u64) {
     let Some(Header { byte_capacity, mark_capacity, marks_written, marks_consumed, .. }) = header() else {
         return;
     };
@@ -154,7 +164,7 @@ fn mark(offset: u64, thread: u8) {
     let at = PAGE + byte_capacity.load(Ordering::Relaxed) as usize + slot * 8;
     // SAFETY: the offset is aligned and inside the mark ring, which stays mapped until the process exits.
     let mark = unsafe { &*RING.load(Ordering::Relaxed).add(at).cast::<AtomicU64>() };
-    mark.store(offset << 8 | thread, Ordering::Relaxed);
+    mark.store(entry, Ordering::Relaxed);
     marks_written.store(count + 1, Ordering::Release);
 }
 
@@ -193,6 +203,7 @@ mod debugger;
 mod devices;
 mod directory;
 mod exported;
+mod final_state;
 mod heap;
 mod idle;
 mod input;
@@ -205,6 +216,7 @@ mod libc;
 mod loaded_timers;
 mod logged_commands;
 mod monitor;
+mod output;
 mod overlays;
 mod own_records;
 mod paused;
@@ -420,6 +432,7 @@ fn write(byte: u8) {
     records::end_request();
     append(byte, thread());
     records::log_written(byte, thread());
+    output::log_written(byte);
 }
 
 /// Writes one byte of the log at the current offset, on behalf of `thread`.

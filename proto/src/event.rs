@@ -1,5 +1,7 @@
 //! Events, which are the non-deterministic inputs of an execution, and their positions in the log.
 
+pub mod output;
+
 use crate::{Hash, QemuEvent};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -275,7 +277,10 @@ impl fmt::Display for Body {
                 write!(f, "digest {} history {}", root.short(), history.short())
             }
             Body::End => f.write_str("end"),
-            Body::Qemu(event) => write!(f, "{event}"),
+            Body::Qemu(event) => match output::Output::from_event(self) {
+                Some(output) => write!(f, "{output}"),
+                None => write!(f, "{event}"),
+            },
         }
     }
 }

@@ -80,7 +80,7 @@ pub enum QemuEvent {
         /// The random bytes.
         data: Vec<u8>,
     },
-    /// A part of the log that this release cannot decode, preserved unchanged.
+    /// A part of the log that this release cannot decode, preserved unchanged, or an [`Output`](crate::event::output::Output).
     Raw {
         /// The undecoded bytes.
         data: Vec<u8>,

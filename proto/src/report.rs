@@ -299,7 +299,10 @@ impl ReplayReport {
             role_mismatches: sum(|v| v.role_mismatches),
             checkpoints,
             digest: verdicts.last().and_then(|verdict| verdict.digest),
-            coverage: verdicts.first().map(|verdict| verdict.coverage.clone()),
+            coverage: verdicts.first().cloned().map(|mut first| {
+                verdicts.iter().flat_map(Verdict::not_compared).for_each(|what| first.add_not_compared(what));
+                first.coverage
+            }),
             proof: match verdicts {
                 [one] => one.proof,
                 _ => Proof::Spans,

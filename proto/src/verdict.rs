@@ -9,6 +9,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 const SUBSTITUTE_MARK: &str = "; replayed on the substitute ";
+/// The start of the list of what a replay did not compare. Commas separate its items, and a semicolon ends it.
+pub(crate) const NOT_COMPARED: &str = "not compared: ";
+
+/// Returns the items of the lists in `text` that start with [`NOT_COMPARED`].
+pub(crate) fn not_compared_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split("; ").filter_map(|part| part.strip_prefix(NOT_COMPARED)).flat_map(|list| list.split(", "))
+}
 
 /// Returns the remark on a result that the QEMU build `substitute` has produced in place of `recorded`.
 pub fn substitute_remark(recorded: &str, substitute: &str) -> String {
@@ -57,7 +64,8 @@ pub enum Proof {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// All events, thread roles and state digests agreed with the recording, up to the end of the replay.
+    /// All events, thread roles, output and state digests agreed with the recording, up to the end of the replay, except
+    /// for what [`Verdict::not_compared`] lists.
     Match,
     /// The replay differed from the recording.
     Diverged(Box<Divergence>),
@@ -77,7 +85,7 @@ pub enum DivergenceKind {
     WrongPayload,
     /// A checksum or digest of the machine state differs.
     State,
-    /// The console output differs.
+    /// The guest's output or exit code differs.
     Output,
     /// The log ended while the guest was still running.
     LogEndedEarly,
@@ -181,6 +189,24 @@ impl Verdict {
         self.coverage.split_once(SUBSTITUTE_MARK).map(|(_, name)| name)
     }
 
+    /// Notes in [`Verdict::coverage`] that the replay did not compare `what`, which must have no comma or semicolon.
+    pub fn add_not_compared(&mut self, what: &str) {
+        if self.not_compared().all(|known| known != what) {
+            let item = match self.not_compared().next() {
+                Some(_) => format!(", {what}"),
+                None => format!("; {NOT_COMPARED}{what}"),
+            };
+            // Earlier releases take everything after the mark for the substitute's name.
+            let end = self.coverage.find(SUBSTITUTE_MARK).unwrap_or(self.coverage.len());
+            self.coverage.insert_str(end, &item);
+        }
+    }
+
+    /// Returns what the replay did not compare.
+    pub fn not_compared(&self) -> impl Iterator<Item = &str> {
+        not_compared_in(&self.coverage)
+    }
+
     /// Merges this verdict with `before`, the verdict of the directly preceding part of the recording.
     pub fn behind(mut self, before: &Verdict) -> Verdict {
         self.from = before.from;
@@ -192,6 +218,7 @@ impl Verdict {
             let counted = self.checkpoints.entry(kind.clone()).or_default();
             roles.iter().for_each(|(role, count)| *counted.entry(role.clone()).or_default() += count);
         }
+        before.not_compared().for_each(|what| self.add_not_compared(what));
         self.proof = Proof::Spans;
         self
     }

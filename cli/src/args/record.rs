@@ -173,7 +173,7 @@ pub struct RecordQemu {
     /// keeps its sockets, cores and threads, and any other is replaced.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=HARTS_MAX))]
     pub smp: Option<u32>,
-    /// Skip the final snapshot. Replays then check the events at the end of the recording, but not the final state.
+    /// Skip the final snapshot. Replays then compare the final RAM and registers, but not the devices.
     #[arg(long)]
     pub no_last_snapshot: bool,
     /// How to determine which QEMU thread (CPU or devices) produced each event.

@@ -26,7 +26,7 @@ use crate::work::locate::{self, Point};
 use anyhow::{Context, Result};
 use heddle_coordinator_client::JobSpec;
 use heddle_proto::report::{Conclusion, Judgement, ReplayReport, WithJudgement};
-use heddle_proto::verdict::on_hart;
+use heddle_proto::verdict::{DivergenceKind, on_hart};
 use heddle_proto::wire::{JobOutcome, RecordingState};
 use std::time::Instant;
 
@@ -43,6 +43,8 @@ struct ReportView<'a> {
     report: &'a ReplayReport,
     #[serde(flatten)]
     source: &'a Source,
+    /// What a match did not compare.
+    not_compared: Vec<&'a str>,
     /// The page in the web UI, if the cluster has a public URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<&'a str>,
@@ -166,14 +168,18 @@ fn print(
     format: Format,
 ) -> Result<()> {
     let name = &command.recording;
-    let remark = match judgement.reason {
+    let remark = match &judgement.reason {
+        Some(reason) if !judgement.is_unusual() => format!("\n {}", plain(reason)),
         Some(_) => format!("\n {}", plain(&judgement.to_string())),
         None => String::new(),
     };
     match format {
         Format::Json | Format::Yaml => output::value(
             format,
-            &WithJudgement { report: &ReportView { report, source, url }, judgement: Some(judgement) },
+            &WithJudgement {
+                report: &ReportView { report, source, not_compared: judgement.not_compared(), url },
+                judgement: Some(judgement),
+            },
         ),
         // The verdict goes to standard error so that it does not mix with the guest's console output.
         _ if command.console => {
@@ -202,19 +208,15 @@ fn text(name: &str, report: &ReplayReport, conclusion: Conclusion) -> String {
         grouped(report.role_mismatches),
         report.seconds,
     );
-    if report.divergence.is_none() && report.spans.last().is_some_and(|span| span.digest.is_none()) {
-        text.push_str("\n only events were compared at the end: the recording has no final digest");
-    }
     if let Some(divergence) = &report.divergence {
+        let pc = match divergence.pc {
+            // QEMU has moved on by the time that Heddle compares its output.
+            0 if divergence.kind == DivergenceKind::Output => String::new(),
+            pc => format!("\n   pc        {pc:#x}{}", on_hart(divergence.hart)),
+        };
         text.push_str(&format!(
-            "\n DIVERGED, {}, at {}\n   expected  {}\n   found     {}\n   pc        {:#x}{}\n   last good {}",
-            divergence.kind,
-            divergence.position,
-            divergence.expected,
-            divergence.found,
-            divergence.pc,
-            on_hart(divergence.hart),
-            divergence.last_good
+            "\n DIVERGED, {}, at {}\n   expected  {}\n   found     {}{pc}\n   last good {}",
+            divergence.kind, divergence.position, divergence.expected, divergence.found, divergence.last_good
         ));
     }
     text

@@ -162,8 +162,9 @@ fn narrow(job: &mut Job, bad: usize) {
 /// Returns whether a hunt without a candidate should find the instruction at which QEMU stops following the
 /// log. That takes another replay, and only the report of a single hunt shows the result.
 fn should_locate_stop(job: &Job, bad: usize) -> bool {
-    let has_stopped =
-        |found: &Divergence| !matches!(found.kind, DivergenceKind::State | DivergenceKind::WrongRole);
+    let has_stopped = |found: &Divergence| {
+        !matches!(found.kind, DivergenceKind::State | DivergenceKind::WrongRole | DivergenceKind::Output)
+    };
     job.build.starts_with(BUILD_PREFIX)
         && job.batch.is_empty()
         && divergence(&job.tasks[bad]).is_some_and(has_stopped)
@@ -193,8 +194,12 @@ fn confirm(job: &mut Job) {
 /// Ends the hunt. `judgement` is the judgement on the diverging span, if there is one.
 fn finish(job: &mut Job, judgement: Option<Judgement>) {
     // If the two runs differ only in the input files that the user replaced, the replacement had no effect on
-    // the guest. Do not report that as a divergence.
-    let inputs = findings(job).find(|finding| finding.kind == INPUTS).map(|found| found.inputs.clone());
+    // the guest. Do not report that as a divergence, unless semihosting has passed the replaced bytes on as output.
+    let first = first_diverged(job).and_then(|bad| divergence(&job.tasks[bad]));
+    let has_other_output = first.is_some_and(|found| found.kind == DivergenceKind::Output);
+    let inputs = findings(job)
+        .find(|finding| finding.kind == INPUTS && !has_other_output)
+        .map(|found| found.inputs.clone());
     let finding = findings(job).filter(|f| f.kind != INPUTS).min_by_key(|f| f.icount).cloned();
     let bad = first_diverged(job).filter(|_| inputs.is_none() || finding.is_some());
     // The counts come from nodes, so their sum could overflow.

@@ -10,6 +10,9 @@ use heddle_proto::report::{Conclusion, JobResult, Judgement};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::wire::{JobOutcome, Phase};
 
+/// The first words of the coverage of a replay on QEMU by a node before release 0.8.0, which compares no output.
+const EARLIER_COVERAGE: [&str; 2] = ["ram by page", "icount"];
+
 /// Adds the tasks that confirm the job's divergences, or ends the job if it needs no more replays.
 pub fn advance(job: &mut Job) {
     job.merge_waiting_spans();
@@ -57,6 +60,14 @@ pub fn conclude(job: &mut Job, mut judgement: Judgement) {
     if let Some(substitute) = job.substitute() {
         judgement = confirm::with_substitute(judgement, &job.build, substitute);
     }
+    let mut verdicts =
+        Vec::from_iter(job.tasks[..job.span_count()].iter().filter_map(Task::verdict).cloned());
+    for verdict in &mut verdicts {
+        if EARLIER_COVERAGE.iter().any(|start| verdict.coverage.starts_with(start)) {
+            ["output", "exit code"].into_iter().for_each(|what| verdict.add_not_compared(what));
+        }
+    }
+    let judgement = judgement.with_not_compared(&verdicts);
     let outcome = match judgement.conclusion {
         Conclusion::Match => JobOutcome::Match,
         Conclusion::Diverged => JobOutcome::Diverged,

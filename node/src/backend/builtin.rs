@@ -6,6 +6,7 @@
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::bounds::bounds_before;
 use crate::builtin::debug::RecordingOrigin;
+use crate::builtin::range::note_unchecked_end;
 use crate::builtin::replay::Span;
 use crate::builtin::{compare, debug, index, observe, paused, record, replay};
 use crate::console::{Console, Watermarks};
@@ -18,6 +19,8 @@ use crate::probe::Probe;
 use anyhow::Result;
 use heddle_link::telemetry::part_of_trace;
 use heddle_proto::v1::SpanBounds;
+use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::RecordingState;
 use heddle_replay_engine::Build;
 use heddle_symbols::{Backtrace, Kallsyms};
 use std::sync::Arc;
@@ -57,7 +60,15 @@ impl Backend for BuiltinBackend {
         // Restore the snapshot before waiting for a slot, because restoring it downloads its blocks.
         let ready = replay::prepare(span, build).await?;
         let _slot = control.acquire_slot().await;
-        ready.replay(control).instrument(run_span()).await
+        let mut replayed = ready.replay(control).instrument(run_span()).await?;
+        if let (TaskResult::Replay(verdict), Some((_, positions))) =
+            (&mut replayed.result, recording.manifest.builtin())
+            && recording.row.state == RecordingState::Cut
+            && verdict.to.event == recording.row.committed_events
+        {
+            note_unchecked_end(verdict, positions);
+        }
+        Ok(replayed)
     }
 
     async fn index(

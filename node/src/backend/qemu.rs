@@ -91,7 +91,13 @@ impl Backend for QemuBackend {
             };
             let substitute =
                 (is_own && !build.has_name(&recording.manifest.build)).then(|| build.name.clone());
-            let span = fetch_restorable(recording, &build, bounds).await?;
+            let mut span = fetch_restorable(recording, &build, bounds).await?;
+            if build.is_tapped {
+                if !is_own && let Some(own) = recording.own_output(&span, &build, control).await? {
+                    span.expect(own);
+                }
+                span.include_ending();
+            }
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
             // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
             if is_own && span.spec()?.omits_riscv_timer() {

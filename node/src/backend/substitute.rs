@@ -96,19 +96,15 @@ impl Recording {
     /// Replays the whole recording on `build`. Returns an error only if another attempt may give another result.
     async fn run_trial(&self, build: &QemuBuild, control: &Control) -> Result<Option<Failure>> {
         let context = &self.context;
-        let span =
+        let mut span =
             QemuSpan::fetch(&context.store, &context.blocks, self.manifest.id, SpanBounds::default()).await?;
+        if build.is_tapped {
+            span.include_ending();
+        }
         let build = build.clone();
-        let own_control = Control {
-            cancel: control.cancel.clone(),
-            stall_timeout: control.stall_timeout,
-            ..Control::default()
-        };
+        let own_control = control.for_side_replay();
         let replayed =
             tokio::task::spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
-        let is_transient = |cause: &(dyn std::error::Error + 'static)| {
-            cause.is::<Inconclusive>() || cause.is::<StoreError>() || cause.is::<std::io::Error>()
-        };
         let failure = |reason: String| Failure { reason, at: Instant::now() };
         match replayed.map(|replayed| replayed.result) {
             _ if control.cancel.load(Ordering::Relaxed) => bail!("the task was cancelled"),
@@ -116,7 +112,7 @@ impl Recording {
                 Ok(verdict.divergence().map(|found| failure(found.to_string())))
             }
             Ok(_) => bail!("the replay gave no verdict"),
-            Err(error) if error.chain().any(is_transient) => Err(error),
+            Err(error) if is_transient(&error) => Err(error),
             Err(error) => Ok(Some(failure(format!("{error:#}")))),
         }
     }
@@ -132,7 +128,8 @@ impl Recording {
         self.manifest.qemu()?;
         let build = self.own_or_closest_qemu().await.ok()?;
         let has_final_digest =
-            self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount);
+            self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount)
+                || self.final_state().await.is_ok_and(|state| state.is_some_and(|text| !text.is_empty()));
         let caveat = if has_final_digest {
             ""
         } else {
@@ -141,4 +138,11 @@ impl Recording {
         (!build.has_name(&self.manifest.build))
             .then(|| substitute_remark(&self.manifest.build, &build.name) + caveat)
     }
+}
+
+/// Returns whether another attempt at a replay may not fail with `error`.
+pub(super) fn is_transient(error: &anyhow::Error) -> bool {
+    error
+        .chain()
+        .any(|cause| cause.is::<Inconclusive>() || cause.is::<StoreError>() || cause.is::<std::io::Error>())
 }

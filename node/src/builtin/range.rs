@@ -5,6 +5,7 @@ use crate::builtin::replay::Span;
 use crate::control::Control;
 use anyhow::{Result, anyhow, ensure};
 use heddle_link::boxed;
+use heddle_proto::manifest::Positions;
 use heddle_proto::verdict::Proof;
 use heddle_proto::{Position, Verdict};
 use heddle_replay_engine::{Build, Emulator, schedule};
@@ -94,6 +95,14 @@ pub(super) fn run_to(emulator: &mut Emulator, icount: u64, control: &Control) ->
         control.progress.store(emulator.machine().icount(), Ordering::Relaxed);
     }
     Ok(())
+}
+
+/// Notes that a replay that has stopped before its guest did compared only events after the last state check.
+pub(crate) fn note_unchecked_end(verdict: &mut Verdict, positions: &Positions) {
+    let checked = verdict.to.icount / positions.check_every * positions.check_every;
+    if verdict.is_match() && checked < verdict.to.icount {
+        verdict.add_not_compared(&format!("state and output after icount {checked}"));
+    }
 }
 
 /// Subtracts the counters in `before` from the verdict.

@@ -12,11 +12,12 @@ use crate::qemu::snapshot::Captured;
 use crate::qemu::snapshot::difference::{Difference, difference, page_hashes};
 use crate::qemu::span::{Overlay, QemuSpan};
 use crate::qemu::stepper::{Reached, Stepper};
+use crate::qemu::timeline::printed_bytes;
 use crate::replaced_file;
 use anyhow::{Context, Result, anyhow, bail};
+use heddle_proto::Hash;
 use heddle_proto::run::slots;
 use heddle_proto::verdict::Finding;
-use heddle_proto::{Body, Hash, QemuEvent};
 use heddle_qemu::vmstate::PAGE;
 use heddle_replay_engine::page_tree::BlockSource;
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,16 +192,13 @@ fn console_difference(a: &Side, x: &Stepper, y: &Stepper) -> Result<Option<u64>>
     let p = x.console()?;
     let q = y.console()?;
     let Some(at) = p.iter().zip(&q).position(|(p, q)| p != q) else { return Ok(None) };
-    let mut printed = 0u64;
-    for event in &a.span.events {
-        if let Body::Qemu(QemuEvent::CharWrite { written, .. }) = &event.body {
-            printed += u64::from(*written);
-            if printed > at as u64 {
-                return Ok(Some(event.icount.max(from + 1)));
-            }
-        }
-    }
-    Ok(None)
+    let mut printed = 0usize;
+    let mut events = a.span.events.iter();
+    let write = events.find(|event| {
+        printed = printed.saturating_add(printed_bytes(event));
+        printed > at
+    });
+    Ok(write.map(|event| event.icount.max(from + 1)))
 }
 
 /// Runs both replays from `lo` to `hi`, comparing them at evenly spaced icounts.

@@ -2,13 +2,13 @@
 
 use crate::control::Control;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::snapshot::Captured;
+use crate::qemu::snapshot::{Captured, has_lazy_float_flags, read_root};
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, Event, QemuEvent};
+use heddle_proto::{Body, Event, Hash, QemuEvent};
 use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
@@ -36,7 +36,15 @@ pub async fn index(
     let done = tokio::task::spawn_blocking(move || {
         let mut icounts = vec![];
         let is_cancelled = || control.cancel.load(Ordering::Relaxed);
-        stepper::index(&span, &build, &wanted, &is_cancelled, |captured: Captured| {
+        // A span's state matches only if the snapshots at both of its ends treat the flags alike.
+        let has_float_flags = match row.snapshots.first() {
+            Some(first) => {
+                read_root(Hash::from_slice(&first.root)?, &mut span.blocks().clone())?.has_float_flags
+            }
+            // Earlier releases must still be able to replay their own recordings.
+            None => has_lazy_float_flags(&build.arch) && span.has_output(),
+        };
+        stepper::index(&span, &build, &wanted, has_float_flags, &is_cancelled, |captured: Captured| {
             let icount = captured.root.position.icount;
             let event = span.from.event + span.events.partition_point(|event| event.icount <= icount) as u64;
             runtime.block_on(captured.finish(event).store(&store, id, epoch))?;

@@ -10,7 +10,7 @@ use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, EmulatorSpec, Event, Position, QemuEvent, RecordingId, Role};
 use heddle_qemu::command::{CONSOLE_FILE, chardevs_to_register, has_shared_folders};
-use heddle_qemu::feed::header;
+use heddle_qemu::feed::{header, is_output};
 use heddle_qemu::log::{Decoder, Dialect, HEADER_BYTES, Located, encode};
 use heddle_qemu::roles::infer_role;
 use heddle_qemu::tap_record::TapRecord;
@@ -101,7 +101,8 @@ fn decode_log(log: &[u8], dialect: Dialect) -> Result<(Vec<Event>, bool)> {
 /// Encodes events in QEMU's log file format.
 pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
     let is_reset = |event: &Event| matches!(TapRecord::from_event(&event.body), Some((TapRecord::Reset, _)));
-    let events = &Vec::from_iter(events.iter().filter(|event| !is_reset(event)).cloned());
+    let events =
+        &Vec::from_iter(events.iter().filter(|event| !is_reset(event) && !is_output(event)).cloned());
     ensure!(
         spec.cpus() == 1,
         "the recording has {} CPUs, and plain QEMU cannot replay the switches between them; run `heddle export` without --qemu-log",

@@ -67,7 +67,7 @@ fn run_job(
     }
     let is_input = |event: &&Event| match event.body {
         Body::Qemu(QemuEvent::Instruction | QemuEvent::Interrupt | QemuEvent::Exception) => false,
-        Body::Qemu(QemuEvent::CharWrite { .. }) => false,
+        Body::Qemu(QemuEvent::CharWrite { .. } | QemuEvent::Raw { .. }) => false,
         _ => matches!(event.body, Body::Async(_) | Body::Qemu(_)) && event.body.next_cpu().is_none(),
     };
     let spec = span.spec()?;
@@ -143,7 +143,7 @@ fn load_failure(error: &anyhow::Error) -> Option<String> {
 }
 
 fn run(span: &QemuSpan, build: &QemuBuild, control: &Control) -> Result<(Verdict, RunningReplay)> {
-    let (replayed, replay) = replay_and_keep(span, build, control)?;
+    let (replayed, _, replay) = replay_and_keep(span, build, control)?;
     let TaskResult::Replay(verdict) = replayed.result else { bail!("the replay gave no verdict") };
     Ok((verdict, replay))
 }

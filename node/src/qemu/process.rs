@@ -44,6 +44,8 @@ use std::time::{Duration, Instant};
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for QEMU to exit after its monitor has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time allowed for QEMU to exit after it has closed its log, during which the tap hashes the guest's RAM.
+pub(crate) const CLOSING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(2);
 /// The address space that QEMU and TCG may use in addition to guest RAM.
 const OVERHEAD_BYTES: u64 = 8 << 30;
@@ -420,8 +422,10 @@ impl Process {
 
     /// Fails if `status` shows that QEMU was ended by a signal that it did not cause itself.
     pub fn ensure_not_killed(&self, status: ExitStatus) -> Result<(), Inconclusive> {
-        // A wrapper script exits with 128 plus the number of the signal that killed its child.
-        let signal = status.signal().or(status.code().map(|code| code - 128));
+        // A wrapper script exits with 128 plus the number of the signal that killed its child. A guest can choose such a code
+        // too, but QEMU then closes its log.
+        let is_closed = self.ring.stage().is_ok_and(|stage| stage == Stage::Closed);
+        let signal = status.signal().or(status.code().filter(|_| !is_closed).map(|code| code - 128));
         let is_killed = matches!(signal, Some(libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGHUP));
         // Once QEMU has started, it catches all of these signals but SIGKILL, and exits with code 0.
         if is_killed || self.read_stderr().contains("terminating on signal") {
@@ -519,7 +523,7 @@ impl Process {
     /// Waits briefly for QEMU to exit after its monitor has stopped responding. If QEMU keeps running, the
     /// failure has another cause, so this method kills QEMU and returns `None`.
     pub fn wait_after_monitor_failure(&mut self) -> Result<Option<ExitStatus>> {
-        self.wait(EXIT_TIMEOUT)
+        self.wait(if self.ring.stage()? == Stage::Closed { CLOSING_TIMEOUT } else { EXIT_TIMEOUT })
     }
 
     /// Sends a signal to QEMU, unless it has exited.
@@ -537,6 +541,11 @@ impl Process {
         let _ = rustix::process::kill_process_group(self.pid(), Signal::KILL);
         let _ = self.child.wait();
     }
+}
+
+/// Returns the code that a shell reports for `status`.
+pub(crate) fn exit_code(status: ExitStatus) -> u16 {
+    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u16
 }
 
 /// Returns a path as the value in a list of QEMU's options, where commas are doubled.

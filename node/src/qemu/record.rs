@@ -136,6 +136,7 @@ pub async fn record(
         last_snapshot: request.last_snapshot,
         keeps_last: request.keep_last.is_some(),
         has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
+        has_lazy_float_flags: super::snapshot::has_lazy_float_flags(&request.planned.build.arch),
         roles: request.planned.build.roles(),
         input_progress: InputProgress::new(request.caller.has_fast_input),
         trap_loop: Mutex::default(),

@@ -62,6 +62,9 @@ pub struct Root {
     /// The running CPU. QEMU's state lacks it, so the caller of [`capture`] must set it before storing the snapshot.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub running_cpu: u8,
+    /// Whether `Qmp::store_float_flags` preceded the snapshot. The caller of [`capture`] must set this too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_float_flags: bool,
     /// The digest of the machine's state.
     pub digest: Hash,
     /// The name, size in bytes and page tree root of each RAM block.
@@ -121,6 +124,11 @@ fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
         hash
     });
     Blob { bytes: bytes.len() as u64, blocks: hashes.collect() }
+}
+
+/// Returns whether a snapshot of a guest of architecture `arch` needs `Qmp::store_float_flags`.
+pub(crate) fn has_lazy_float_flags(arch: &str) -> bool {
+    matches!(arch, "x86_64" | "i386")
 }
 
 /// Reads snapshot `name` from QEMU's VM state file and disk overlays, and splits it into blocks.
@@ -196,6 +204,7 @@ fn split(
             .or((!must_restore).then_some(0))
             .context("the VM state has no log offset")?,
         running_cpu: 0,
+        has_float_flags: false,
         digest,
         ram,
         leaves,

@@ -1,5 +1,6 @@
 //! Fetches everything needed to replay a span of a QEMU recording, and starts the replay.
 
+pub(crate) mod ending;
 mod holds;
 
 use crate::blocks::BlockCache;
@@ -15,19 +16,20 @@ use crate::qemu::process::{Launch, Process};
 use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::difference::{Difference, difference};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
-use crate::qemu::target::is_cortex_m;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use ending::{Ending, Writes};
 use heddle_link::boxed;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
-use heddle_qemu::feed::{Feed, FeedBounds, feed, header, saving_reads, stray_reads, with_second_reset};
+use heddle_qemu::feed::{
+    Feed, FeedBounds, feed, header, is_output, saving_reads, stray_reads, with_second_reset,
+};
 use heddle_qemu::log::{self, HEADER_BYTES};
 use heddle_qemu::recorded;
-use heddle_qemu::semihosting::{self, HostCall};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
 use holds::Holds;
@@ -36,6 +38,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 
 /// The size of the log prefix that QEMU may read before it loads a snapshot. The prefix covers machine
 /// startup and one event of read-ahead.
@@ -45,7 +48,7 @@ pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 /// An upper bound on the number of clock reads that devices make while a snapshot is saved.
 const SAVING_READS_MAX: u64 = 32;
 /// The maximum number of differences that a divergence lists.
-const DIFFERENCES_SHOWN: usize = 8;
+pub(crate) const DIFFERENCES_SHOWN: usize = 8;
 
 /// The error for a QEMU that crashed or exited after it was started from a snapshot. Some devices fail an assertion
 /// when they load their own state, so a replay from power-on may still succeed.
@@ -94,6 +97,12 @@ pub struct QemuSpan {
     pub end: Option<Hash>,
     /// Whether the span reaches the end of the recording.
     pub is_last: bool,
+    /// How the recording ended, if the span reaches that end.
+    ending: Option<Ending>,
+    /// Whether a replay runs through that ending and compares it. Otherwise QEMU stays alive, to be inspected.
+    includes_ending: bool,
+    /// The writes of a replay on the recording's own emulator, if the recording does not have their bytes.
+    pub(crate) own_writes: Option<Arc<Writes>>,
     /// The plugin that QEMU loads.
     pub(crate) plugin: Option<Plugin>,
     blocks: BlockCache,
@@ -196,11 +205,12 @@ impl QemuSpan {
         let last = row.snapshots.iter().max_by_key(|snapshot| (snapshot.icount, snapshot.event));
         let last =
             last.filter(|last| last.icount == row.committed_icount && last.event <= row.committed_events);
+        let ending = self.ending.insert(Ending::fetch(store, &self.manifest, row).await?);
         let (to, digest) = match last {
             Some(last) => {
                 (Position { icount: last.icount, event: last.event }, Some(Hash::from_slice(&last.digest)?))
             }
-            None => (end_without_snapshot(store, &self.manifest, row).await?, None),
+            None => (ending.before_exit, None),
         };
         self.set_end(row, to, digest)
     }
@@ -243,6 +253,9 @@ impl QemuSpan {
             digest: last.map(|last| last.digest),
             end,
             is_last: true,
+            ending: None,
+            includes_ending: false,
+            own_writes: None,
             plugin: None,
             blocks,
         })
@@ -322,6 +335,11 @@ impl QemuSpan {
         &self.blocks
     }
 
+    /// Returns [`Root::has_float_flags`] of the snapshot at the end of the span.
+    pub(crate) fn ends_with_float_flags(&self) -> Result<bool> {
+        self.end.map_or(Ok(false), |end| Ok(read_root(end, &mut self.blocks.clone())?.has_float_flags))
+    }
+
     /// Describes how `captured` differs from the snapshot at the end of the span. Returns no lines if the guest
     /// cannot tell the two states apart.
     pub(crate) fn differs_from_end(&self, captured: &Captured) -> Result<Vec<String>> {
@@ -373,7 +391,9 @@ impl QemuSpan {
             first_event: self.from.event,
             to_icount: self.to.icount,
         };
-        Ok(feed(&self.events, bounds, &|event| self.skipped.contains(&event), &self.reads)?)
+        let mut feed = feed(&self.events, bounds, &|event| self.skipped.contains(&event), &self.reads)?;
+        self.prepare_exit(&mut feed);
+        Ok(feed)
     }
 
     fn write_log(&self, path: &Path, feed: &Feed) -> Result<()> {
@@ -523,7 +543,10 @@ impl RunningReplay {
 
 /// Fails if one of `events`, of which the first has the index `first`, cannot be replayed because it is undecoded.
 pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
-    match events.iter().position(|event| matches!(event.body, Body::Qemu(QemuEvent::Raw { .. }))) {
+    match events
+        .iter()
+        .position(|event| matches!(event.body, Body::Qemu(QemuEvent::Raw { .. })) && !is_output(event))
+    {
         None => Ok(()),
         Some(at) => bail!(
             "event {} could not be decoded when it was recorded, so the replay cannot continue past it",
@@ -535,46 +558,11 @@ pub(crate) fn ensure_decoded(events: &[Event], first: u64) -> Result<()> {
 /// Encodes the first events of a recording as the log prefix that QEMU reads before it loads a snapshot.
 fn prologue(first: &[Event]) -> Result<Vec<u8>> {
     let mut bytes = vec![];
-    log::encode(&mut bytes, &mut 0, &with_second_reset(first))?;
+    let mut events = with_second_reset(first);
+    events.retain(|event| !is_output(event));
+    log::encode(&mut bytes, &mut 0, &events)?;
     bytes.truncate(PROLOGUE_BYTES);
     Ok(bytes)
-}
-
-/// Returns the position at which to end the replay of a recording that has no final snapshot.
-///
-/// If QEMU closed the log itself, the last instruction is the one that made QEMU exit. The replay stops just
-/// before that instruction, so that QEMU does not exit again.
-async fn end_without_snapshot(
-    store: &StoreClient,
-    manifest: &Manifest,
-    row: &v1::RecordingRow,
-) -> Result<Position> {
-    let whole = Position { icount: row.committed_icount, event: row.committed_events };
-    let tail = read_events(store, manifest.id, whole.event.saturating_sub(64), whole.event).await?;
-    let is_closing = |event: &&Event| {
-        matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
-    };
-    let is_closed = tail.last().is_some_and(|last| last.body == Body::End);
-    let mut closing = tail.iter().rev().take_while(|event| is_closed && is_closing(event)).count();
-    // A final exception may be a semihosting request that made QEMU exit or whose answer never came, or the fault that has
-    // locked up a Cortex-M. The tap logs QEMU's message about a lockup as if the guest had printed it.
-    let before_closing = || tail.iter().rev().skip(closing);
-    let is_message =
-        |event: &&Event| is_closed && matches!(HostCall::from_event(&event.body), Some(HostCall::Print(_)));
-    let messages = before_closing().take_while(is_message).count();
-    let is_final =
-        |event: &Event| event.icount == whole.icount && event.body == Body::Qemu(QemuEvent::Exception);
-    let may_be_fatal =
-        manifest.qemu().is_some_and(|spec| semihosting::is_enabled(&spec.arguments) || is_cortex_m(spec));
-    if may_be_fatal && before_closing().nth(messages).is_some_and(is_final) {
-        closing += messages + 1;
-    }
-    if closing == 0 {
-        return Ok(whole);
-    }
-    let before = tail.len().checked_sub(closing + 1).map_or(0, |last| tail[last].icount);
-    let icount = whole.icount.saturating_sub(1).max(before);
-    Ok(Position { icount, event: whole.event - closing as u64 })
 }
 
 async fn read_events(store: &StoreClient, id: RecordingId, from: u64, to: u64) -> Result<Vec<Event>> {

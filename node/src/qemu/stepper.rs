@@ -422,6 +422,7 @@ pub fn index(
     span: &QemuSpan,
     build: &QemuBuild,
     wanted: &[Vec<u64>],
+    has_float_flags: bool,
     is_cancelled: &dyn Fn() -> bool,
     mut take: impl FnMut(Captured) -> Result<()>,
 ) -> Result<()> {
@@ -450,7 +451,11 @@ pub fn index(
                 }
                 Reached::Exited(output) => bail!("QEMU exited during the replay: {output}"),
             }
-            if let Some(captured) = stepper.capture().context("cannot save the state")? {
+            if has_float_flags {
+                stepper.qmp.store_float_flags()?;
+            }
+            if let Some(mut captured) = stepper.capture().context("cannot save the state")? {
+                captured.root.has_float_flags = has_float_flags;
                 take(captured)?;
                 break;
             }

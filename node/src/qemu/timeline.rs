@@ -63,21 +63,27 @@ pub(crate) fn add_console_icounts(
     let is_ambiguous = has_several_ports(&spec.arguments);
     for event in events {
         let remaining = console_bytes.saturating_sub(icounts.len());
-        let printed = match (&event.body, HostCall::from_event(&event.body)) {
-            (Body::Qemu(QemuEvent::CharWrite { written, .. }), _)
-                if is_ambiguous && *written as usize > remaining =>
-            {
-                let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
-                               QEMU's log does not record which port each write went to; use icounts instead";
-                bail!(QueryError::NotFound(message.into()));
-            }
-            (Body::Qemu(QemuEvent::CharWrite { written, .. }), _) => *written as usize,
-            (_, Some(HostCall::Print(bytes))) => bytes as usize,
-            _ => 0,
-        };
+        let printed = printed_bytes(event);
+        if is_ambiguous
+            && printed > remaining
+            && matches!(event.body, Body::Qemu(QemuEvent::CharWrite { .. }))
+        {
+            let message = "cannot map console output to icounts: the guest wrote to several serial ports, and \
+                           QEMU's log does not record which port each write went to; use icounts instead";
+            bail!(QueryError::NotFound(message.into()));
+        }
         icounts.extend(std::iter::repeat_n(event.icount, remaining.min(printed)));
     }
     Ok(())
+}
+
+/// Returns the number of bytes that `event` writes to a port, or prints through semihosting.
+pub(crate) fn printed_bytes(event: &Event) -> usize {
+    match (&event.body, HostCall::from_event(&event.body)) {
+        (Body::Qemu(QemuEvent::CharWrite { written, .. }), _) => *written as usize,
+        (_, Some(HostCall::Print(bytes))) => bytes as usize,
+        _ => 0,
+    }
 }
 
 /// Returns the number of events up to and including those at `icount`.

@@ -3,7 +3,7 @@
 use super::location::{Location, resolve};
 use crate::backend::{Recording, SpanRequest};
 use crate::bounds::{bounds_before, ending_at, usable_snapshots};
-use crate::builtin::range::replay_range;
+use crate::builtin::range::{note_unchecked_end, replay_range};
 use crate::builtin::replay::Span;
 use crate::control::Control;
 use crate::error::QueryError;
@@ -12,6 +12,7 @@ use anyhow::{Result, bail};
 use heddle_link::boxed;
 use heddle_proto::Verdict;
 use heddle_proto::verdict::TaskResult;
+use heddle_proto::wire::RecordingState;
 use heddle_store::log::LogReader;
 
 /// A range of icounts in a recording.
@@ -49,19 +50,6 @@ impl<'a> Range<'a> {
         Ok(Range { recording, from, to })
     }
 
-    /// Describes the end of the range if no digest covers it. A difference there need not have reached any event.
-    pub fn unchecked_part(&self) -> Option<String> {
-        let Recording { row, manifest, .. } = self.recording;
-        let checked = match manifest.builtin() {
-            Some((_, positions)) => self.to - self.to.checked_rem(positions.check_every).unwrap_or(self.to),
-            None => usable_snapshots(row).find(|at| at.icount == self.to).map_or(0, |at| at.icount),
-        };
-        (self.to != u64::MAX && checked < self.to).then(|| match checked > self.from {
-            true => format!("the state was last compared at icount {checked}, and only events after that"),
-            false => "only events were compared, because the range has no digest of the state".into(),
-        })
-    }
-
     /// Replays from the last snapshot before the range, and returns the verdict for the range.
     ///
     /// `build` defaults to the recorded build.
@@ -74,7 +62,7 @@ impl<'a> Range<'a> {
         let build = context.builtin_build(build.as_ref().unwrap_or(&manifest.build))?;
         let span =
             Span::fetch(&context.store, &context.blocks, manifest.id, bounds_before(row, self.from)).await?;
-        let verdict = replay_range(span, build, self.from, self.to, control).await?;
+        let mut verdict = replay_range(span, build, self.from, self.to, control).await?;
         // A divergence is detected only at an event, so a match without events proves nothing. The first event
         // precedes every instruction.
         if verdict.is_match() && (verdict.events == 0 || verdict.to.event <= 1) {
@@ -83,6 +71,9 @@ impl<'a> Range<'a> {
                  instructions",
                 positions.check_every
             )));
+        }
+        if self.to != u64::MAX || row.state != RecordingState::Sealed {
+            note_unchecked_end(&mut verdict, positions);
         }
         Ok(verdict)
     }

@@ -70,7 +70,7 @@ fn replay(mut feeder: Feeder, build: &QemuBuild, control: &Control) -> Result<(R
     let is_at_read = tracer
         .next_event()
         .is_some_and(|(_, event)| event.role == Role::Iothread && matches!(event.body, Body::Clock { .. }));
-    let replayed = conclude(&feeder.span, build, &mut started, tracer, watch, end)?;
+    let (replayed, _) = conclude(&feeder.span, build, &mut started, tracer, watch, end)?;
     if matches!(&replayed.result, TaskResult::Replay(verdict) if verdict.is_match()) {
         return Ok((replayed, true));
     }
@@ -166,8 +166,13 @@ impl Feeder {
         let (part, end) = if self.log.is_exhausted() {
             self.log.block_on(self.span.find_end(&self.recording.context.store, self.log.row()))??;
             self.is_finished = true;
+            self.span.include_ending();
+            // Only the feed has the events of a growing log.
+            self.span.events.clear();
             let part = self.feed.finish(self.span.to, &snapshots)?;
-            (Some(part.context("the recording's last snapshot does not fit its log")?), self.span.to.event)
+            let mut part = part.context("the recording's last snapshot does not fit its log")?;
+            self.span.prepare_exit(&mut part.feed);
+            (Some(part), self.span.to.event)
         } else {
             // Snapshots are stored in order, so none can appear before the newest.
             let newest = snapshots.iter().map(|snapshot| snapshot.event).max().unwrap_or(0);

@@ -23,6 +23,8 @@ const FILE: u8 = 4;
 const FEATURES: u8 = 8;
 /// The contents of that file: the magic number, and the bits for `SYS_EXIT_EXTENDED` and for separate output streams.
 static FEATURE_BYTES: [u8; 5] = *b"SHFB\x03";
+/// Keeps the descriptor of a restored file distinct from those that the log assigns.
+const RESTORED: c_int = 1 << 29;
 /// `GuestFDStatic`.
 const STATIC_KIND: c_int = 3;
 
@@ -80,6 +82,14 @@ pub fn current() -> Handles {
     })
 }
 
+/// Returns the guest's handle for the descriptor `fd`, or 0 if it is not known.
+pub fn of(fd: c_int) -> c_int {
+    let Some(qemu) = QEMU.get() else { return 0 };
+    // SAFETY: every entry but a static one holds a descriptor.
+    let has_fd = |entry: &mut Entry| entry.kind != STATIC_KIND && unsafe { entry.source.fd } == fd;
+    (1..=HANDLES_MAX as c_int).find(|handle| (qemu.get)(*handle).is_some_and(has_fd)).unwrap_or(0)
+}
+
 /// Makes `wanted` the guest's handles.
 pub fn restore(wanted: &Handles) {
     let Some(qemu) = QEMU.get().filter(|_| current() != *wanted) else { return };
@@ -90,7 +100,7 @@ pub fn restore(wanted: &Handles) {
         }
         match code {
             STREAMS..FILE => (qemu.set_fd)(handle, (code - STREAMS).into()),
-            ..FEATURES => (qemu.set_fd)(handle, GUEST_FILE),
+            ..FEATURES => (qemu.set_fd)(handle, GUEST_FILE | RESTORED | handle),
             FEATURES.. => {
                 (qemu.set_bytes)(handle, FEATURE_BYTES.as_ptr(), FEATURE_BYTES.len());
                 if let Some(entry) = (qemu.get)(handle) {

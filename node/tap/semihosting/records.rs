@@ -100,6 +100,11 @@ pub fn is_request_open() -> bool {
     with_state(|state| state.request.is_some())
 }
 
+/// Returns whether a request's call has yet to be recorded or replayed.
+pub fn is_unanswered() -> bool {
+    with_state(|state| state.request.is_some() || state.answer.is_some())
+}
+
 /// Ends the open request before the log continues. If the request changed the handles, a replay that starts from a
 /// snapshot needs their earlier values to get the same result.
 pub fn end_request() {

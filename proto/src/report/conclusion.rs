@@ -8,9 +8,11 @@
 
 use super::JobResult;
 use crate::v1;
+use crate::verdict::{NOT_COMPARED, Verdict, not_compared_in};
 use crate::wire::{JobKind, JobOutcome};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// The start of the reason of a replay that is inconclusive because no node has a suitable emulator.
@@ -20,7 +22,8 @@ const MISSING_EMULATOR: &str = "missing emulator: ";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Conclusion {
-    /// Every event, thread role and digest agreed with the recording.
+    /// Every event, thread role, output byte, exit code and digest agreed with the recording. The reason names whatever
+    /// was not compared.
     Match,
     /// The difference is reproducible. If a candidate emulator shows it, the recording's own emulator does not.
     Diverged,
@@ -47,7 +50,7 @@ pub struct Judgement {
     /// The verdict.
     pub conclusion: Conclusion,
     /// The explanation. A match or a divergence has one only if something was unusual, such as a divergence that did
-    /// not repeat.
+    /// not repeat, or if something was not compared.
     pub reason: Option<String>,
 }
 
@@ -60,6 +63,26 @@ impl Judgement {
     /// Creates the judgement on a replay that lacks a suitable emulator.
     pub fn missing_emulator(reason: &str) -> Judgement {
         Judgement::new(Conclusion::Inconclusive, format!("{MISSING_EMULATOR}{reason}"))
+    }
+
+    /// If this is a match, ends its reason with everything that one of `verdicts` did not compare.
+    pub fn with_not_compared<'a>(self, verdicts: impl IntoIterator<Item = &'a Verdict>) -> Judgement {
+        let items = BTreeSet::from_iter(verdicts.into_iter().flat_map(Verdict::not_compared));
+        if self.conclusion != Conclusion::Match || items.is_empty() {
+            return self;
+        }
+        let before = self.reason.map(|reason| reason + "; ").unwrap_or_default();
+        Judgement::new(self.conclusion, before + NOT_COMPARED + &Vec::from_iter(items).join(", "))
+    }
+
+    /// Returns what a match did not compare.
+    pub fn not_compared(&self) -> Vec<&str> {
+        self.reason.iter().flat_map(|reason| not_compared_in(reason)).collect()
+    }
+
+    /// Returns whether the reason says more than what was not compared.
+    pub fn is_unusual(&self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| !reason.starts_with(NOT_COMPARED))
     }
 
     /// Returns whether the replay is inconclusive because it lacks a suitable emulator.

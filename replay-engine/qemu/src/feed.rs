@@ -8,6 +8,7 @@
 //!   instructions executed before it, so a replay would shut down too early.
 //! - Events that the vCPU thread logged between a reset request and the reset are moved before the request,
 //!   because the main loop would not wait for them in a replay.
+//! - The records of the guest's output are omitted.
 //! - A stored 9p reply is expanded. The feed only names its blocks, and the caller inserts their contents.
 //!
 //! Each event keeps its original index, so that an offset in the feed can be mapped to a position in the
@@ -18,6 +19,7 @@ pub mod growing;
 use super::log::{Dialect, EncodeError, HEADER_BYTES, encode_body, encode_instructions};
 use crate::shared_folder::{BlockPart, StoredReply};
 use crate::tap_record::TapRecord;
+use heddle_proto::event::output::Output;
 use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
 
 /// The byte range of an event in the feed (the log file that QEMU replays).
@@ -38,7 +40,7 @@ pub struct EventRange {
 ///
 /// - The bytes and the blocks between them are whole records. They end with END, except in the parts of a [`growing::GrowingFeed`] before the last
 ///   one, and in the default feed, which is empty.
-/// - Each event that was not skipped has exactly one range within those bytes. The ranges ascend and do not overlap,
+/// - Each event that was not omitted has exactly one range within those bytes. The ranges ascend and do not overlap,
 ///   but the events' indexes need not ascend, because some events are moved.
 /// - The vCPU-only ranges ascend and do not overlap, and no event inside one needs QEMU's main loop.
 /// - The clock reads for saving the final state come directly before END, and have no ranges.
@@ -93,6 +95,17 @@ pub struct FeedBounds {
     pub first_event: u64,
     /// The icount at which QEMU must stop executing and wait.
     pub to_icount: u64,
+}
+
+/// Returns whether `event` is a record of the guest's output, which QEMU must not read.
+pub fn is_output(event: &Event) -> bool {
+    Output::from_event(&event.body).is_some()
+}
+
+/// Returns whether events like this one are logged when QEMU exits. A feed ends before those.
+pub fn is_closing(event: &Event) -> bool {
+    matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
+        || matches!(Output::from_event(&event.body), Some(Output::FinalState(_) | Output::Exit(_)))
 }
 
 /// Returns the first events of a log, with a second copy of the random-number events that follow the initial
@@ -212,7 +225,7 @@ fn encode(
     };
     for (at, event) in feed_order(events) {
         let index = bounds.first_event + at as u64;
-        if skipped(index) {
+        if skipped(index) || is_output(event) {
             continue;
         }
         if matches!(event.body, Body::Qemu(QemuEvent::Shutdown { .. })) {
@@ -286,6 +299,9 @@ fn is_vcpu_only_event(event: &Event) -> bool {
     use heddle_proto::CheckpointKind::{ClockVirtual, ClockWarpAccount};
     if let Some((kind, _)) = TapRecord::from_event(&event.body) {
         return !matches!(kind, TapRecord::MonitorCommand | TapRecord::Reset);
+    }
+    if is_output(event) {
+        return event.role == Role::Vcpu;
     }
     event.role == Role::Vcpu
         && matches!(
@@ -394,6 +410,27 @@ impl Feed {
         self.next_offset() - 1 - self.reads_bytes
     }
 
+    /// Gives the last instruction a record of its own, if it follows the last event. The feed must end with END and have
+    /// no clock reads for saving.
+    ///
+    /// An instruction that makes QEMU exit is never accounted for, so QEMU does not read on. With this record, it reaches
+    /// [`Feed::end_offset`] only if the guest has executed all earlier instructions.
+    pub fn isolate_last_instruction(&mut self) {
+        let end = self.end_offset();
+        let has_instructions = self.event_ranges.last().map_or(self.offset, |last| last.end) < end;
+        if let Some([count @ .., _]) = self.bytes.last_chunk_mut::<5>().filter(|_| has_instructions)
+            && let before @ 1.. = u32::from_be_bytes(*count) - 1
+        {
+            *count = before.to_be_bytes();
+            let record = [0, 0, 0, 0, 1];
+            let at = self.bytes.len() - 1;
+            self.bytes.splice(at..at, record);
+            if let Some(last) = self.vcpu_only.last_mut().filter(|last| last.to == end) {
+                last.to += record.len() as u64;
+            }
+        }
+    }
+
     /// Returns the number of events that QEMU has handled when its read position is `offset`.
     pub fn handled(&self, offset: u64) -> usize {
         self.event_ranges.partition_point(|entry| entry.end < offset)
@@ -429,6 +466,20 @@ mod tests {
         // Even if the shutdown is the last event, the feed puts it after all instructions.
         let fed = feed(&events[..2], FeedBounds { to_icount: 8, ..bounds }, &|_| false, &[]).unwrap();
         assert_eq!(fed.bytes, [0, 0, 0, 0, 5, 0x25, 0, 0, 0, 0, 3, 0x10, 0x27]);
+    }
+
+    #[test]
+    fn omits_output_and_isolates_the_last_instruction() {
+        let events = [event(5, Body::Qemu(QemuEvent::Exception)), event(5, Output::Exit(1).to_event())];
+        for (to_icount, rest) in
+            [(5, &[0x27][..]), (6, &[0, 0, 0, 0, 1, 0x27]), (9, &[0, 0, 0, 0, 3, 0, 0, 0, 0, 1, 0x27])]
+        {
+            let bounds = FeedBounds { offset: 12, icount: 0, first_event: 0, to_icount };
+            let mut fed = feed(&events, bounds, &|_| false, &[]).unwrap();
+            fed.isolate_last_instruction();
+            assert_eq!(fed.bytes, [&[0, 0, 0, 0, 5, 2], rest].concat());
+            assert_eq!(fed.vcpu_only[0].to, fed.end_offset());
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //!   17 CHAR_READ_ALL array | 18 u32 | 19 u64 | 1B RANDOM u32, array
 //!   1A AUDIO_IN      u64 recorded, u64 position, samples; no position since QEMU 11.0
 //!   01 02 06 0A-15 1E-27               no payload
+//!   F0               array             not QEMU's; see `heddle_proto::event::output`
 //! ```
 //! An INSTRUCTION record before an event determines that event's icount. An INSTRUCTION record that no event
 //! follows becomes an event itself, so that encoding reproduces the original bytes.
@@ -20,6 +21,7 @@
 //! rest of the log as raw bytes instead. It does the same after an audio capture with samples, because the
 //! log does not give the sample count when the ring buffer is full.
 
+use heddle_proto::event::output::{self, Output};
 use heddle_proto::{AsyncEvent, Body, CheckpointKind, ClockKind, Event, QemuEvent};
 
 /// The placeholder for the ring buffer position of a [`QemuEvent::AudioIn`], if its record has no position
@@ -336,6 +338,13 @@ fn parse_record(bytes: &[u8], dialect: Dialect) -> Option<Parsed> {
         }
         0x1E..=0x26 => event(Body::Checkpoint(CHECKPOINTS[usize::from(kind - 0x1E)]), 1),
         END => event(Body::End, 1),
+        output::RECORD => {
+            let (_, len) = array!(1);
+            match Output::decode(&bytes[..len]) {
+                Some(_) => qemu(QemuEvent::Raw { data: bytes[..len].to_vec() }, len),
+                None => Some(Parsed::Unknown),
+            }
+        }
         _ => Some(Parsed::Unknown),
     }
 }

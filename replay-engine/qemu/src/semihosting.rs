@@ -10,6 +10,9 @@ use heddle_proto::Body;
 const PRINT: u8 = 2;
 /// The tap's number for a read from standard input.
 const INPUT: u8 = 3;
+/// The tap's numbers for a write to a file, and for a seek.
+const WRITE: u8 = 7;
+const SEEK: u8 = 8;
 /// The tap's numbers for opening, removing and renaming a file, and for running a command.
 const HOST_ACCESSES: [u8; 4] = [4, 11, 12, 13];
 
@@ -31,6 +34,8 @@ pub enum HostCall {
     Print(u64),
     /// The guest read this number of bytes from standard input.
     Input(u64),
+    /// The guest wrote to a file, or moved its position.
+    Write,
     /// The guest asked for a file or a command of the host.
     HostAccess {
         /// Whether the call succeeded.
@@ -51,6 +56,7 @@ impl HostCall {
         let bytes = u64::try_from(result).unwrap_or(0);
         Some(match *call {
             PRINT => HostCall::Print(bytes),
+            WRITE | SEEK => HostCall::Write,
             INPUT => HostCall::Input(bytes),
             call if HOST_ACCESSES.contains(&call) => HostCall::HostAccess { is_granted: result >= 0 },
             _ => HostCall::Other,

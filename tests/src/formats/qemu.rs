@@ -51,6 +51,8 @@ pub(super) fn log_seeds() -> Vec<Vec<u8>> {
         [vec![0x09, 0, 0, 0, 0, 1], array(&[7; 60])].concat(),
         [vec![0x16, 0, 0, 0, 1, 0, 0, 0, 1, 0x17], array(b"read")].concat(),
         [vec![0x1b, 0, 0, 0, 0], array(&[8; 16])].concat(),
+        [vec![0xf0], array(b"\0\x01text"), vec![0xf0], array(&[0x82; 20]), vec![0xf0], array(&[5, 0, 1])]
+            .concat(),
         vec![1, 2, 0x0a, 0x0e, log::END],
     ];
     vec![records.concat(), records[..3].concat(), records[5..].concat()]

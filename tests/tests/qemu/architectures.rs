@@ -17,7 +17,7 @@ enum Replays {
     InPart,
     /// Replays only from power-on, because QEMU's snapshots lack some of the machine's state.
     Whole,
-    /// The events replay, but there is no final state to compare.
+    /// The events replay, but QEMU cannot save a snapshot.
     Events,
     /// Does not replay.
     No,
@@ -70,9 +70,9 @@ fn replays(embedded: &Embedded, qemu: &Path) -> Replays {
         println!("{} {}", whole.out, whole.err);
         return No;
     }
-    if whole.json()["spans"][0]["digest"].is_null() {
-        let output = run(embedded.command_with_qemu(qemu).args(["replay", "guest"]), b"").expect(0).out;
-        assert!(output.contains("only events were compared"), "{output}");
+    // Without a final snapshot, only RAM and registers are compared.
+    if whole.json()["not_compared"].as_array().unwrap().contains(&"final device and system registers".into())
+    {
         return Events;
     }
     heddle("index guest --snapshots 2").expect(0);

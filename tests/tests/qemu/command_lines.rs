@@ -478,7 +478,7 @@ async fn failed_snapshot_does_not_corrupt_the_log() {
     until("snapshots to be lost", async || (lost() >= 2).then_some(())).await;
     recorder.stop().await;
     let output = guests.run("replay guest --timeout 60").expect(0).out;
-    assert!(output.contains("only events were compared"), "{output}");
+    assert!(output.contains("not compared: final state"), "{output}");
 }
 
 /// A guest that prints a dot, and then counts while its PIT ticks 1,000 times per second.

@@ -122,7 +122,10 @@ fn imported_emulator_runs_only_with_consent_and_gdb_shows_the_faulting_line() {
     laptop.sh("heddle replay bad").expect(6);
 
     laptop.sh("heddle label bad seen=yes; heddle import bad.heddle --trust-emulator").expect(0);
-    assert_eq!(laptop.sh("heddle replay bad -o json").expect(0).json()["reason"], json!(null));
+    assert_eq!(
+        laptop.sh("heddle replay bad -o json").expect(0).json()["reason"],
+        "not compared: final device and system registers"
+    );
     let fault = laptop.sh("heddle query bad traps --exceptions --first -o json").expect(0);
     let icount =
         fault.out.split("\"icount\":").nth(1).unwrap().split(',').next().unwrap().trim().parse().unwrap();

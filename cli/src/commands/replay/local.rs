@@ -87,10 +87,11 @@ impl Replayer<'_> {
         }
         // The snapshot at either end of the range may be at fault.
         let mut judged = self.judge_range(None, format).await?;
-        if judged.judgement == Conclusion::Match.into() {
+        if judged.judgement.conclusion == Conclusion::Match && !judged.judgement.is_unusual() {
             let reason =
                 "the range diverged because of a snapshot, but the whole recording matched from power-on";
-            judged.judgement = Judgement::new(Conclusion::Match, reason);
+            let rest = judged.judgement.reason.map(|rest| format!("; {rest}")).unwrap_or_default();
+            judged.judgement = Judgement::new(Conclusion::Match, format!("{reason}{rest}"));
         }
         Ok(judged)
     }
@@ -127,12 +128,7 @@ impl Replayer<'_> {
                     return Err(coded(judgement_code(&judgement), judgement.to_string()));
                 }
                 let verdict = &replays[confirmation.representative(judgement.conclusion)];
-                let remark = range.as_ref().filter(|_| verdict.is_match()).and_then(Range::unchecked_part);
-                judgement.reason = judgement
-                    .reason
-                    .into_iter()
-                    .chain(remark)
-                    .reduce(|first, second| format!("{first}; {second}"));
+                let judgement = judgement.with_not_compared([verdict]);
                 let report = ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64());
                 return Ok(Judged { report, judgement });
             }

@@ -82,7 +82,7 @@ impl Range {
         });
         let reproduced = match (&self.last_reproduced, self.kind) {
             (_, DivergenceKind::State) => format!(
-                "the guest reproduced every event, but its state differs from the snapshot at icount {to}"
+                "the guest reproduced every event, but its state differs from the recorded one at icount {to}"
             ),
             (Some(last), _) => format!(
                 "the last event that the guest reproduced is event {} at icount {}: {}",

@@ -20,6 +20,7 @@ use heddle_proto::wire::{JobKind, JobOutcome, JobState};
 use heddle_proto::{RecordingId, v1};
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// The output of a job that ran to completion.
 pub enum JobOutput {
@@ -83,6 +84,9 @@ struct ResultView<'a> {
     details: Details<'a>,
     #[serde(flatten)]
     judgement: Option<&'a Judgement>,
+    /// What a match did not compare.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    not_compared: Option<Vec<&'a str>>,
     /// The name of the job's recording. If the job recorded a guest, this is the new recording.
     recording: &'a str,
     /// The id of that recording.
@@ -114,6 +118,21 @@ enum Details<'a> {
         seconds: f64,
     },
     Failed(ErrorView),
+}
+
+/// Returns one line for each list of things that matches did not compare.
+pub fn not_compared_lines(results: &[FinishedJob]) -> impl Iterator<Item = String> {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for job in results {
+        let usual = job.judgement.as_ref().filter(|judgement| !judgement.is_unusual());
+        if let Some(reason) = usual.and_then(|judgement| judgement.reason.as_ref()) {
+            names.entry(reason).or_default().push(&job.name);
+        }
+    }
+    names.into_iter().map(|(reason, names)| {
+        let others = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
+        format!("{}{others}: match: {}", plain(names[0]), plain(reason))
+    })
 }
 
 fn decode_output(job: &v1::JobRow, seconds: f64) -> Result<JobOutput> {
@@ -264,7 +283,7 @@ impl FinishedJob {
             Some(Judgement { conclusion: Conclusion::Diverged, reason: Some(reason) }) => {
                 format!("; {}", plain(reason))
             }
-            Some(judgement) if judgement.reason.is_some() => {
+            Some(judgement) if judgement.is_unusual() => {
                 return Some(format!("{name}: {}{next}", plain(&judgement.to_string())));
             }
             _ => String::new(),
@@ -326,6 +345,7 @@ impl FinishedJob {
         Ok(serde_json::to_value(ResultView {
             details,
             judgement: self.judgement.as_ref(),
+            not_compared: self.judgement.as_ref().map(Judgement::not_compared),
             recording: &self.name,
             id,
             next: self.next_step(),

@@ -3,6 +3,7 @@
 
 use crate::qemu::process::ring::Ring;
 use anyhow::{Context, Result};
+use heddle_proto::event::output::Output;
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, Event, Position, QemuEvent, Role};
 use heddle_qemu::log::{Decoder, HEADER_BYTES, Located};
@@ -21,6 +22,8 @@ pub(crate) struct EventReader {
     read: u64,
     /// Trailing async events, which are held back because a chunk must not end with an async event.
     group: Vec<Event>,
+    /// The end of the log, which is held back because the final state and the exit code arrive later, but belong before it.
+    closing: Vec<Event>,
     events: u64,
     pub(crate) icount: u64,
     /// For each event that may not be in the outbox yet, the log offset at which the event ends and the
@@ -42,6 +45,7 @@ impl EventReader {
             marks: ThreadOffsets::default(),
             read: from,
             group: vec![],
+            closing: vec![],
             events: position.event,
             icount: position.icount,
             ends: VecDeque::new(),
@@ -102,6 +106,10 @@ impl EventReader {
             self.ends.push_back((located.end, position));
             let is_async = located.body.is_async();
             let event = self.event(located, Role::Iothread);
+            if event.body == Body::End || !self.closing.is_empty() {
+                self.closing.insert(self.closing.len().saturating_sub(1), event);
+                continue;
+            }
             self.group.push(event);
             if !is_async {
                 complete.append(&mut self.group);
@@ -110,10 +118,24 @@ impl EventReader {
         (!complete.is_empty()).then_some(complete)
     }
 
+    /// Returns the thread that has closed the log, if the tap has also logged a final state.
+    pub(crate) fn closed_by(&self) -> Option<Role> {
+        self.closing.get(1).map(|end| end.role)
+    }
+
+    /// Adds the guest's exit code to a log that has been closed.
+    pub(crate) fn add_exit_code(&mut self, code: u16) {
+        if let Some(end) = self.closing.pop() {
+            self.closing.extend([Event { body: Output::Exit(code).to_event(), ..end }, end]);
+            self.events += 1;
+        }
+    }
+
     /// Returns the remaining events at the end of the log. A truncated last record is dropped, but
     /// undecodable bytes are kept as raw events.
     pub(crate) fn finish(&mut self) -> Vec<Event> {
         let mut rest = std::mem::take(&mut self.group);
+        rest.append(&mut self.closing);
         let keeps_raw = self.decoder.is_raw();
         for located in self.decoder.finish() {
             if matches!(located.body, Body::Qemu(QemuEvent::Raw { .. })) && !keeps_raw {

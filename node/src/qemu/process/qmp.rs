@@ -259,6 +259,12 @@ impl Qmp {
         self.is_polling
     }
 
+    /// Makes the next snapshot of an x86 guest include the exception flags of MXCSR. QEMU keeps them elsewhere until
+    /// something reads the register.
+    pub(crate) fn store_float_flags(&mut self) -> Result<()> {
+        self.hmp("info registers -a").map(drop)
+    }
+
     /// Saves the VM state as snapshot `name`. Returns false if QEMU refuses because async events are queued.
     pub fn try_save(&mut self, name: &str) -> Result<bool> {
         // QEMU may write and flush gigabytes before it responds.

@@ -15,7 +15,7 @@ use heddle_proto::Position;
 use heddle_proto::qemu::RoleSource;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_qemu::roles::Thread;
-use layout::{Header, MAGIC, PROGRAM_BYTES, VERSION};
+use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, VERSION};
 use std::fs::{File, OpenOptions};
 use std::mem::offset_of;
 use std::os::unix::fs::FileExt;
@@ -30,6 +30,8 @@ const BYTES: u64 = 32 << 20;
 /// The capacity of the mark ring, in marks. A mark is 8 bytes that record which thread accesses the log from
 /// a given offset onwards.
 const MARKS: u64 = 1 << 20;
+/// The size of the largest record of a guest's output.
+const RECORD_BYTES_MAX: usize = 2 << 20;
 /// The number that identifies each log format in the header, in the order of [`Dialect::ALL`].
 const DIALECTS: [u64; 4] = [7, 10, 110, 111];
 
@@ -58,6 +60,15 @@ impl MonitorCommands {
     }
 }
 
+/// A record of a replaying guest's output.
+#[derive(Debug)]
+pub(crate) struct Report {
+    /// The offset up to which QEMU had read the log.
+    pub(crate) offset: u64,
+    /// An encoded [`heddle_proto::event::output::Output`].
+    pub(crate) record: Vec<u8>,
+}
+
 /// The node's handle on a ring file. It takes the log from a recording QEMU, observes a replaying QEMU, or feeds a
 /// growing log to one.
 ///
@@ -83,6 +94,8 @@ pub struct Ring {
     marks_consumed: u64,
     /// The log offset up to which [`Ring::feed`] has written.
     fed: u64,
+    /// The start of a record whose other entries have not been taken from the mark ring.
+    record: Vec<u8>,
 }
 
 /// Writes the tap's shared library into `dir`, and returns its entry for `LD_PRELOAD`. That variable cannot hold a space
@@ -113,7 +126,7 @@ impl Ring {
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
         file.write_all_at(&number.to_ne_bytes(), at!(dialect)).with_context(context)?;
-        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 })
+        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0, record: vec![] })
     }
 
     /// Opens a ring file that a crashed node left behind.
@@ -124,7 +137,8 @@ impl Ring {
         file.read_exact_at(&mut head, 0).with_context(context)?;
         let version = u32::from_ne_bytes(head[offset_of!(Header, version)..].try_into().expect("4 bytes"));
         ensure!(head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
-        let mut ring = Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0 };
+        let mut ring =
+            Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0, record: vec![] };
         ring.consumed = ring.read_u64(at!(consumed))?;
         ring.marks_consumed = ring.read_u64(at!(marks_consumed))?;
         let bytes = ring.read_u64(at!(byte_capacity))?;
@@ -137,7 +151,7 @@ impl Ring {
     pub(crate) fn try_clone(&self) -> Result<Ring> {
         let file =
             self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
-        Ok(Ring { file, path: self.path.clone(), ..*self })
+        Ok(Ring { file, path: self.path.clone(), record: vec![], ..*self })
     }
 
     /// Returns the path of the ring file.
@@ -340,6 +354,11 @@ impl Ring {
         self.set(at!(wakes_at), offset.wrapping_add(1))
     }
 
+    /// Tells the tap not to hash the guest's RAM when QEMU exits.
+    pub(crate) fn skip_final_ram(&self) -> Result<()> {
+        self.set(at!(skips_final_ram), 1)
+    }
+
     /// Tells the tap to zero the slack of QEMU's heap allocations.
     pub fn zero_slack(&self) -> Result<()> {
         self.set(at!(zeroes_slack), 1)
@@ -414,9 +433,27 @@ impl Ring {
     /// Consumes the new marks. Each mark is a log offset and the thread that accesses the log from that
     /// offset onwards.
     pub fn take_marks(&mut self) -> Result<Vec<(u64, Thread)>> {
-        let (marks, taken) = self.marks_since(self.marks_consumed)?;
+        self.take_marks_and_reports(&mut vec![])
+    }
+
+    /// Like [`Ring::take_marks`], but also appends the new records of a replaying guest's output to `reports`.
+    pub(crate) fn take_marks_and_reports(&mut self, reports: &mut Vec<Report>) -> Result<Vec<(u64, Thread)>> {
+        let (entries, taken) = self.marks_since(self.marks_consumed)?;
         self.marks_consumed = taken;
         self.set(at!(marks_consumed), taken)?;
+        let mut marks = vec![];
+        for entry in entries {
+            match entry.to_le_bytes() {
+                [REPORT_END, ..] => {
+                    reports.push(Report { offset: entry >> 8, record: std::mem::take(&mut self.record) })
+                }
+                [code @ REPORT_BYTES..=u8::MAX, bytes @ ..] => {
+                    self.record.extend(bytes.iter().take((code - REPORT_BYTES).into()))
+                }
+                _ => marks.push(decode_mark(entry)),
+            }
+        }
+        ensure!(self.record.len() <= RECORD_BYTES_MAX, "{} is damaged", self.path.display());
         Ok(marks)
     }
 
@@ -424,10 +461,10 @@ impl Ring {
     /// need again.
     pub fn all_marks(&self) -> Result<Vec<(u64, Thread)>> {
         let written = self.read_u64(at!(marks_written))?;
-        Ok(self.marks_since(written.saturating_sub(MARKS))?.0)
+        Ok(self.marks_since(written.saturating_sub(MARKS))?.0.into_iter().map(decode_mark).collect())
     }
 
-    fn marks_since(&self, from: u64) -> Result<(Vec<(u64, Thread)>, u64)> {
+    fn marks_since(&self, from: u64) -> Result<(Vec<u64>, u64)> {
         let written = self.read_u64(at!(marks_written))?;
         ensure!(written.saturating_sub(from) <= MARKS, "{} is damaged", self.path.display());
         // Validate the capacity again, because QEMU maps the file and could have overwritten the value.
@@ -443,14 +480,17 @@ impl Ring {
             self.file
                 .read_exact_at(&mut bytes, base + slot * 8)
                 .context("cannot read the ring buffer shared with QEMU")?;
-            marks.extend(bytes.chunks_exact(8).map(|mark| {
-                let mark = u64::from_ne_bytes(mark.try_into().expect("8 bytes"));
-                (mark >> 8, Thread::from_code(mark as u8))
-            }));
+            marks.extend(
+                bytes.chunks_exact(8).map(|mark| u64::from_ne_bytes(mark.try_into().expect("8 bytes"))),
+            );
             at += len;
         }
         Ok((marks, written))
     }
+}
+
+fn decode_mark(entry: u64) -> (u64, Thread) {
+    (entry >> 8, Thread::from_code(entry as u8))
 }
 
 #[cfg(test)]

@@ -7,11 +7,11 @@
 use crate::console::{Cutoff, GuestEnd, Watermarks};
 use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
-use crate::qemu::process::Process;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::scratch::Scratch;
+use crate::qemu::process::{Process, exit_code};
 use crate::qemu::record::caller::QemuExit;
 use crate::qemu::record::ending::EndWatch;
 use crate::qemu::record::input::InputProgress;
@@ -63,6 +63,8 @@ pub(super) struct Driver {
     /// Whether `--keep-last` is set, which needs a snapshot at the start of each new recording.
     pub(super) keeps_last: bool,
     pub(super) has_fixed_shift: bool,
+    /// Whether a snapshot needs `Qmp::store_float_flags`.
+    pub(super) has_lazy_float_flags: bool,
     pub(super) roles: RoleSource,
     pub(super) input_progress: InputProgress,
     pub(super) trap_loop: Mutex<TrapLoopDetector>,
@@ -349,6 +351,9 @@ impl Driver {
         }
         let name = format!("heddle-{}", session.saved);
         let mut is_wanted = (self.last_snapshot || !is_final) && !session.is_unsavable && !is_skipped;
+        if is_wanted && self.has_lazy_float_flags {
+            qmp.store_float_flags()?;
+        }
         let is_saved = match is_wanted.then(|| qmp.try_save(&name)).transpose() {
             // The log is complete without the final state, for example if the disk has no room for the guest's RAM.
             Err(error) if is_final => {
@@ -398,6 +403,7 @@ impl Driver {
         });
         session.capturing = Some(Capturing { thread, running_cpu });
         if is_final {
+            process.ring.skip_final_ram()?;
             // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.
             self.quit(qmp, process)?;
         }
@@ -438,17 +444,21 @@ impl Driver {
             }
         }
         self.replies.take().map(ReplyUploader::finish).transpose()?;
-        self.out.events(session.reader.finish());
+        // `status` may be one that Heddle has substituted.
+        if let Some(own) = process.try_wait()?
+            && let Some(code) = self.end_watch.lock().guest_code(own, session.reader.closed_by())
+        {
+            session.reader.add_exit_code(code);
+        }
+        let rest = session.reader.finish();
+        self.watermarks.recorded.fetch_add(rest.len() as u64, Ordering::Relaxed);
+        self.out.events(rest);
         let end = session.reader.position();
         self.watermarks.icount.store(end.icount, Ordering::Relaxed);
-        let exit_code = match (status.code(), status.signal()) {
-            (Some(code), _) => code as u16,
-            (None, signal) => 128 + signal.unwrap_or(0) as u16,
-        };
         Ok(Finished {
             end,
             digest: session.digest.filter(|_| session.is_ending),
-            exit_code: session.stop_code.unwrap_or(exit_code),
+            exit_code: session.stop_code.unwrap_or(exit_code(status)),
             is_truncated: process.ring.stage()? != Stage::Closed,
             guest_end: self.end_watch.lock().finish(status, session.stop_code.is_some()),
             cutoff: self.trap_loop.lock().has_found_loop().then(|| Cutoff::TrapLoop(TRAP_LOOP.into())),
@@ -563,6 +573,7 @@ impl Driver {
         session.tracker = Some(tracker);
         let mut captured = captured.context("cannot split the snapshot into blocks")?;
         captured.root.running_cpu = capturing.running_cpu;
+        captured.root.has_float_flags = self.has_lazy_float_flags;
         session.digest = Some(captured.digest());
         let event = session.reader.event_at(captured.root.log_offset);
         let at = Position { event, ..captured.root.position };

@@ -2,9 +2,11 @@
 //! too.
 
 use crate::console::GuestEnd;
+use crate::qemu::process::exit_code;
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
-use heddle_proto::{Body, Event, QemuEvent};
+use heddle_proto::{Body, Event, QemuEvent, Role};
 use serde_json::Value;
+use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 /// Collects the signs of a guest's end from QEMU's log, its run state and its QMP events. The first sign counts. A guest
@@ -48,6 +50,17 @@ impl EndWatch {
             _ => return,
         };
         self.reported = self.reported.or(Some(end));
+    }
+
+    /// Returns the exit code that a replay must repeat, if the guest has ended QEMU. `closed_by` is the thread that closed
+    /// the log.
+    pub(super) fn guest_code(&self, status: ExitStatus, closed_by: Option<Role>) -> Option<u16> {
+        let is_from_guest = match closed_by? {
+            // QEMU aborts if a Cortex-M locks up. Any other signal comes from the host.
+            Role::Vcpu => status.signal().is_none_or(|signal| signal == libc::SIGABRT),
+            Role::Iothread => self.logged.is_some() && status.code().is_some(),
+        };
+        is_from_guest.then(|| exit_code(status))
     }
 
     /// Returns the guest's end, after QEMU has exited. `was_stopped` is true if the recorder was asked to stop the guest.

@@ -1,16 +1,21 @@
-//! Tracks which events a replaying QEMU has handled, and checks which thread handled each. Both facts come from
+//! Tracks which events a replaying QEMU has handled, and checks their threads and output. These facts come from
 //! the tap, the library that Heddle preloads into QEMU.
 
+use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::Ring;
+use crate::qemu::replay::output::{Logged, OutputCheck, is_write};
 use crate::qemu::span::QemuSpan;
+use crate::qemu::span::ending::Writes;
 use anyhow::Result;
-use heddle_proto::qemu::RoleSource;
+use heddle_proto::qemu::{RoleSource, SHUTDOWN_CAUSES};
 use heddle_proto::verdict::Side;
 use heddle_proto::{Body, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role};
+use heddle_qemu::command::chardevs_to_register;
 use heddle_qemu::feed::{EventRange, Feed};
 use heddle_qemu::roles::{ThreadOffsets, is_pinned, is_warp_after_timer};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// The progress of a replay through its feed, the log that QEMU reads. The feed may be added in parts.
 pub(crate) struct Tracer<'a> {
@@ -41,6 +46,13 @@ pub(crate) struct Tracer<'a> {
     pub(super) role_checked: u64,
     pub(super) role_mismatches: u64,
     pub(super) checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
+    pub(super) output: OutputCheck,
+    /// The number of the recording's records of output that the replay has passed. They are not part of the feed.
+    pub(super) output_records: u64,
+    /// See [`QemuSpan::own_writes`].
+    own_writes: Arc<Writes>,
+    /// Whether the guest has asked for a shutdown.
+    pub(super) has_shut_down: bool,
 }
 
 /// Consecutive events, and their places in the feed.
@@ -54,6 +66,14 @@ struct Part<'a> {
 impl Part<'_> {
     fn event(&self, range: &EventRange) -> &Event {
         &self.events[(range.event - self.first_event) as usize]
+    }
+
+    /// Returns the record of output that follows an event.
+    fn record_after(&self, range: &EventRange) -> Option<&Vec<u8>> {
+        match &self.events.get((range.event - self.first_event) as usize + 1)?.body {
+            Body::Qemu(QemuEvent::Raw { data }) => Some(data),
+            _ => None,
+        }
     }
 
     fn events_through(&self, range: &EventRange) -> &[Event] {
@@ -80,6 +100,14 @@ impl<'a> Tracer<'a> {
             role_checked: 0,
             role_mismatches: 0,
             checkpoints: BTreeMap::new(),
+            output: OutputCheck::new(
+                span.spec().is_ok_and(|spec| {
+                    !logs_devices(spec) && !chardevs_to_register(&spec.arguments).is_empty()
+                }),
+            ),
+            output_records: 0,
+            own_writes: span.own_writes.clone().unwrap_or_default(),
+            has_shut_down: false,
         }
     }
 
@@ -117,6 +145,11 @@ impl<'a> Tracer<'a> {
         self.end_offset.is_some_and(|end| offset > end)
     }
 
+    /// Returns whether a QEMU at log offset `offset` has handled all events, and read the last count of instructions.
+    pub(super) fn has_reached_end(&self, offset: u64) -> bool {
+        self.backlog() == 0 && self.end_offset.is_some_and(|end| offset >= end)
+    }
+
     /// Returns the index of the event that QEMU must handle next, and that event. At the end of the feed,
     /// returns the last event.
     pub(crate) fn next_event(&self) -> Option<(u64, &Event)> {
@@ -135,11 +168,7 @@ impl<'a> Tracer<'a> {
         ring: &mut Ring,
         offset: u64,
     ) -> Result<Option<Box<Divergence>>> {
-        for (from, thread) in ring.take_marks()? {
-            if self.first_offset.is_some_and(|first| from >= first) {
-                self.marks.push(from, thread);
-            }
-        }
+        self.take_marks(ring)?;
         let mut mismatch = None;
         while let Some(part) = self.parts.front()
             && let Some(range) = part.ranges.get(self.slot).filter(|range| range.end < offset)
@@ -162,9 +191,45 @@ impl<'a> Tracer<'a> {
                     mismatch.get_or_insert_with(|| self.divergence(DivergenceKind::WrongRole, found, 0));
                 }
             }
+            let record = part.record_after(range);
+            self.output_records += u64::from(record.is_some());
+            let logged = is_write(event).then(|| Logged {
+                position: Position { icount: event.icount, event: range.event },
+                role: event.role,
+                is_to_port: matches!(event.body, Body::Qemu(QemuEvent::CharWrite { .. })),
+                end: range.end,
+                last_good: self.last_good,
+                expected: record.or_else(|| self.own_writes.get(&range.event)).cloned(),
+            });
+            self.output.pass_event(range.end, logged);
             self.pass_event();
         }
         Ok(mismatch)
+    }
+
+    /// Compares the last write of a guest that has stopped.
+    pub(super) fn finish_output(&mut self, ring: &mut Ring) -> Result<()> {
+        self.take_marks(ring)?;
+        self.output.pass_event(u64::MAX, None);
+        let Some(part) = self.parts.front() else { return Ok(()) };
+        for range in &part.ranges[self.slot..] {
+            if let Some(record) = part.record_after(range).or_else(|| self.own_writes.get(&range.event)) {
+                self.output.add_unreached(record);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the tap's new marks and reports.
+    pub(super) fn take_marks(&mut self, ring: &mut Ring) -> Result<()> {
+        let mut reports = vec![];
+        for (from, thread) in ring.take_marks_and_reports(&mut reports)? {
+            if self.first_offset.is_some_and(|first| from >= first) {
+                self.marks.push(from, thread);
+            }
+        }
+        self.output.add_reports(reports);
+        Ok(())
     }
 
     /// Counts the events before `icount` as handled. This serves a QEMU without the tap.
@@ -191,9 +256,12 @@ impl<'a> Tracer<'a> {
     fn pass_event(&mut self) {
         let Some((index, event)) = self.next_event() else { return };
         let icount = event.icount;
+        let is_shutdown = matches!(event.body, Body::Qemu(QemuEvent::Shutdown { cause })
+            if matches!(SHUTDOWN_CAUSES.get(usize::from(cause)), Some(&("guest-shutdown" | "guest-panic"))));
         if is_produced_by_guest(event, self.has_observed_roles) {
             self.last_good = Position { icount, event: index + 1 };
         }
+        self.has_shut_down |= is_shutdown;
         self.icount = icount;
         self.handled += 1;
         self.slot += 1;

@@ -7,6 +7,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::probe::link::Link;
 use crate::qemu::process::Process;
 use crate::qemu::process::qmp::Qmp;
+use crate::qemu::process::ring::Stage;
 use crate::qemu::process::stopwatch::Stopwatch;
 use crate::qemu::replay::tracer::Tracer;
 use crate::qemu::span::QemuSpan;
@@ -45,10 +46,10 @@ pub(crate) enum End {
     Parked,
     /// The replay stopped making progress at this icount.
     Stuck(u64),
-    /// QEMU exited. The string holds its standard error and exit status.
-    Exited(String),
-    /// An event was handled by the wrong thread.
-    WrongRole(Box<Divergence>),
+    /// QEMU has exited, or has closed its log in order to exit.
+    Exited,
+    /// QEMU is still running, but handled an event on the wrong thread, or its guest wrote a wrong byte.
+    Diverged(Box<Divergence>),
 }
 
 /// The state of watching one replay.
@@ -103,17 +104,21 @@ impl Watch {
 
     /// Checks the replay without blocking, and returns how it ended if it has. Fails if the task is cancelled.
     pub(crate) fn poll(&mut self, process: &mut Process, tracer: &mut Tracer) -> Result<Option<End>> {
-        let status = process.try_wait()?;
+        let has_exited = process.try_wait()?.is_some() || process.ring.stage()? == Stage::Closed;
         let offset = process.ring.offset()?;
         if let Some(divergence) = tracer.advance_to_offset(&mut process.ring, offset)? {
-            return Ok(Some(End::WrongRole(divergence)));
+            return Ok(Some(End::Diverged(divergence)));
         }
         if tracer.is_finished(offset) {
             self.progress.store(tracer.icount, Ordering::Relaxed);
             return Ok(Some(End::Parked));
         }
-        if let Some(status) = status {
-            return Ok(Some(End::Exited(format!("{} ({status})", process.read_stderr()))));
+        if has_exited {
+            return Ok(Some(End::Exited));
+        }
+        // A span runs on after a wrong byte, so that its console is complete, but a growing log may never end.
+        if self.started_at.is_none() && tracer.output.has_wrong_line() {
+            return Ok(tracer.output.divergence().map(End::Diverged));
         }
         if offset != self.offset
             || tracer.is_waiting(offset)

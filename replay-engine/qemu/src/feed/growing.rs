@@ -5,7 +5,8 @@
 //! them.
 
 use super::{
-    Feed, FeedBounds, HOST_TIMER_WINDOW, Neighbors, encode, is_vcpu_only_event, saving_reads, stray_reads,
+    Feed, FeedBounds, HOST_TIMER_WINDOW, Neighbors, encode, is_closing, is_vcpu_only_event, saving_reads,
+    stray_reads,
 };
 use crate::log::{EncodeError, HEADER_BYTES};
 use heddle_proto::{Body, ClockKind, Event, Position, QemuEvent, Role};
@@ -145,11 +146,6 @@ impl GrowingFeed {
             encode(events, bounds, &|event| skipped.contains(&event), reads.unwrap_or_default(), neighbors)?;
         Ok(FeedPart { first_event, events: events.to_vec(), feed })
     }
-}
-
-/// Returns whether QEMU logs events like this one when it exits. A replay ends before those.
-fn is_closing(event: &Event) -> bool {
-    matches!(event.body, Body::End | Body::Qemu(QemuEvent::Shutdown { .. } | QemuEvent::Instruction))
 }
 
 #[cfg(test)]

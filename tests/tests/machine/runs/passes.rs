@@ -101,7 +101,7 @@ const CASES: &[Case] = &[
     ("builtin ok", "builtin ok --repeat 3", 0, "nothing varied"),
     ("builtin busy", "heddle replay g --from 100 --to 200", 4, "nothing was compared"),
     ("builtin busy", "heddle replay g --to 1000 --junit r.xml", 4, "nothing was compared"),
-    ("builtin busy", "heddle replay g --to 1500k", 0, "last compared at icount 1000000"),
+    ("builtin busy", "heddle replay g --to 1500k", 0, "not compared: state and output after icount 1000000"),
     ("qemu ok", "heddle replay g --to 0", 4, "nothing was compared"),
     ("qemu ok; heddle export g > file; rm bin/qemu-*; export HOME=$PWD XDG_DATA_HOME= XDG_CACHE_HOME=; heddle import file", "heddle replay g --junit r.xml", 6, "missing emulator"),
     ("builtin ok", "heddle query g console absent", 4, "no hits"),

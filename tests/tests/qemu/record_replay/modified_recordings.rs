@@ -42,10 +42,12 @@ async fn modified_recordings_get_the_right_verdict() {
 
     let at = find_late_event(&events, |e| matches!(e.body, Body::Qemu(QemuEvent::CharWrite { .. })));
     let mut modified = events.clone();
+    // The record of the written bytes comes in between.
+    let next = at + 2;
     let x = modified[at].body.clone();
-    let y = modified[at + 1].body.clone();
-    (modified[at].body, modified[at + 1].body) = (y, x);
-    if modified[at].body != modified[at + 1].body {
+    let y = modified[next].body.clone();
+    (modified[at].body, modified[next].body) = (y, x);
+    if modified[at].body != modified[next].body {
         copy(store, &row, "swapped", &modified, |e| e).await;
         let value = replay(&p, "swapped", &[]).await;
         assert_eq!(value["verdict"], "diverged", "{value}");

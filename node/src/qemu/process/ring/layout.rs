@@ -6,7 +6,8 @@
 //!       mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
 //! ```
 //!
-//! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread.
+//! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread. In a replay, the mark ring also
+//! carries the records of the guest's output, as [`REPORT_BYTES`] entries and one [`REPORT_END`].
 //!
 //! The tap in `node/tap` includes this module too, so it uses only `core`.
 
@@ -22,6 +23,10 @@ pub const VERSION: u32 = 1;
 pub const PAGE: usize = 4096;
 /// The space for the path of QEMU's executable, including the terminating NUL.
 pub const PROGRAM_BYTES: usize = 1024;
+/// In place of a thread, this plus a number from 1 to 7 says that as many bytes of a record follow, lowest first.
+pub const REPORT_BYTES: u8 = 0x80;
+/// In place of a thread, this ends a record, which was made at the entry's offset.
+pub const REPORT_END: u8 = 0x7f;
 
 /// The start of the ring file. The tap maps it, and the node reads and writes the file at the fields' offsets.
 ///
@@ -101,6 +106,8 @@ pub struct Header {
     pub cpus: AtomicU64,
     /// Tap: the CPU whose turn it is. The node sets the first value.
     pub running_cpu: AtomicU64,
+    /// Node: whether the final state needs no hashes of RAM.
+    pub skips_final_ram: AtomicU64,
 }
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
