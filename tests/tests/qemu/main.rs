@@ -11,6 +11,7 @@ mod devices;
 mod differential;
 mod disk_images;
 mod disks;
+mod endings;
 mod everyday_options;
 mod exec;
 mod faulty_snapshots;
