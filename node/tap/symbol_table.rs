@@ -2,6 +2,7 @@
 //! source with the default options exports nothing, but is not stripped.
 
 use super::libc::{close, lseek64, open64};
+use super::runtime::SetOnce;
 use super::{AT_EXECFN, getauxval, mmap64};
 use core::ffi::{CStr, c_char, c_ulong};
 use core::ptr::null_mut;
@@ -16,10 +17,9 @@ const TYPES: [u8; 2] = [1, 2];
 const SECTION_BYTES: usize = 64;
 const SYMBOL_BYTES: usize = 24;
 
-/// Returns the address of the function or variable `name`. Each call maps the executable and never unmaps it, so call this only
-/// a few times.
+/// Returns the address of the function or variable `name`. Each call searches the whole table.
 pub fn find(name: &CStr) -> Option<usize> {
-    let elf = map_executable().filter(|elf| elf.starts_with(b"\x7fELF\x02\x01"))?;
+    let elf = executable().filter(|elf| elf.starts_with(b"\x7fELF\x02\x01"))?;
     let sections = elf.get(number::<8>(elf, 40)?..)?.get(..number::<2>(elf, 60)? * SECTION_BYTES)?;
     let contents = |section: &[u8]| elf.get(number::<8>(section, 24)?..)?.get(..number::<8>(section, 32)?);
     let table =
@@ -40,6 +40,16 @@ pub fn find(name: &CStr) -> Option<usize> {
 /// Reads a little-endian number of `BYTES` bytes.
 fn number<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<usize> {
     Some(bytes.get(at..at + BYTES)?.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
+}
+
+/// Returns the contents of the executable, which the first call maps.
+fn executable() -> Option<&'static [u8]> {
+    static MAPPED: SetOnce<&[u8]> = SetOnce::new();
+    MAPPED.get().copied().or_else(|| {
+        let elf = map_executable()?;
+        MAPPED.set(elf);
+        Some(elf)
+    })
 }
 
 fn map_executable() -> Option<&'static [u8]> {
