@@ -8,8 +8,8 @@
 
 use super::internals::IoVec;
 use super::layout::{REPORT_BYTES, REPORT_END};
+use super::runtime::ReplayLocked;
 use super::{AT, IOTHREAD, LOG, VCPU, append, is_recording, push_mark, thread};
-use core::cell::UnsafeCell;
 use core::ffi::c_int;
 use core::sync::atomic::Ordering;
 
@@ -49,13 +49,8 @@ struct Pending {
     start: [u8; TEXT_BYTES],
 }
 
-struct Locked(UnsafeCell<Pending>);
-
-// SAFETY: only the thread that holds QEMU's replay lock accesses the state.
-unsafe impl Sync for Locked {}
-
 // SAFETY: all fields are numbers or flags.
-static PENDING: Locked = Locked(UnsafeCell::new(unsafe { core::mem::zeroed() }));
+static PENDING: ReplayLocked<Pending> = ReplayLocked::new(unsafe { core::mem::zeroed() });
 
 /// Notes a `writev` of `buffer` that has returned `written`.
 pub unsafe fn port_written(fd: c_int, buffer: &IoVec, written: isize) {
@@ -68,7 +63,7 @@ pub unsafe fn port_written(fd: c_int, buffer: &IoVec, written: isize) {
         return report_write(Kind::Port, fd, bytes);
     }
     // SAFETY: both threads hold the replay lock while they write to a character device.
-    let pending = unsafe { &mut *PENDING.0.get() };
+    let pending = unsafe { &mut *PENDING.get() };
     if !(pending.bytes > 0 && pending.is_partial && pending.fd == fd) {
         pending.bytes = 0;
         pending.hash = 0;
@@ -86,7 +81,7 @@ pub unsafe fn port_written(fd: c_int, buffer: &IoVec, written: isize) {
 /// Notes that QEMU has logged `byte`. If that completes the event for the pending write, appends the write's record.
 pub fn log_written(byte: u8) {
     // SAFETY: the caller holds the replay lock.
-    let pending = unsafe { &mut *PENDING.0.get() };
+    let pending = unsafe { &mut *PENDING.get() };
     if pending.bytes == 0 {
         return;
     }

@@ -93,6 +93,23 @@ impl<T> SetOnce<T> {
     }
 }
 
+/// A value that QEMU's replay lock guards.
+pub struct ReplayLocked<T>(UnsafeCell<T>);
+
+// SAFETY: only the thread that holds the lock accesses the value.
+unsafe impl<T> Sync for ReplayLocked<T> {}
+
+impl<T> ReplayLocked<T> {
+    pub const fn new(value: T) -> Self {
+        ReplayLocked(UnsafeCell::new(value))
+    }
+
+    /// Returns a pointer that the caller may use while it holds the lock.
+    pub fn get(&self) -> *mut T {
+        self.0.get()
+    }
+}
+
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo) -> ! {
     // SAFETY: `abort` has no preconditions.

@@ -13,9 +13,8 @@
 //! QEMU's replay lock guards all state in this module.
 
 use super::handles::{self, HANDLES_MAX, Handles};
-use crate::runtime::{errno, set_errno};
+use crate::runtime::{ReplayLocked, errno, set_errno};
 use crate::{AT, VCPU, append, heap, peek, read_byte};
-use core::cell::UnsafeCell;
 use core::ptr::null_mut;
 use core::sync::atomic::Ordering;
 
@@ -71,18 +70,13 @@ struct State {
     data_bytes: usize,
 }
 
-struct Locked(UnsafeCell<State>);
-
-// SAFETY: only the thread that holds QEMU's replay lock accesses the state.
-unsafe impl Sync for Locked {}
-
-static STATE: Locked =
-    Locked(UnsafeCell::new(State { request: None, answer: None, data: null_mut(), data_bytes: 0 }));
+static STATE: ReplayLocked<State> =
+    ReplayLocked::new(State { request: None, answer: None, data: null_mut(), data_bytes: 0 });
 
 /// Runs `access`, which must not call this function again.
 fn with_state<T>(access: impl FnOnce(&mut State) -> T) -> T {
     // SAFETY: the caller holds the replay lock, and no other reference exists.
-    access(unsafe { &mut *STATE.0.get() })
+    access(unsafe { &mut *STATE.get() })
 }
 
 /// Notes that `thread` has written `byte` to the log.
