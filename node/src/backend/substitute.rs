@@ -126,7 +126,8 @@ impl Recording {
     /// Returns the note for the user if a substitute replays this recording.
     pub async fn substitute_note(&self) -> Option<String> {
         self.manifest.qemu()?;
-        let build = self.own_or_closest_qemu().await.ok()?;
+        let build =
+            self.own_or_closest_qemu().await.ok().filter(|build| !build.has_name(&self.manifest.build))?;
         let has_final_digest =
             self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount)
                 || self.final_state().await.is_ok_and(|state| state.is_some_and(|text| !text.is_empty()));
@@ -135,8 +136,7 @@ impl Recording {
         } else {
             "; the recording has no final digest to check that build's state"
         };
-        (!build.has_name(&self.manifest.build))
-            .then(|| substitute_remark(&self.manifest.build, &build.name) + caveat)
+        Some(substitute_remark(&self.manifest.build, &build.name) + caveat)
     }
 }
 
