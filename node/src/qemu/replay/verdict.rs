@@ -10,6 +10,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::ring::Stage;
 use crate::qemu::process::{CLOSING_TIMEOUT, exit_code};
 use crate::qemu::registers::parse_pc;
+use crate::qemu::snapshot::difference::abridge;
 use crate::qemu::snapshot::{Tracker, capture, has_lazy_float_flags};
 use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan, RunningReplay};
@@ -254,10 +255,7 @@ impl Judge<'_, '_> {
         let digest = self.span.digest.unwrap_or_else(|| expected.digest());
         // `found` lacks RISC-V's flags, and has registers that vary between replays.
         let found = Hash::of(differs.concat().as_bytes());
-        if let more @ 1.. = differs.len().saturating_sub(DIFFERENCES_SHOWN) {
-            differs.splice(DIFFERENCES_SHOWN.., [format!("and {more} more")]);
-        }
-        self.compare_digests(digest, found, &differs)
+        self.compare_digests(digest, found, &abridge(differs, DIFFERENCES_SHOWN))
     }
 
     /// Sets the verdict's digest, and returns a divergence if `differs` lists anything.

@@ -31,14 +31,16 @@ impl Difference {
     pub fn lines(&self, limit: usize) -> Vec<String> {
         let fields = self.fields.iter().map(|(path, a, b)| format!("{} {a} / {b}", path.replace('#', " ")));
         let pages = self.pages.iter().map(|(block, address)| format!("page {block} {address:#x}"));
-        let all: Vec<String> = fields.chain(pages).chain(self.disks.iter().cloned()).collect();
-        let more = all.len().saturating_sub(limit);
-        let mut lines: Vec<String> = all.into_iter().take(limit).collect();
-        if more > 0 {
-            lines.push(format!("and {more} more"));
-        }
-        lines
+        abridge(fields.chain(pages).chain(self.disks.iter().cloned()).collect(), limit)
     }
+}
+
+/// Replaces the differences after the first `limit` with their count.
+pub(crate) fn abridge(mut differences: Vec<String>, limit: usize) -> Vec<String> {
+    if let more @ 1.. = differences.len().saturating_sub(limit) {
+        differences.splice(limit.., [format!("and {more} more")]);
+    }
+    differences
 }
 
 /// Returns a snapshot's VM state stream without the RAM pages.
