@@ -22,6 +22,8 @@ const VIRTUAL_RT_CLOCK: c_int = 3;
 /// `RUN_STATE_DEBUG` and `RUN_STATE_PAUSED`.
 const STOPPED_BY_GDB: c_int = 0;
 const PAUSED: c_int = 4;
+/// `RUN_STATE_PRELAUNCH`, which follows a reset during a pause.
+const PAUSED_AND_RESET: c_int = 6;
 
 struct Qemu {
     new_timer_list: extern "C" fn(c_int, extern "C" fn(*mut c_void, c_int), *mut c_void) -> *mut c_void,
@@ -65,7 +67,8 @@ extern "C" fn listen(_: *mut c_void, _is_running: bool, _state: c_int) {
 }
 
 extern "C" fn notified(_: *mut c_void, clock: c_int) {
-    if let Some(qemu) = QEMU.get().filter(|qemu| (qemu.is_in_state)(PAUSED) && thread() == VCPU) {
+    let is_paused = |qemu: &Qemu| (qemu.is_in_state)(PAUSED) || (qemu.is_in_state)(PAUSED_AND_RESET);
+    if let Some(qemu) = QEMU.get().filter(|qemu| is_paused(qemu) && thread() == VCPU) {
         (qemu.enable_clock)(clock, false);
     }
 }

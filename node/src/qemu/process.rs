@@ -6,6 +6,7 @@ pub mod event_reader;
 pub(crate) mod heap;
 pub(crate) mod host_access;
 pub mod namespace;
+mod pause_race;
 pub mod qmp;
 pub mod ring;
 pub mod sandbox;

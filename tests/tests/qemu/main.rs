@@ -24,6 +24,7 @@ mod late_timers;
 mod loaded_timers;
 mod monitor;
 mod newer_versions;
+mod pause_race;
 mod queries;
 mod record_replay;
 mod semihosting;

@@ -2,6 +2,7 @@
 //!
 //! Responses are awaited in QEMU's own time (see [`Stopwatch`]), so an overloaded host causes no timeout.
 
+use crate::qemu::process::pause_race::Requests;
 use crate::qemu::process::stopwatch::Stopwatch;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::socket_path::SocketPath;
@@ -49,6 +50,7 @@ pub struct Qmp {
     is_polling: bool,
     /// Measures the wait for the current response.
     stopwatch: Stopwatch,
+    requests: Requests,
     /// The name and data of each QMP event received so far.
     pub events: Vec<(String, Value)>,
 }
@@ -80,6 +82,7 @@ impl Qmp {
             last_id: 0,
             is_polling: false,
             stopwatch,
+            requests: Requests::default(),
             events: vec![],
         };
         qmp.line()?;
@@ -112,6 +115,7 @@ impl Qmp {
         let line = std::mem::take(&mut self.partial);
         let mut line: Value = serde_json::from_str(&line).context("cannot parse QEMU's QMP response")?;
         if let Some(event) = line["event"].as_str() {
+            self.requests.push(event, &line["data"]);
             self.events.push((event.to_string(), line["data"].take()));
         }
         Ok(Some(line))
@@ -225,10 +229,10 @@ impl Qmp {
         Ok(reasons.filter_map(|reason| Some(reason.as_str()?.to_string())).collect())
     }
 
-    /// Returns QEMU's run state, such as `running`, `paused` or `shutdown`.
+    /// Returns QEMU's run state, such as `running`, `paused` or `shutdown`, as `pause_race.rs` corrects it.
     pub fn status(&mut self) -> Result<String> {
         let response = self.command("query-status", json!({}))?;
-        Ok(response["status"].as_str().unwrap_or_default().to_string())
+        Ok(self.requests.correct(response["status"].as_str().unwrap_or_default()).to_string())
     }
 
     /// Returns the run state if QEMU responds promptly. Otherwise returns `None` and leaves the query pending
@@ -242,7 +246,9 @@ impl Qmp {
         while let Some(line) = self.try_line()? {
             if line["id"] == self.last_id {
                 self.is_polling = false;
-                return Ok(line["return"]["status"].as_str().map(String::from));
+                return Ok(line["return"]["status"]
+                    .as_str()
+                    .map(|state| self.requests.correct(state).into()));
             }
         }
         ensure!(self.stopwatch.elapsed()? < self.timeout, "QEMU's monitor does not answer");
