@@ -1,6 +1,8 @@
 //! Tests guests whose requests reach QEMU's main loop together with a pause.
 
 use heddle_tests::{CommandOutput, Embedded, run};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -95,4 +97,25 @@ fn shutdown_during_a_pause_ends_the_recording() {
         recorded.err
     );
     site.heddle("replay guest").expect(0);
+}
+
+#[test]
+fn guest_that_a_user_resets_during_pauses_runs_to_its_end() {
+    let site = Site::new();
+    let socket = site.dir.path().join("qmp");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let user = std::thread::spawn(move || {
+        let (monitor, _) = listener.accept().unwrap();
+        let mut lines = BufReader::new(&monitor).lines().map_while(Result::ok);
+        let send = |command| writeln!(&monitor, r#"{{"execute": "{command}"}}"#).is_ok();
+        send("qmp_capabilities");
+        (0..10).take_while(|_| lines.any(|line| line.contains("STOP")) && send("system_reset")).count()
+    });
+    let qemu = format!(
+        "qemu-system-x86_64 {MACHINE} -device isa-debug-exit,iobase=0xf4 -qmp unix:{}",
+        socket.display()
+    );
+    site.heddle(&format!("record qemu --name guest --snapshot-every 100K -- {qemu}")).expect(5);
+    assert!(user.join().unwrap() > 0);
+    site.heddle("replay guest --spans 8").expect(0);
 }
