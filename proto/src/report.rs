@@ -300,7 +300,7 @@ impl ReplayReport {
             checkpoints,
             digest: verdicts.last().and_then(|verdict| verdict.digest),
             coverage: verdicts.first().cloned().map(|mut first| {
-                verdicts.iter().flat_map(Verdict::not_compared).for_each(|what| first.add_not_compared(what));
+                verdicts.iter().for_each(|verdict| first.add_caveats_of(verdict));
                 first.coverage
             }),
             proof: match verdicts {

@@ -11,6 +11,8 @@ use std::fmt;
 const SUBSTITUTE_MARK: &str = "; replayed on the substitute ";
 /// The start of the list of what a replay did not compare. Commas separate its items, and a semicolon ends it.
 pub(crate) const NOT_COMPARED: &str = "not compared: ";
+/// The remark on a replay whose emulator could not be made to pass each checkpoint on its recorded thread.
+pub(crate) const ROLES_ONLY_CHECKED: &str = "thread roles were only checked, not enforced";
 
 /// Returns the items of the lists in `text` that start with [`NOT_COMPARED`].
 pub(crate) fn not_compared_in(text: &str) -> impl Iterator<Item = &str> {
@@ -65,7 +67,7 @@ pub enum Proof {
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// All events, thread roles, output and state digests agreed with the recording, up to the end of the replay, except
-    /// for what [`Verdict::not_compared`] lists.
+    /// for what [`Verdict::not_compared`] lists and [`Verdict::role_mismatches`] counts.
     Match,
     /// The replay differed from the recording.
     Diverged(Box<Divergence>),
@@ -207,6 +209,28 @@ impl Verdict {
         not_compared_in(&self.coverage)
     }
 
+    /// Notes in [`Verdict::coverage`] that nothing kept a thread from passing the other thread's checkpoints.
+    pub fn set_roles_only_checked(&mut self) {
+        if !self.are_roles_only_checked() {
+            // The other notes must stay at the end.
+            let at = self.coverage.find("; ").unwrap_or(self.coverage.len());
+            self.coverage.insert_str(at, &format!("; {ROLES_ONLY_CHECKED}"));
+        }
+    }
+
+    /// Returns whether thread roles were checked but not enforced. Only then can a match have [`Verdict::role_mismatches`].
+    pub fn are_roles_only_checked(&self) -> bool {
+        self.coverage.contains(ROLES_ONLY_CHECKED)
+    }
+
+    /// Adds the notes on what `other` did not compare or enforce.
+    pub(crate) fn add_caveats_of(&mut self, other: &Verdict) {
+        other.not_compared().for_each(|what| self.add_not_compared(what));
+        if other.are_roles_only_checked() {
+            self.set_roles_only_checked();
+        }
+    }
+
     /// Merges this verdict with `before`, the verdict of the directly preceding part of the recording.
     pub fn behind(mut self, before: &Verdict) -> Verdict {
         self.from = before.from;
@@ -218,7 +242,7 @@ impl Verdict {
             let counted = self.checkpoints.entry(kind.clone()).or_default();
             roles.iter().for_each(|(role, count)| *counted.entry(role.clone()).or_default() += count);
         }
-        before.not_compared().for_each(|what| self.add_not_compared(what));
+        self.add_caveats_of(before);
         self.proof = Proof::Spans;
         self
     }

@@ -294,7 +294,7 @@ async fn report_results(
         seconds,
     };
     if matches!(format, Format::Table | Format::Wide) {
-        result::not_compared_lines(&results).try_for_each(output::line)?;
+        result::caveat_lines(&results).try_for_each(output::line)?;
     }
     print_summary(id, &batch, totals, format)?;
     if let (Some(url), Format::Table | Format::Wide) = (links::batch(id), format) {

@@ -65,9 +65,12 @@ pub fn conclude(job: &mut Job, mut judgement: Judgement) {
     for verdict in &mut verdicts {
         if EARLIER_COVERAGE.iter().any(|start| verdict.coverage.starts_with(start)) {
             ["output", "exit code"].into_iter().for_each(|what| verdict.add_not_compared(what));
+            if verdict.role_checked > 0 {
+                verdict.set_roles_only_checked();
+            }
         }
     }
-    let judgement = judgement.with_not_compared(&verdicts);
+    let judgement = judgement.with_caveats(&verdicts);
     let outcome = match judgement.conclusion {
         Conclusion::Match => JobOutcome::Match,
         Conclusion::Diverged => JobOutcome::Diverged,

@@ -8,7 +8,7 @@
 
 use super::JobResult;
 use crate::v1;
-use crate::verdict::{NOT_COMPARED, Verdict, not_compared_in};
+use crate::verdict::{NOT_COMPARED, ROLES_ONLY_CHECKED, Verdict, not_compared_in};
 use crate::wire::{JobKind, JobOutcome};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -50,7 +50,7 @@ pub struct Judgement {
     /// The verdict.
     pub conclusion: Conclusion,
     /// The explanation. A match or a divergence has one only if something was unusual, such as a divergence that did
-    /// not repeat, or if something was not compared.
+    /// not repeat, or if something was not compared or enforced.
     pub reason: Option<String>,
 }
 
@@ -65,14 +65,22 @@ impl Judgement {
         Judgement::new(Conclusion::Inconclusive, format!("{MISSING_EMULATOR}{reason}"))
     }
 
-    /// If this is a match, ends its reason with everything that one of `verdicts` did not compare.
-    pub fn with_not_compared<'a>(self, verdicts: impl IntoIterator<Item = &'a Verdict>) -> Judgement {
-        let items = BTreeSet::from_iter(verdicts.into_iter().flat_map(Verdict::not_compared));
-        if self.conclusion != Conclusion::Match || items.is_empty() {
-            return self;
+    /// Ends the reason with what one of `verdicts` did not enforce, and for a match with what one did not compare.
+    pub fn with_caveats(self, verdicts: &[Verdict]) -> Judgement {
+        let is_match = self.conclusion == Conclusion::Match;
+        let mut parts = Vec::from_iter(self.reason);
+        if verdicts.iter().any(Verdict::are_roles_only_checked) {
+            match verdicts.iter().map(|verdict| verdict.role_mismatches).fold(0, u64::saturating_add) {
+                0 => parts.extend(is_match.then(|| ROLES_ONLY_CHECKED.into())),
+                // These events may also be the cause of a divergence.
+                count => parts.push(format!("{ROLES_ONLY_CHECKED} ({count} on the wrong thread)")),
+            }
         }
-        let before = self.reason.map(|reason| reason + "; ").unwrap_or_default();
-        Judgement::new(self.conclusion, before + NOT_COMPARED + &Vec::from_iter(items).join(", "))
+        let items = BTreeSet::from_iter(verdicts.iter().flat_map(Verdict::not_compared));
+        if is_match && !items.is_empty() {
+            parts.push(NOT_COMPARED.to_string() + &Vec::from_iter(items).join(", "));
+        }
+        Judgement { reason: (!parts.is_empty()).then(|| parts.join("; ")), ..self }
     }
 
     /// Returns what a match did not compare.
@@ -80,9 +88,11 @@ impl Judgement {
         self.reason.iter().flat_map(|reason| not_compared_in(reason)).collect()
     }
 
-    /// Returns whether the reason says more than what was not compared.
+    /// Returns whether the reason says more than what a match did not compare or enforce.
     pub fn is_unusual(&self) -> bool {
-        self.reason.as_ref().is_some_and(|reason| !reason.starts_with(NOT_COMPARED))
+        let is_caveat =
+            |reason: &str| [NOT_COMPARED, ROLES_ONLY_CHECKED].iter().any(|start| reason.starts_with(start));
+        self.reason.as_ref().is_some_and(|reason| self.conclusion != Conclusion::Match || !is_caveat(reason))
     }
 
     /// Returns whether the replay is inconclusive because it lacks a suitable emulator.
@@ -171,4 +181,31 @@ pub struct WithJudgement<'a, R> {
     /// The keys `conclusion` and `reason`. They are omitted if there is no judgement.
     #[serde(flatten)]
     pub judgement: Option<&'a Judgement>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_unenforced_roles_of_any_span() {
+        let start = json!({ "icount": 0, "event": 0 });
+        let enforced: Verdict = serde_json::from_value(json!({
+            "outcome": "match", "from": start, "to": start, "instructions": 0, "events": 9, "role_checked": 9,
+            "role_mismatches": 0, "coverage": "events; not compared: output; replayed on the substitute q", "proof": "spans",
+        }))
+        .unwrap();
+        let mut checked = Verdict { role_mismatches: 2, ..enforced.clone() };
+        checked.set_roles_only_checked();
+        let merged = enforced.clone().behind(&checked);
+        assert_eq!(merged.substitute(), Some("q"));
+
+        let spans = [enforced, checked, merged];
+        let reason = |conclusion: Conclusion, spans| Judgement::from(conclusion).with_caveats(spans).reason;
+        let remark = "thread roles were only checked, not enforced (4 on the wrong thread)";
+        assert_eq!(reason(Conclusion::Match, &spans), Some(format!("{remark}; not compared: output")));
+        assert_eq!(reason(Conclusion::Diverged, &spans), Some(remark.into()));
+        assert_eq!(reason(Conclusion::Match, &spans[..1]), Some("not compared: output".into()));
+        assert!(spans[2].are_roles_only_checked());
+    }
 }

@@ -128,7 +128,7 @@ impl Replayer<'_> {
                     return Err(coded(judgement_code(&judgement), judgement.to_string()));
                 }
                 let verdict = &replays[confirmation.representative(judgement.conclusion)];
-                let judgement = judgement.with_not_compared([verdict]);
+                let judgement = judgement.with_caveats(std::slice::from_ref(verdict));
                 let report = ReplayReport::from_verdict(verdict, started.elapsed().as_secs_f64());
                 return Ok(Judged { report, judgement });
             }

@@ -120,16 +120,25 @@ enum Details<'a> {
     Failed(ErrorView),
 }
 
-/// Returns one line for each list of things that matches did not compare.
-pub fn not_compared_lines(results: &[FinishedJob]) -> impl Iterator<Item = String> {
-    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+/// Returns one line for each list of things that matches did not compare or enforce.
+pub fn caveat_lines(results: &[FinishedJob]) -> impl Iterator<Item = String> {
+    /// Stands for the number of events on the wrong thread, which a line sums up.
+    const COUNT: &str = "(N ";
+    let mut groups: BTreeMap<String, (Vec<&str>, u64)> = BTreeMap::new();
     for job in results {
         let usual = job.judgement.as_ref().filter(|judgement| !judgement.is_unusual());
         if let Some(reason) = usual.and_then(|judgement| judgement.reason.as_ref()) {
-            names.entry(reason).or_default().push(&job.name);
+            let count = match &job.output {
+                Ok(JobOutput::Replayed(report)) => report.role_mismatches,
+                _ => 0,
+            };
+            let (names, total) = groups.entry(reason.replace(&format!("({count} "), COUNT)).or_default();
+            names.push(&job.name);
+            *total = total.saturating_add(count);
         }
     }
-    names.into_iter().map(|(reason, names)| {
+    groups.into_iter().map(|(reason, (names, total))| {
+        let reason = &reason.replace(COUNT, &format!("({total} "));
         let others = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
         format!("{}{others}: match: {}", plain(names[0]), plain(reason))
     })
