@@ -37,7 +37,7 @@ impl Metrics {
             role_checks: counter("heddle.replay.role.checks", "Events whose thread role was checked"),
             role_mismatches: counter(
                 "heddle.replay.role.mismatches",
-                "Events that ran on a different thread than recorded",
+                "Events of diverged replays that ran on the wrong thread",
             ),
             verdicts: counter("heddle.replay.verdicts", "Replays, by outcome"),
             divergences: counter("heddle.replay.divergences", "Replays that diverged, by kind of divergence"),
@@ -66,7 +66,8 @@ impl Metrics {
             self.instructions.add(verdict.instructions, &[]);
             self.events.add(verdict.events, &[]);
             self.role_checks.add(verdict.role_checked, &[]);
-            self.role_mismatches.add(verdict.role_mismatches, &[]);
+            // An alert watches this counter, and the mismatches that a match allows need no action.
+            self.role_mismatches.add(if verdict.is_match() { 0 } else { verdict.role_mismatches }, &[]);
             let outcome = if verdict.is_match() { "match" } else { "divergence" };
             self.verdicts.add(1, &[KeyValue::new("outcome", outcome)]);
             if let Outcome::Diverged(divergence) = &verdict.outcome {

@@ -168,6 +168,12 @@ functions! {
 
 /// The variable with the icount at which a replay pauses next.
 pub const BREAK_ICOUNT: &CStr = c"replay_break_icount";
+/// The variable with the state of a replay, and the number of its 32-bit words among which the kind of the next event lies. That
+/// field is -1 before the first event.
+pub const REPLAY_STATE: &CStr = c"replay_state";
+pub const REPLAY_STATE_WORDS: usize = 12;
+/// The variable with the function through which QEMU takes its main lock, and its name in earlier versions.
+pub const LOCK_HOOKS: [&CStr; 2] = [c"bql_mutex_lock_func", c"qemu_bql_mutex_lock_func"];
 /// The table of the run states' names.
 pub const RUN_STATES: &CStr = c"RunState_lookup";
 

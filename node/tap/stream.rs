@@ -4,7 +4,7 @@ use super::layout::Stage;
 use super::semihosting::{self, records};
 use super::{
     AT, END, EOF, File, HAS_RUN, IOTHREAD, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus,
-    final_state, header, is_log, is_recording, overlays, read_byte, sleep, thread, write,
+    final_state, header, is_log, is_recording, overlays, pins, read_byte, sleep, thread, write,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -53,7 +53,7 @@ pub unsafe extern "C" fn getc(file: *mut File) -> c_int {
         return next!(c"getc", fn(*mut File) -> c_int, file);
     }
     records::skip();
-    read_byte()
+    pins::filter(read_byte())
 }
 
 #[unsafe(no_mangle)]
@@ -112,6 +112,7 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     AT.store(at, Ordering::Relaxed);
     IS_AT_EOF.store(0, Ordering::Relaxed);
     sleep::log_moved();
+    pins::log_moved();
     cpus::snapshot_at(at);
     // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
     // next byte.

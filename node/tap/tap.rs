@@ -1,10 +1,10 @@
 //! The tap: a small library that is preloaded into QEMU. It replaces the C library's stream functions for one
 //! file, the record/replay log, so it sees every byte of the log and the thread that writes or reads it.
 //!
-//! The tap and the node communicate through the ring file, which has a header and two ring buffers (see [`layout`]).
+//! The tap and the node communicate through the ring file (see [`layout`]).
 //!
 //! While recording, QEMU writes no log file. The bytes go into the byte ring, and QEMU blocks when the ring
-//! is full. During a replay, QEMU reads the log file unchanged, and the tap only reports the offset and the
+//! is full. During a replay, QEMU reads the log file, and the tap reports the offset and the
 //! reading thread. While it follows a growing log, QEMU reads from the byte ring, and blocks until the node has
 //! fed the next byte. The tap relies on QEMU's replay lock to serialize all access to the log.
 //!
@@ -220,6 +220,7 @@ mod output;
 mod overlays;
 mod own_records;
 mod paused;
+mod pins;
 mod reset;
 mod runtime;
 mod semihosting;

@@ -25,6 +25,7 @@ use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_qemu::command::{chardevs_to_register, has_virtio_serial};
+use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
@@ -108,6 +109,8 @@ pub struct Launch<'a> {
     /// A file that lists ranges of the log. While QEMU replays these ranges, the preloaded tap library may
     /// keep QEMU's main loop asleep.
     pub holds: Option<PathBuf>,
+    /// The checkpoints that a replay must pass on their recorded threads.
+    pub pins: &'a [Pin],
     /// The sandbox policy. Without one, QEMU can access everything that the current user can.
     pub sandbox: Option<SandboxPolicy>,
     /// Whether this QEMU loads the tap library, which intercepts the log. Without the tap, QEMU writes its
@@ -195,6 +198,7 @@ impl Process {
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
         let stderr = File::open(stderr).context("cannot open the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
+        ring.create_pins(launch.mode, launch.pins)?;
         host_access::configure(&launch, &ring, &mut command)?;
         device_log::configure(&launch, &ring)?;
         let chardevs = if launch.logs_devices { chardevs_to_register(&launch.arguments) } else { vec![] };
@@ -268,7 +272,8 @@ impl Process {
             _starter: starter,
         };
         // The tap maps the log of a replay, which has all the data that the guest read from shared folders.
-        let log_bytes = launch.log.metadata().map_or(0, |log| log.len());
+        // The table of pins can be as long.
+        let log_bytes = launch.log.metadata().map_or(0, |log| log.len().saturating_mul(2));
         process.limit(launch.memory_bytes.saturating_mul(2).saturating_add(log_bytes), launch.mode);
         if launch.is_pinned {
             process._core = process.pin();

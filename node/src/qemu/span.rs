@@ -474,6 +474,7 @@ impl QemuSpan {
             is_pinned: run.is_pinned,
             is_stopped: run.is_stopped,
             holds: Some(holds_path),
+            pins: if spec.roles == RoleSource::Tap { feed.pins() } else { &[] },
             sandbox: Some(SandboxPolicy {
                 readable: build.readable.iter().cloned().chain(scratch.shared_images()).collect(),
                 writable: vec![],
@@ -535,8 +536,9 @@ pub struct RunningReplay {
 }
 
 impl RunningReplay {
-    /// Lists the ranges of the next part of a growing feed. Call this before QEMU gets that part's bytes.
-    pub(crate) fn add_holds(&mut self, feed: &Feed) -> Result<()> {
+    /// Lists the holds and pins of the next part of a growing feed. Call this before QEMU gets that part's bytes.
+    pub(crate) fn announce(&mut self, feed: &Feed) -> Result<()> {
+        self.process.ring.add_pins(feed.pins());
         self.process.ring.set_holds_listed(self.holds.add(feed.vcpu_only())?)
     }
 }

@@ -125,7 +125,7 @@ impl Feeder {
         {
             self.log.take_slot()?;
             limit_console(started)?;
-            started.add_holds(&feed)?;
+            started.announce(&feed)?;
             self.pieces = feed.pieces().into();
             if self.is_finished {
                 tracer.add_last(first_event, events.into(), feed, self.span.to);

@@ -34,6 +34,15 @@ pub struct EventRange {
     pub end: u64,
 }
 
+/// A checkpoint in the feed, and the thread that must pass it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pin {
+    /// The offset of the checkpoint's only byte.
+    pub offset: u64,
+    /// The thread that recorded it.
+    pub role: Role,
+}
+
 /// A range of a recording's events, encoded as a log file for QEMU to replay.
 ///
 /// # Invariants
@@ -53,6 +62,7 @@ pub struct Feed {
     /// The total length of `blocks`.
     block_bytes: u64,
     event_ranges: Vec<EventRange>,
+    pins: Vec<Pin>,
     /// The size in bytes of the clock-read events that follow the last event. QEMU consumes them when it
     /// saves the final state.
     reads_bytes: u64,
@@ -236,6 +246,9 @@ fn encode(
         for (index, body) in deferred_shutdowns.drain(..) {
             put(&mut feed, index, body)?;
         }
+        if matches!(event.body, Body::Checkpoint(_)) {
+            feed.pins.push(Pin { offset: feed.next_offset(), role: event.role });
+        }
         put(&mut feed, index, &event.body)?;
     }
     encode_instructions(&mut feed.bytes, &mut icount, bounds.to_icount)?;
@@ -394,6 +407,11 @@ impl Feed {
         &self.vcpu_only
     }
 
+    /// Returns the pin of each checkpoint, in feed order.
+    pub fn pins(&self) -> &[Pin] {
+        &self.pins
+    }
+
     /// Returns the range of each event, in feed order.
     pub fn event_ranges(&self) -> &[EventRange] {
         &self.event_ranges
@@ -458,6 +476,7 @@ mod tests {
         assert_eq!(fed.bytes, bytes);
         let places: Vec<_> = fed.event_ranges.iter().map(|entry| (entry.event, entry.end)).collect();
         assert_eq!(places, [(7, 106), (8, 112), (9, 113)]);
+        assert_eq!(fed.pins, [105, 112].map(|offset| Pin { offset, role: Role::Iothread }));
         assert_eq!(fed.end_offset(), 118);
         assert_eq!([fed.handled(106), fed.handled(107), fed.handled(119)], [0, 1, 3]);
         // QEMU's main loop sleeps from its last event before the shutdown until its first event after the

@@ -3,7 +3,7 @@
 //! The tap (a library preloaded into QEMU) observes the thread directly. For a log recorded without the tap,
 //! the thread role is inferred from the sequence of events.
 
-use heddle_proto::{Body, CheckpointKind, ClockKind, Event, QemuEvent, Role};
+use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};
 
 /// A QEMU thread, as identified by the tap (the library preloaded into QEMU).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,26 +76,6 @@ pub fn is_pinned(body: &Body) -> bool {
     )
 }
 
-/// Returns whether the last of `events` belongs to a clock warp that the main loop started directly after a timer.
-///
-/// QEMU 7.2 tries to start a warp whenever a timer is set. A recording does so only if the vCPU is idle, but a replay
-/// does if a warp is the next event. A timer that sets itself again thus takes the main loop's warp and its clock read.
-pub fn is_warp_after_timer(events: &[Event]) -> bool {
-    let mut earlier = events.iter().rev().peekable();
-    earlier.next_if(|event| {
-        event.role == Role::Iothread && matches!(event.body, Body::Clock { clock: ClockKind::VirtualRt, .. })
-    });
-    let Some(warp) = earlier.next_if(|event| {
-        event.role == Role::Iothread && event.body == Body::Checkpoint(CheckpointKind::ClockWarpStart)
-    }) else {
-        return false;
-    };
-    earlier
-        .take_while(|event| event.role == Role::Vcpu && event.icount == warp.icount)
-        .find(|event| !matches!(event.body, Body::Clock { .. }))
-        .is_some_and(|event| event.body == Body::Checkpoint(CheckpointKind::ClockVirtual))
-}
-
 /// Infers which thread (vCPU or iothread) logged an event, from its kind and from the preceding event. Either
 /// thread can read a clock, so a clock read is attributed to the thread of the preceding event.
 pub fn infer_role(before: Option<&Event>, body: &Body) -> Role {
@@ -122,30 +102,6 @@ pub fn infer_role(before: Option<&Event>, body: &Body) -> Role {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn recognizes_only_the_warp_that_directly_follows_a_timer() {
-        // A capital letter is an event of the main loop, and "+" is an instruction.
-        let ends_with_warp = |log: &str| {
-            let events = log.match_indices(char::is_alphabetic).map(|(at, letter)| Event {
-                icount: log[..at].matches('+').count() as u64,
-                role: if letter.starts_with(char::is_uppercase) { Role::Iothread } else { Role::Vcpu },
-                body: match letter {
-                    "t" => Body::Checkpoint(CheckpointKind::ClockVirtual),
-                    "a" => Body::Checkpoint(CheckpointKind::ClockWarpAccount),
-                    "w" | "W" => Body::Checkpoint(CheckpointKind::ClockWarpStart),
-                    _ => Body::Clock { clock: ClockKind::VirtualRt, value: 1 },
-                },
-            });
-            is_warp_after_timer(&Vec::from_iter(events))
-        };
-        for log in ["tW", "atWC", "tcW"] {
-            assert!(ends_with_warp(log), "{log}");
-        }
-        for log in ["", "W", "tw", "tC", "tWc", "tWCC", "tWCW", "taW", "tCW", "t+W"] {
-            assert!(!ends_with_warp(log), "{log}");
-        }
-    }
 
     #[test]
     fn finds_thread_by_offset_and_discards_entries_after_seek() {

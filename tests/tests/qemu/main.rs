@@ -27,6 +27,7 @@ mod newer_versions;
 mod pause_race;
 mod queries;
 mod record_replay;
+mod roles;
 mod semihosting;
 mod startup;
 mod unreplayable_devices;

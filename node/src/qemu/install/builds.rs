@@ -100,6 +100,7 @@ impl QemuBuild {
             is_pinned: false,
             is_stopped: false,
             holds: None,
+            pins: &[],
             sandbox: None,
             is_tapped: self.is_tapped,
             logs_devices: logs_devices(spec),

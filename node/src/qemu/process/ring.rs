@@ -11,13 +11,16 @@ pub use layout::{Freeze, Semihosting, Stage, TapMode};
 pub(super) use layout::{MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 
 use anyhow::{Context, Result, ensure};
-use heddle_proto::Position;
 use heddle_proto::qemu::RoleSource;
+use heddle_proto::{Position, Role};
+use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_qemu::roles::Thread;
 use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, VERSION};
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::mem::offset_of;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -94,6 +97,8 @@ pub struct Ring {
     marks_consumed: u64,
     /// The log offset up to which [`Ring::feed`] has written.
     fed: u64,
+    /// The pins of the bytes from `fed` on.
+    unfed_pins: VecDeque<Pin>,
     /// The start of a record whose other entries have not been taken from the mark ring.
     record: Vec<u8>,
 }
@@ -126,7 +131,15 @@ impl Ring {
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
         file.write_all_at(&number.to_ne_bytes(), at!(dialect)).with_context(context)?;
-        Ok(Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0, record: vec![] })
+        Ok(Ring {
+            file,
+            path: path.into(),
+            consumed: 0,
+            marks_consumed: 0,
+            fed: 0,
+            unfed_pins: VecDeque::new(),
+            record: vec![],
+        })
     }
 
     /// Opens a ring file that a crashed node left behind.
@@ -137,8 +150,15 @@ impl Ring {
         file.read_exact_at(&mut head, 0).with_context(context)?;
         let version = u32::from_ne_bytes(head[offset_of!(Header, version)..].try_into().expect("4 bytes"));
         ensure!(head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
-        let mut ring =
-            Ring { file, path: path.into(), consumed: 0, marks_consumed: 0, fed: 0, record: vec![] };
+        let mut ring = Ring {
+            file,
+            path: path.into(),
+            consumed: 0,
+            marks_consumed: 0,
+            fed: 0,
+            unfed_pins: VecDeque::new(),
+            record: vec![],
+        };
         ring.consumed = ring.read_u64(at!(consumed))?;
         ring.marks_consumed = ring.read_u64(at!(marks_consumed))?;
         let bytes = ring.read_u64(at!(byte_capacity))?;
@@ -151,7 +171,7 @@ impl Ring {
     pub(crate) fn try_clone(&self) -> Result<Ring> {
         let file =
             self.file.try_clone().with_context(|| format!("cannot duplicate {}", self.path.display()))?;
-        Ok(Ring { file, path: self.path.clone(), record: vec![], ..*self })
+        Ok(Ring { file, path: self.path.clone(), unfed_pins: VecDeque::new(), record: vec![], ..*self })
     }
 
     /// Returns the path of the ring file.
@@ -244,7 +264,7 @@ impl Ring {
         let used = used.filter(|_| written.checked_add(BYTES).is_some());
         let free = BYTES - used.with_context(|| format!("{} is damaged", self.path.display()))?;
         let bytes = &bytes[..bytes.len().min(free as usize)];
-        self.write_bytes(written, bytes)?;
+        self.write_bytes(PAGE, written, bytes)?;
         self.set(at!(log_offset), written + bytes.len() as u64)?;
         Ok(bytes.len())
     }
@@ -254,10 +274,39 @@ impl Ring {
         // Half of the ring keeps bytes that QEMU has read, because it seeks backwards when it loads a state.
         let free = (BYTES / 2).saturating_sub(self.fed.saturating_sub(self.offset()?));
         let bytes = &bytes[..bytes.len().min(free as usize)];
-        self.write_bytes(self.fed, bytes)?;
-        self.fed += bytes.len() as u64;
+        let end = self.fed + bytes.len() as u64;
+        let pins = self.unfed_pins.drain(..self.unfed_pins.partition_point(|pin| pin.offset < end));
+        let table = pin_table(self.fed..end, pins);
+        self.write_bytes(PAGE + BYTES + MARKS * 8, self.fed, &table)?;
+        self.write_bytes(PAGE, self.fed, bytes)?;
+        self.fed = end;
         self.set(at!(fed), self.fed)?;
         Ok(bytes.len())
+    }
+
+    /// Appends the table of pins to the file. QEMU must not have started. A growing log gets its pins from [`Ring::add_pins`].
+    pub(super) fn create_pins(&self, mode: TapMode, pins: &[Pin]) -> Result<()> {
+        let context = || format!("cannot write {}", self.path.display());
+        let start = self.file.metadata().with_context(context)?.len();
+        let capacity =
+            if mode == TapMode::Follow { BYTES } else { pins.last().map_or(0, |last| last.offset + 1) };
+        self.file.set_len(start + capacity).with_context(context)?;
+        // Pages without a pin, such as those of large replies, take no space.
+        for near in pins.chunk_by(|a, b| a.offset / PAGE == b.offset / PAGE) {
+            let table = pin_table(near[0].offset..near[near.len() - 1].offset + 1, near.iter().copied());
+            self.file.write_all_at(&table, start + near[0].offset).with_context(context)?;
+        }
+        self.set(at!(pin_capacity), capacity)
+    }
+
+    /// Adds the pins of bytes that have not been passed to [`Ring::feed`] yet.
+    pub(crate) fn add_pins(&mut self, pins: &[Pin]) {
+        self.unfed_pins.extend(pins);
+    }
+
+    /// Returns whether the tap keeps each thread from passing the other's checkpoints. It decides before QEMU reads an event.
+    pub(crate) fn enforces_roles(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(enforces_roles))? != 0)
     }
 
     /// Tells the tap how many ranges the node has written to the file of holds in [`TapMode::Follow`].
@@ -265,13 +314,14 @@ impl Ring {
         self.set(at!(holds_listed), count)
     }
 
-    fn write_bytes(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+    /// Writes to the ring of [`BYTES`] bytes that lies at `start` in the file.
+    fn write_bytes(&self, start: u64, offset: u64, bytes: &[u8]) -> Result<()> {
         let mut done = 0;
         while done < bytes.len() {
             let at = (offset + done as u64) % BYTES;
             let len = (bytes.len() - done).min((BYTES - at) as usize);
             self.file
-                .write_all_at(&bytes[done..done + len], PAGE + at)
+                .write_all_at(&bytes[done..done + len], start + at)
                 .context("cannot write the ring buffer shared with QEMU")?;
             done += len;
         }
@@ -491,6 +541,18 @@ impl Ring {
 
 fn decode_mark(entry: u64) -> (u64, Thread) {
     (entry >> 8, Thread::from_code(entry as u8))
+}
+
+/// Returns the part of the table of pins for the log's `offsets`, in which all of `pins` lie.
+fn pin_table(offsets: Range<u64>, pins: impl Iterator<Item = Pin>) -> Vec<u8> {
+    let mut table = vec![layout::UNPINNED; (offsets.end - offsets.start) as usize];
+    for pin in pins {
+        table[(pin.offset - offsets.start) as usize] = match pin.role {
+            Role::Vcpu => layout::PINNED_TO_VCPU,
+            Role::Iothread => layout::PINNED_TO_IOTHREAD,
+        };
+    }
+    table
 }
 
 #[cfg(test)]

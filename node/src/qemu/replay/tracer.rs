@@ -9,10 +9,12 @@ use crate::qemu::span::ending::Writes;
 use anyhow::Result;
 use heddle_proto::qemu::{RoleSource, SHUTDOWN_CAUSES};
 use heddle_proto::verdict::Side;
-use heddle_proto::{Body, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role};
+use heddle_proto::{
+    Body, CheckpointKind, ClockKind, Divergence, DivergenceKind, Event, Position, QemuEvent, Role,
+};
 use heddle_qemu::command::chardevs_to_register;
 use heddle_qemu::feed::{EventRange, Feed};
-use heddle_qemu::roles::{ThreadOffsets, is_pinned, is_warp_after_timer};
+use heddle_qemu::roles::{ThreadOffsets, is_pinned};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,6 +47,8 @@ pub(crate) struct Tracer<'a> {
     pub(super) last_good: Position,
     pub(super) role_checked: u64,
     pub(super) role_mismatches: u64,
+    /// The log offset after the latest clock warp that started on the wrong thread. Its clock read lies there.
+    stolen_warp: Option<u64>,
     pub(super) checkpoints: BTreeMap<String, BTreeMap<String, u64>>,
     pub(super) output: OutputCheck,
     /// The number of the recording's records of output that the replay has passed. They are not part of the feed.
@@ -75,10 +79,6 @@ impl Part<'_> {
             _ => None,
         }
     }
-
-    fn events_through(&self, range: &EventRange) -> &[Event] {
-        &self.events[..=(range.event - self.first_event) as usize]
-    }
 }
 
 impl<'a> Tracer<'a> {
@@ -99,6 +99,7 @@ impl<'a> Tracer<'a> {
             last_good: span.from,
             role_checked: 0,
             role_mismatches: 0,
+            stolen_warp: None,
             checkpoints: BTreeMap::new(),
             output: OutputCheck::new(
                 span.spec().is_ok_and(|spec| {
@@ -161,8 +162,10 @@ impl<'a> Tracer<'a> {
     /// Checks that each event up to log offset `offset` was handled by the same thread as in the recording, and
     /// returns a divergence for the first that was not.
     ///
-    /// The thread that reads the byte after an event counts as the one that handled it. No byte follows the
-    /// last event of a span, so that event cannot be checked. Nor can a [warp that a timer takes](is_warp_after_timer).
+    /// The thread that reads the byte after an event counts as the one that handled it.
+    ///
+    /// If the tap cannot enforce roles, a correct QEMU may start the main loop's clock warp on the vCPU thread (see `tap/pins.rs`).
+    /// That counts as a mismatch, but the rest of the replay decides the verdict.
     pub(super) fn advance_to_offset(
         &mut self,
         ring: &mut Ring,
@@ -174,11 +177,9 @@ impl<'a> Tracer<'a> {
             && let Some(range) = part.ranges.get(self.slot).filter(|range| range.end < offset)
         {
             let event = part.event(range);
-            let is_last = self.end_offset.is_some() && self.handled + 1 == self.fed;
-            let is_checked = !is_last && self.has_observed_roles && is_pinned(&event.body);
             if let Some(role) = self.marks.at(range.end).and_then(|thread| thread.role())
-                && is_checked
-                && (role == event.role || !is_warp_after_timer(part.events_through(range)))
+                && self.has_observed_roles
+                && is_pinned(&event.body)
             {
                 if let Body::Checkpoint(kind) = &event.body {
                     let roles = self.checkpoints.entry(format!("{kind:?}")).or_default();
@@ -187,8 +188,21 @@ impl<'a> Tracer<'a> {
                 self.role_checked += 1;
                 if role != event.role {
                     self.role_mismatches += 1;
-                    let found = Side { what: event.body.to_string(), role: Some(role), icount: event.icount };
-                    mismatch.get_or_insert_with(|| self.divergence(DivergenceKind::WrongRole, found, 0));
+                    let is_warp = match event.body {
+                        Body::Checkpoint(CheckpointKind::ClockWarpStart) => {
+                            self.stolen_warp = Some(range.end);
+                            true
+                        }
+                        Body::Clock { clock: ClockKind::VirtualRt, .. } => {
+                            self.stolen_warp == Some(range.start)
+                        }
+                        _ => false,
+                    };
+                    if !is_warp || role != Role::Vcpu || ring.enforces_roles()? {
+                        let found =
+                            Side { what: event.body.to_string(), role: Some(role), icount: event.icount };
+                        mismatch.get_or_insert_with(|| self.divergence(DivergenceKind::WrongRole, found, 0));
+                    }
                 }
             }
             let record = part.record_after(range);

@@ -72,7 +72,7 @@ pub(super) fn judge(
         (_, Some(output)) => Some(output),
         (at_end, None) => at_end?,
     };
-    Ok(judge.into_verdict(divergence))
+    judge.into_verdict(divergence)
 }
 
 impl Judge<'_, '_> {
@@ -189,7 +189,8 @@ impl Judge<'_, '_> {
         let process = &mut self.started.process;
         let status = process.wait(CLOSING_TIMEOUT)?.context("QEMU did not exit after the replay")?;
         self.tracer.take_marks(&mut process.ring)?;
-        let stderr = process.read_stderr();
+        // QEMU may name the next event, and the tap shows it this one in place of the other thread's checkpoint.
+        let stderr = process.read_stderr().replace("is CHECKPOINT_INIT", "is a checkpoint");
         let output = format!("{stderr} ({status})");
         let has_run = self.tracer.output.final_state.is_some();
         let is_at_end = has_run && self.tracer.has_reached_end(process.ring.offset()?);
@@ -277,8 +278,8 @@ impl Judge<'_, '_> {
         Some(Box::new(Divergence { kind, position, expected, found, last_good, pc: 0, hart: None }))
     }
 
-    fn into_verdict(self, divergence: Difference) -> (Verdict, Produced) {
-        let Judge { span, tracer, digest, exit_code, mut gaps, .. } = self;
+    fn into_verdict(self, divergence: Difference) -> Result<(Verdict, Produced)> {
+        let Judge { span, started, tracer, digest, exit_code, mut gaps, .. } = self;
         let reached = divergence
             .as_ref()
             .map_or(span.to, |found| Position { icount: found.found.icount, event: found.position.event });
@@ -303,10 +304,16 @@ impl Judge<'_, '_> {
         if gaps.contains(&Gap::FinalState) {
             gaps.remove(&Gap::FloatFlags);
         }
+        if !gaps.contains(&Gap::Roles) && !started.process.ring.enforces_roles()? {
+            verdict.set_roles_only_checked();
+        }
         if verdict.is_match() {
             gaps.union(&tracer.output.gaps).for_each(|gap| verdict.add_not_compared(gap.name()));
         }
-        (verdict, Produced { writes: tracer.output.unrecorded, state: tracer.output.final_state, exit_code })
+        Ok((
+            verdict,
+            Produced { writes: tracer.output.unrecorded, state: tracer.output.final_state, exit_code },
+        ))
     }
 }
 

@@ -213,6 +213,7 @@ mod tests {
                 feeds().flat_map(|feed| feed.event_ranges.clone()).collect::<Vec<_>>(),
                 whole.event_ranges
             );
+            assert_eq!(feeds().flat_map(|feed| feed.pins.clone()).collect::<Vec<_>>(), whole.pins);
             let strict: Vec<_> =
                 feeds().flat_map(|feed| &feed.vcpu_only).filter(|range| range.has_shutdown).collect();
             assert_eq!((strict.len(), strict[0].to), (2, shutdown.to), "batches of {batch}");

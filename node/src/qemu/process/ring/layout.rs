@@ -4,6 +4,7 @@
 //!    0  header
 //! 4096  byte ring: the log, indexed by offset modulo the capacity (record and follow)
 //!       mark ring: one u64, `offset << 8 | thread`, for each offset at which the thread changes
+//!       pins: one byte for each log offset, which names the thread of a checkpoint (replay, and follow as a ring)
 //! ```
 //!
 //! Thread 0 is the vCPU (TCG) thread, 1 is the main thread, and 2 is any other thread. In a replay, the mark ring also
@@ -27,6 +28,12 @@ pub const PROGRAM_BYTES: usize = 1024;
 pub const REPORT_BYTES: u8 = 0x80;
 /// In place of a thread, this ends a record, which was made at the entry's offset.
 pub const REPORT_END: u8 = 0x7f;
+/// The pin of a byte that any thread may handle.
+pub const UNPINNED: u8 = 0;
+/// The pin of a checkpoint of the vCPU thread.
+pub const PINNED_TO_VCPU: u8 = 1;
+/// The pin of a checkpoint of the main thread.
+pub const PINNED_TO_IOTHREAD: u8 = 2;
 
 /// The start of the ring file. The tap maps it, and the node reads and writes the file at the fields' offsets.
 ///
@@ -108,6 +115,10 @@ pub struct Header {
     pub running_cpu: AtomicU64,
     /// Node: whether the final state needs no hashes of RAM.
     pub skips_final_ram: AtomicU64,
+    /// Node: the size of the table of pins.
+    pub pin_capacity: AtomicU64,
+    /// Tap: whether it hides each pinned checkpoint from the other thread.
+    pub enforces_roles: AtomicU64,
 }
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
