@@ -185,7 +185,9 @@ impl<'a> Tracer<'a> {
                     let roles = self.checkpoints.entry(format!("{kind:?}")).or_default();
                     *roles.entry(role.to_string()).or_default() += 1;
                 }
-                self.role_checked += 1;
+                // A match reports the same count as in earlier releases, which omits the last event of a span.
+                let is_last = self.end_offset.is_some() && self.backlog() == 1;
+                self.role_checked += u64::from(!is_last || role != event.role);
                 if role != event.role {
                     self.role_mismatches += 1;
                     let is_warp = match event.body {
