@@ -131,7 +131,11 @@ impl Ring {
         file.write_all_at(&head, 0).with_context(context)?;
         let number = DIALECTS[dialect as usize];
         file.write_all_at(&number.to_ne_bytes(), at!(dialect)).with_context(context)?;
-        Ok(Ring {
+        Ok(Ring::at_start(file, path))
+    }
+
+    fn at_start(file: File, path: &Path) -> Ring {
+        Ring {
             file,
             path: path.into(),
             consumed: 0,
@@ -139,7 +143,7 @@ impl Ring {
             fed: 0,
             unfed_pins: VecDeque::new(),
             record: vec![],
-        })
+        }
     }
 
     /// Opens a ring file that a crashed node left behind.
@@ -150,15 +154,7 @@ impl Ring {
         file.read_exact_at(&mut head, 0).with_context(context)?;
         let version = u32::from_ne_bytes(head[offset_of!(Header, version)..].try_into().expect("4 bytes"));
         ensure!(head[..4] == MAGIC && version == VERSION, "{} is not a version 1 ring file", path.display());
-        let mut ring = Ring {
-            file,
-            path: path.into(),
-            consumed: 0,
-            marks_consumed: 0,
-            fed: 0,
-            unfed_pins: VecDeque::new(),
-            record: vec![],
-        };
+        let mut ring = Ring::at_start(file, path);
         ring.consumed = ring.read_u64(at!(consumed))?;
         ring.marks_consumed = ring.read_u64(at!(marks_consumed))?;
         let bytes = ring.read_u64(at!(byte_capacity))?;
