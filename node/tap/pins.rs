@@ -11,7 +11,7 @@ use super::exported::any_symbol;
 use super::internals::{LOCK_HOOKS, Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
 use super::layout::{PAGE, PINNED_TO_IOTHREAD, UNPINNED};
 use super::runtime::SetOnce;
-use super::{AT, IOTHREAD, RING, header, is_following, is_recording, peek, thread};
+use super::{AT, IOTHREAD, RING, header, is_following, is_recording, peek, sleep, thread};
 use core::ffi::{c_char, c_int, c_void};
 use core::mem::transmute;
 use core::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU32, Ordering};
@@ -74,9 +74,13 @@ pub fn filter(byte: c_int) -> c_int {
 /// Takes QEMU's main lock. A thread asks for a checkpoint only after it has taken the replay lock and then this one.
 unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
     let Some(qemu) = QEMU.get() else { return };
+    let has_replay_lock = (qemu.has_replay_lock)();
+    if has_replay_lock && thread() == IOTHREAD && (qemu.is_running)() {
+        sleep::hold_at_start();
+    }
     // SAFETY: the arguments are QEMU's own.
     unsafe { (qemu.lock)(mutex, file, line) };
-    if (qemu.has_replay_lock)()
+    if has_replay_lock
         && let Some(is_own) = owns_next_checkpoint()
         && let Some(kind) = peek(AT.load(Ordering::Relaxed) - 1).map(c_int::from)
         // While QEMU loads a snapshot, its state and the log's offset need not agree.

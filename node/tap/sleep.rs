@@ -9,6 +9,7 @@
 //! the recording did. It also makes the vCPU thread sleep briefly instead of spinning while the main loop has
 //! its turn.
 
+use super::exported::any_symbol;
 use super::libc::{self, close, lseek64, open64};
 use super::runtime::thread_state;
 use super::wake::{FUTEX_WAIT_PRIVATE, SLEEPER, SYS_FUTEX, WAKE_AT};
@@ -18,7 +19,7 @@ use super::{
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicI64, AtomicPtr, AtomicU64, Ordering};
 
 /// The maximum time for which the main loop is kept asleep while the log does not advance. The main loop then
 /// runs, so that it can answer monitor commands.
@@ -136,6 +137,23 @@ fn hold(is_strict: bool) {
             TIMED_OUT_AT.store(at, Ordering::Relaxed);
             return;
         }
+    }
+}
+
+/// Holds the main thread before the first round of its loop. The guest is running, and the caller has only the replay lock.
+///
+/// QEMU 10 releases its locks between starting the guest and entering that loop, which handles a shutdown before it polls. A short
+/// guest can request one in between.
+pub fn hold_at_start() {
+    static HAS_STARTED: AtomicBool = AtomicBool::new(false);
+    // SAFETY: this is the type of both functions.
+    let find = |name| unsafe { any_symbol::<extern "C" fn()>(name) };
+    if !HAS_STARTED.swap(true, Ordering::Relaxed)
+        && let Some((unlock, lock)) = find(c"replay_mutex_unlock").zip(find(c"replay_mutex_lock"))
+    {
+        unlock();
+        hold(true);
+        lock();
     }
 }
 
