@@ -1,5 +1,6 @@
 //! Pauses a QEMU replay at an icount and serves gdb there.
 
+mod clusters;
 mod near_snapshot;
 mod session;
 mod threads;

@@ -12,6 +12,7 @@
 //! QEMU does not always reload its state correctly. On boards that are known for that, and after a stall on any other, the
 //! session starts a new QEMU for each backward move, and searches forwards.
 
+use super::clusters::Clusters;
 use super::threads::{Resumed, cpu_of, in_any_process, stopped_cpu, with_cpu, without_processes};
 use super::{POLL, Replay, Replays, near_snapshot};
 use crate::gdb_server::ProgressNotes;
@@ -58,6 +59,7 @@ pub(super) struct Session<'a> {
     /// The only CPU in which gdb expects a backward move to stop.
     backward_cpu: Option<u32>,
     has_written: bool,
+    clusters: Clusters,
     notes: ProgressNotes,
 }
 
@@ -72,6 +74,7 @@ impl<'a> Session<'a> {
             is_interrupted: false,
             backward_cpu: None,
             has_written: false,
+            clusters: Clusters::default(),
             notes: ProgressNotes::start(),
         }
     }
@@ -139,12 +142,15 @@ impl<'a> Session<'a> {
         if packet.starts_with(b"qSupported") {
             return Ok(without_processes(&self.relay(&without_processes(packet))?));
         } else if packet.starts_with(b"qXfer:features:") {
-            // The CPUs of other clusters may have other registers.
             self.replay.stepper.select_thread('g', self.replay.stepper.cpu())?;
+            self.clusters.describe(&mut self.replay.stepper)?;
         } else if let Some(thread) = packet.strip_prefix(b"Hc") {
             self.backward_cpu = cpu_of(&String::from_utf8_lossy(thread));
         }
-        self.relay(&in_any_process(packet))
+        match self.clusters.renumber(&mut self.replay.stepper, packet)? {
+            Ok(packet) => self.relay(&in_any_process(&packet)),
+            Err(reply) => Ok(reply.into()),
+        }
     }
 
     /// Names the CPU that has caused a stop in the reply to `command`, and selects that CPU, as gdb then expects.
