@@ -505,8 +505,12 @@ impl<'a> VmState<'a> {
     ///
     /// An x86 CPU's request to poll its APIC is left out, because a recording handles it at once, but a replay only at
     /// the next interrupt. Each reset makes such a request.
+    ///
+    /// QEMU 11 keeps a 32-bit RISC-V's `pc` and its copies in 64 bits. The guest cannot read the upper half, which depends on how
+    /// QEMU has left the last block.
     pub fn covered(&self) -> impl Iterator<Item = (&str, Cow<'_, [u8]>)> {
         let has_apic = self.fields.keys().any(|path| path.starts_with("apic."));
+        let is_riscv32 = self.number("cpu.0#env.misa_mxl") == Some(1);
         let is_woken = |path: &str| {
             let cpu = path.strip_suffix("#halted").filter(|device| device.starts_with("cpu_common."));
             cpu.and_then(|cpu| self.number(&format!("{cpu}#interrupt_request")))
@@ -518,6 +522,9 @@ impl<'a> VmState<'a> {
             let mut bytes = Cow::from(awake.unwrap_or(self.slice(range)));
             if has_apic && path.ends_with("#interrupt_request") {
                 bytes.to_mut().last_mut().into_iter().for_each(|lowest| *lowest &= !POLL_APIC);
+            }
+            if is_riscv32 && bytes.len() == 8 && path.contains("#env.") && path.ends_with("pc") {
+                bytes.to_mut()[..4].fill(0);
             }
             (path.as_str(), bytes)
         })
