@@ -284,16 +284,17 @@ impl Qmp {
         }
     }
 
-    /// Saves the VM state as snapshot `name`, retrying for up to `limit` while async events are queued.
-    pub fn save(&mut self, name: &str, limit: Duration) -> Result<()> {
+    /// Saves the VM state as snapshot `name`, retrying for up to `limit` while async events are queued. Returns false if
+    /// they still are.
+    pub fn save(&mut self, name: &str, limit: Duration) -> Result<bool> {
         let mut stopwatch = self.stopwatch.clone();
         stopwatch.restart();
         loop {
             if self.try_save(name)? {
-                return Ok(());
+                return Ok(true);
             }
             if stopwatch.elapsed()? > limit {
-                bail!("QEMU cannot save its state: async events are still queued after {limit:?}");
+                return Ok(false);
             }
             std::thread::sleep(Duration::from_millis(10));
         }

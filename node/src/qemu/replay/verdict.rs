@@ -171,7 +171,13 @@ impl Judge<'_, '_> {
             qmp.store_float_flags()?;
             self.gaps.remove(&Gap::FloatFlags);
         }
-        qmp.save(VM_STATE_CHECK, SAVE_TIMEOUT)?;
+        if !qmp.save(VM_STATE_CHECK, SAVE_TIMEOUT)? {
+            return Ok(self.at_end(
+                DivergenceKind::State,
+                "idle devices".into(),
+                "an unfinished I/O request".into(),
+            ));
+        }
         let captured =
             capture(&mut Tracker::default(), VM_STATE_CHECK, &scratch.vm_state(), &scratch.overlays)?;
         self.gaps.remove(&Gap::FinalState);
