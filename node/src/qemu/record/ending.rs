@@ -4,7 +4,7 @@
 use crate::console::GuestEnd;
 use crate::qemu::process::exit_code;
 use heddle_proto::qemu::SHUTDOWN_CAUSES;
-use heddle_proto::{Body, Event, QemuEvent, Role};
+use heddle_proto::{Body, CheckpointKind, Event, QemuEvent, Role};
 use serde_json::Value;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -18,11 +18,14 @@ pub(super) struct EndWatch {
     /// Whether QEMU has shut the machine down. A reset under `-no-reboot` does that without logging a cause.
     is_shut_down: bool,
     has_quit: bool,
+    /// Whether the guest has ever suspended itself.
+    pub(super) has_suspended: bool,
 }
 
 impl EndWatch {
     /// Processes an event of the log.
     pub(super) fn push(&mut self, event: &Event) {
+        self.has_suspended |= event.body == Body::Checkpoint(CheckpointKind::SuspendRequested);
         let Body::Qemu(QemuEvent::Shutdown { cause }) = event.body else { return };
         match SHUTDOWN_CAUSES.get(usize::from(cause)).copied() {
             Some("guest-panic") => self.logged = self.logged.or(Some(GuestEnd::Panic)),

@@ -28,6 +28,8 @@ const CONSOLE_BYTES: usize = 16 << 10;
 const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk request, so QEMU stopped logging disk \
                                requests and input, and the recording may not replay past that point";
 const DEBUGGED: &str = "a debugger was attached to the guest, so the recording may not replay past that point; use `heddle debug` to debug a replay instead";
+const SUSPENDED: &str =
+    "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
 const RESIZED: &str =
     "block_resize changed the size of a disk, so the recording may not replay past that command";
 const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
@@ -152,6 +154,9 @@ impl PreparedRun {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"
             ));
+        }
+        if driver.end_watch.lock().has_suspended {
+            disk_writes.warnings.push(SUSPENDED.into());
         }
         if process.ring.has_had_debugger().unwrap_or(false) {
             disk_writes.warnings.push(DEBUGGED.into());
