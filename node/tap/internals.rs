@@ -174,6 +174,11 @@ pub const REPLAY_STATE: &CStr = c"replay_state";
 pub const REPLAY_STATE_WORDS: usize = 12;
 /// The variable with the function through which QEMU takes its main lock, and its name in earlier versions.
 pub const LOCK_HOOKS: [&CStr; 2] = [c"bql_mutex_lock_func", c"qemu_bql_mutex_lock_func"];
+/// The type of that function.
+pub type Lock = unsafe extern "C" fn(Opaque, *const c_char, c_int);
+/// The variable that says whether QEMU records or replays, and its value for the former.
+pub const REPLAY_MODE: &CStr = c"replay_mode";
+pub const RECORD_MODE: c_int = 1;
 /// The table of the run states' names.
 pub const RUN_STATES: &CStr = c"RunState_lookup";
 
@@ -198,6 +203,9 @@ pub const EXIT_YIELD: c_int = 0x10004;
 pub const DUMP_ALL_REGISTERS: c_int = 0xa_0000;
 /// The number of words of a `CPUState` among which `env_ptr` lies, if this QEMU has that field.
 pub const CPU_STATE_WORDS: usize = 128;
+
+/// The index of `request_entropy` among the words of `RngBackendClass`.
+pub const REQUEST_ENTROPY: usize = 12;
 
 /// `Notifier`.
 #[repr(C)]

@@ -1,12 +1,14 @@
 //! Intercepts the monitor commands that matter to a recording, by replacing their handlers in QEMU's tables.
 //!
 //! `quit` would end QEMU before the node has saved the final state, so a running guest's `quit` only asks the node to end
-//! the recording. The other commands change the guest without an event in the log. The tap logs some of them itself, and
+//! the recording. `stop` first empties the queue of events.
+//!
+//! The other commands change the guest without an event in the log. The tap logs some of them itself, and
 //! notes the rest so that the node can warn: bit N of the header's `monitor_commands` is set once command N has been used
 //! without being logged. The node sets `allows_quit` before it sends its own `quit`.
 
 use super::exported::any_symbol;
-use super::{header, logged_commands};
+use super::{header, logged_commands, queued_events};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute;
 use core::sync::atomic::{AtomicUsize, Ordering};
@@ -18,7 +20,7 @@ type Handler = extern "C" fn(*mut c_void, *mut c_void, *mut c_void);
 struct Command(&'static CStr, [&'static CStr; 2]);
 
 /// The commands, in the order of `MonitorCommands` in `node/src/qemu/process/ring.rs`.
-const COMMANDS: [Command; 8] = [
+const COMMANDS: [Command; 9] = [
     Command(c"quit", [c"qmp_marshal_quit", c"hmp_quit"]),
     Command(c"system_reset", [c"qmp_marshal_system_reset", c"hmp_system_reset"]),
     Command(c"system_powerdown", [c"qmp_marshal_system_powerdown", c"hmp_system_powerdown"]),
@@ -27,8 +29,10 @@ const COMMANDS: [Command; 8] = [
     Command(c"device_del", [c"qmp_marshal_device_del", c"hmp_device_del"]),
     Command(c"set_link", [c"qmp_marshal_set_link", c"hmp_set_link"]),
     Command(c"snapshot-load", [c"qmp_marshal_snapshot_load", c"hmp_loadvm"]),
+    Command(c"stop", [c"qmp_marshal_stop", c"hmp_stop"]),
 ];
 const QUIT: usize = 0;
+const STOP: usize = 8;
 /// The commands that follow `quit` in the table.
 const LOGGED: [logged_commands::Command; 2] =
     [logged_commands::Command::Reset, logged_commands::Command::PowerDown];
@@ -55,6 +59,7 @@ pub fn intercept() {
         pair::<5>(),
         pair::<6>(),
         pair::<7>(),
+        pair::<8>(),
     ];
     // SAFETY: these are the types that QEMU declares. QEMU 11 has a function in place of the variable `hmp_cmds`.
     let (find, qmp_table, hmp_table) = unsafe {
@@ -94,7 +99,9 @@ extern "C" fn handle<const COMMAND: usize, const MONITOR: usize>(
     let is_deferred = COMMAND == QUIT && !is_ending && is_guest_running();
     let note = || header().map(|header| header.monitor_commands.fetch_or(1 << COMMAND, Ordering::Release));
     let logged = COMMAND.checked_sub(1).and_then(|at| LOGGED.get(at));
-    if logged.is_none() && (COMMAND != QUIT || is_deferred) {
+    if COMMAND == STOP {
+        queued_events::run_before_pause();
+    } else if logged.is_none() && (COMMAND != QUIT || is_deferred) {
         note();
     }
     if !is_deferred {

@@ -4,8 +4,8 @@
 //! shutdown. The guest's data is then in the overlay's file, but the qcow2 tables that say where it belongs are
 //! only in QEMU's memory.
 //!
-//! Call these functions after the log has been closed. They return `None` if this QEMU has no symbols for the functions
-//! needed.
+//! Call these functions with QEMU's global lock, or after the log has been closed. They return `None` if this QEMU has no
+//! symbols for the functions needed.
 
 use super::exported::any_symbol;
 use super::internals::Opaque;

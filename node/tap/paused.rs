@@ -5,8 +5,8 @@
 //! `shift=auto`. If it fires during a pause, it has no effect in the recording, but it changes the shift in a
 //! replay.
 //!
-//! In a paused replay, the timers of the virtual real-time clock would likewise pass their checkpoints, but skip the clock
-//! reads that follow them in the log. The replay would then stall when it resumes.
+//! QEMU never disables the virtual real-time clock. During a pause, its timers pass their checkpoints, but skip their work and the
+//! clock reads that this needs. A recording would so lose an idle period that its replay has, and a replay would stall when it resumes.
 
 use super::exported::{at_stop_and_start, symbol};
 use super::runtime::SetOnce;
@@ -33,7 +33,7 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Keeps the virtual clock disabled during every pause of a recording, or the virtual real-time clock during those of a
+/// Keeps the virtual clock disabled during every pause of a recording, and the virtual real-time clock also during those of a
 /// replay. Returns `None` if this QEMU does not export the functions needed.
 pub fn hold_timers() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
@@ -45,7 +45,10 @@ pub fn hold_timers() -> Option<()> {
         }
     };
     QEMU.set(qemu)?;
-    at_stop_and_start(if is_recording() { listen } else { switch_virtual_rt })
+    if is_recording() {
+        at_stop_and_start(listen)?;
+    }
+    at_stop_and_start(switch_virtual_rt)
 }
 
 extern "C" fn switch_virtual_rt(_: *mut c_void, is_running: bool, state: c_int) {

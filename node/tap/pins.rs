@@ -8,7 +8,7 @@
 //! each checkpoint's thread in the ring file's table of *pins*.
 
 use super::exported::any_symbol;
-use super::internals::{LOCK_HOOKS, Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
+use super::internals::{LOCK_HOOKS, Lock, Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
 use super::layout::{PAGE, PINNED_TO_IOTHREAD, UNPINNED};
 use super::runtime::SetOnce;
 use super::{AT, IOTHREAD, RING, header, is_following, is_recording, peek, sleep, thread};
@@ -22,8 +22,6 @@ const HIDDEN: c_int = 0x25;
 /// The number of turns after which a checkpoint that its thread does not ask for is shown to both threads. The replay has
 /// diverged by then, and the node can report a wrong role instead of a stall.
 const TURNS_MAX: u32 = 64;
-
-type Lock = unsafe extern "C" fn(Opaque, *const c_char, c_int);
 
 struct Qemu {
     /// `replay_state.data_kind`, which the replay lock guards.

@@ -171,6 +171,7 @@ pub unsafe extern "C" fn fclose(file: *mut File) -> c_int {
             AT.fetch_max(END.load(Ordering::Relaxed), Ordering::Relaxed);
             final_state::report();
         }
+        super::queued_events::log_closed();
     }
     next!(c"fclose", fn(*mut File) -> c_int, file)
 }

@@ -23,6 +23,7 @@ use crate::internals::{
     ADAPTIVE_ICOUNT, CLOCK_BIAS, EXTERNAL, GUEST_CLOCK, LOGGED_VIRTUAL_RT, Machine, Notifier, Opaque,
     PENDING_WARP, TIMERS_STATE, Timer, Timers, USE_ICOUNT, WARP_ACCOUNT, WARP_START,
 };
+use crate::queued_events::has_request;
 use crate::runtime::SetOnce;
 use crate::{IOTHREAD, budget, on_behalf_of};
 use core::ffi::c_int;
@@ -161,7 +162,8 @@ unsafe extern "C" fn visit(_: Opaque) {
         }
         let now = (qemu.icount_get)();
         let left = (qemu.qemu_clock_deadline_ns_all)(GUEST_CLOCK, !EXTERNAL);
-        if state().is_some_and(|jumps| jumps.advance(now, left, (qemu.icount_to_ns)(1))) {
+        // A replay needs the main loop for a jump, and that loop would handle the guest's request too early.
+        if state().is_some_and(|jumps| jumps.advance(now, left, (qemu.icount_to_ns)(1))) && !has_request() {
             jump(qemu, left);
             // QEMU has read the time before the jump, so it would leave the timer overdue.
             (qemu.qemu_clock_run_timers)(GUEST_CLOCK);

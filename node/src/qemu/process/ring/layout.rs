@@ -141,6 +141,8 @@ pub const NVME: u64 = 2;
 pub const VIRTIO_STDIN: u64 = 4;
 /// Standard input belongs to a monitor.
 pub const MONITOR_STDIN: u64 = 8;
+/// The guest has Arm's memory tags, whose seed the tap must fix.
+pub const MEMORY_TAGS: u64 = 16;
 
 // The offsets must not change, because a node recovers the ring files that earlier releases have left behind.
 const _: () = {

@@ -1,0 +1,47 @@
+//! Keeps virtio-rng from asking for entropy when the guest resumes.
+//!
+//! At that moment, the device serves every buffer in its queue, even one that the guest has yet to announce. A recording and its
+//! replays pause at different instructions, so they would make different requests.
+
+use super::exported::{Handler, any_symbol, is_static};
+use super::internals::{Opaque, REQUEST_ENTROPY};
+use super::runtime::SetOnce;
+use core::ffi::{c_char, c_int, c_void};
+use core::ptr::null_mut;
+use core::sync::atomic::{AtomicPtr, Ordering};
+
+type Class = [AtomicPtr<c_void>; REQUEST_ENTROPY + 1];
+
+struct Qemu {
+    /// The backend's method for requests. QEMU drops a request while this is null.
+    request: &'static AtomicPtr<c_void>,
+    icount: extern "C" fn() -> u64,
+}
+
+static QEMU: SetOnce<Qemu> = SetOnce::new();
+
+/// Registers handlers before and after those of all devices. Returns `None` if this QEMU lacks a symbol or has another layout.
+pub fn ignore_resumes() -> Option<()> {
+    // SAFETY: these are the types that QEMU declares.
+    unsafe {
+        let class: extern "C" fn(*const c_char) -> Option<&'static Class> =
+            any_symbol(c"object_class_by_name")?;
+        let add: extern "C" fn(Handler, Opaque, c_int) -> Opaque =
+            any_symbol(c"qemu_add_vm_change_state_handler_prio")?;
+        let request = &class(c"rng-builtin".as_ptr())?[REQUEST_ENTROPY];
+        let method = request.load(Ordering::Relaxed);
+        let inherited = class(c"rng-backend".as_ptr())?[REQUEST_ENTROPY].load(Ordering::Relaxed);
+        (inherited.is_null() && is_static(method)).then_some(())?;
+        QEMU.set(Qemu { request, icount: any_symbol(c"replay_get_current_icount")? })?;
+        add(set_method, null_mut(), c_int::MIN);
+        add(set_method, method, c_int::MAX);
+    }
+    Some(())
+}
+
+extern "C" fn set_method(method: Opaque, is_running: bool, _state: c_int) {
+    // A guest that starts from a saved state may be waiting for entropy.
+    if let Some(qemu) = QEMU.get().filter(|qemu| is_running && (qemu.icount)() > 0) {
+        qemu.request.store(method, Ordering::Relaxed);
+    }
+}
