@@ -1,6 +1,7 @@
-//! `heddle bench soak`: records and replays many varied Linux boots on a loaded host, and counts the
+//! `heddle bench soak`: records and replays many varied guests on a loaded host, and counts the
 //! verdicts.
 
+mod census;
 mod checks;
 mod driver;
 mod load;
@@ -9,14 +10,13 @@ mod variant;
 use crate::boot::{ARM_VIRT, Board, NVME, PC, Q35, SHARED_FOLDER, SMP_ARM_VIRT, SMP_PC};
 use crate::{Rows, cluster_config};
 use anyhow::{Context, Result, ensure};
-use driver::{Driver, INCONCLUSIVE, MATCH};
+use driver::{Driver, INCONCLUSIVE, MATCH, for_each_seed};
 use heddle_cli::args::{BenchSoak, Format};
 use heddle_cli::exit::{DIVERGED, OK};
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use load::BusyLoops;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::task::JoinSet;
 use variant::{Ending, Variant};
 
 /// The outcome of a boot that could not be recorded, or whose replay ended without a conclusion.
@@ -24,6 +24,21 @@ const FAILED: &str = "failed";
 
 /// Runs the soak benchmark. Returns [`DIVERGED`] if a result misses its target.
 pub async fn soak(command: BenchSoak, format: Format) -> Result<u8> {
+    let _load = BusyLoops::start(command.load);
+    let mut rows = Rows::default();
+    if command.part != ["census"] || !command.expect.is_empty() {
+        on_cluster(&command, &mut rows).await?;
+    }
+    if command.part.iter().any(|part| part == "census") {
+        census::run(&command, &mut rows).await?;
+    }
+    let code = if rows.has_missed_target() { DIVERGED } else { OK };
+    rows.print("soak", format)?;
+    Ok(code)
+}
+
+/// Runs the parts that need Linux guests and a cluster.
+async fn on_cluster(command: &BenchSoak, rows: &mut Rows) -> Result<()> {
     PC.check(&command.guests)?;
     let expected = checks::parse_expected(&command.expect)?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -34,24 +49,20 @@ pub async fn soak(command: BenchSoak, format: Format) -> Result<u8> {
     };
     let cluster = LocalCluster::start(config).await?;
     let driver = Arc::new(Driver { cluster: cluster.dir().into(), guests: command.guests.clone() });
-    let _load = BusyLoops::start(command.load);
-    let mut rows = Rows::default();
     let is_wanted = |part: &str| command.part.is_empty() || command.part.iter().any(|wanted| wanted == part);
     if is_wanted("boots") {
-        let boards = available_boards(&command);
-        boots(&driver, &command, &mut rows, |seed| Variant::from_seed(seed, &boards)).await?;
+        let boards = available_boards(command);
+        boots(&driver, command, rows, |seed| Variant::from_seed(seed, &boards)).await?;
     }
     if command.part.iter().any(|part| part == "smp") {
         [SMP_PC, SMP_ARM_VIRT].iter().try_for_each(|board| board.check(&command.guests))?;
-        boots(&driver, &command, &mut rows, Variant::with_several_cpus).await?;
+        boots(&driver, command, rows, Variant::with_several_cpus).await?;
     }
     if is_wanted("checks") {
-        checks::known_verdicts(&driver, dir.path(), &mut rows).await;
+        checks::known_verdicts(&driver, dir.path(), rows).await;
     }
-    checks::exported_recordings(&driver, &expected, &mut rows).await;
-    let code = if rows.has_missed_target() { DIVERGED } else { OK };
-    rows.print("soak", format)?;
-    Ok(code)
+    checks::exported_recordings(&driver, &expected, rows).await;
+    Ok(())
 }
 
 fn available_boards(command: &BenchSoak) -> Vec<&'static Board> {
@@ -72,19 +83,8 @@ async fn boots(
     rows: &mut Rows,
     choose: impl Fn(u64) -> Variant,
 ) -> Result<()> {
-    let seed = command.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    eprintln!("seed {seed}, boots: {}, busy loops: {}", command.boots, command.load);
-    let mut running = JoinSet::new();
-    let mut outcomes = vec![];
-    for number in 0..command.boots {
-        if running.len() >= command.jobs as usize {
-            outcomes.extend(running.join_next().await.transpose()?);
-        }
-        let variant = choose(seed.wrapping_add(number.into()));
-        running.spawn(boot(driver.clone(), command.clone(), variant));
-    }
-    outcomes.extend(running.join_all().await);
-    let has_several_cpus = choose(seed).cpus > 1;
+    let outcomes = for_each_seed(command, |seed| boot(driver.clone(), command.clone(), choose(seed))).await?;
+    let has_several_cpus = choose(0).cpus > 1;
     let peer = if has_several_cpus { "all boots with several CPUs" } else { "all boots" };
     for (outcome, target) in [
         (MATCH, if has_several_cpus { ">= 0.95" } else { ">= 0.96" }),

@@ -212,10 +212,11 @@ pub struct BenchArchive {
 /// The arguments of `heddle bench soak`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct BenchSoak {
-    /// Run only this part of the benchmark (repeatable). By default, all parts but smp run.
+    /// Run only this part of the benchmark (repeatable). By default, boots and checks run.
     #[arg(long, value_name = "PART", value_parser = [
         PossibleValue::new("boots").help("Linux boots with varied boards, shifts, snapshots and endings"),
         PossibleValue::new("smp").help("Linux boots with 2 and 4 CPUs, a disk, a network and typed input"),
+        PossibleValue::new("census").help("Small guests on four architectures; needs gcc for x86, Arm and RISC-V"),
         PossibleValue::new("checks").help("An injected fault, a log that cannot be replayed, and a paused replay"),
     ])]
     pub part: Vec<String>,
@@ -235,6 +236,9 @@ pub struct BenchSoak {
     /// Directory of the Linux guests that `tests/linux-guest` and `tests/foreign-guests` create.
     #[arg(long, value_name = "DIR", default_value = "target/guests")]
     pub guests: PathBuf,
+    /// Directory with further `qemu-system-*` programs for the census, which always uses those on the PATH (repeatable).
+    #[arg(long, value_name = "DIR")]
+    pub qemu: Vec<PathBuf>,
     /// Directory to which boots that do not match are exported.
     #[arg(long, value_name = "DIR", default_value = "soak-failures")]
     pub failures: PathBuf,

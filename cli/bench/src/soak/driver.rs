@@ -3,6 +3,7 @@
 use super::variant::{Ending, Variant};
 use crate::boot::{BOOTED, DONE};
 use anyhow::{Context, Result, ensure};
+use heddle_cli::args::BenchSoak;
 use heddle_cli::exit::{DIVERGED, INTERRUPTED, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -11,6 +12,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 pub const MATCH: &str = "match";
@@ -118,6 +120,25 @@ impl Driver {
     }
 }
 
+/// Runs a task for each of the `--boots` seeds, `--jobs` at a time, and returns the results in any order.
+pub async fn for_each_seed<F>(command: &BenchSoak, start: impl Fn(u64) -> F) -> Result<Vec<F::Output>>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let seed = command.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    eprintln!("seed {seed}, boots: {}, busy loops: {}", command.boots, command.load);
+    let mut running = JoinSet::new();
+    let mut results = vec![];
+    for number in 0..command.boots {
+        if running.len() >= command.jobs as usize {
+            results.extend(running.join_next().await.transpose()?);
+        }
+        running.spawn(start(seed.wrapping_add(number.into())));
+    }
+    results.extend(running.join_all().await);
+    Ok(results)
+}
+
 /// Runs a command that must succeed, and returns its standard output.
 pub async fn succeed(command: &mut Command) -> Result<String> {
     let output = finish(command).await?;
@@ -125,12 +146,12 @@ pub async fn succeed(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
-async fn finish(command: &mut Command) -> Result<Output> {
+pub async fn finish(command: &mut Command) -> Result<Output> {
     let text = format!("{:?}", command.as_std());
     let output = timeout(COMMAND_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
     output.with_context(|| format!("{text} hung"))?.with_context(|| format!("cannot start {text}"))
 }
 
-fn describe(output: &Output) -> String {
+pub fn describe(output: &Output) -> String {
     format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())
 }

@@ -121,7 +121,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "bench soak",
-        effective: "--part --boots --jobs --load --seed --guests --failures --expect",
+        effective: "--part --boots --jobs --load --seed --guests --qemu --failures --expect",
         rules: &[],
     },
     Entry { commands: "bench exec", effective: "--guests --runs", rules: &[] },
