@@ -21,7 +21,7 @@ pub struct StandInOptions {
     pub strict: bool,
     /// Give each guest the CPUs that its `-smp` asks for, up to 8. Without this option, a guest has one CPU.
     ///
-    /// The CPUs take turns on one host thread. This works for x86_64, aarch64 and riscv64.
+    /// The CPUs take turns on one host thread. This works for x86_64, Arm and RISC-V.
     #[arg(long)]
     pub smp: bool,
 }

@@ -167,7 +167,7 @@ pub struct RecordQemu {
     /// `heddle index`.
     #[arg(long, default_value = "0", value_name = "COUNT", value_parser = parse_count)]
     pub snapshot_every: u64,
-    /// Number of CPUs, up to 8, for an x86_64, aarch64 or riscv64 guest. Without this option, the guest has one CPU.
+    /// Number of CPUs, up to 8, for an x86_64, Arm or RISC-V guest. Without this option, the guest has one CPU.
     ///
     /// The CPUs take turns on one host thread, so more CPUs do not make the guest faster. A `-smp` with the same number
     /// keeps its sockets, cores and threads, and any other is replaced.
@@ -190,7 +190,8 @@ pub struct RecordQemu {
     /// By default, Heddle replaces KVM, multiple CPUs, `-cpu host` and `sleep=off` with settings that it can record,
     /// and prints a note.
     ///
-    /// This option also rejects `-no-shutdown`, and devices that do not replay, such as usb-ehci.
+    /// This option also rejects `-no-shutdown`, and devices that do not replay, such as usb-ehci. It keeps a PC's
+    /// HPET, so replays may have to start from power-on.
     #[arg(long)]
     pub strict: bool,
     /// Copy the guest's disk and flash writes to the image files when the guest ends.

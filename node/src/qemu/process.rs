@@ -24,7 +24,7 @@ use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
 use anyhow::{Context, Result, bail, ensure};
-use heddle_qemu::command::{chardevs_to_register, has_virtio_serial};
+use heddle_qemu::command::{chardevs_to_register, has_virtio_serial, hide_own_drives};
 use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use rustix::fs::{FlockOperation, flock};
@@ -223,14 +223,7 @@ impl Process {
                 "GLIBC_TUNABLES",
                 with_inherited("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0".as_ref(), is_own),
             )
-            // QEMU saves VM states to the first drive. Flushing is disabled because the scratch directory is
-            // deleted after the run.
-            .arg("-drive")
-            .arg(format!(
-                "if=none,id={VM_STATE},format=qcow2,cache=unsafe,file={}",
-                option_value(&launch.vm_state)
-            ))
-            .args(&launch.arguments)
+            .args(hide_own_drives([&vm_state_drive(&launch.vm_state), &launch.arguments[..]].concat()))
             .args(["-icount", &icount])
             .args(["-name", "debug-threads=on", "-action", "shutdown=pause"])
             .arg("-chardev")
@@ -572,4 +565,10 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Returns the option for the drive to which QEMU saves VM states, which must be the first. Flushing is disabled because the scratch
+/// directory is deleted after the run.
+fn vm_state_drive(path: &Path) -> [String; 2] {
+    ["-drive".into(), format!("if=none,id={VM_STATE},format=qcow2,cache=unsafe,file={}", option_value(path))]
 }

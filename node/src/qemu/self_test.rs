@@ -72,7 +72,7 @@ const LOOPS: [(&str, &str, &str); 26] = [
 
 /// The guests with two CPUs. One CPU counts in a variable. The other starts it, waits for the first count, prints a character, and
 /// then adds up the values that it reads, so that the final state depends on every switch.
-const PAIRS: [(&str, &str, &str); 3] = [
+const PAIRS: [(&str, &str, &str); 5] = [
     (
         "x86_64",
         "02b0ad1b 00000100 fe4f51e4 00001000 00001000 00000000 00000000 20001000 c7050080 0000ff06 009166c7 05048000 \
@@ -87,12 +87,16 @@ const PAIRS: [(&str, &str, &str); 3] = [
         "-M virt -cpu cortex-a57 -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ),
     (
-        "riscv64",
-        "17074000 63120502 83250700 e38e05fe 37060010 9305e002 2300b600 83250700 b387b700 6ff09fff 93851500 2320b700 \
-         6ff09fff",
-        "-M virt -bios guest",
+        "arm",
+        "0141a0e3 014584e2 000050e3 0d00001a 3c009fe5 0110a0e3 20204fe2 0130a0e3 700040e1 001094e5 000051e3 fcffff0a \
+         0924a0e3 2e10a0e3 001082e5 001094e5 015085e0 fcffffea 011081e2 001084e5 fcffffea 03000084",
+        "-M virt -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ),
+    ("riscv32", RISCV_PAIR, "-M virt -bios guest"),
+    ("riscv64", RISCV_PAIR, "-M virt -bios guest"),
 ];
+const RISCV_PAIR: &str = "\
+    17074000 63120502 83250700 e38e05fe 37060010 9305e002 2300b600 83250700 b387b700 6ff09fff 93851500 2320b700 6ff09fff";
 
 impl SelfTest {
     /// Returns the guest with two CPUs for `arch`. Heddle records several CPUs only for the architectures that have one.

@@ -13,6 +13,7 @@ mod cpus;
 mod devices;
 mod disks;
 mod everyday;
+mod identifiers;
 mod lifecycle;
 mod machine;
 mod network;
@@ -21,6 +22,7 @@ mod semihosting;
 mod shared_folders;
 mod spelling;
 mod tables;
+mod tested_devices;
 pub mod validity;
 
 pub use channel::{Address, Backend, Channel, OutputFile, Port, PortKind, Socket, StdinUse};
@@ -31,8 +33,10 @@ pub use console::{
 pub use cpus::Cpus;
 pub use devices::has_nvme;
 pub use lifecycle::Lifecycle;
-pub use plan::{Disk, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
+pub use machine::{has_fixed_tag_seed, hide_own_drives};
+pub use plan::{Disk, FlashFile, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
 pub use shared_folders::has_shared_folders;
+pub use tested_devices::{TESTED_DEVICES, TestedDevices};
 
 use super::log::Dialect;
 use super::options::{
@@ -510,18 +514,9 @@ impl<'a> Planner<'a> {
             self.plan
                 .notes
                 .push("added vapic=off, because the vAPIC can deadlock QEMU's replay from a snapshot".into());
-            let machine = self.plan.arguments.iter().position(|a| a == "-machine");
-            if self.target.dialect.is_10_or_later() && self.has_hpet() && !self.has_saved_state {
-                match machine {
-                    Some(at) if !self.plan.arguments[at + 1].contains("hpet=") => {
-                        self.plan.arguments[at + 1].push_str(",hpet=off");
-                    }
-                    Some(_) => {}
-                    None => self.push("machine", "hpet=off"),
-                }
-                self.plan.notes.push("added hpet=off, because QEMU 10 cannot replay from a snapshot once the guest has used the HPET".into());
-            }
+            self.disable_default_hpet();
         }
+        self.mark_machine();
         self.disable_default_usb();
         self.postpone_rng_timer();
         self.find_writable_images()?;
@@ -548,8 +543,9 @@ impl<'a> Planner<'a> {
                 *at += self.cards.len();
             }
         }
-        self.plan.arguments.splice(0..0, self.cards);
-        self.plan.arguments.extend(self.virtio_disks);
+        self.plan.arguments.splice(0..0, self.cards.drain(..));
+        self.plan.arguments.append(&mut self.virtio_disks);
+        self.warn_about_untested_devices();
         Ok(self.plan)
     }
 }

@@ -97,8 +97,8 @@ fn qemu_that_cannot_run_several_cpus_records_one() {
     );
     assert_eq!(site.found_cpus(), [1]);
 
-    let refused = site.heddle("record qemu --strict --smp 2 -- qemu-system-arm -M virt", "").expect(2);
-    assert!(refused.err.contains("only for x86_64, aarch64 and riscv64"), "{}", refused.err);
+    let refused = site.heddle("record qemu --strict --smp 2 -- qemu-system-i386", "").expect(2);
+    assert!(refused.err.contains("only for x86_64, Arm and RISC-V"), "{}", refused.err);
 }
 
 #[test]

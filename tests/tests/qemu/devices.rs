@@ -1,5 +1,5 @@
 //! Tests which PC devices replay. The firmware boots from each disk controller and network card, and a boot
-//! sector reads and writes the disk. The results must match the table in `docs/qemu-machines.md`.
+//! sector reads and writes the disk. `TESTED_DEVICES` lists those that the guest uses.
 
 use heddle_tests::{Embedded, boot_sector, is_full, is_installed, run, skip};
 use std::path::Path;
@@ -23,9 +23,11 @@ use Replays::{InSpans, No, Whole};
 const TRIES: usize = 5;
 
 /// Each device's name, its arguments, the expected result, and whether it is tested without `--full`.
-const DEVICES: [(&str, &str, Replays, bool); 31] = [
+const DEVICES: [(&str, &str, Replays, bool); 33] = [
     ("ide-hd", "-device ide-hd,drive=d", InSpans, false),
     ("ahci", "-device ahci,id=a -device ide-hd,drive=d,bus=a.0", InSpans, true),
+    ("ide-cd", "CD ide-cd", InSpans, false),
+    ("scsi-cd", "CD virtio-scsi-pci -device scsi-cd", InSpans, false),
     ("nvme", "-device nvme,serial=1,drive=d", Whole, false),
     ("virtio-blk-pci", "-device virtio-blk-pci,drive=d", InSpans, false),
     ("virtio-scsi-pci", "-device virtio-scsi-pci -device scsi-hd,drive=d", InSpans, false),
@@ -61,6 +63,10 @@ fn record_and_classify(heddle: &Embedded, dir: &Path, name: &str, device: &str) 
     const IDE: &str = "-device ide-hd,drive=d";
     let device = match device.split_once(' ') {
         Some(("CARD", card)) => format!("{IDE} -netdev user,id=n -device {card},netdev=n,bootindex=0"),
+        // The firmware reads the disc to look for a boot record.
+        Some(("CD", drive)) => format!(
+            "{IDE} -drive file=disc.img,if=none,format=raw,readonly=on,id=c -device {drive},drive=c,bootindex=0"
+        ),
         Some(("IDE", more)) => format!("{IDE} {more}"),
         _ => device.into(),
     };
@@ -103,6 +109,7 @@ fn devices_replay_as_documented() {
     }
     let dir = tempfile::tempdir().unwrap();
     boot_sector::write(dir.path());
+    std::fs::write(dir.path().join("disc.img"), vec![1; 1 << 20]).unwrap();
     let heddle = Embedded::default();
     let mut mismatches = vec![];
     for (number, (name, device, expected, _)) in

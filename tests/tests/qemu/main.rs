@@ -4,6 +4,7 @@
 mod answers;
 mod architectures;
 mod backends;
+mod census;
 mod chardevs;
 mod command_lines;
 mod cpus;
@@ -17,6 +18,7 @@ mod exec;
 mod faulty_snapshots;
 mod follow;
 mod handover;
+mod hardware;
 mod heap;
 mod hunt;
 mod keep_last;

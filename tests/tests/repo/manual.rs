@@ -1,5 +1,6 @@
 //! Checks the figures, links, commands and generated pages of the manual, and the examples in `--help`.
 
+mod devices;
 mod json;
 mod markdown;
 mod options;
@@ -73,7 +74,11 @@ fn pages_that_other_files_name_exist() {
 /// With `HEDDLE_UPDATE=1`, this test updates the pages instead of failing.
 #[test]
 fn generated_pages_are_current() {
-    for (name, text) in [("docs/options.md", options::page()), ("docs/json.md", json::page())] {
+    for (name, text) in [
+        ("docs/options.md", options::page()),
+        ("docs/json.md", json::page()),
+        (devices::PAGE, devices::page()),
+    ] {
         if std::env::var_os("HEDDLE_UPDATE").is_some() {
             std::fs::write(root().join(name), &text).unwrap();
         }

@@ -8,7 +8,7 @@
 mod layout;
 
 pub use layout::{Freeze, Semihosting, Stage, TapMode};
-pub(super) use layout::{MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
+pub(super) use layout::{MEMORY_TAGS, MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 
 use anyhow::{Context, Result, ensure};
 use heddle_proto::qemu::RoleSource;

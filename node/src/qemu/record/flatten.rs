@@ -1,11 +1,12 @@
 //! Converts each disk into one self-contained image before recording. This applies to disks with backing
-//! files, host directories (`fat:`), and disks that start from an internal snapshot.
+//! files, host directories (`fat:`), and disks that start from an internal snapshot. Read-only flash images become raw files.
 
 use crate::disk_image::FileVersion;
 use crate::input_file;
+use crate::qemu::record::image_format::{ensure_raw_or_qcow2, read_start};
 use crate::qemu::record::initial_state::snapshot_id;
 use crate::qemu::record::source_locks::SourceLocks;
-use crate::qemu::snapshot::qcow2::Qcow2;
+use crate::qemu::snapshot::qcow2::{Qcow2, is_qcow2};
 use anyhow::{Context, Result, ensure};
 use heddle_link::temporary::Temporary;
 use heddle_qemu::command::{Disk, Plan};
@@ -72,14 +73,7 @@ pub(crate) fn flatten(plan: &mut Plan, at: Option<&str>) -> Result<(Option<Tempo
         if !is_directory(&disk.path) {
             locks.add(number, &disk.path, !plan.live_disks.unlocked.contains(&number))?;
         }
-        let dir = match &dir {
-            Some(dir) => dir,
-            None => {
-                dir.insert(Temporary::new("heddle-disks-").context("cannot create a directory for disks")?)
-            }
-        };
-        let disk_dir = dir.path().join(number.to_string());
-        std::fs::create_dir(&disk_dir).context("cannot create a directory for a disk")?;
+        let disk_dir = create_directory(&mut dir, &number.to_string())?;
         // Keep the file name, because the recording identifies disks by name.
         let name = disk.path.file_name().unwrap_or_default().to_string_lossy();
         let (format, name) = match is_directory(&disk.path) {
@@ -91,20 +85,51 @@ pub(crate) fn flatten(plan: &mut Plan, at: Option<&str>) -> Result<(Option<Tempo
             std::fs::write(source_version_path(&flat), serde_json::to_vec(&FileVersion::from(&metadata))?)
                 .context("cannot write to the directory for disks")?;
         }
-        let mut convert = Command::new("qemu-img");
-        convert
-            .args(["convert", "-f", format, "-O", "qcow2"])
-            .args(at.iter().flat_map(|name| ["-l".into(), format!("snapshot.name={name}")]))
-            .arg(read_only(&disk.path))
-            .arg(&flat)
-            .stdin(Stdio::null());
-        let name = disk.path.display();
-        let output = convert.output().with_context(|| {
-            format!("cannot run `qemu-img` to convert {name} into a single image; install qemu-utils")
-        })?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "cannot convert {name} into a single image: {}", stderr.trim());
+        let snapshot = at.map(|name| format!("snapshot.name={name}"));
+        let mut options = vec!["-f", format, "-O", "qcow2"];
+        options.extend(snapshot.iter().flat_map(|snapshot| ["-l", snapshot]));
+        convert(&disk.path, &flat, &options)?;
         plan.disks[number] = Disk { path: flat, format: Some("qcow2".into()) };
     }
+    convert_flash_files(plan, &mut dir)?;
     Ok((dir, locks))
+}
+
+fn convert_flash_files(plan: &mut Plan, dir: &mut Option<Temporary>) -> Result<()> {
+    for flash in &plan.flash_files {
+        let path = &mut plan.files[flash.file];
+        ensure_raw_or_qcow2(&Disk { path: path.clone(), format: flash.format.clone() })?;
+        if flash.format.is_some() || is_qcow2(&read_start(path)?) {
+            let raw = create_directory(dir, &format!("flash{}", flash.file))?
+                .join(path.file_name().unwrap_or_default());
+            convert(path, &raw, &["-f", "qcow2", "-O", "raw"]).context("cannot read a qcow2 flash image")?;
+            *path = raw;
+        }
+    }
+    Ok(())
+}
+
+/// Creates the directory for one image in `parent`, which is itself created on first use.
+fn create_directory(parent: &mut Option<Temporary>, name: &str) -> Result<PathBuf> {
+    let parent = match parent {
+        Some(parent) => parent,
+        None => {
+            parent.insert(Temporary::new("heddle-disks-").context("cannot create a directory for disks")?)
+        }
+    };
+    let dir = parent.path().join(name);
+    std::fs::create_dir(&dir).context("cannot create a directory for a disk")?;
+    Ok(dir)
+}
+
+fn convert(from: &Path, to: &Path, options: &[&str]) -> Result<()> {
+    let name = from.display();
+    let mut command = Command::new("qemu-img");
+    command.arg("convert").args(options).arg(read_only(from)).arg(to).stdin(Stdio::null());
+    let output = command.output().with_context(|| {
+        format!("cannot run `qemu-img` to convert {name} into a single image; install qemu-utils")
+    })?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cannot convert {name} into a single image: {}", stderr.trim());
+    Ok(())
 }

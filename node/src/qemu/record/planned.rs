@@ -16,11 +16,13 @@ use crate::qemu::record::source_locks::SourceLocks;
 use crate::qemu::self_test::SelfTest;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::temporary::Temporary;
+use heddle_proto::manifest::HARTS_MAX;
 use heddle_proto::qemu::cpu_count;
 use heddle_qemu::command::{
     self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, StateSource, Target, validity,
 };
 use std::io::ErrorKind;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// A parsed and validated command line, together with the QEMU build that it runs.
@@ -64,6 +66,7 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
         build.program.display()
     );
     let mut plan = plan_with_cpus(&build, arguments, plan_mode, cpus)?;
+    plan.choose_identifiers(rand::random);
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
         ensure!(build.is_tapped && exports_functions(&build.binary), cannot_drive(device));
@@ -90,6 +93,10 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
         }
     }
     plan.disks.iter().try_for_each(ensure_raw_or_qcow2)?;
+    plan.shared_image = find_shared_image(&plan);
+    if let Some(path) = plan.shared_image.as_ref().filter(|_| plan_mode != PlanMode::StandIn) {
+        plan.warnings.push(format!("two drives use {}, but neither sees the other's writes", path.display()));
+    }
     if plan_mode == PlanMode::StandIn {
         check_omitted_options(&build, &plan, arguments)?;
     }
@@ -130,12 +137,45 @@ fn plan_with_cpus(build: &QemuBuild, arguments: &[String], mode: PlanMode, cpus:
         plan = command::plan(arguments, Target { cpus: Cpus::OnlyOne, ..target })?;
         plan.warnings.push(format!("the guest runs on one CPU instead of {count}: {reason}"));
     }
+    if cpus != Cpus::One && !plan.arguments.iter().any(|argument| argument == "-smp") {
+        add_cpus_of_board(build, &mut plan, cpus)?;
+    }
     Ok(plan)
+}
+
+/// Adds `-smp` to a plan without one, if its board has several CPUs by default. The tap learns their number from that option.
+fn add_cpus_of_board(build: &QemuBuild, plan: &mut Plan, cpus: Cpus) -> Result<()> {
+    let Some(mut count @ 2..) = topology::default_cpus(build, plan) else { return Ok(()) };
+    if cpus == Cpus::Exactly(1) {
+        count = 1;
+    } else {
+        ensure!(count <= HARTS_MAX, "this board has {count} CPUs, but heddle records at most {HARTS_MAX}");
+        ensure_several_cpus(build)
+            .with_context(|| format!("cannot record the {count} CPUs of this board"))?;
+    }
+    plan.arguments.extend(["-smp".into(), count.to_string()]);
+    Ok(())
+}
+
+/// Returns a writable image that another drive uses too, under any name.
+fn find_shared_image(plan: &Plan) -> Option<PathBuf> {
+    let identity = |path: &Path| {
+        // Any number of drives can use `/dev/null`.
+        let file = path.metadata().ok().filter(|file| !file.file_type().is_char_device())?;
+        Some((file.dev(), file.ino()))
+    };
+    let all = Vec::from_iter(plan.disks.iter().filter_map(|disk| identity(&disk.path)));
+    let is_shared = |own| all.iter().filter(|other| **other == own).count() > 1;
+    plan.writable_images
+        .iter()
+        .map(|image| &image.path)
+        .find(|path| identity(path).is_some_and(is_shared))
+        .cloned()
 }
 
 fn ensure_several_cpus(build: &QemuBuild) -> Result<(), Unsupported> {
     if SelfTest::with_two_cpus(&build.arch).is_none() {
-        return Err(Unsupported("heddle records several CPUs only for x86_64, aarch64 and riscv64".into()));
+        return Err(Unsupported("heddle records several CPUs only for x86_64, Arm and RISC-V".into()));
     }
     if !build.is_tapped || !exports_functions(&build.binary) {
         return Err(Unsupported(NO_FUNCTIONS.into()));

@@ -68,6 +68,10 @@ impl WriteBack {
     /// Opens and locks the writable images of `plan`, and adapts its command line. Call this once, before the images
     /// are stored.
     pub fn lock(plan: &mut Plan) -> Result<WriteBack, WriteBackError> {
+        if let Some(path) = plan.shared_image.clone() {
+            let reason = "two drives use this image, and neither would see the other's writes".into();
+            return Err(WriteBackError::Unusable { path, reason });
+        }
         let inspect = |settings: &WritableImage| Original::inspect(settings, &plan.disks[settings.disk].path);
         let open = |settings: &WritableImage| {
             inspect(settings).and_then(Image::open).map_err(|error| unusable(settings, error))

@@ -9,7 +9,7 @@ pub(super) use writes::WriteSettings;
 
 use super::boolean::is_on;
 use super::plan::{Drives, find_drives};
-use super::{Disk, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
+use super::{Disk, FlashFile, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
 use std::path::PathBuf;
 
 /// Drive properties that are dropped, because they affect only the host or are determined by the drive's
@@ -88,8 +88,17 @@ impl Planner<'_> {
         let unit = attachment.unit.clone().or(attachment.index.map(|index| index.to_string()));
         let unit = options(&[("unit", unit)]);
         if interface == "pflash" && attachment.is_read_only {
-            if format.is_some_and(|format| format != "raw") {
-                return refuse(option_text(), "read-only flash images must have format=raw");
+            match format.as_deref() {
+                Some("raw") => {}
+                None | Some("qcow2") => {
+                    self.plan.flash_files.push(FlashFile { file: self.plan.files.len(), format })
+                }
+                _ => {
+                    return refuse(
+                        option_text(),
+                        "read-only flash images must have format=raw or format=qcow2",
+                    );
+                }
             }
             let placeholder = self.file(&path);
             self.push("drive", format!("file={placeholder},if=pflash,format=raw,readonly=on{unit}"));

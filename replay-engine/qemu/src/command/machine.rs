@@ -1,7 +1,62 @@
 //! Converts the options for the machine type, memory size and clocks into a recordable form.
 
-use super::{HostArgument, Planner, Refused, TCG, join, pairs, refuse, take};
+use super::boolean::is_on;
+use super::{HostArgument, Plan, PlanMode, Planner, Refused, TCG, join, pairs, refuse, take};
 use crate::options::MACHINE_FILES;
+
+/// The redundant option that marks a recording in which the tap fixes the seed of Arm's memory tags. A recording of an earlier
+/// release may have that seed in its log.
+const TAG_SEED_MARK: [&str; 2] = ["-machine", "mte=on,mte=on"];
+
+/// The redundant option that marks a board from which Heddle hides its own drives. In QEMU 7, `sifive_u` reads its fuses from
+/// the first drive with `if=none`, and it must go on doing so for the recordings of earlier releases.
+const FUSES_MARK: [&str; 2] = ["-machine", "usb=off,usb=off"];
+
+/// Returns the arguments for starting QEMU, with Heddle's own drives on units where the board does not look for them. Of the drives with
+/// `if=none`, only the `blkreplay` layers stand for the user's.
+pub fn hide_own_drives(mut arguments: Vec<String>) -> Vec<String> {
+    if arguments.windows(2).any(|pair| pair == FUSES_MARK) {
+        for at in 1..arguments.len() {
+            let has = |key: &str, value: &str| pairs(&arguments[at]).contains(&(key.into(), value.into()));
+            if arguments[at - 1] == "-drive" && has("if", "none") && !has("driver", "blkreplay") {
+                arguments[at].push_str(&format!(",unit={at}"));
+            }
+        }
+    }
+    arguments
+}
+
+/// Returns whether the tap must fix the seed of the memory tags for a recorded command line.
+pub fn has_fixed_tag_seed(arguments: &[String]) -> bool {
+    arguments.windows(2).any(|pair| pair == TAG_SEED_MARK)
+}
+
+impl Plan {
+    /// Returns the properties of all `-machine` options, in order.
+    pub fn machine_properties(&self) -> impl Iterator<Item = (String, String)> {
+        self.arguments.windows(2).filter(|pair| pair[0] == "-machine").flat_map(|pair| pairs(&pair[1]))
+    }
+
+    /// Removes an HPET that keeps snapshots from replaying, unless the command line or its saved state needs it.
+    pub(super) fn remove_default_hpet(&mut self) {
+        if !self.has_faulty_hpet || self.machine_switch("hpet").is_some() || self.start_state.is_some() {
+            return;
+        }
+        self.has_faulty_hpet = false;
+        match self.arguments.iter().position(|argument| argument == "-machine") {
+            Some(at) => self.arguments[at + 1].push_str(",hpet=off"),
+            None => self.arguments.extend(["-machine".into(), "hpet=off".into()]),
+        }
+        let note = "added hpet=off, because this QEMU cannot replay from a snapshot once the guest has used the HPET; \
+                    pass -machine hpet=on to keep it";
+        self.notes.push(note.into());
+    }
+
+    /// Returns the setting of a machine's Boolean property, if the command line has one.
+    fn machine_switch(&self, name: &str) -> Option<bool> {
+        self.machine_properties().filter(|(key, _)| key == name).last().map(|(_, value)| is_on(&value))
+    }
+}
 
 impl Planner<'_> {
     pub(super) fn machine(&mut self, value: &str) -> Result<(), Refused> {
@@ -149,11 +204,29 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the machine type has an HPET. The PC machines do, whereas microvm does not even accept
-    /// the `hpet` property.
-    pub(super) fn has_hpet(&self) -> bool {
+    /// Removes a PC's HPET where it would keep snapshots from replaying, unless the user needs it.
+    pub(super) fn disable_default_hpet(&mut self) {
         let machine = self.plan.machine.as_str();
-        machine.is_empty() || machine.starts_with("pc") || machine.contains("q35")
+        // microvm does not even accept the property.
+        let has_hpet = machine.is_empty() || machine.starts_with("pc") || machine.contains("q35");
+        let setting = self.plan.machine_switch("hpet");
+        if !has_hpet || setting == Some(false) || !self.target.dialect.is_10_or_later() {
+            return;
+        }
+        self.plan.has_faulty_hpet = true;
+        if self.target.mode != PlanMode::Strict {
+            self.plan.remove_default_hpet();
+        }
+    }
+
+    /// Adds the marks for the workarounds that the machine needs.
+    pub(super) fn mark_machine(&mut self) {
+        if self.plan.machine == "sifive_u" {
+            self.plan.arguments.extend(FUSES_MARK.map(String::from));
+        }
+        if self.plan.machine_switch("mte") == Some(true) && self.target.mode != PlanMode::ExistingLog {
+            self.plan.arguments.extend(TAG_SEED_MARK.map(String::from));
+        }
     }
 }
 

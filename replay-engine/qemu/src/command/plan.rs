@@ -19,6 +19,15 @@ pub struct Disk {
     pub format: Option<String>,
 }
 
+/// A read-only flash image that is not known to be raw. The recording needs it as a raw file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FlashFile {
+    /// The index of the image in [`Plan::files`].
+    pub file: usize,
+    /// The image format, or `None` to detect it from the file's first bytes.
+    pub format: Option<String>,
+}
+
 /// An image to which plain QEMU would send the guest's writes, at once or at the monitor command `commit`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritableImage {
@@ -54,10 +63,14 @@ pub struct Plan {
     pub arguments: Vec<String>,
     /// The read-only input files, in the order of their `{file:N}` placeholders.
     pub files: Vec<PathBuf>,
+    /// The files that may need a conversion.
+    pub flash_files: Vec<FlashFile>,
     /// The disk images, in the order of their `{disk:N}` placeholders.
     pub disks: Vec<Disk>,
     /// The images to which plain QEMU would send the guest's writes.
     pub writable_images: Vec<WritableImage>,
+    /// One of those images that another drive uses too, if there is one.
+    pub shared_image: Option<PathBuf>,
     /// The images under `-snapshot` or `snapshot=on`, which only the monitor command `commit` would change.
     pub snapshot_images: Vec<WritableImage>,
     /// The images that plain QEMU would open for writing without being told their format.
@@ -72,11 +85,13 @@ pub struct Plan {
     pub chaos_seed: Option<u64>,
     /// The machine type as given, or an empty string for QEMU's default.
     pub machine: String,
+    /// Whether the machine has an HPET that keeps snapshots from replaying once the guest has used it.
+    pub has_faulty_hpet: bool,
     /// The size of guest RAM in bytes.
     pub memory_bytes: u64,
     /// Messages that tell the user which options were added or changed.
     pub notes: Vec<String>,
-    /// Messages about devices that are known not to replay. Unlike notes, they are shown in every output format.
+    /// Messages about devices that may not replay. Unlike notes, they are shown in every output format.
     pub warnings: Vec<String>,
     /// The host-only arguments, such as forwarded ports. They apply while recording, but not in a replay.
     pub live: Vec<HostArgument>,

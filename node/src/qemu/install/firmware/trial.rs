@@ -135,7 +135,9 @@ fn create_machine(
 /// Returns the error for a QEMU that exited instead of creating the machine.
 fn rejection(status: ExitStatus, stderr: String) -> anyhow::Error {
     if stderr.contains("for 'smp'") || stderr.contains("with multiple CPUs") {
-        return anyhow!("this board has several CPUs; pass their number with --smp, or choose another board");
+        return anyhow!(
+            "this board has several CPUs; record them with `heddle record qemu --smp COUNT` or `heddle exec --smp`"
+        );
     }
     MachineError { status, stderr }.into()
 }
