@@ -4,7 +4,9 @@
 //! replays pause at different instructions, so they would make different requests.
 
 use super::exported::{Handler, any_symbol, is_static};
+use super::has_device;
 use super::internals::{Opaque, REQUEST_ENTROPY};
+use super::layout::ENTROPY;
 use super::runtime::SetOnce;
 use core::ffi::{c_char, c_int, c_void};
 use core::ptr::null_mut;
@@ -20,8 +22,10 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Registers handlers before and after those of all devices. Returns `None` if this QEMU lacks a symbol or has another layout.
+/// Registers handlers before and after those of all devices. Returns `None` if the guest does not need them, or if this QEMU
+/// lacks a symbol or has another layout.
 pub fn ignore_resumes() -> Option<()> {
+    has_device(ENTROPY).then_some(())?;
     // SAFETY: these are the types that QEMU declares.
     unsafe {
         let class: extern "C" fn(*const c_char) -> Option<&'static Class> =

@@ -16,8 +16,8 @@ use core::ptr::null_mut;
 /// QEMU's `BlockDriverState`.
 type Node = *mut c_void;
 
-/// The longest wait for the requests in flight, in milliseconds.
-const WAIT_MAX_MS: u32 = 5000;
+/// The most polls for the requests in flight. One without progress takes a millisecond.
+const POLLS_MAX: u32 = 5000;
 
 /// Flushes every qcow2 image.
 pub fn flush() -> Option<()> {
@@ -40,12 +40,12 @@ pub fn finish_requests() -> Option<()> {
         let has_drive: extern "C" fn(Node) -> bool = any_symbol(c"bdrv_has_blk")?;
         // QEMU aborts if it is asked about the top node of a drive, but a request also keeps a node below that one busy.
         let images = lock_images(&[c"qcow2", c"file"])?.filter(|image| !has_drive(*image));
-        let mut waits = 0..WAIT_MAX_MS;
+        let mut polls = 0..POLLS_MAX;
         // The last argument excludes the nodes above the image. It is the third since QEMU 8.0. Before that, the third is a
         // pointer that is only compared.
         while images.clone().any(|image| is_busy(image, 0, 1, 1)) {
+            polls.next()?;
             if !poll(context(), false) {
-                waits.next()?;
                 usleep(1000);
             }
         }

@@ -41,7 +41,7 @@ pub fn start() -> Option<()> {
     at_stop_and_start(finish_disk_requests)
 }
 
-/// Queues the completions of a stopped guest's disk requests. QEMU then refuses to save a state, which would lack these requests.
+/// Queues the completions of a stopped guest's disk requests. A later `savevm` then fails, instead of omitting these requests.
 extern "C" fn finish_disk_requests(_: Opaque, is_running: bool, _state: c_int) {
     if !is_running && !LOG.load(Ordering::Relaxed).is_null() {
         overlays::finish_requests();

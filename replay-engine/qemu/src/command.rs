@@ -31,7 +31,7 @@ pub use console::{
     is_virtio_on_stdio,
 };
 pub use cpus::Cpus;
-pub use devices::has_nvme;
+pub use devices::{has_entropy_source, has_nvme};
 pub use lifecycle::Lifecycle;
 pub use machine::{has_fixed_tag_seed, hide_own_drives};
 pub use plan::{Disk, FlashFile, HostArgument, LiveDisks, Plan, StateSource, WritableImage};
@@ -516,9 +516,9 @@ impl<'a> Planner<'a> {
                 .push("added vapic=off, because the vAPIC can deadlock QEMU's replay from a snapshot".into());
             self.disable_default_hpet();
         }
-        self.mark_machine();
+        self.mark_machine()?;
         self.disable_default_usb();
-        self.postpone_rng_timer();
+        self.adapt_virtio_rng();
         self.find_writable_images()?;
         self.keep_writable();
         self.remove_layers_of_synchronous_devices();

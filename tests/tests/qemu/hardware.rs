@@ -84,6 +84,22 @@ fn board_takes_no_drive_of_heddle_for_its_fuses() {
 }
 
 #[test]
+fn pause_does_not_serve_an_unannounced_request_for_entropy() {
+    // Puts a buffer into the queue, and announces it only after a loop that is long enough for snapshots.
+    let site = Site::aarch64(
+        "ldr x0, =0xa003e00; ldr x1, =0x40400000
+         .macro set at, value; ldr w3, =\\value; str w3, [x0, \\at]; .endm
+         set 0x28, 4096; set 0x38, 8; set 0x40, 0x40400; set 0x70, 7
+         add x2, x1, 0x2000; ldr x3, =0x200000004; stp x2, x3, [x1]; mov w4, 1; strh w4, [x1, 130]
+         ldr x4, =100000000; 1: subs x4, x4, 1; b.ne 1b
+         ldrh w6, [x1, 4098]; set 0x50, 0; 2: ldrh w5, [x1, 4098]; cbz w5, 2b; add w1, w6, '0'",
+    );
+    let qemu = format!("qemu-system-aarch64 -M virt -cpu max -m 8 -device virtio-rng-device {BARE}");
+    let recorded = site.heddle(&format!("record qemu --verify --snapshot-every 50M -- {qemu}")).expect(0);
+    assert_eq!(recorded.out.trim(), "0");
+}
+
+#[test]
 fn riscv32_powers_off_on_qemu_11() {
     let site = Site {
         qemu: root().join("target/qemu11/qemu-system-riscv32"),

@@ -7,12 +7,16 @@
 
 use crate::error::Unsupported;
 use crate::qemu::process::Launch;
-use crate::qemu::process::ring::{MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN};
+use crate::qemu::process::ring::{
+    ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN,
+};
 use anyhow::Result;
 use elf::ElfStream;
 use elf::endian::AnyEndian;
 use heddle_proto::qemu::{QemuSpec, RoleSource, cpu_count};
-use heddle_qemu::command::{has_fixed_tag_seed, has_nvme, has_shared_folders, is_virtio_on_stdio};
+use heddle_qemu::command::{
+    has_entropy_source, has_fixed_tag_seed, has_nvme, has_shared_folders, is_virtio_on_stdio,
+};
 use std::fs::File;
 use std::path::Path;
 
@@ -51,6 +55,7 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     ring.set_devices(
         bit(has_shared_folders(arguments), SHARED_FOLDERS)
             | bit(has_nvme(arguments), NVME)
+            | bit(has_entropy_source(arguments), ENTROPY)
             | bit(has_fixed_tag_seed(arguments), MEMORY_TAGS)
             | bit(is_virtio_on_stdio(arguments), VIRTIO_STDIN)
             | bit(launch.is_monitor_on_stdin, MONITOR_STDIN),

@@ -7,8 +7,8 @@
 
 mod layout;
 
+pub(super) use layout::{ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 pub use layout::{Freeze, Semihosting, Stage, TapMode};
-pub(super) use layout::{MEMORY_TAGS, MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 
 use anyhow::{Context, Result, ensure};
 use heddle_proto::qemu::RoleSource;

@@ -20,6 +20,14 @@ pub(super) const NVME_REFUSED: [&str; 2] = ["atomic.", "sriov_"];
 pub(super) const NVME_REASON: &str =
     "heddle cannot record NVMe's atomic writes or SR-IOV; remove these properties";
 
+/// The unused object that marks a recording in which virtio-rng ignores resumes. The logs of earlier releases can have their requests.
+const RNG_MARK: [&str; 2] = ["-object", "rng-builtin,id=heddle-mark"];
+
+/// Returns whether a recorded command line has a virtio-rng that must ignore resumes.
+pub fn has_entropy_source(arguments: &[String]) -> bool {
+    arguments.windows(2).any(|pair| pair == RNG_MARK)
+}
+
 /// Returns whether a recorded command line has NVMe controllers that the tap must drive.
 pub fn has_nvme(arguments: &[String]) -> bool {
     arguments.windows(2).any(|pair| pair == NVME_MARK)
@@ -148,14 +156,20 @@ impl Planner<'_> {
         }
     }
 
-    /// Gives virtio-rng the longest period for its rate limit, 49 days, because a snapshot omits the timer that ends a
+    /// Marks virtio-rng, and gives it the longest period for its rate limit, 49 days, because a snapshot omits the timer that ends a
     /// period. The guest cannot observe this unless the user has set a limit.
-    pub(super) fn postpone_rng_timer(&mut self) {
+    pub(super) fn adapt_virtio_rng(&mut self) {
         let arguments = &self.plan.arguments;
         let has_rng =
             arguments.windows(2).any(|pair| pair[0] == "-device" && pair[1].starts_with("virtio-rng"));
         let has_limit = arguments.iter().any(|argument| argument.contains("max-bytes"));
-        if has_rng && !has_limit && self.target.mode != PlanMode::ExistingLog {
+        if !has_rng || self.target.mode == PlanMode::ExistingLog {
+            return;
+        }
+        if !has_entropy_source(arguments) {
+            self.plan.arguments.extend(RNG_MARK.map(String::from));
+        }
+        if !has_limit {
             self.push("global", format!("virtio-rng-device.period={}", u32::MAX));
         }
     }

@@ -12,13 +12,13 @@ const TAG_SEED_MARK: [&str; 2] = ["-machine", "mte=on,mte=on"];
 /// the first drive with `if=none`, and it must go on doing so for the recordings of earlier releases.
 const FUSES_MARK: [&str; 2] = ["-machine", "usb=off,usb=off"];
 
-/// Returns the arguments for starting QEMU, with Heddle's own drives on units where the board does not look for them. Of the drives with
-/// `if=none`, only the `blkreplay` layers stand for the user's.
+/// Returns the arguments for starting QEMU, with Heddle's own drives on units where the board does not look for them.
 pub fn hide_own_drives(mut arguments: Vec<String>) -> Vec<String> {
     if arguments.windows(2).any(|pair| pair == FUSES_MARK) {
         for at in 1..arguments.len() {
             let has = |key: &str, value: &str| pairs(&arguments[at]).contains(&(key.into(), value.into()));
-            if arguments[at - 1] == "-drive" && has("if", "none") && !has("driver", "blkreplay") {
+            // Only Heddle's own drives have a cache mode.
+            if arguments[at - 1] == "-drive" && has("if", "none") && has("cache", "unsafe") {
                 arguments[at].push_str(&format!(",unit={at}"));
             }
         }
@@ -220,13 +220,20 @@ impl Planner<'_> {
     }
 
     /// Adds the marks for the workarounds that the machine needs.
-    pub(super) fn mark_machine(&mut self) {
-        if self.plan.machine == "sifive_u" {
+    pub(super) fn mark_machine(&mut self) -> Result<(), Refused> {
+        if self.plan.machine == "sifive_u" && !self.target.dialect.is_10_or_later() {
+            if self.plan.arguments.iter().any(|argument| argument.starts_with("driver=blkreplay,if=none,")) {
+                return refuse(
+                    "-drive if=none",
+                    "this board would wait for ever to read its fuses from the drive; use if=pflash",
+                );
+            }
             self.plan.arguments.extend(FUSES_MARK.map(String::from));
         }
         if self.plan.machine_switch("mte") == Some(true) && self.target.mode != PlanMode::ExistingLog {
             self.plan.arguments.extend(TAG_SEED_MARK.map(String::from));
         }
+        Ok(())
     }
 }
 

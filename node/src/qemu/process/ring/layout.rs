@@ -143,6 +143,8 @@ pub const VIRTIO_STDIN: u64 = 4;
 pub const MONITOR_STDIN: u64 = 8;
 /// The guest has Arm's memory tags, whose seed the tap must fix.
 pub const MEMORY_TAGS: u64 = 16;
+/// The guest has a virtio-rng that must ignore resumes.
+pub const ENTROPY: u64 = 32;
 
 // The offsets must not change, because a node recovers the ring files that earlier releases have left behind.
 const _: () = {
