@@ -103,7 +103,6 @@ fn device_of(option: &str, value: &str) -> Option<String> {
         ("-vga", "none") => return None,
         ("-vga", "virtio") => "virtio-vga".into(),
         ("-device" | "-vga" | "-watchdog", _) => pairs(value).remove(0).0,
-        ("-audio", _) => take(&mut pairs(value), "model")?.replace("virtio", "virtio-sound"),
         ("-net", _) => take(&mut pairs(value), "model")?,
         _ => return None,
     };
@@ -144,7 +143,7 @@ mod tests {
         for (arch, line, named) in [
             ("x86_64", "-hda disk -vga std -device virtio-rng -device ich9-ahci", None),
             ("x86_64", "-device virtio-gpu -device edu -device driver=edu", Some("virtio-gpu, edu")),
-            ("x86_64", "-vga virtio -audio none,model=hda", Some("virtio-vga, hda")),
+            ("x86_64", "-vga virtio", Some("virtio-vga")),
             ("x86_64", "-nic user,model=tulip", Some("tulip")),
             ("arm", "-M versatilepb -nic user,model=smc91c111", Some("smc91c111")),
             ("s390x", "-device virtio-blk -device virtio-rng", Some("virtio-rng")),
