@@ -8,13 +8,13 @@
 //! each checkpoint's thread in the ring file's table of *pins*.
 
 use super::exported::any_symbol;
-use super::internals::{LOCK_HOOKS, Lock, Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
+use super::internals::{Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
 use super::layout::{PAGE, PINNED_TO_IOTHREAD, UNPINNED};
+use super::main_lock::{self, MAIN_LOCK};
 use super::runtime::SetOnce;
 use super::{AT, IOTHREAD, RING, header, is_following, is_recording, peek, sleep, thread};
-use core::ffi::{c_char, c_int, c_void};
-use core::mem::transmute;
-use core::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, AtomicU32, Ordering};
+use core::ffi::{c_char, c_int};
+use core::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 
 /// The kind that a thread sees in place of another thread's checkpoint. It is `CHECKPOINT_INIT`, which nothing asks for once
 /// the machine exists. It must be a checkpoint, because only then does the main loop wake an idle vCPU thread.
@@ -23,15 +23,8 @@ const HIDDEN: c_int = 0x25;
 /// diverged by then, and the node can report a wrong role instead of a stall.
 const TURNS_MAX: u32 = 64;
 
-struct Qemu {
-    /// `replay_state.data_kind`, which the replay lock guards.
-    next_kind: &'static AtomicI32,
-    lock: Lock,
-    has_replay_lock: extern "C" fn() -> bool,
-    is_running: extern "C" fn() -> bool,
-}
-
-static QEMU: SetOnce<Qemu> = SetOnce::new();
+/// `replay_state.data_kind`, which the replay lock guards.
+static NEXT_KIND: SetOnce<&AtomicI32> = SetOnce::new();
 /// The number of times that the next checkpoint's thread has taken the locks while the guest was running.
 static TURNS: AtomicU32 = AtomicU32::new(0);
 
@@ -46,19 +39,12 @@ pub fn log_moved() {
 
 /// Returns `None` if this QEMU lacks a symbol.
 fn start() -> Option<()> {
-    // SAFETY: these are the types that QEMU declares, and its structure has at least this many words.
-    unsafe {
-        let hook: &AtomicPtr<c_void> = LOCK_HOOKS.iter().find_map(|name| any_symbol(name))?;
-        let state: &[AtomicI32; REPLAY_STATE_WORDS] = any_symbol(REPLAY_STATE)?;
-        let mut unset = state.iter().filter(|word| word.load(Ordering::Relaxed) == -1);
-        QEMU.set(Qemu {
-            next_kind: unset.next().filter(|_| unset.next().is_none())?,
-            lock: transmute::<Opaque, Lock>(hook.load(Ordering::Relaxed)),
-            has_replay_lock: any_symbol(c"replay_mutex_locked")?,
-            is_running: any_symbol(c"runstate_is_running")?,
-        })?;
-        hook.store(lock as Opaque, Ordering::Release);
-    }
+    // SAFETY: QEMU's structure has at least this many words.
+    let state: &[AtomicI32; REPLAY_STATE_WORDS] = unsafe { any_symbol(REPLAY_STATE)? };
+    let mut unset = state.iter().filter(|word| word.load(Ordering::Relaxed) == -1);
+    let next_kind = unset.next().filter(|_| unset.next().is_none())?;
+    main_lock::replace(lock)?;
+    NEXT_KIND.set(next_kind)?;
     header()?.enforces_roles.store(1, Ordering::Release);
     Some(())
 }
@@ -66,27 +52,28 @@ fn start() -> Option<()> {
 /// Returns what the calling thread sees of `byte`, which it has just read from the log.
 pub fn filter(byte: c_int) -> c_int {
     TURNS.store(0, Ordering::Relaxed);
-    if QEMU.get().is_some() && owns_next_checkpoint() == Some(false) { HIDDEN } else { byte }
+    if NEXT_KIND.get().is_some() && owns_next_checkpoint() == Some(false) { HIDDEN } else { byte }
 }
 
 /// Takes QEMU's main lock. A thread asks for a checkpoint only after it has taken the replay lock and then this one.
 unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
-    let Some(qemu) = QEMU.get() else { return };
+    let Some(qemu) = MAIN_LOCK.get() else { return };
     let has_replay_lock = (qemu.has_replay_lock)();
     if has_replay_lock && thread() == IOTHREAD && (qemu.is_running)() {
         sleep::hold_at_start();
     }
     // SAFETY: the arguments are QEMU's own.
-    unsafe { (qemu.lock)(mutex, file, line) };
+    unsafe { (qemu.take)(mutex, file, line) };
     if has_replay_lock
+        && let Some(next_kind) = NEXT_KIND.get()
         && let Some(is_own) = owns_next_checkpoint()
         && let Some(kind) = peek(AT.load(Ordering::Relaxed) - 1).map(c_int::from)
         // While QEMU loads a snapshot, its state and the log's offset need not agree.
-        && [kind, HIDDEN].contains(&qemu.next_kind.load(Ordering::Relaxed))
+        && [kind, HIDDEN].contains(&next_kind.load(Ordering::Relaxed))
     {
         let turns = TURNS.load(Ordering::Relaxed).saturating_add((is_own && (qemu.is_running)()).into());
         TURNS.store(turns, Ordering::Relaxed);
-        qemu.next_kind.store(if is_own || turns > TURNS_MAX { kind } else { HIDDEN }, Ordering::Relaxed);
+        next_kind.store(if is_own || turns > TURNS_MAX { kind } else { HIDDEN }, Ordering::Relaxed);
     }
 }
 

@@ -1,21 +1,18 @@
 //! Keeps QEMU's queue of asynchronous events from spoiling a recording at a pause, a shutdown or an exit.
 
 use super::exported::{any_symbol, at_stop_and_start};
-use super::internals::{LOCK_HOOKS, Lock, Opaque, RECORD_MODE, REPLAY_MODE};
+use super::internals::{Opaque, RECORD_MODE, REPLAY_MODE};
+use super::main_lock::{self, MAIN_LOCK};
 use super::runtime::SetOnce;
 use super::{IOTHREAD, LOG, VCPU, on_behalf_of, overlays, thread, usleep};
-use core::ffi::{c_char, c_int, c_void};
-use core::mem::transmute;
-use core::sync::atomic::{AtomicI32, AtomicPtr, Ordering};
+use core::ffi::{c_char, c_int};
+use core::sync::atomic::{AtomicI32, Ordering};
 
 const POLL_MICROSECONDS: u32 = 100;
 /// The limit of one wait for the main loop, which may be running a monitor command that waits for the vCPU thread.
 const POLLS_MAX: usize = 5000;
 
 struct Qemu {
-    lock: Lock,
-    has_replay_lock: extern "C" fn() -> bool,
-    is_running: extern "C" fn() -> bool,
     shutdown_request: extern "C" fn() -> c_int,
     reset_request: extern "C" fn() -> c_int,
     run_events: extern "C" fn(),
@@ -27,17 +24,13 @@ static QEMU: SetOnce<Qemu> = SetOnce::new();
 pub fn start() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     unsafe {
-        let hook: &AtomicPtr<c_void> = LOCK_HOOKS.iter().find_map(|name| any_symbol(name))?;
         QEMU.set(Qemu {
-            lock: transmute::<Opaque, Lock>(hook.load(Ordering::Relaxed)),
-            has_replay_lock: any_symbol(c"replay_mutex_locked")?,
-            is_running: any_symbol(c"runstate_is_running")?,
             shutdown_request: any_symbol(c"qemu_shutdown_requested_get")?,
             reset_request: any_symbol(c"qemu_reset_requested_get")?,
             run_events: any_symbol(c"replay_async_events")?,
         })?;
-        hook.store(lock as Opaque, Ordering::Release);
     }
+    main_lock::replace(lock)?;
     at_stop_and_start(finish_disk_requests)
 }
 
@@ -57,9 +50,9 @@ pub fn has_request() -> bool {
 ///
 /// When the guest resumes, virtio-net queues its unfinished work a second time, which it does not in a replay.
 pub fn run_before_pause() {
+    let Some((qemu, main)) = QEMU.get().zip(MAIN_LOCK.get()) else { return };
     // On another thread, the command has come from an event, as the input of a multiplexer does.
-    let may_run = |qemu: &&Qemu| thread() == IOTHREAD && (qemu.has_replay_lock)() && (qemu.is_running)();
-    if let Some(qemu) = QEMU.get().filter(|qemu| may_run(qemu) && !has_request()) {
+    if thread() == IOTHREAD && (main.has_replay_lock)() && (main.is_running)() && !has_request() {
         on_behalf_of(VCPU, || (qemu.run_events)());
     }
 }
@@ -68,16 +61,16 @@ pub fn run_before_pause() {
 ///
 /// The vCPU thread would otherwise go on to log events for which a replay needs the main loop, and that loop would stop the guest first.
 unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
-    let Some(qemu) = QEMU.get() else { return };
+    let Some((qemu, main)) = QEMU.get().zip(MAIN_LOCK.get()) else { return };
     let must_wait = || {
-        (qemu.shutdown_request)() != 0 && thread() == VCPU && !(qemu.has_replay_lock)() && (qemu.is_running)()
+        (qemu.shutdown_request)() != 0 && thread() == VCPU && !(main.has_replay_lock)() && (main.is_running)()
     };
     // SAFETY: `usleep` takes no pointers, and the arguments are QEMU's own.
     unsafe {
         for _ in (0..POLLS_MAX).take_while(|_| must_wait()) {
             usleep(POLL_MICROSECONDS);
         }
-        (qemu.lock)(mutex, file, line);
+        (main.take)(mutex, file, line);
     }
 }
 

@@ -216,6 +216,7 @@ mod layout;
 mod libc;
 mod loaded_timers;
 mod logged_commands;
+mod main_lock;
 mod memory_tags;
 mod monitor;
 mod output;
