@@ -8,6 +8,7 @@ pub mod debug;
 pub(crate) mod disassembly;
 pub mod doctor;
 mod gdb_link;
+mod gdb_registers;
 pub mod index;
 pub mod install;
 pub mod log_file;

@@ -35,8 +35,8 @@ pub(crate) struct Paused {
     target: String,
     /// The facts about the CPU, if Heddle can read all of its registers.
     readable: Option<Target>,
-    /// The numbers of the named registers in the gdb server, once they have been needed.
-    register_numbers: Option<HashMap<String, u64>>,
+    /// The numbers of each CPU's named registers in the gdb server, once they have been needed.
+    register_numbers: HashMap<u32, HashMap<String, u64>>,
     blocks: BlockCache,
     /// The last icount that the replay can reach.
     end: u64,
@@ -66,7 +66,7 @@ impl Paused {
                     blocks,
                     end: span.to.icount,
                     readable: Target::of(&span.manifest),
-                    register_numbers: None,
+                    register_numbers: HashMap::new(),
                 });
             }
         };
@@ -206,7 +206,10 @@ impl Paused {
         let mut source =
             Overlay { blocks: captured.blocks.into_iter().collect(), below: self.blocks.clone() };
         let fields = fields(&captured.root, &mut source).ok()?;
-        let (_, bytes) = fields.iter().find(|(path, _)| path.ends_with("v7m.other_sp"))?;
+        let (_, bytes) = fields
+            .iter()
+            .filter(|(path, _)| path.ends_with("v7m.other_sp"))
+            .nth(self.stepper.cpu() as usize)?;
         Some(observe::hits::number(bytes, true))
     }
 

@@ -3,7 +3,7 @@
 use super::Paused;
 use crate::observe::probe_messages::{Command, PIECE_BYTES, Reply};
 use crate::paused::PausedMachine;
-use crate::qemu::stepper::Stepper;
+use crate::qemu::gdb_registers;
 use crate::qemu::stopped::Stopped;
 use anyhow::{Context, Result, ensure};
 use heddle_symbols::{Architecture, Backtrace, Guest, Symbols};
@@ -16,8 +16,6 @@ const SAVED_BYTES_MAX: usize = 16 << 20;
 const PRINTED_BYTES_MAX: usize = 16 << 10;
 /// The maximum total size of RAM and ROM.
 const MEMORY_BYTES_MAX: u64 = 256 << 30;
-/// The maximum size of one file of the registers' description.
-const DESCRIPTION_BYTES_MAX: usize = 1 << 20;
 
 impl PausedMachine for Paused {
     fn running_cpu(&self) -> u32 {
@@ -116,9 +114,14 @@ impl Paused {
     fn connect(&mut self) -> Result<&HashMap<String, u64>> {
         ensure!(self.readable.is_some(), "QEMU's gdb server has failed before");
         self.stepper.connect_gdb_server()?;
-        self.stepper.select_thread('g', self.stepper.cpu())?;
-        let numbers = self.register_numbers.take().map_or_else(|| register_numbers(&mut self.stepper), Ok)?;
-        Ok(self.register_numbers.insert(numbers))
+        let cpu = self.stepper.cpu();
+        self.stepper.select_thread('g', cpu)?;
+        if !self.register_numbers.contains_key(&cpu) {
+            let registers = gdb_registers::read(&mut self.stepper)?.into_iter();
+            self.register_numbers
+                .insert(cpu, registers.map(|(number, [name, _])| (name, number.into())).collect());
+        }
+        Ok(&self.register_numbers[&cpu])
     }
 
     /// Reads a large range of the system's address space.
@@ -127,36 +130,6 @@ impl Paused {
         ensure!(error.is_empty(), "QEMU cannot save the memory at {address:#x}: {error}");
         self.saved_memory(bytes)
     }
-}
-
-fn register_numbers(stepper: &mut Stepper) -> Result<HashMap<String, u64>> {
-    let mut numbers = HashMap::new();
-    let mut next = 0;
-    for file in description(stepper, "target.xml")?.split('<').filter_map(|tag| attribute(tag, "href")) {
-        for tag in description(stepper, file)?.split('<').filter(|tag| tag.starts_with("reg ")) {
-            let number = attribute(tag, "regnum").and_then(|digits| digits.parse().ok()).unwrap_or(next);
-            numbers.extend(attribute(tag, "name").map(|name| (name.to_string(), number)));
-            next = u64::saturating_add(number, 1);
-        }
-    }
-    Ok(numbers)
-}
-
-fn description(stepper: &mut Stepper, file: &str) -> Result<String> {
-    let mut text = vec![];
-    loop {
-        let reply =
-            stepper.ask_gdb_server(format!("qXfer:features:read:{file}:{:x},7f0", text.len()).as_bytes())?;
-        // Only comments have escaped characters, so only their number matters.
-        text.extend(reply.iter().skip(1).filter(|byte| **byte != b'}'));
-        if !matches!(reply[..], [b'm', _, ..]) || text.len() > DESCRIPTION_BYTES_MAX {
-            return Ok(String::from_utf8_lossy(&text).into());
-        }
-    }
-}
-
-fn attribute<'a>(tag: &'a str, name: &str) -> Option<&'a str> {
-    tag.split_once(&format!(" {name}=\""))?.1.split('"').next()
 }
 
 /// Returns the RAM and ROM of an address space, given the output of `info mtree -f`.
