@@ -17,6 +17,7 @@ unsafe extern "C" {
 }
 
 const VARIABLE: &CStr = c"HEDDLE_TAP_DIRECTORY";
+const AT_FDCWD: c_int = -100;
 const F_OK: c_int = 0;
 /// `O_WRONLY | O_RDWR | O_CREAT`.
 const WRITE_FLAGS: c_int = 0o1 | 0o2 | 0o100;
@@ -53,6 +54,13 @@ pub fn enter() {
     }
 }
 
+/// Opens the file `name` of the scratch directory. The name must be NUL-terminated.
+pub unsafe fn open_in_scratch(name: *const c_char, flags: c_int) -> Option<c_int> {
+    let scratch = Some(SCRATCH.load(Ordering::Relaxed)).filter(|fd| *fd >= 0).unwrap_or(AT_FDCWD);
+    // SAFETY: the caller passes a NUL-terminated name.
+    Some(unsafe { openat(scratch, name, flags, 0o600) }).filter(|fd| *fd >= 0)
+}
+
 /// Opens `path` in the scratch directory if it names one of the guest's files there, such as `file0`, because some
 /// boards load a file again at each reset.
 ///
@@ -69,7 +77,7 @@ pub unsafe fn reopen(path: *const c_char, flags: c_int) -> Option<c_int> {
     // SAFETY: as above.
     unsafe {
         let is_users = || flags & O_CLOEXEC != 0 && access(path, F_OK) == 0;
-        (is_numbered && !is_users()).then(|| openat(scratch, path, flags)).filter(|fd| *fd >= 0)
+        (is_numbered && !is_users()).then(|| open_in_scratch(path, flags))?
     }
 }
 

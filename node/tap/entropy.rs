@@ -3,7 +3,7 @@
 //! At that moment, the device serves every buffer in its queue, even one that the guest has yet to announce. A recording and its
 //! replays pause at different instructions, so they would make different requests.
 
-use super::exported::{Handler, any_symbol, is_static};
+use super::exported::{any_symbol, around_stop_and_start, is_static};
 use super::has_device;
 use super::internals::{Opaque, REQUEST_ENTROPY};
 use super::layout::ENTROPY;
@@ -30,17 +30,13 @@ pub fn ignore_resumes() -> Option<()> {
     unsafe {
         let class: extern "C" fn(*const c_char) -> Option<&'static Class> =
             any_symbol(c"object_class_by_name")?;
-        let add: extern "C" fn(Handler, Opaque, c_int) -> Opaque =
-            any_symbol(c"qemu_add_vm_change_state_handler_prio")?;
         let request = &class(c"rng-builtin".as_ptr())?[REQUEST_ENTROPY];
         let method = request.load(Ordering::Relaxed);
         let inherited = class(c"rng-backend".as_ptr())?[REQUEST_ENTROPY].load(Ordering::Relaxed);
         (inherited.is_null() && is_static(method)).then_some(())?;
         QEMU.set(Qemu { request, icount: any_symbol(c"replay_get_current_icount")? })?;
-        add(set_method, null_mut(), c_int::MIN);
-        add(set_method, method, c_int::MAX);
+        around_stop_and_start(set_method, [null_mut(), method])
     }
-    Some(())
 }
 
 extern "C" fn set_method(method: Opaque, is_running: bool, _state: c_int) {

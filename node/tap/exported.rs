@@ -104,3 +104,14 @@ pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     add(handler, null_mut());
     Some(())
 }
+
+/// Like [`at_stop_and_start`], but QEMU calls `handler` both before and after all other handlers. When the guest resumes, the
+/// calls get `arguments` in their order.
+pub fn around_stop_and_start(handler: Handler, arguments: [*mut c_void; 2]) -> Option<()> {
+    // SAFETY: this is the type that QEMU declares.
+    let add: extern "C" fn(Handler, *mut c_void, c_int) -> *mut c_void =
+        unsafe { any_symbol(c"qemu_add_vm_change_state_handler_prio")? };
+    add(handler, arguments[0], c_int::MIN);
+    add(handler, arguments[1], c_int::MAX);
+    Some(())
+}

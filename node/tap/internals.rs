@@ -270,6 +270,46 @@ pub struct IoVec {
     pub bytes: usize,
 }
 
+/// The start of `NetClientState`, which is a network card or its backend.
+#[repr(C)]
+pub struct NetClient {
+    pub kind: *const c_int,
+    is_link_down: c_int,
+    links: [Opaque; 2],
+    pub peer: *mut NetClient,
+    pub queue: *mut NetQueue,
+    names: [Opaque; 2],
+    description: [c_char; 256],
+    pub flags: u8,
+}
+
+/// The kind `NET_CLIENT_DRIVER_NIC`.
+pub const CARD: c_int = 1;
+/// The flag of a card that has refused a packet, and gets no more until it asks for them.
+pub const RECEIVE_DISABLED: u8 = 1;
+/// `NET_BUFSIZE`.
+pub const PACKET_BYTES_MAX: usize = 4096 + 65536;
+
+/// The start of `NetQueue`, which holds the packets that its owner has yet to receive.
+#[repr(C)]
+pub struct NetQueue {
+    pub owner: *mut NetClient,
+    counts: [u32; 2],
+    deliver: Opaque,
+    pub first: *const Packet,
+}
+
+/// `NetPacket`, without the data that follows it.
+#[repr(C)]
+pub struct Packet {
+    pub next: *const Packet,
+    previous: Opaque,
+    sender: Opaque,
+    pub flags: c_uint,
+    pub bytes: c_uint,
+    on_sent: Opaque,
+}
+
 /// `VirtQueueElement`.
 #[derive(Clone, Copy)]
 #[repr(C)]

@@ -4,7 +4,7 @@ use super::layout::Stage;
 use super::semihosting::{self, records};
 use super::{
     AT, END, EOF, File, HAS_RUN, IOTHREAD, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus,
-    final_state, header, is_log, is_recording, overlays, pins, read_byte, sleep, thread, write,
+    final_state, header, is_log, is_recording, overlays, packets, pins, read_byte, sleep, thread, write,
 };
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
@@ -113,6 +113,9 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     IS_AT_EOF.store(0, Ordering::Relaxed);
     sleep::log_moved();
     pins::log_moved();
+    if !is_recording() {
+        packets::state_loaded(at);
+    }
     cpus::snapshot_at(at);
     // A seek discards what QEMU has read ahead. Force a new mark, which records the thread that accesses the
     // next byte.
@@ -137,6 +140,7 @@ pub unsafe extern "C" fn ftell(file: *mut File) -> c_long {
     records::end_request();
     let at = AT.load(Ordering::Relaxed);
     cpus::snapshot_at(at);
+    packets::state_saved(at);
     at as c_long
 }
 

@@ -222,6 +222,7 @@ mod monitor;
 mod output;
 mod overlays;
 mod own_records;
+mod packets;
 mod paused;
 mod pins;
 mod queued_events;
@@ -408,6 +409,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     devices::take_over_at_start();
     logged_commands::prepare();
     entropy::ignore_resumes();
+    packets::keep();
     memory_tags::fix_seed();
     reset::mark_resets();
     condition::preserve_across_snapshots();

@@ -122,6 +122,8 @@ pub struct Launch<'a> {
     pub is_monitor_on_stdin: bool,
     /// The CPU that runs first.
     pub running_cpu: u8,
+    /// The icount at which a pause drops the waiting network packets, as in plain QEMU.
+    pub drops_packets_at: Option<u64>,
 }
 
 /// The error for a QEMU that exited before it opened its log.

@@ -23,6 +23,8 @@ use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The name of the drive that holds a run's VM state, and of the snapshot that QEMU loads from that drive.
@@ -40,6 +42,8 @@ const CLUSTER_ENTRY_BYTES: usize = 40;
 /// The length of the longest cluster list that [`get_blob`] accepts. It covers 409 GiB of written or discarded
 /// clusters. A snapshot of a disk with more changes cannot be captured.
 const DISK_CLUSTERS_MAX: u64 = BLOB_BYTES_MAX / CLUSTER_ENTRY_BYTES as u64;
+/// The last bytes of the tap's file of waiting packets.
+const PACKETS_END: &[u8] = &[0xff; 16];
 
 /// A byte string that is stored as a list of blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +80,21 @@ pub struct Root {
     pub(crate) rest: Blob,
     pub(crate) description: Blob,
     disks: Vec<Blob>,
+    /// The packets that wait for a network card, which QEMU's state lacks (`node/tap/packets.rs`). `None` if the guest has no
+    /// card, or if the pause for this snapshot has dropped them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) packets: Option<Blob>,
+}
+
+impl Root {
+    pub(crate) fn has_waiting_packets(&self) -> bool {
+        self.packets.as_ref().is_some_and(|packets| packets.bytes > 0)
+    }
+
+    /// Returns the file through which the tap passes [`Root::packets`].
+    pub(crate) fn packets_path(&self, vm_state: &Path) -> PathBuf {
+        vm_state.with_file_name(format!("packets-{}-{}", self.position.icount, self.log_offset))
+    }
 }
 
 fn is_zero(number: &u8) -> bool {
@@ -195,7 +214,7 @@ fn split(
     let icount = state.icount().context("the VM state has no icount")?;
     let ahead = state.instructions_ahead().or((!must_restore).then_some(0));
     let ahead = ahead.context("the VM state was saved in the middle of an event")?;
-    let root = Root {
+    let mut root = Root {
         version: VERSION,
         position: Position { icount, event: 0 },
         log_icount: icount.checked_add(ahead).context("the VM state's icount overflows")?,
@@ -213,8 +232,29 @@ fn split(
         rest: put_blob(&mut blocks, &parts.rest),
         description: put_blob(&mut blocks, &parts.description),
         disks: disk_blobs,
+        packets: None,
     };
+    let packets =
+        read_packets(&root.packets_path(vm_state)).context("cannot read the waiting network packets")?;
+    root.packets = packets.map(|packets| put_blob(&mut blocks, &packets));
     Ok(Captured { root, blocks })
+}
+
+fn read_packets(path: &Path) -> Result<Option<Vec<u8>>> {
+    // An uploaded QEMU could have put a link or a pipe there.
+    let file = match File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let mut packets = vec![];
+    file.take(BLOB_BYTES_MAX).read_to_end(&mut packets)?;
+    ensure!(
+        packets.ends_with(PACKETS_END),
+        "they do not fit on the disk, or exceed {} MiB",
+        BLOB_BYTES_MAX >> 20
+    );
+    packets.truncate(packets.len() - PACKETS_END.len());
+    Ok(Some(packets))
 }
 
 /// Frees the disk space of a VM state that has been captured.
@@ -313,7 +353,7 @@ pub fn list_blocks(hash: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>
         let pages = bytes.div_ceil(PAGE as u64) as usize;
         blocks.extend(PageTree::blocks(pages, *tree, source).map_err(|error| anyhow!(error))?);
     }
-    for blob in [&root.rest, &root.description].into_iter().chain(&root.disks) {
+    for blob in [&root.rest, &root.description].into_iter().chain(&root.disks).chain(&root.packets) {
         blocks.extend(&blob.blocks);
     }
     for disk in &root.disks {
@@ -378,6 +418,10 @@ pub fn restore(
     let icount = root.position.icount;
     let snapshot = NewSnapshot { name: VM_STATE, icount, clusters: vec![], vm_state: &stream };
     write_vm_state(vm_state, Some(snapshot))?;
+    if let Some(packets) = &root.packets {
+        std::fs::write(root.packets_path(vm_state), [&get_blob(packets, source)?, PACKETS_END].concat())
+            .context("cannot write the waiting network packets")?;
+    }
     for (index, disk) in spec.disks.iter().enumerate() {
         let list = get_blob(&root.disks[index], source)?;
         let entries: Vec<(u64, Hash)> = clusters(&list).collect();

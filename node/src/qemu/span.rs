@@ -485,7 +485,11 @@ impl QemuSpan {
             logs_devices: logs_devices(spec),
             is_monitor_on_stdin: false,
             running_cpu: self.first_cpu(),
+            drops_packets_at: self.drops_packets_at(),
         })?;
+        if self.start.as_ref().is_some_and(Root::has_waiting_packets) && !process.ring.keeps_packets()? {
+            return Err(BrokenSnapshot("this QEMU cannot restore the waiting network packets".into()).into());
+        }
         Ok(RunningReplay { process, scratch, feed, console, holds })
     }
 }

@@ -3,6 +3,7 @@
 use crate::qemu::disassembly;
 use crate::qemu::gdb_link::{GdbLink, Message};
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::process::device_log::warn_about_dropped_packets;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::scratch::socket_value;
 use crate::qemu::registers::{find_pc, split_cpus};
@@ -13,7 +14,7 @@ use crate::qemu::stall::StallTimeout;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::socket_path::SocketPath;
-use heddle_proto::{Body, QemuEvent};
+use heddle_proto::{Body, Event, QemuEvent};
 use serde_json::json;
 use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
@@ -82,6 +83,10 @@ impl Stepper {
         let run = RunOptions { is_pinned, is_stopped: true };
         let mut started = span.start(build, run)?;
         let qmp = started.process.qmp().map_err(|error| explain(span, &mut started.process, error))?;
+        let is_packet = |event: &Event| matches!(event.body, Body::Qemu(QemuEvent::Net { .. }));
+        if !started.process.ring.keeps_packets()? && span.events.iter().any(is_packet) {
+            warn_about_dropped_packets();
+        }
         let mut cpu = span.first_cpu();
         let traps = started.feed.event_ranges().iter().filter_map(|range| {
             let event = span.events.get(range.event.checked_sub(span.from.event)? as usize)?;

@@ -128,6 +128,7 @@ impl Feeder {
             started.announce(&feed)?;
             self.pieces = feed.pieces().into();
             if self.is_finished {
+                started.process.ring.drop_packets_at(self.span.drops_packets_at())?;
                 tracer.add_last(first_event, events.into(), feed, self.span.to);
             } else {
                 tracer.add(first_event, events.into(), feed);

@@ -100,6 +100,35 @@ fn pause_does_not_serve_an_unannounced_request_for_entropy() {
 }
 
 #[test]
+fn packet_waits_for_its_buffer_across_pauses_and_snapshots() {
+    // Sends an ARP request, and offers a buffer for the reply only after a loop. Prints the number of received packets.
+    let site = Site::aarch64(
+        "ldr x0, =0xa003e00; ldr x1, =0x40400000; add x2, x1, 0x2000; mov w5, 1
+         .macro set at, value; ldr w3, =\\value; str w3, [x0, \\at]; .endm
+         set 0x28, 4096; set 0x38, 8; set 0x40, 0x40400; set 0x30, 1; set 0x38, 8; set 0x40, 0x40402; set 0x70, 7
+         adr x4, arp; mov x3, 70; stp x4, x3, [x2]; strh w5, [x2, 130]; set 0x50, 1
+         ldr x4, =100000000; 1: subs x4, x4, 1; b.ne 1b
+         add x4, x1, 0x4000; ldr x3, =0x200000800; stp x4, x3, [x1]; strh w5, [x1, 130]; offer: set 0x50, 0
+         ldrh w1, [x1, 4098]; counted: add w1, w1, '0'
+         .data; arp: .zero 10; .fill 12, 1, 255; .byte 8, 6, 0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 0, 10, 0, 2, 15
+         .zero 6; .byte 10, 0, 2, 2; .zero 18; .text",
+    );
+    let qemu = format!(
+        "qemu-system-aarch64 -M virt -cpu max -m 8 -netdev user,id=n,restrict=on -device virtio-net-device,netdev=n {BARE}"
+    );
+    let recorded =
+        site.heddle(&format!("record qemu --name guest --verify --snapshot-every 50M -- {qemu}")).expect(0);
+    assert_eq!(recorded.out.trim(), "1");
+    // The session starts from a snapshot, pauses before the packet is received, and goes back from after that.
+    let session = gdb::Session::start(site.embedded.command_with_qemu(&site.qemu), "guest", 199_000_000, &[]);
+    let count = ["continue", "p $w1"];
+    let commands =
+        [&["break *offer", "break *counted", "continue"][..], &count, &["reverse-continue"], &count].concat();
+    let output = session.gdb_after(&[], &commands);
+    assert_eq!(gdb::values(&output), ["1"; 2], "{output}");
+}
+
+#[test]
 fn riscv32_powers_off_on_qemu_11() {
     let site = Site {
         qemu: root().join("target/qemu11/qemu-system-riscv32"),

@@ -106,6 +106,7 @@ impl QemuBuild {
             logs_devices: logs_devices(spec),
             is_monitor_on_stdin: false,
             running_cpu: 0,
+            drops_packets_at: None,
         })
     }
 

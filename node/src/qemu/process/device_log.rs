@@ -19,6 +19,7 @@ use heddle_qemu::command::{
 };
 use std::fs::File;
 use std::path::Path;
+use std::sync::Once;
 
 const MARK: &str = "align=off,align=off,";
 /// The reason why a QEMU cannot run several CPUs.
@@ -40,6 +41,16 @@ pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     ))
 }
 
+/// Warns, once in each process, about pauses in a QEMU whose tap cannot keep waiting packets.
+pub(crate) fn warn_about_dropped_packets() {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        tracing::warn!(
+            "each pause or snapshot drops the network packets that wait for the guest, which can spoil a replay, because {NO_FUNCTIONS}"
+        );
+    });
+}
+
 /// Names the devices and CPUs of `launch` to the tap.
 pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     let arguments = &launch.arguments;
@@ -51,6 +62,7 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
         return Err(Unsupported(format!("cannot run {cpus} CPUs, because {NO_FUNCTIONS}")).into());
     }
     ring.set_cpus(cpus, launch.running_cpu)?;
+    ring.drop_packets_at(launch.drops_packets_at)?;
     let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
     ring.set_devices(
         bit(has_shared_folders(arguments), SHARED_FOLDERS)

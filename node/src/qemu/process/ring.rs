@@ -374,6 +374,16 @@ impl Ring {
         self.set(at!(devices), bits)
     }
 
+    /// Returns whether the tap keeps waiting network packets across pauses.
+    pub(crate) fn keeps_packets(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(keeps_packets))? != 0)
+    }
+
+    /// Tells the tap at which icount, if any, QEMU may drop those packets.
+    pub(crate) fn drop_packets_at(&self, icount: Option<u64>) -> Result<()> {
+        self.set(at!(drops_packets_at), icount.map_or(0, |icount| icount.saturating_add(1)))
+    }
+
     /// Tells the tap how many CPUs the guest has, and which of them runs first.
     pub(super) fn set_cpus(&self, count: u32, running: u8) -> Result<()> {
         self.set(at!(cpus), count.into())?;

@@ -7,6 +7,7 @@
 use crate::console::{Cutoff, GuestEnd, Watermarks};
 use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
+use crate::qemu::process::device_log::warn_about_dropped_packets;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
@@ -18,9 +19,9 @@ use crate::qemu::record::input::InputProgress;
 use crate::qemu::record::outcome::{Finished, StartError};
 use crate::qemu::record::replies::ReplyUploader;
 use crate::qemu::record::run_state::{ExitRules, Progress};
-use crate::qemu::record::session::{Capturing, RunControl, Session};
+use crate::qemu::record::session::{RunControl, Session};
 use crate::qemu::record::trap_loop::TrapLoopDetector;
-use crate::qemu::snapshot::{Tracker, capture, discard};
+use crate::qemu::snapshot::Tracker;
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Body, CheckpointKind, Event, Position};
@@ -388,20 +389,13 @@ impl Driver {
                  with `heddle index`"
             );
         }
+        if session.reader.has_packets && !is_final && !process.ring.keeps_packets()? {
+            warn_about_dropped_packets();
+        }
         session.saved += 1;
         session.next_snapshot = self.snapshot_after(session.reader.icount);
         session.is_ending = is_final;
-        let mut tracker = session.tracker.take().context("another snapshot is still being captured")?;
-        let vm_state = scratch.vm_state();
-        let disks = scratch.overlays.clone();
-        let thread = std::thread::spawn(move || {
-            let captured = capture(&mut tracker, &name, &vm_state, &disks);
-            if let Err(error) = discard(&name, &vm_state) {
-                tracing::warn!("cannot free a snapshot's disk space: {error:#}");
-            }
-            (tracker, captured)
-        });
-        session.capturing = Some(Capturing { thread, running_cpu });
+        session.start_capture(name, scratch, running_cpu)?;
         if is_final {
             process.ring.skip_final_ram()?;
             // The snapshot is complete on disk, so the caller need not wait until it has been split into blocks.

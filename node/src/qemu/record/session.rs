@@ -1,9 +1,10 @@
 //! The state that the recording loop keeps between its iterations.
 
 use crate::qemu::process::event_reader::EventReader;
+use crate::qemu::process::scratch::Scratch;
 use crate::qemu::record::run_state::Progress;
-use crate::qemu::snapshot::{Captured, Tracker};
-use anyhow::Result;
+use crate::qemu::snapshot::{Captured, Tracker, capture, discard};
+use anyhow::{Context, Result};
 use heddle_proto::Hash;
 use std::time::{Duration, Instant};
 
@@ -72,6 +73,28 @@ impl Session {
             has_committed_writes: false,
             progress: Progress::Continues,
         }
+    }
+
+    /// Starts to split the saved state `name` into blocks, and then to free its disk space.
+    pub(super) fn start_capture(&mut self, name: String, scratch: &Scratch, running_cpu: u8) -> Result<()> {
+        let mut tracker = self.tracker.take().context("another snapshot is still being captured")?;
+        let vm_state = scratch.vm_state();
+        let disks = scratch.overlays.clone();
+        let thread = std::thread::spawn(move || {
+            let captured = capture(&mut tracker, &name, &vm_state, &disks);
+            let freed = discard(&name, &vm_state).and_then(|()| match &captured {
+                Ok(Captured { root, .. }) if root.packets.is_some() => {
+                    Ok(std::fs::remove_file(root.packets_path(&vm_state))?)
+                }
+                _ => Ok(()),
+            });
+            if let Err(error) = freed {
+                tracing::warn!("cannot free a snapshot's disk space: {error:#}");
+            }
+            (tracker, captured)
+        });
+        self.capturing = Some(Capturing { thread, running_cpu });
+        Ok(())
     }
 
     /// Waits until the last snapshot has been read from QEMU's files.

@@ -1,6 +1,7 @@
 //! Reads from the last events of a log how its guest ended, and extends a span through that ending.
 
 use super::{QemuSpan, read_events};
+use crate::qemu::snapshot::read_root;
 use crate::qemu::target::is_cortex_m;
 use anyhow::{Context, Result};
 use heddle_proto::event::output::Output;
@@ -131,6 +132,16 @@ impl QemuSpan {
     /// Returns whether the span has any of the records of output, which exist since release 0.8.0.
     pub(crate) fn has_output(&self) -> bool {
         self.ending.as_ref().is_some_and(|ending| ending.state.is_some()) || self.events.iter().any(is_output)
+    }
+
+    /// Returns the span's last icount if the recording dropped the waiting packets there, as all did before 0.8.0. QEMU first offers
+    /// them to the network card, so a replay must do the same to reach that state.
+    pub(crate) fn drops_packets_at(&self) -> Option<u64> {
+        let Some(end) = self.end else {
+            return (self.digest.is_some() && !self.has_output()).then_some(self.to.icount);
+        };
+        let root = read_root(end, &mut self.blocks.clone()).ok()?;
+        root.packets.is_none().then_some(root.position.icount)
     }
 
     /// Makes a replay run through the recording's ending, if that is possible.

@@ -119,6 +119,10 @@ pub struct Header {
     pub pin_capacity: AtomicU64,
     /// Tap: whether it hides each pinned checkpoint from the other thread.
     pub enforces_roles: AtomicU64,
+    /// Tap: whether it keeps waiting network packets across pauses.
+    pub keeps_packets: AtomicU64,
+    /// Node: one more than the icount at which a pause drops them nevertheless, or 0.
+    pub drops_packets_at: AtomicU64,
 }
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.

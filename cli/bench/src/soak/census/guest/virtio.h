@@ -89,9 +89,11 @@ static void use_devices(void) {
         };
         static volatile unsigned reply[512];
         complete(&sent);
+        // Every other reply has to wait for its buffer.
+        if (sent.available[1] % 2) submit(&received, 0, 0, reply, sizeof reply);
         complete(&received);
         observe(reply[4]);
-        submit(&received, 0, 0, reply, sizeof reply);
+        if (sent.available[1] % 2) submit(&received, 0, 0, reply, sizeof reply);
         submit(&sent, packet, sizeof packet, 0, 0);
     }
     if (activities & ENTROPY) {
