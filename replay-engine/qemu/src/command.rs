@@ -375,11 +375,14 @@ impl<'a> Planner<'a> {
         if self.target.mode == PlanMode::Strict {
             return refuse(option, reason);
         }
-        let note = format!("{option}: {reason}");
+        self.note_once(format!("{option}: {reason}"));
+        Ok(())
+    }
+
+    fn note_once(&mut self, note: String) {
         if !self.plan.notes.contains(&note) {
             self.plan.notes.push(note);
         }
-        Ok(())
     }
 
     fn file(&mut self, path: &str) -> String {

@@ -129,7 +129,7 @@ impl Planner<'_> {
             return self.nic("nic", "user");
         }
         self.push("nic", "none");
-        self.plan.notes.push("added -nic none, because the command line configures no network".into());
+        self.note_once("added -nic none, because the command line configures no network".into());
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Planner<'_> {
         match (self.target.is_x86(), self.is_machine_fixed(), self.plan.machine.contains("q35")) {
             (true, false, _) => {
                 let note = "using an rtl8139 network card, because QEMU's default network card can stall a replay from a snapshot";
-                self.plan.notes.push(note.into());
+                self.note_once(note.into());
                 "rtl8139"
             }
             (true, true, true) => "e1000e",
@@ -187,7 +187,7 @@ impl Planner<'_> {
         if lacks_announce && self.target.dialect >= Dialect::Qemu11 && !self.is_machine_fixed() {
             properties.push(("guest_announce".into(), "off".into()));
             let note = "added guest_announce=off to virtio-net, because QEMU 11 would interrupt the guest after loading a snapshot";
-            self.plan.notes.push(note.into());
+            self.note_once(note.into());
         }
     }
 
@@ -211,9 +211,7 @@ impl Planner<'_> {
     fn wants_tx_timer(&mut self) -> bool {
         let wants = self.needs_tx_timer();
         if wants {
-            self.plan
-                .notes
-                .push("added tx=timer to virtio-net, because QEMU 7's replay hangs with tx=bh".into());
+            self.note_once("added tx=timer to virtio-net, because QEMU 7's replay hangs with tx=bh".into());
         }
         wants
     }
