@@ -235,6 +235,7 @@ mod stream;
 mod symbol_table;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
+mod user_network;
 mod virtio_input;
 mod wake;
 /// The tick counter can be trapped only on x86-64 hosts.

@@ -1,8 +1,10 @@
 //! Tests hardware that QEMU's own record/replay does not handle, each with a tiny guest.
 
 use heddle_tests::{CommandOutput, Embedded, gdb, root, run};
+use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 use tempfile::TempDir;
 
 const BARE: &str = "-nodefaults -display none -serial stdio -kernel guest";
@@ -126,6 +128,27 @@ fn packet_waits_for_its_buffer_across_pauses_and_snapshots() {
         [&["break *offer", "break *counted", "continue"][..], &count, &["reverse-continue"], &count].concat();
     let output = session.gdb_after(&[], &commands);
     assert_eq!(gdb::values(&output), ["1"; 2], "{output}");
+}
+
+#[test]
+fn steady_traffic_prevents_neither_snapshots_nor_the_end() {
+    let site = Site::pc("1: jmp 1b");
+    let guest = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let line = format!(
+        "record qemu -o json --verify --snapshot-every 20M --max-instructions 200M -- qemu-system-x86_64 -m 8 \
+         -nic user,model=virtio-net-pci,hostfwd=udp:{guest}-:9 {BARE}"
+    );
+    let recorded = std::thread::scope(|scope| {
+        let recorder = scope.spawn(|| site.heddle(&line));
+        let host = UdpSocket::bind("127.0.0.1:0").unwrap();
+        while !recorder.is_finished() {
+            host.send_to(b"x", guest).unwrap();
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        recorder.join().unwrap().expect(8).json()
+    });
+    assert!(recorded["snapshots"].as_u64() >= Some(2), "{recorded}");
+    assert_eq!(recorded["verify_reason"], "not compared: sent packets");
 }
 
 #[test]

@@ -384,6 +384,11 @@ impl Ring {
         self.set(at!(drops_packets_at), icount.map_or(0, |icount| icount.saturating_add(1)))
     }
 
+    /// Makes the host's network traffic wait in its sockets, or lets it through again.
+    pub(crate) fn hold_traffic(&self, is_held: bool) -> Result<()> {
+        self.set(at!(holds_traffic), is_held.into())
+    }
+
     /// Tells the tap how many CPUs the guest has, and which of them runs first.
     pub(super) fn set_cpus(&self, count: u32, running: u8) -> Result<()> {
         self.set(at!(cpus), count.into())?;

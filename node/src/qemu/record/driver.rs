@@ -315,7 +315,9 @@ impl Driver {
             && session.capturing.is_none()
             && (wants_final || !(session.is_paused || qmp.has_pending_poll()))
         {
-            self.save(session, qmp, process, scratch, wants_final)?;
+            process.ring.hold_traffic(true)?;
+            let saved = self.save(session, qmp, process, scratch, wants_final);
+            process.ring.hold_traffic(false).and(saved)?;
         }
         session.reader.has_shutdown |= has_stopped && !session.is_ending;
         Ok(None)
@@ -369,9 +371,8 @@ impl Driver {
         let state = qmp.status()?;
         self.end_watch.lock().push_state(&state);
         let stays_stopped = is_guest_off(&state) || session.run_control == RunControl::StoppedByOthers;
-        if !is_wanted || (!is_saved && stays_stopped) {
-            // End without a final snapshot. Either none is wanted, or the guest has async events queued that it will
-            // never process.
+        if !is_wanted || (!is_saved && (stays_stopped || (is_final && session.count_final_refusal()))) {
+            // End without a final snapshot. Either none is wanted, or the queue of async events never becomes empty.
             session.is_ending = true;
             session.digest = None;
             return self.quit(qmp, process);

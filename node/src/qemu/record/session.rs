@@ -9,6 +9,8 @@ use heddle_proto::Hash;
 use std::time::{Duration, Instant};
 
 const CAPTURE_POLL: Duration = Duration::from_millis(4);
+/// The number of attempts to save the final state. The guest runs a little after each.
+const FINAL_ATTEMPTS: u32 = 200;
 
 /// A snapshot that a background thread is splitting into blocks. Meanwhile no space in the ring buffer is
 /// released, because the buffered events are needed to determine the snapshot's event index.
@@ -39,6 +41,7 @@ pub(super) struct Session {
     pub(super) is_ending: bool,
     pub(super) stop_code: Option<u16>,
     pub(super) saved: u32,
+    final_refusals: u32,
     pub(super) digest: Option<Hash>,
     pub(super) snapshots: u64,
     pub(super) cpu_seconds: f64,
@@ -65,6 +68,7 @@ impl Session {
             is_ending: false,
             stop_code: None,
             saved: 0,
+            final_refusals: 0,
             digest: None,
             snapshots: 0,
             cpu_seconds: 0.0,
@@ -73,6 +77,12 @@ impl Session {
             has_committed_writes: false,
             progress: Progress::Continues,
         }
+    }
+
+    /// Notes that QEMU has refused to save the final state. Returns whether that was the last attempt.
+    pub(super) fn count_final_refusal(&mut self) -> bool {
+        self.final_refusals += 1;
+        self.final_refusals >= FINAL_ATTEMPTS
     }
 
     /// Starts to split the saved state `name` into blocks, and then to free its disk space.

@@ -123,6 +123,8 @@ pub struct Header {
     pub keeps_packets: AtomicU64,
     /// Node: one more than the icount at which a pause drops them nevertheless, or 0.
     pub drops_packets_at: AtomicU64,
+    /// Node: whether the host's network traffic must wait.
+    pub holds_traffic: AtomicU64,
 }
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
