@@ -6,6 +6,12 @@
 use super::{Plan, PlanMode, Planner, pairs, take};
 use crate::options::unreplayable_device;
 
+/// The starts of the names of boards on which a replay from a snapshot is known to fail, always or at times.
+const BOARDS_FROM_POWER_ON: [&str; 9] =
+    ["lm3s", "vexpress-a9", "powernv", "ppce500", "g3beige", "mac99", "s390", "malta", "clipper"];
+/// The architectures whose default board is one of those.
+const DEFAULTS_FROM_POWER_ON: [&str; 7] = ["ppc", "s390x", "mips", "mipsel", "mips64", "mips64el", "alpha"];
+
 /// The tested devices of one type. Spaces separate their names.
 pub struct TestedDevices {
     /// The type, as the manual names it.
@@ -88,6 +94,11 @@ impl Plan {
         let mut names = Vec::from_iter(devices.filter(|name| faulty.contains(&name.as_str())));
         names.extend(self.has_faulty_hpet.then(|| "the HPET".into()));
         names.extend(arch.starts_with("riscv").then(|| "RISC-V's timer".into()));
+        let is_listed = BOARDS_FROM_POWER_ON.iter().any(|start| self.machine.starts_with(start))
+            || (self.machine.is_empty() && DEFAULTS_FROM_POWER_ON.contains(&arch));
+        // Only the secure world of `vexpress-a9` has the fault.
+        let is_cured = self.machine_properties().any(|(name, value)| name == "secure" && value == "off");
+        names.extend((is_listed && !is_cured).then(|| "all of this board".into()));
         if !names.is_empty() {
             self.warnings.push(format!(
                 "QEMU's snapshots do not restore {}, so with --keep-last the recording may not replay",
@@ -121,12 +132,15 @@ mod tests {
 
     #[test]
     fn keep_last_removes_or_names_what_snapshots_lack() {
-        for (line, is_removed, named) in
-            [("-M q35", true, None), ("-M hpet=on -device e1000", false, Some("e1000, the HPET"))]
-        {
+        for (arch, line, is_removed, named) in [
+            ("x86_64", "-M q35", true, None),
+            ("x86_64", "-M hpet=on -device e1000", false, Some("e1000, the HPET")),
+            ("arm", "-M lm3s6965evb", false, Some("this board")),
+            ("arm", "-M vexpress-a9,secure=off", false, None),
+            ("alpha", "-m 64", false, Some("this board")),
+        ] {
             let words = Vec::from_iter(line.split(' ').map(String::from));
-            let target =
-                Target { arch: "x86_64", dialect: Dialect::Qemu10, mode: PlanMode::Strict, cpus: Cpus::One };
+            let target = Target { arch, dialect: Dialect::Qemu10, mode: PlanMode::Strict, cpus: Cpus::One };
             let mut planned = plan(&words, target).unwrap();
             assert!(!planned.arguments.concat().contains("hpet=off"), "{line}");
             planned.rely_on_snapshots(target.arch);
