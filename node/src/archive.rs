@@ -128,8 +128,7 @@ pub async fn store_emulator(
     builds: &[QemuBuild],
     manifest: &Manifest,
 ) -> Result<Option<Vec<RecordingId>>> {
-    let is_emulator = manifest.labels.contains_key(uploaded::EMULATOR);
-    if manifest.qemu().is_none() || is_emulator {
+    if manifest.qemu().is_none() || manifest.is_stored_emulator() {
         return Ok(None);
     }
     uploaded::ensure_stored(store, builds, &manifest.build).await.map(Some)

@@ -191,6 +191,12 @@ pub enum ManifestError {
 }
 
 impl Manifest {
+    /// Returns whether the recording only stores an emulator or a plugin. The label [`EMULATOR`] does not prove that,
+    /// because users also put it on ordinary recordings.
+    pub fn is_stored_emulator(&self) -> bool {
+        self.labels.contains_key(EMULATOR) && self.qemu().is_some_and(|spec| spec.icount.is_empty())
+    }
+
     /// Returns the snapshot at which the recording starts, if only the end of its execution was kept. Returns
     /// `None` for a recording that starts at power-on or from a saved QEMU state.
     pub fn beginning<'s>(&self, snapshots: &'s [SnapshotRow]) -> Option<&'s SnapshotRow> {

@@ -251,7 +251,9 @@ fn lifetime_under<'a>(
         }
     }
     let (_, policy) = deleter?;
-    let never_expires = |key: &String| key == HOLD || key == EMULATOR || is_misspelled_hold(key);
+    // Users also put the label `emulator` on ordinary recordings.
+    let is_emulator = |key: &String| key == EMULATOR && recording.committed_events == 0;
+    let never_expires = |key: &String| key == HOLD || is_emulator(key) || is_misspelled_hold(key);
     (!recording.labels.keys().any(never_expires)).then_some(Lifetime { policy, seconds })
 }
 

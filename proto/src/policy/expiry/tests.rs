@@ -42,7 +42,7 @@ fn longest_age_applies_unless_the_recording_is_protected() {
         ("ci release", Some(("long", 500))),
         ("ci legal-hold", None),
         ("ci legal_hold", None),
-        ("ci emulator", None),
+        ("ci emulator", Some(("short", 10))),
         // The built-in field `verified` keeps a recording, but only a label of that name deletes one.
         ("a", None),
         ("a ci", Some(("short", 90))),
@@ -51,6 +51,8 @@ fn longest_age_applies_unless_the_recording_is_protected() {
         let found = lifetime(&policies, &recording(0, labels, 0), NOW);
         assert_eq!(found.map(|lifetime| (lifetime.policy, lifetime.seconds)), expected, "{labels}");
     }
+    let stored_emulator = RecordingView { committed_events: 0, ..recording(0, "ci emulator", 0) };
+    assert_eq!(lifetime(&policies, &stored_emulator, NOW), None);
     let with_unreadable = [policies[0].clone(), Retention::unreadable("newer")];
     assert_eq!(lifetime(&with_unreadable, &recording(0, "ci", 0), NOW), None);
 }
