@@ -1,6 +1,7 @@
 //! Submits a batch, prints its results as they arrive, and summarizes them. A batch keeps running on the cluster if
 //! this process exits.
 
+pub mod hidden;
 pub mod judgement;
 pub mod junit;
 mod legacy_findings;
@@ -188,10 +189,12 @@ async fn report_results(
     let mut batch = v1::BatchRow::default();
     let mut has_cancelled_job = false;
     let mut first_seen = None;
+    let mut failures = hidden::SeenFailures::default();
     let has_timed_out = loop {
         let Ok(next) = tokio::time::timeout_at(deadline, follower.next()).await else { break true };
         let Some(Update { ended: jobs, batch: row, .. }) = next? else { break false };
         for job in jobs {
+            failures.add(&job);
             let recording = RecordingId::from_slice(&job.recording)?;
             if !recordings.contains_key(&recording)
                 && let Ok(row) = cluster.store.get(recording).await
@@ -269,6 +272,7 @@ async fn report_results(
     let lacks_results =
         has_cancelled_job || (batch.state == BatchState::Cancelled && results.len() < batch.jobs as usize);
     let is_cancelled = lacks_results && !has_stopped_at_failure;
+    let hidden = failures.hidden_in(&batch);
     if let Some(path) = &options.junit {
         let selected_by = batch.plan.as_ref().map(|plan| plan.selected_by.clone()).unwrap_or_default();
         let mut test_cases = test_cases(&order, &recordings, &results);
@@ -276,6 +280,8 @@ async fn report_results(
             mark_unfinished(&mut test_cases, id, &format!("timed out waiting for {id}"));
         } else if is_cancelled {
             mark_unfinished(&mut test_cases, id, &format!("{id} was cancelled"));
+        } else if let Some(hidden) = &hidden {
+            mark_unfinished(&mut test_cases, id, &hidden.text);
         }
         write_output_file(path, junit::report(&selected_by, started.elapsed().as_secs_f64(), &test_cases))?;
     }
@@ -314,6 +320,10 @@ async fn report_results(
             results.len(),
             counted(batch.jobs, "job")
         ));
+    }
+    if let Some(hidden) = hidden {
+        eprintln!("heddle: {}", hidden.text);
+        return Ok(if code == DIVERGED { code } else { hidden.code });
     }
     Ok(match code {
         OK | INCOMPATIBLE if has_timed_out => TIMEOUT,

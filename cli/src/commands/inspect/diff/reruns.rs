@@ -4,11 +4,13 @@ use super::comparison::Comparison;
 use crate::args::Format;
 use crate::catalog::recordings::Recording;
 use crate::cluster::Cluster;
-use crate::exit::{DIVERGED, OK, UNEXPECTED};
+use crate::exit::{DIVERGED, OK, UNEXPECTED, coded};
 use crate::output::plain;
+use crate::work::batch::hidden::SeenFailures;
 use crate::work::batch::result::{FinishedJob, JobOutput};
 use anyhow::Result;
 use heddle_coordinator_client::Follower;
+use heddle_proto::v1;
 use heddle_proto::wire::BatchState;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -37,8 +39,11 @@ impl Results {
     async fn fetch(cluster: &Cluster, batch: &str) -> Result<Results> {
         let mut follower = Follower::batch(&cluster.coordinator, batch);
         let mut results = Results::default();
+        let mut failures = SeenFailures::default();
+        let mut row = v1::BatchRow::default();
         while let Some(update) = follower.next().await? {
-            results.is_cancelled |= update.batch.is_some_and(|row| row.state == BatchState::Cancelled);
+            update.ended.iter().for_each(|job| failures.add(job));
+            row = update.batch.unwrap_or(row);
             for job in update.ended.iter().map(|job| FinishedJob::new(job, None)) {
                 let problem = match &job.output {
                     _ if job.is_cancelled() => None,
@@ -65,6 +70,10 @@ impl Results {
                 results.problems.extend(problem);
             }
         }
+        if let Some(hidden) = failures.hidden_in(&row) {
+            return Err(coded(UNEXPECTED, format!("cannot compare {batch}: {}", hidden.text)));
+        }
+        results.is_cancelled = row.state == BatchState::Cancelled;
         results.problems.sort_by(|a, b| a.recording.cmp(&b.recording));
         Ok(results)
     }
