@@ -2,25 +2,33 @@
 
 use crate::args::{Format, Label};
 use crate::catalog::recordings::{self, Recording};
-use crate::catalog::{exposure, labels};
+use crate::catalog::{exposure, labels, trash};
 use crate::cluster::Cluster;
 use crate::exit::{OK, USAGE, coded};
 use crate::output;
 use anyhow::Result;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::trash::is_in_trash;
 use heddle_proto::v1;
 
 /// Sets and removes labels on one recording or on all recordings that match a selector.
 pub async fn run(cluster: &Cluster, command: Label, format: Format) -> Result<u8> {
-    let (mut selected, changes) = match &command.selector {
-        Some(selector) => (recordings::selected(cluster, selector).await?, &command.arguments[..]),
-        None => {
-            let (name, changes) =
-                command.arguments.split_first().expect("clap requires at least one argument");
-            (vec![recordings::find(&cluster.store, name).await?], changes)
-        }
-    };
+    let selector = command.selector.as_ref();
+    let (names, changes) = command.arguments.split_at(usize::from(selector.is_none()));
+    let name = names.first().map_or("", String::as_str);
     let change = parse_changes(changes)?;
+    let mut selected = match change.set.contains_key(HOLD) {
+        true => trash::selected_or_named_anywhere(cluster, selector, name).await?,
+        false => recordings::selected_or_named(cluster, selector, name).await?,
+    };
+    let trashed = selected.iter().filter(|recording| is_in_trash(&recording.manifest.labels)).count();
+    if trashed > 0 {
+        let takes = if command.dry_run { "would take" } else { "takes" };
+        eprintln!(
+            "heddle: the legal hold {takes} {} out of the trash",
+            output::counted(trashed, "recording")
+        );
+    }
     if command.dry_run {
         exposure::warn_about_labels(cluster, &selected, Some(&change), true).await;
         return recordings::print_dry_run(&selected, "labelled", format);
