@@ -8,12 +8,19 @@ use crate::catalog::recordings::{
 use crate::catalog::selection::Purpose;
 use crate::catalog::trash;
 use crate::cluster::Cluster;
-use crate::exit::{CORRUPT, OK, USAGE, coded};
+use crate::exit::{CORRUPT, INTERRUPTED, OK, USAGE, coded};
+use crate::process::signals::shutdown_signal;
 use anyhow::Result;
 use heddle_coordinator_client::recordings::Listing;
 use heddle_node::cache::Cache;
 use heddle_proto::RecordingId;
 use heddle_store::StoreClient;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+/// On a terminal, the deletion of more live recordings than this starts only after [`ANNOUNCEMENT`].
+const UNANNOUNCED_MAX: usize = 10;
+const ANNOUNCEMENT: Duration = Duration::from_secs(5);
 
 /// Deletes the recordings. Blocks that other recordings also use stay in the store.
 pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u8> {
@@ -50,15 +57,39 @@ pub async fn run(cluster: &Cluster, command: Delete, format: Format) -> Result<u
     if command.dry_run {
         return print_dry_run(&selected, "deleted", format);
     }
-    for recording in &selected {
-        match command.deleted {
+    let deleting = delete_all(cluster, &selected, command.deleted);
+    if !command.deleted && selected.len() > UNANNOUNCED_MAX && std::io::stderr().is_terminal() {
+        // A question would hang the scripts that run on a terminal.
+        let announced = async {
+            eprintln!(
+                "heddle: deleting {} live recordings for good in {} seconds; press Ctrl-C to cancel",
+                selected.len(),
+                ANNOUNCEMENT.as_secs()
+            );
+            tokio::time::sleep(ANNOUNCEMENT).await;
+            deleting.await
+        };
+        tokio::select! {
+            biased;
+            () = shutdown_signal() => return Ok(INTERRUPTED),
+            deleted = announced => deleted?,
+        }
+    } else {
+        deleting.await?;
+    }
+    print_for_programs(&selected, format).map(|()| OK)
+}
+
+async fn delete_all(cluster: &Cluster, recordings: &[Recording], is_purge: bool) -> Result<()> {
+    for recording in recordings {
+        match is_purge {
             true => cluster.store.purge(recording.id()).await?,
             false => cluster.store.delete(recording.id()).await?,
         }
         Cache::forget(recording.id());
         eprintln!("deleted {}", name_and_id(recording));
     }
-    print_for_programs(&selected, format).map(|()| OK)
+    Ok(())
 }
 
 /// The recording that a name or id refers to.
