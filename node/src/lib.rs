@@ -23,6 +23,7 @@ pub mod bounds;
 pub mod builtin;
 pub mod cache;
 pub mod chaos;
+pub mod completeness;
 pub mod console;
 pub mod container;
 pub mod control;

@@ -19,6 +19,7 @@ pub mod policy;
 pub mod qemu;
 pub mod query;
 mod recording_view;
+pub mod recovery;
 pub mod report;
 pub mod run;
 mod selectable;

@@ -25,4 +25,4 @@ pub mod service;
 pub mod state;
 
 pub use repair::reader::{Archive, Probing, ReadError, Reading};
-pub use server::{Replica, ReplicaConfig, StopReason};
+pub use server::{Replica, ReplicaConfig, StopReason, Survivor};

@@ -136,10 +136,22 @@ pub enum Serve {
         /// effect if the directory contains data.
         #[arg(long)]
         replace: bool,
+        /// Recover the cluster from this replica, after most replicas have lost their data for good.
+        ///
+        /// The replica keeps a copy of its directory, and becomes the only member of a cluster with a new identity.
+        /// Writes that had not reached it are lost. Each NAME recovers only once, so you can keep the option.
+        #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "first")]
+        #[arg(value_parser = values::recovery_name)]
+        recover: Option<String>,
+        /// Let only the replica with this id recover, and replace the empty ones. Use this if all replicas share their
+        /// options.
+        #[arg(long, value_name = "ID", value_parser = values::replica_id, requires = "recover")]
+        survivor: Option<u64>,
         /// Start from a copy of a data directory, without waiting for all other replicas to confirm that the
         /// copy is up to date.
         ///
-        /// Use this only if the replica has written nothing since the copy was made.
+        /// Use this only if the replica has written nothing since the copy was made, or on all old members to undo
+        /// a recovery.
         #[arg(long)]
         trust_copy: bool,
         /// The access control options.
@@ -319,6 +331,17 @@ pub enum ReplicaCommand {
     Undrain {
         /// Id of the replica, as listed by `heddle get replicas`.
         id: u64,
+    },
+    /// Check the store after `heddle serve storage --recover`.
+    ///
+    /// Takes the archive over, checks that each recording has all its blocks, and gets lost labels and legal holds
+    /// back from the archive and the backups. Exits with 5 if a recording is incomplete, and with 1 if a check failed.
+    CheckRecovery,
+    /// Allow deletions again after a recovery has been checked.
+    ResumeDeletions {
+        /// Resume although `heddle replica check-recovery` has not passed, for example because a backup is lost.
+        #[arg(long)]
+        force: bool,
     },
 }
 

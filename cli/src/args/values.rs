@@ -142,6 +142,11 @@ pub fn replica_id(text: &str) -> Result<u64, ValueError> {
     id.ok_or(ValueError::Expected("a number of at least 1, or a pod name such as store-0"))
 }
 
+/// Parses the name of a recovery.
+pub fn recovery_name(text: &str) -> Result<String, ValueError> {
+    (1..=64).contains(&text.len()).then(|| text.into()).ok_or(ValueError::Expected("a name of 1 to 64 bytes"))
+}
+
 /// Parses the value of `get --sort`. Maps `last-verified` to the old name `last-proved`, which the command
 /// still uses internally.
 pub fn sort_field(text: &str) -> Result<String, std::convert::Infallible> {

@@ -96,6 +96,7 @@ impl Embedded {
             shards: EMBEDDED_SHARDS,
             joins: false,
             trusts_copy: false,
+            declined_recovery: None,
             archive: archive_reader::archive(),
         };
         let replica = Replica::start(config)?;

@@ -2,6 +2,7 @@
 
 mod coordinator;
 mod node;
+mod recovery;
 mod storage;
 
 use crate::args;
@@ -37,6 +38,8 @@ pub async fn run(command: args::Serve) -> Result<()> {
             shards,
             join,
             replace,
+            recover,
+            survivor,
             trust_copy,
             access: door,
             with_parent,
@@ -53,6 +56,8 @@ pub async fn run(command: args::Serve) -> Result<()> {
                 shards,
                 join,
                 replace,
+                recover,
+                survivor,
                 trust_copy,
                 with_parent,
             };

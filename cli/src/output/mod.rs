@@ -6,6 +6,7 @@ pub(crate) mod links;
 pub(crate) mod picture;
 pub mod policy;
 pub mod progress;
+pub mod recovery;
 pub(crate) mod replacement;
 pub mod source;
 pub mod table;

@@ -41,7 +41,7 @@ fn interval(policy: &Policy) -> Option<String> {
     (policy.every_seconds > 0).then(|| duration(policy.every_seconds))
 }
 
-fn timestamp(at_unix_ms: u64) -> String {
+pub(super) fn timestamp(at_unix_ms: u64) -> String {
     let Ok(at) = OffsetDateTime::from_unix_timestamp((at_unix_ms / 1000) as i64) else { return NONE.into() };
     format!("{} {:02}:{:02}:{:02} UTC", at.date(), at.hour(), at.minute(), at.second())
 }

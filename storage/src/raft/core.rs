@@ -13,7 +13,7 @@ use crate::raft::group::{ELECTION_TICKS, Round};
 use crate::raft::log::{EntryId, FIRST};
 use crate::raft::membership;
 use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources};
-use crate::raft::upgrade::Upgrade;
+use crate::raft::upgrade::{self, Upgrade};
 use crate::raft::{
     CoreConfig, Envelope, Group, GroupStatus, Input, Output, RequestError, ShutdownRequest, Status,
     WriteToken,
@@ -425,6 +425,13 @@ impl Core {
             self.touched.insert(0);
         }
         Ok(())
+    }
+
+    /// Returns the identity that a cluster of an earlier release has committed. If it has none and this replica leads
+    /// group 0, proposes `candidate`, which must not change while the replica runs.
+    pub fn agree_on_identity(&mut self, candidate: Option<u64>) -> Result<Option<u64>, Error> {
+        self.touched.insert(0);
+        upgrade::agree_on_identity(&mut self.groups[0], &self.catalog, candidate)
     }
 
     /// Advances all groups that have pending work, and returns the actions for the driver.

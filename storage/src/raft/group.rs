@@ -541,7 +541,7 @@ impl Group {
         Ok(())
     }
 
-    fn apply_commands(
+    pub(super) fn apply_commands(
         &self,
         entry: &Entry,
         rows: &mut crate::state::catalog::Txn<'_>,

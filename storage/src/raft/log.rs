@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 /// The entry after which every log of a new cluster starts. Because the log does not start at 1, a
 /// replica that joins later receives a snapshot, which contains the initial membership.
-pub(crate) const FIRST: EntryId = EntryId { index: 1, term: 1 };
+pub const FIRST: EntryId = EntryId { index: 1, term: 1 };
 
 /// Identifies a log entry. Raft guarantees that two entries of one group with the same index and term are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -284,7 +284,7 @@ impl RaftLog {
 
     /// Reads an entry. The outer result is an error if the entry is not in the log. The inner result is an
     /// error if reading the entry from disk fails.
-    fn entry(&self, index: u64) -> raft::Result<Result<Entry, Error>> {
+    pub(super) fn entry(&self, index: u64) -> raft::Result<Result<Entry, Error>> {
         let unavailable = || raft::Error::Store(StorageError::Unavailable);
         let slot = self.slot(index).ok_or_else(unavailable)?;
         let data = match (&slot.data, slot.at) {

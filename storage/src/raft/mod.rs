@@ -1,6 +1,7 @@
 //! Replication. [`Core`] drives one Raft group per shard, and leaves networking and journal writes to its caller.
 
 pub(crate) mod addresses;
+pub mod admission;
 mod attempts;
 mod checkpoint_policy;
 mod config;
@@ -16,6 +17,7 @@ mod messages;
 mod reclaim;
 pub mod recover;
 pub mod snapshot;
+pub mod survivor;
 mod upgrade;
 pub mod writer;
 

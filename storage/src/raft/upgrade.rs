@@ -1,9 +1,10 @@
-//! Raises a group's feature level once all of its members support the new level.
+//! The steps that wait until all members are upgraded: raising a group's feature level, and naming the cluster.
 
 use crate::error::Error;
 use crate::raft::Group;
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
+use crate::state::schema::Key;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
@@ -13,6 +14,9 @@ const RETRY_TICKS: u64 = 50;
 /// The number of ticks that newly started replicas need to connect, elect leaders and raise the feature
 /// level.
 const UPGRADE_TICKS: u64 = 80;
+/// The prefix of the metadata key whose rest is the identity of an upgraded cluster. A metadata value needs no new
+/// feature level, so the cluster can still be rolled back.
+pub(super) const IDENTITY_KEY: &str = "store/identity/";
 
 /// A leader's progress in raising its group's feature level.
 #[derive(Clone, Copy, Debug, Default)]
@@ -89,6 +93,27 @@ impl Upgrade {
         }
         Ok(())
     }
+}
+
+/// Implements [`Core::agree_on_identity`](super::Core::agree_on_identity) for group 0.
+pub(crate) fn agree_on_identity(
+    group: &mut Group,
+    catalog: &Catalog,
+    candidate: Option<u64>,
+) -> Result<Option<u64>, Error> {
+    if let Some((key, _)) = catalog.meta(IDENTITY_KEY, "")?.first() {
+        return Ok(u64::from_str_radix(&key[IDENTITY_KEY.len()..], 16).ok());
+    }
+    // Until an entry of this term is applied, the log may hold another leader's candidate.
+    if let Some(candidate) =
+        candidate.filter(|_| group.is_leader() && group.applied.term == group.node.raft.term)
+    {
+        let epoch = catalog.get(&Key::epoch())?.unwrap_or(0);
+        let puts = vec![(format!("{IDENTITY_KEY}{candidate:016x}"), 1)];
+        let command = Command::MetaWrite { epoch, puts, deletes: vec![] };
+        group.propose(Proposal { command, bulk: Bytes::from_static(b"1") }, oneshot::channel().0);
+    }
+    Ok(None)
 }
 
 fn all_members_support(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {

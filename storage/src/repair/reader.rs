@@ -4,6 +4,7 @@ use crate::error::Error;
 use crate::journal::{Location, Segments, bulk_frame};
 use crate::raft::Input;
 use crate::raft::addresses::Addresses;
+use crate::raft::admission::Introduction;
 use crate::raft::handle::{Handle, WriterHandle};
 use crate::state::catalog::Catalog;
 use crate::state::maintenance::Sink;
@@ -17,6 +18,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// The timeout for fetching a copy of corrupt data from one peer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,8 +59,8 @@ pub const SETTINGS: &str = "note/archive/settings";
 pub struct Reader {
     /// The cluster's id.
     pub cluster: u64,
-    /// This replica's id.
-    pub me: u64,
+    /// How this replica introduces itself to its peers.
+    pub me: watch::Receiver<Introduction>,
     /// The addresses of the other replicas.
     pub addresses: Arc<Addresses>,
     /// This replica's catalog.
@@ -165,13 +167,16 @@ impl Reader {
 
     /// Fetches the data at `at` from the first peer that has it, and stores it again.
     async fn repair_from_peer(&self, key: &[u8], at: Location) -> Result<Option<Bytes>, Error> {
+        let me = *self.me.borrow();
         for (id, address) in self.addresses.all() {
-            if id == self.me {
+            if id == me.replica {
                 continue;
             }
             let Ok(channel) = connect(&address) else { continue };
             let mut client = RaftTransportClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let request = v1::FetchRequest { cluster: self.cluster, key: key.to_vec().into() };
+            let mut request =
+                tonic::Request::new(v1::FetchRequest { cluster: self.cluster, key: key.to_vec().into() });
+            me.attach(request.metadata_mut());
             let Ok(Ok(reply)) = tokio::time::timeout(FETCH_TIMEOUT, client.fetch(request)).await else {
                 continue;
             };

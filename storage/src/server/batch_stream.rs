@@ -3,6 +3,7 @@
 //! The generated client encodes into a small buffer and doubles it as needed. Each doubling copies the entries
 //! that are already encoded, so a batch of many entries would be copied about twice.
 
+use crate::raft::admission::Introduction;
 use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX};
 use heddle_proto::v1::{RaftAck, RaftBatch};
 use prost::Message;
@@ -16,10 +17,15 @@ use tonic::{Request, Status};
 const PATH: &str = "/heddle.v1.RaftTransport/Stream";
 
 /// Sends batches to a peer until `batches` is closed or the stream breaks.
-pub(super) async fn send_batches(channel: Channel, batches: mpsc::Receiver<RaftBatch>) -> Result<(), Status> {
+pub(super) async fn send_batches(
+    channel: Channel,
+    own: Introduction,
+    batches: mpsc::Receiver<RaftBatch>,
+) -> Result<(), Status> {
     let mut client = Grpc::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = Request::new(ReceiverStream::new(batches));
+    let mut request = Request::new(ReceiverStream::new(batches));
+    own.attach(request.metadata_mut());
     client.client_streaming(request, PathAndQuery::from_static(PATH), BatchCodec).await.map(drop)
 }
 

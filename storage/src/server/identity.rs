@@ -3,9 +3,11 @@
 use crate::error::{Error, IoContext};
 use crate::server::ReplicaConfig;
 use crate::server::atomic_file::write_synced;
-use crate::server::layout::IDENTITY;
+use crate::server::layout::{IDENTITY, has_segments};
 use heddle_store::replica_id::number;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -20,7 +22,7 @@ const IDENTITY_VERSION_MIN: u32 = 2;
 const SHARDS_MAX: u32 = 1024;
 
 /// The contents of `identity.json`, which ties a data directory to one replica of one cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) version: u32,
     pub(super) cluster: u64,
@@ -33,6 +35,19 @@ pub(super) struct Identity {
     /// A random number chosen when the directory is created. Peers remember it, so that a wiped replica
     /// cannot rejoin under its old id and contradict the votes that it has forgotten.
     pub(super) incarnation: u64,
+    /// The cluster's random identity, once this replica knows it.
+    pub(super) cluster_identity: Option<u64>,
+    /// The incarnation from before the last recovery.
+    pub(super) predecessor: Option<u64>,
+    /// The names of the recoveries that this directory has performed or must not perform.
+    #[serde(default)]
+    pub(super) recoveries: BTreeSet<String>,
+    /// Whether a recovery has started but not ended.
+    #[serde(default)]
+    pub(super) is_recovering: bool,
+    /// Whether another replica has recovered the cluster without this one.
+    #[serde(default)]
+    pub(super) is_superseded: bool,
 }
 
 pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> {
@@ -50,6 +65,8 @@ pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> 
             voters,
             shards: config.shards,
             incarnation: rand::random(),
+            recoveries: config.declined_recovery.iter().cloned().collect(),
+            ..Identity::default()
         };
         write_synced(&config.dir, &path, &serde_json::to_vec(&stored_identity).unwrap_or_default())?;
         return Ok(stored_identity);
@@ -71,6 +88,12 @@ pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> 
             config.cluster
         )));
     }
+    // The replica would start with an empty log, and its peers would still take it for a member.
+    if found.cluster_identity.is_some() && !has_segments(&config.dir) {
+        return Err(bad(
+            "the journal is missing; mount it, or start with an empty directory and --replace".into()
+        ));
+    }
     if found.shards != config.shards {
         tracing::warn!(
             "this store keeps its {} shards; --shards {} applies only to a new store",
@@ -83,6 +106,22 @@ pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> 
         write_synced(&config.dir, &path, &serde_json::to_vec(&found).unwrap_or_default())?;
     }
     Ok(found)
+}
+
+/// Durably changes the identity file in `dir`. Writes nothing if it stays the same.
+pub(super) fn update_identity(dir: &Path, change: impl FnOnce(&mut Identity)) -> Result<(), Error> {
+    // The journal's writer and the transport change different fields from different threads.
+    static UPDATING: Mutex<()> = Mutex::new(());
+    let _updating = UPDATING.lock();
+    let path = dir.join(IDENTITY);
+    let before = read_identity(&path)?;
+    let mut after = before.clone();
+    change(&mut after);
+    if after == before {
+        Ok(())
+    } else {
+        write_synced(dir, &path, &serde_json::to_vec(&after).unwrap_or_default())
+    }
 }
 
 pub(super) fn read_identity(path: &Path) -> Result<Identity, Error> {
@@ -109,6 +148,7 @@ mod tests {
             shards: 4,
             joins: false,
             trusts_copy: false,
+            declined_recovery: None,
             archive: None,
         };
         let new = check_identity(&config).unwrap();

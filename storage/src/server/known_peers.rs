@@ -5,7 +5,10 @@
 //! acknowledgements that it gave. Such a peer is rejected.
 
 use crate::error::{Error, IoContext};
+use crate::raft::admission::{Admission, Introduction, Relation, Standing};
 use crate::server::atomic_file::write_synced;
+use crate::server::identity::update_identity;
+use crate::state::apply::InjectedFault;
 use heddle_proto::v1;
 use heddle_store::replica_id::number;
 use parking_lot::{Mutex, MutexGuard};
@@ -13,10 +16,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use tokio::sync::watch;
 use tonic::Status;
 
 pub(crate) const INCARNATIONS: &str = "peers.json";
 pub(crate) const RUNS: &str = "lives.json";
+pub(crate) const SUPERSEDED: &str = "another replica has recovered the cluster without this one. Keep this directory, \
+    because it may hold writes that the recovered cluster lacks. To rejoin, start with an empty directory and --replace";
 const RECOVERY_ADVICE: &str =
     "restore its most recent directory, or start it once with an empty one and --replace";
 
@@ -32,11 +38,12 @@ struct PeerRun {
 pub struct KnownPeers {
     dir: PathBuf,
     known: Mutex<Known>,
+    own: watch::Sender<Introduction>,
 }
 
 #[derive(Debug)]
 struct Known {
-    incarnations: BTreeMap<u64, u64>,
+    admission: Admission,
     runs: BTreeMap<u64, PeerRun>,
     /// The runs of peers on copied directories that have called `Greet` but sent no Raft message yet. These
     /// runs are not persisted, because another peer may still reject the copied directory.
@@ -46,11 +53,50 @@ struct Known {
 
 impl KnownPeers {
     /// Loads the records that are stored in the data directory `dir`.
-    pub fn open(dir: &Path) -> Result<KnownPeers, Error> {
+    pub(crate) fn open(dir: &Path, own: Introduction, founders: &[u64]) -> Result<KnownPeers, Error> {
         let incarnations = read(&dir.join(INCARNATIONS))?;
+        let admission = Admission::new(own, founders, incarnations, rand::random(), InjectedFault::None);
+        store_identity(dir, own.standing, admission.own().standing)?;
+        let own = watch::Sender::new(admission.own());
         let runs = read(&dir.join(RUNS))?;
-        let known = Known { incarnations, runs, greeted: BTreeMap::new(), is_closed: false };
-        Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known) })
+        let known = Known { admission, runs, greeted: BTreeMap::new(), is_closed: false };
+        Ok(KnownPeers { dir: dir.to_path_buf(), known: Mutex::new(known), own })
+    }
+
+    /// Returns this replica's introduction, which changes when the replica learns about its cluster.
+    pub(crate) fn own(&self) -> watch::Receiver<Introduction> {
+        self.own.subscribe()
+    }
+
+    /// Reads the state of the admission.
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Admission) -> T) -> T {
+        inspect(&self.known.lock().admission)
+    }
+
+    /// Durably changes the state of the admission.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Admission) -> T) -> Result<T, Status> {
+        let mut known = self.lock_if_open()?;
+        let mut changed = known.admission.clone();
+        let result = change(&mut changed);
+        if changed.incarnations() != known.admission.incarnations() {
+            self.write(INCARNATIONS, changed.incarnations())?;
+        }
+        if changed.own() != known.admission.own() {
+            store_identity(&self.dir, known.admission.own().standing, changed.own().standing)
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            self.own.send_replace(changed.own());
+        }
+        known.admission = changed;
+        Ok(result)
+    }
+
+    /// Keeps this replica from starting again, because the old members could elect a leader while the survivor is down.
+    pub(crate) fn record_superseded(&self) {
+        if let Ok(_open) = self.lock_if_open()
+            && let Err(error) = update_identity(&self.dir, |identity| identity.is_superseded = true)
+        {
+            tracing::error!(%error, "cannot record that the cluster was recovered without this replica");
+        }
     }
 
     /// Waits for a write in progress, and rejects all later calls from peers. Their connections outlast the replica,
@@ -61,9 +107,10 @@ impl KnownPeers {
 
     /// Rejects a message if the peer has a different data directory than before, or if the peer has not
     /// called `Greet` since it started.
-    pub(crate) fn check(&self, peer: u64, incarnation: u64, life: u64) -> Result<(), Status> {
+    pub(crate) fn check(&self, theirs: Introduction, life: u64) -> Result<(), Status> {
+        let peer = theirs.replica;
         let mut known = self.lock_if_open()?;
-        self.check_incarnation(&mut known, peer, incarnation)?;
+        require_peer(peer, known.admission.relation(theirs))?;
         // Release 0.4.0 has no run ids, and sends 0 instead.
         if life == 0 || known.runs.get(&peer).is_some_and(|seen| seen.name == life) {
             return Ok(());
@@ -79,9 +126,15 @@ impl KnownPeers {
 
     /// Handles a peer's `Greet` call, which announces that the peer has started, and records the new run.
     /// Rejects a run that does not descend from the last run that this replica saw.
-    pub(crate) fn greet(&self, peer: u64, incarnation: u64, life: &v1::Life) -> Result<(), Status> {
+    pub(crate) fn greet(
+        &self,
+        theirs: Introduction,
+        is_upgraded: bool,
+        life: &v1::Life,
+    ) -> Result<(), Status> {
+        let peer = theirs.replica;
+        require_peer(peer, self.update(|admission| admission.handle_greeting(theirs, is_upgraded))?)?;
         let mut known = self.lock_if_open()?;
-        self.check_incarnation(&mut known, peer, incarnation)?;
         let seen = known.runs.get(&peer).copied();
         if seen.is_some_and(|seen| seen.name == life.name) {
             return Ok(());
@@ -107,27 +160,39 @@ impl KnownPeers {
         if known.is_closed { Err(Status::unavailable("the replica has stopped")) } else { Ok(known) }
     }
 
-    fn check_incarnation(&self, known: &mut Known, peer: u64, incarnation: u64) -> Result<(), Status> {
-        match known.incarnations.get(&peer) {
-            Some(first) if *first == incarnation => Ok(()),
-            Some(_) => {
-                let peer = number(peer);
-                tracing::error!(peer, "rejecting a replica that restarted with a different directory");
-                Err(Status::failed_precondition(format!(
-                    "replica {peer} restarted with a different directory: {RECOVERY_ADVICE}"
-                )))
-            }
-            None => {
-                known.incarnations.insert(peer, incarnation);
-                self.write(INCARNATIONS, &known.incarnations)
-            }
-        }
-    }
-
     fn write<T: Serialize>(&self, name: &str, known: &BTreeMap<u64, T>) -> Result<(), Status> {
         let bytes = serde_json::to_vec(known).unwrap_or_default();
         let written = write_synced(&self.dir, &self.dir.join(name), &bytes);
         written.map_err(|error| Status::unavailable(error.to_string()))
+    }
+}
+
+/// Returns the error for a request from a replica that is not a peer.
+pub(crate) fn require_peer(peer: u64, relation: Relation) -> Result<(), Status> {
+    match relation {
+        Relation::Peer => Ok(()),
+        Relation::Undecided => Err(Status::unavailable("one of the two replicas belongs to no cluster yet")),
+        // An earlier release would stop after any other code.
+        Relation::Stranger => Err(Status::unavailable("this replica belongs to another cluster")),
+        Relation::OtherDirectory => {
+            let peer = number(peer);
+            tracing::error!(peer, "rejecting a replica that restarted with a different directory");
+            Err(Status::failed_precondition(format!(
+                "replica {peer} restarted with a different directory: {RECOVERY_ADVICE}. If most replicas have lost \
+                 their directories, first start a surviving one with --recover"
+            )))
+        }
+    }
+}
+
+/// Stores the cluster's identity if the replica has just learned it.
+fn store_identity(dir: &Path, before: Standing, after: Standing) -> Result<(), Error> {
+    let Some(identity) = after.identity().filter(|_| before != after) else { return Ok(()) };
+    tracing::info!("the cluster has the identity {identity:016x}");
+    match update_identity(dir, |stored| stored.cluster_identity = Some(identity)) {
+        // A member with a full disk must keep working. It learns the identity again after a restart.
+        Err(error) if error.is_no_space() && before == Standing::Unnamed => Ok(()),
+        stored => stored,
     }
 }
 
@@ -181,7 +246,13 @@ mod tests {
     use std::fs;
     use std::process::Command;
 
-    const PEER: u64 = 2;
+    fn directory(incarnation: u64) -> Introduction {
+        Introduction::of_old_release(2, incarnation)
+    }
+
+    fn known_peers(dir: &Path) -> KnownPeers {
+        KnownPeers::open(dir, Introduction::of_old_release(1, 1), &[]).unwrap()
+    }
 
     /// A data directory with only the files that run tracking needs.
     struct Directory(tempfile::TempDir);
@@ -213,13 +284,14 @@ mod tests {
 
     /// Returns whether `peer` accepts a greeting and a message from this run.
     fn is_accepted(peer: &KnownPeers, life: &ReplicaRun) -> bool {
-        peer.greet(PEER, 7, &life.greeting()).is_ok() && peer.check(PEER, 7, life.name()).is_ok()
+        peer.greet(directory(7), true, &life.greeting()).is_ok()
+            && peer.check(directory(7), life.name()).is_ok()
     }
 
     #[test]
     fn rejects_older_copy_and_accepts_newest_copy() {
         let memory = tempfile::tempdir().unwrap();
-        let open = || KnownPeers::open(memory.path()).unwrap();
+        let open = || known_peers(memory.path());
         let dir = Directory::new();
         let first = dir.start();
         assert!(first.may_participate() && is_accepted(&open(), &first) && is_accepted(&open(), &first));
@@ -230,7 +302,7 @@ mod tests {
         assert!(!is_accepted(&open(), &in_use.start()));
         // A copy taken after a clean shutdown is complete, so a replica that starts from it is accepted.
         let moved = stopped.start();
-        assert!(open().greet(PEER, 7, &moved.greeting()).is_ok());
+        assert!(open().greet(directory(7), true, &moved.greeting()).is_ok());
         assert!(is_accepted(&open(), &first), "a greeting alone is not persisted");
         assert!(!moved.may_participate() && is_accepted(&open(), &moved));
         // The original directory is now outdated, however often it is restarted.
@@ -242,9 +314,12 @@ mod tests {
         }
         let next = stopped.start();
         assert!(is_accepted(&open(), &next), "a restart after a crash is accepted");
-        assert!(open().check(PEER, 7, next.name()).is_ok() && open().check(PEER, 7, moved.name()).is_err());
-        assert!(open().check(PEER, 7, 0).is_ok(), "a release without run ids is accepted");
-        assert!(open().check(PEER, 8, 0).is_err(), "a different directory is rejected");
+        assert!(
+            open().check(directory(7), next.name()).is_ok()
+                && open().check(directory(7), moved.name()).is_err()
+        );
+        assert!(open().check(directory(7), 0).is_ok(), "a release without run ids is accepted");
+        assert!(open().check(directory(8), 0).is_err(), "a different directory is rejected");
     }
 
     #[test]
@@ -252,7 +327,7 @@ mod tests {
         let advance: [fn(&ReplicaRun); 2] = [ReplicaRun::end, ReplicaRun::renew];
         for advance in advance {
             let memory = tempfile::tempdir().unwrap();
-            let peer = KnownPeers::open(memory.path()).unwrap();
+            let peer = known_peers(memory.path());
             let dir = Directory::new();
             dir.start().renew();
             let life = dir.start();

@@ -2,11 +2,13 @@
 
 use crate::error::{Error, IoContext};
 use crate::journal::{is_partial_segment, parse_segment_name};
+use crate::server::atomic_file::write_synced;
 use crate::server::known_peers::{INCARNATIONS, RUNS};
 use crate::server::run_history;
+use heddle_link::private::private_dir;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The file that identifies the replica that owns the directory. It is created first and removed last.
 pub(crate) const IDENTITY: &str = "identity.json";
@@ -23,9 +25,7 @@ const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, RUNS, NO_SPACE];
 /// belongs to a replica.
 pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     // A directory with journal segments belongs to a replica even if its identity file is lost.
-    if dir.join(IDENTITY).exists()
-        || names(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
-    {
+    if dir.join(IDENTITY).exists() || has_segments(dir) {
         return Ok(());
     }
     // An empty subdirectory counts as unused, because it may be a mount point that was prepared for the
@@ -43,11 +43,14 @@ pub(crate) fn check_unused(dir: &Path) -> Result<(), Error> {
     }
 }
 
+/// Returns whether the journal in a replica's directory has a segment.
+pub(crate) fn has_segments(dir: &Path) -> bool {
+    names(&dir.join(JOURNAL)).iter().any(|name| parse_segment_name(name).is_some())
+}
+
 /// Removes the files of a stopped replica. If a crash interrupts this, the replica can still start as an
 /// empty one.
 pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
-    let remove = |path: &Path| ignore_missing(fs::remove_file(path)).at("remove", path);
-    let sync = |path: &Path| fs::File::open(path).and_then(|dir| dir.sync_all()).at("sync", path);
     let catalog = dir.join(CATALOG);
     let journal = dir.join(JOURNAL);
     ignore_missing(fs::remove_dir_all(&catalog)).at("remove", &catalog)?;
@@ -63,6 +66,50 @@ pub(crate) fn remove_replica(dir: &Path) -> Result<(), Error> {
     sync(dir)?;
     remove(&dir.join(IDENTITY))?;
     sync(dir)
+}
+
+/// Removes what a stopped replica knows about its peers.
+pub(crate) fn forget_peers(dir: &Path) -> Result<(), Error> {
+    [INCARNATIONS, RUNS].iter().try_for_each(|name| remove(&dir.join(name)))?;
+    sync(dir)
+}
+
+/// Copies a stopped replica, without its catalog, into the first subdirectory `before-recovery-N` that holds no
+/// complete copy. Returns that subdirectory, which may be a link to another disk.
+pub(crate) fn keep_copy(dir: &Path) -> Result<PathBuf, Error> {
+    let mut candidates = (1..u32::MAX).map(|number| dir.join(format!("before-recovery-{number}")));
+    let to = candidates
+        .find(|path| !path.join(IDENTITY).exists())
+        .expect("a directory cannot hold that many copies");
+    private_dir(&to.join(JOURNAL), false)?;
+    check_unused(&to)?;
+    remove_replica(&to)?;
+    let segments = names(&dir.join(JOURNAL)).into_iter().filter(|name| parse_segment_name(name).is_some());
+    let files = segments.map(|name| Path::new(JOURNAL).join(name)).chain(FILES.map(PathBuf::from));
+    let copy = || {
+        for file in files.filter(|file| dir.join(file).exists()) {
+            fs::copy(dir.join(&file), to.join(&file)).at("copy", &dir.join(&file))?;
+            sync(&to.join(&file))?;
+        }
+        sync(&to.join(JOURNAL))?;
+        let identity = dir.join(IDENTITY);
+        write_synced(&to, &to.join(IDENTITY), &fs::read(&identity).at("read", &identity)?)?;
+        sync(dir)
+    };
+    let Err(error) = copy() else { return Ok(to) };
+    remove_replica(&to)?;
+    // These calls remove only empty directories, and no link.
+    let _ = fs::remove_dir(to.join(JOURNAL)).and_then(|()| fs::remove_dir(&to));
+    let advice = "no space for a copy of the replica; enlarge the disk, or make this a link to a directory on another disk";
+    Err(if error.is_no_space() { Error::Identity { path: to, what: advice.into() } } else { error })
+}
+
+fn remove(path: &Path) -> Result<(), Error> {
+    ignore_missing(fs::remove_file(path)).at("remove", path)
+}
+
+fn sync(path: &Path) -> Result<(), Error> {
+    fs::File::open(path).and_then(|file| file.sync_all()).at("sync", path)
 }
 
 /// Returns the sorted names in a directory, or none if it cannot be read.

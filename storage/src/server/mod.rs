@@ -4,26 +4,32 @@ mod atomic_file;
 mod available;
 mod batch_stream;
 mod identity;
+mod inbound;
 mod known_peers;
 mod layout;
 mod ready;
+mod recovery;
 mod run_history;
 mod threads;
 pub mod transport;
 
+pub use recovery::Survivor;
 pub use threads::StopReason;
 
 use crate::error::{Error, IoContext};
 use crate::raft::addresses::Addresses;
+use crate::raft::admission::{Introduction, Standing};
 use crate::raft::handle::Handle;
 use crate::raft::{CoreConfig, Input, ShutdownRequest};
 use crate::repair::reader::{Archive, Reader};
-use crate::server::atomic_file::write_synced;
-use crate::server::identity::{IDENTITY_VERSION_MAX, Identity, check_identity, read_identity};
-use crate::server::known_peers::KnownPeers;
+use crate::server::identity::{
+    IDENTITY_VERSION_MAX, Identity, check_identity, read_identity, update_identity,
+};
+use crate::server::inbound::TransportService;
+use crate::server::known_peers::{KnownPeers, SUPERSEDED};
 use crate::server::layout::IDENTITY;
 use crate::server::run_history::ReplicaRun;
-use crate::server::transport::{Outbound, TransportService};
+use crate::server::transport::Outbound;
 use crate::service::StoreService;
 use crate::state::schema::DesiredState;
 use heddle_link::boxed;
@@ -62,6 +68,8 @@ pub struct ReplicaConfig {
     /// Whether to start from a copied data directory without the peers' acceptance. The operator guarantees
     /// that the original was not written to after the copy was made.
     pub trusts_copy: bool,
+    /// The name of a recovery that a new directory must never perform.
+    pub declined_recovery: Option<String>,
     /// The reader for data that was evicted to the archive.
     pub archive: Option<Arc<dyn Archive>>,
 }
@@ -100,8 +108,18 @@ impl Replica {
     pub fn start(config: ReplicaConfig) -> Result<Replica, Error> {
         layout::check_unused(&config.dir)?;
         let lock = lock(&config.dir)?;
-        let stored_identity = check_identity(&config)?;
-        let Identity { replica: id, voters, incarnation, shards, .. } = stored_identity.clone();
+        let stored = check_identity(&config)?;
+        let refuse = |what: &str| Err(Error::Identity { path: config.dir.clone(), what: what.into() });
+        if stored.is_recovering {
+            return refuse("a recovery was interrupted; start the replica with --recover again");
+        }
+        if stored.is_superseded {
+            if !config.trusts_copy {
+                return refuse(SUPERSEDED);
+            }
+            update_identity(&config.dir, |identity| identity.is_superseded = false)?;
+        }
+        let Identity { replica: id, voters, incarnation, shards, cluster_identity, predecessor, .. } = stored;
         let ReplicaConfig { cluster, dir, mut peers, trusts_copy, archive, .. } = config;
         // A replacement replica keeps the configured replica number, but has a different id.
         if let Some(address) = peers.remove(&number(id)) {
@@ -110,33 +128,28 @@ impl Replica {
         let groups = shards + 1;
         let opened = threads::open(&dir, CoreConfig::new(id, rand::random()), groups, &voters)?;
         let handle = opened.handle();
-        let rows = opened.catalog().members()?;
-        let members = opened.active_members();
+        let rows = opened.core().catalog().members()?;
+        let members = opened.core().active_members();
         let is_gone =
             |other: &u64| rows.get(other).is_some_and(|row| row.desired_state == DesiredState::Removed);
         let others = members.iter().flatten().chain(peers.keys()).copied();
         let others = others.filter(|other| *other != id && !is_gone(other)).collect();
         let life = Arc::new(ReplicaRun::start(&dir, others, trusts_copy)?);
-        let known = Arc::new(KnownPeers::open(&dir)?);
+        let is_founder = !voters.is_empty();
+        let standing = Standing::at_start(cluster_identity, is_founder, opened.core().is_empty());
+        let own = Introduction { replica: id, incarnation, standing, predecessor };
+        let known = Arc::new(KnownPeers::open(&dir, own, &voters)?);
         let replicas: Vec<String> = peers.values().cloned().collect();
         let addresses = Arc::new(Addresses::new(peers));
         addresses.update(&rows, members);
-        let is_founder = !voters.is_empty();
-        let identity = transport::Identity { cluster, me: id, incarnation, is_founder, run: life.clone() };
-        let catalog = opened.catalog().clone();
+        let identity =
+            transport::Identity { cluster, me: id, known: known.clone(), is_founder, run: life.clone() };
+        let catalog = opened.core().catalog().clone();
         let outbound = Outbound::new(identity, addresses, handle.clone(), catalog, groups);
         let (stopping, stopped) = watch::channel(None);
-        let mut stored_identity = stored_identity;
         let raise_version = {
             let dir = dir.clone();
-            move || {
-                if stored_identity.version < IDENTITY_VERSION_MAX {
-                    stored_identity.version = IDENTITY_VERSION_MAX;
-                    let bytes = serde_json::to_vec(&stored_identity).unwrap_or_default();
-                    write_synced(&dir, &dir.join(IDENTITY), &bytes)?;
-                }
-                Ok(())
-            }
+            move || update_identity(&dir, |identity| identity.version = IDENTITY_VERSION_MAX)
         };
         let started = opened.start(outbound, raise_version, archive, move |end| {
             // Keep the first reason, because later failures are usually its consequences.
@@ -151,7 +164,7 @@ impl Replica {
         tokio::spawn(ReplicaRun::renew_periodically(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = reader.segments.clone();
-        tokio::spawn(ready::watch(handle.clone(), segments, life.clone(), readiness));
+        tokio::spawn(ready::watch(handle.clone(), segments, life.clone(), known.clone(), readiness));
         let (availability, is_available) = watch::channel(Err("the replica has just started".to_string()));
         tokio::spawn(available::watch(handle.clone(), availability));
         Ok(Replica {
@@ -301,6 +314,7 @@ mod tests {
             shards: 1,
             joins: false,
             trusts_copy: false,
+            declined_recovery: None,
             archive: None,
         };
         Replica::start(config).unwrap()
@@ -347,8 +361,8 @@ mod tests {
         replica.discard_if_empty().unwrap();
 
         let life = v1::Life { number: 1, name: 5, ..Default::default() };
-        let greeted = known.greet(2, 9, &life);
-        let checked = known.check(3, 9, 0);
+        let greeted = known.greet(Introduction::of_old_release(2, 9), true, &life);
+        let checked = known.check(Introduction::of_old_release(3, 9), 0);
         run.record_rejection();
         run.renew();
         assert!(!Replica::is_in(dir.path()));

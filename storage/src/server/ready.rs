@@ -2,7 +2,9 @@
 
 use crate::journal::Segments;
 use crate::raft::Status;
+use crate::raft::admission::Admission;
 use crate::raft::handle::Handle;
+use crate::server::known_peers::KnownPeers;
 use crate::server::run_history::ReplicaRun;
 use crate::service::metrics::METRICS;
 use heddle_link::serve::Ready;
@@ -20,13 +22,16 @@ pub(crate) async fn watch(
     replica: Handle,
     segments: Segments,
     life: Arc<ReplicaRun>,
+    known: Arc<KnownPeers>,
     is_ready: watch::Sender<Ready>,
 ) {
     let mut ready_until = Instant::now();
     let mut logged = None;
     while let Some(status) = replica.status().await {
         METRICS.record_status(&status, &segments);
-        let why = unready_reason(&status, life.may_participate());
+        let why = known
+            .inspect(Admission::explain_wait)
+            .or_else(|| unready_reason(&status, life.may_participate()));
         let now = why.clone().map_or(Ok(()), Err);
         is_ready.send_if_modified(|known| {
             let is_new = *known != now;

@@ -7,6 +7,7 @@
 use crate::error::{Error, IoContext};
 use crate::journal::disk::{Directory, Disk};
 use crate::journal::{Frame, FrameKind, Journal, JournalConfig, Location};
+use crate::raft::admission::Standing;
 use crate::raft::handle::{Handle, TICK, WriteRequest, WriterHandle};
 use crate::raft::snapshot::ServePage;
 use crate::raft::writer::{Waiter, Writer};
@@ -153,14 +154,14 @@ impl Opened {
         self.handle.clone()
     }
 
-    /// Returns the replica's catalog.
-    pub fn catalog(&self) -> &crate::state::catalog::Catalog {
-        self.core.catalog()
+    /// Returns the replica's core.
+    pub fn core(&self) -> &Core {
+        &self.core
     }
 
-    /// Returns the replicas that belong to any group, or `None` if that is not known yet.
-    pub fn active_members(&self) -> Option<BTreeSet<u64>> {
-        self.core.active_members()
+    /// Returns the core and the journal, for work that needs no threads.
+    pub fn into_parts(self) -> (Core, Journal) {
+        (self.core, self.journal)
     }
 
     /// Starts the replica's threads, and returns them with a reader of its data.
@@ -209,7 +210,7 @@ impl Opened {
         let writer = WriterHandle(to_write.clone());
         let reader = Reader {
             cluster: outbound.identity().cluster,
-            me: outbound.identity().me,
+            me: outbound.identity().known.own(),
             addresses: outbound.addresses().clone(),
             catalog: catalog.clone(),
             segments: segments.clone(),
@@ -301,6 +302,7 @@ impl CoreLoop {
                     addresses.update(&self.core.members()?, self.core.active_members());
                     self.outbound.update();
                     self.core.propose_members(addresses.configured())?;
+                    self.name_cluster()?;
                 }
                 // Skip the ticks that were missed during a stall, because a burst of them would start
                 // elections.
@@ -308,6 +310,23 @@ impl CoreLoop {
             }
             self.dispatch()?;
         }
+    }
+
+    /// Takes the next step toward an identity for a cluster of an earlier release.
+    fn name_cluster(&mut self) -> Result<(), Error> {
+        let known = &self.outbound.identity().known;
+        if known.own().borrow().standing != Standing::Unnamed {
+            return Ok(());
+        }
+        let members = self.core.active_members();
+        let candidate =
+            members.and_then(|members| known.inspect(|admission| admission.identity_to_propose(&members)));
+        if let Some(identity) = self.core.agree_on_identity(candidate)?
+            && let Err(status) = known.update(|admission| admission.name(identity))
+        {
+            tracing::warn!("cannot store the cluster's identity: {}", status.message());
+        }
+        Ok(())
     }
 
     fn take(&mut self, input: Input) -> Result<(), Error> {

@@ -1,14 +1,13 @@
 //! Carries messages between replicas. Each peer has two streams, so that votes and heartbeats never queue
 //! behind bulk data.
 
-use crate::error::Error;
-use crate::journal::{DATA_BYTES_MAX, Segments};
+use crate::journal::DATA_BYTES_MAX;
 use crate::raft::addresses::Addresses;
+use crate::raft::admission::{Admission, Introduction, Reaction, Verdict};
 use crate::raft::handle::Handle;
 use crate::raft::{Envelope, Input, Page, PageRow};
-use crate::repair::reader;
 use crate::server::batch_stream::send_batches;
-use crate::server::known_peers::KnownPeers;
+use crate::server::known_peers::{KnownPeers, SUPERSEDED};
 use crate::server::run_history::ReplicaRun;
 use crate::state::catalog::Catalog;
 use crate::state::levels::{LEVEL, highest_level};
@@ -16,19 +15,18 @@ use crate::state::schema::{Key, VALUE_BYTES_MAX};
 use bytes::Bytes;
 use heddle_link::channel::{Channel, connect};
 use heddle_proto::v1;
+use heddle_proto::v1::log_store_client::LogStoreClient;
 use heddle_proto::v1::raft_transport_client::RaftTransportClient;
-use heddle_proto::v1::raft_transport_server::RaftTransport;
-use heddle_proto::v1::{GroupMessage, RaftAck, RaftBatch};
+use heddle_proto::v1::{GroupMessage, RaftBatch};
 use heddle_store::replica_id::number;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Status};
 
 /// The base capacity of each stream's queue. Messages that do not fit are dropped, and Raft resends them.
 const QUEUE: usize = 256;
@@ -40,6 +38,8 @@ const BATCH_BYTES: usize = 1 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The delay before reconnecting to a peer whose release is too old for the cluster.
 const OLD_PEER_DELAY: Duration = Duration::from_secs(10);
+/// The delay before greeting a replica of another cluster again.
+const STRANGER_DELAY: Duration = Duration::from_secs(1);
 
 type Streams = [mpsc::Sender<(u32, Envelope)>; 2];
 
@@ -47,7 +47,7 @@ type Streams = [mpsc::Sender<(u32, Envelope)>; 2];
 pub(crate) struct Identity {
     pub cluster: u64,
     pub me: u64,
-    pub incarnation: u64,
+    pub known: Arc<KnownPeers>,
     /// Whether the replica is one of the cluster's initial members.
     pub is_founder: bool,
     pub run: Arc<ReplicaRun>,
@@ -187,6 +187,8 @@ enum Ended {
     Refused(String),
     /// The peer is not available at this address, so the next address should be tried.
     Unavailable,
+    /// The replica at this address may belong to another cluster. The text is its answer.
+    Stranger(String),
     /// The peer was reached, but the connection broke.
     Lost,
 }
@@ -206,17 +208,94 @@ async fn send_to(
         }
     }
     let mut at = 0;
+    let mut disregarded = None;
     while !channels.is_empty() && !messages.is_closed() {
         let (address, channel) = &channels[at % channels.len()];
         match exchange(&context, (peer, address), channel.clone(), &mut messages).await {
             Ended::Done => return,
             Ended::Refused(why) => return context.replica.send(Input::Refused(why)),
             Ended::Unavailable => at += 1,
+            Ended::Stranger(answer) => {
+                if disregarded.as_ref() != Some(&answer) {
+                    tracing::warn!(
+                        address,
+                        answer,
+                        "ignoring a replica that is not known to belong to this cluster"
+                    );
+                }
+                disregarded = Some(answer);
+                at += 1;
+                tokio::time::sleep(STRANGER_DELAY).await;
+            }
             Ended::Lost => {}
         }
         context.replica.send(Input::Unreachable(peer));
         tokio::time::sleep(RECONNECT_DELAY).await;
         while messages.try_recv().is_ok() {}
+    }
+}
+
+/// Greets a peer. Returns its feature level if this replica may send it Raft messages.
+async fn greet(context: &SendContext, peer: u64, channel: Channel) -> Result<u32, Ended> {
+    let Identity { cluster, me, known, is_founder, run: life } = &context.identity;
+    let round = known.inspect(Admission::round);
+    let own = known.inspect(Admission::own);
+    let mut request = Request::new(v1::GreetRequest {
+        cluster: *cluster,
+        from: *me,
+        to: peer,
+        incarnation: own.incarnation,
+        life: Some(life.greeting()),
+        address: context.addresses.configured().get(me).cloned().unwrap_or_default(),
+        founds: *is_founder,
+        level: LEVEL,
+    });
+    own.attach(request.metadata_mut());
+    let (theirs, level, status) = match RaftTransportClient::new(channel.clone()).greet(request).await {
+        Ok(reply) => (Introduction::of(reply.metadata()), reply.get_ref().level, Status::ok("accepted")),
+        Err(status) => (Introduction::of(status.metadata()), 0, status),
+    };
+    let verdict = match status.code() {
+        Code::Ok => Verdict::Accepted,
+        // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
+        Code::Unimplemented => {
+            // A proxy or another component answers in the same way, and must not count as a founder.
+            if LogStoreClient::new(channel).replicas(v1::ReplicasRequest {}).await.is_err() {
+                return Err(Ended::Unavailable);
+            }
+            if highest_level(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
+                tracing::error!(
+                    peer = number(peer),
+                    "not replicating to a peer whose release is too old; upgrade it"
+                );
+                tokio::time::sleep(OLD_PEER_DELAY).await;
+                return Err(Ended::Unavailable);
+            }
+            Verdict::Accepted
+        }
+        Code::FailedPrecondition | Code::DataLoss => Verdict::Refused,
+        // The peer expected a different cluster or replica id. If this replica is new, its own configuration
+        // is probably wrong, so stop. Otherwise the peer may be the misconfigured one, so keep retrying.
+        Code::InvalidArgument if life.is_new() && !own.standing.has_cluster() => Verdict::Refused,
+        Code::InvalidArgument => return Err(Ended::Stranger(status.message().into())),
+        _ => Verdict::Deferred,
+    };
+    match known.update(|admission| admission.handle_answer(peer, round, theirs, verdict)) {
+        Ok(Reaction::Connect) => Ok(level),
+        Ok(Reaction::Retry) | Err(_) => Err(Ended::Unavailable),
+        Ok(Reaction::Disregard) => Err(Ended::Stranger(status.message().into())),
+        Ok(Reaction::Stop) => {
+            // The peer has seen this replica run more recently than this data directory records, so the directory
+            // is an outdated copy.
+            if status.code() == Code::DataLoss {
+                life.record_rejection();
+            }
+            Err(Ended::Refused(status.message().into()))
+        }
+        Ok(Reaction::Yield) => {
+            known.record_superseded();
+            Err(Ended::Refused(SUPERSEDED.into()))
+        }
     }
 }
 
@@ -226,57 +305,22 @@ async fn exchange(
     channel: Channel,
     messages: &mut mpsc::Receiver<(u32, Envelope)>,
 ) -> Ended {
-    let Identity { cluster, me, incarnation, is_founder, run: life } = &context.identity;
-    let mut client = RaftTransportClient::new(channel.clone());
-    let greeting = v1::GreetRequest {
-        cluster: *cluster,
-        from: *me,
-        to: peer,
-        incarnation: *incarnation,
-        life: Some(life.greeting()),
-        address: context.addresses.configured().get(me).cloned().unwrap_or_default(),
-        founds: *is_founder,
-        level: LEVEL,
+    let Identity { cluster, me, known, run: life, .. } = &context.identity;
+    let level = match greet(context, peer, channel.clone()).await {
+        Ok(level) => level,
+        Err(ended) => return ended,
     };
-    let mut is_old = false;
-    match client.greet(greeting).await {
-        Ok(reply) => context.replica.send(Input::PeerLevel(peer, reply.into_inner().level)),
-        // Release 0.4.0 has no `Greet` RPC. It may participate while all groups are at feature level 0.
-        Err(status) if status.code() == Code::Unimplemented => {
-            if highest_level(&context.catalog, context.groups).is_ok_and(|level| level > 0) {
-                tracing::error!(
-                    peer = number(peer),
-                    "not replicating to a peer whose release is too old; upgrade it"
-                );
-                tokio::time::sleep(OLD_PEER_DELAY).await;
-                return Ended::Unavailable;
-            }
-            context.replica.send(Input::PeerLevel(peer, 0));
-            is_old = true;
-        }
-        Err(status) if status.code() == Code::FailedPrecondition => {
-            return Ended::Refused(status.message().into());
-        }
-        // The peer has seen this replica run more recently than this data directory records, so the directory
-        // is an outdated copy.
-        Err(status) if status.code() == Code::DataLoss => {
-            life.record_rejection();
-            return Ended::Refused(status.message().into());
-        }
-        // The peer expected a different cluster or replica id. If this replica is new, its own configuration
-        // is probably wrong, so stop. Otherwise the peer may be the misconfigured one, so keep retrying.
-        Err(status) if status.code() == Code::InvalidArgument && life.is_new() => {
-            return Ended::Refused(status.message().into());
-        }
-        Err(_) => return Ended::Unavailable,
-    }
+    context.replica.send(Input::PeerLevel(peer, level));
+    let is_old = level == 0;
     context.addresses.record_reached(peer, peer_address);
     if let Err(error) = life.record_acceptance(peer) {
         tracing::error!(%error, "this replica's data directory is a copy, and the peers have accepted it, but saving that fact failed");
         return Ended::Lost;
     }
     let (sender, batches) = mpsc::channel::<RaftBatch>(4);
-    let stream = send_batches(channel, batches);
+    let mut introduction = known.own();
+    let own = *introduction.borrow_and_update();
+    let stream = send_batches(channel, own, batches);
     let pump = async {
         while let Some(first) = messages.recv().await {
             if is_old && !highest_level(&context.catalog, context.groups).is_ok_and(|level| level == 0) {
@@ -287,7 +331,7 @@ async fn exchange(
                 from: *me,
                 to: peer,
                 messages: vec![],
-                incarnation: *incarnation,
+                incarnation: own.incarnation,
                 life: life.name(),
             };
             let mut bytes = 0;
@@ -308,133 +352,14 @@ async fn exchange(
     // The RPC returns only when the stream has broken.
     tokio::select! {
         _ = stream => Ended::Lost,
+        // The next stream carries the identity that the cluster has just got.
+        _ = introduction.changed() => Ended::Lost,
         ended = pump => ended,
     }
 }
 
 /// The prefix of the error that rejects a removed replica. Other releases match on this text.
 pub(crate) const REMOVED: &str = "removed from the cluster";
-
-/// The implementation of the `RaftTransport` gRPC service, which receives messages from peers.
-pub struct TransportService {
-    /// The cluster's id.
-    pub cluster: u64,
-    /// This replica's id.
-    pub me: u64,
-    /// The handle for passing messages to the replica's core.
-    pub replica: Handle,
-    /// The recorded identity of each peer's data directory.
-    pub known: Arc<KnownPeers>,
-    /// The addresses and membership of all replicas.
-    pub addresses: Arc<Addresses>,
-    /// This replica's catalog.
-    pub catalog: Catalog,
-    /// The segments of this replica's journal.
-    pub segments: Segments,
-    /// The number of Raft groups, including group 0.
-    pub groups: u32,
-    /// The peers that have announced their feature level since this replica started.
-    pub greeted: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-#[tonic::async_trait]
-impl RaftTransport for TransportService {
-    async fn greet(&self, request: Request<v1::GreetRequest>) -> Result<Response<v1::GreetReply>, Status> {
-        let request = request.into_inner();
-        let peer = request.from;
-        // A replica that restarts with an empty directory knows only the original ids. If all of them have been
-        // replaced, only a replacement can tell it that it was removed.
-        let is_for_this_number = (request.cluster, number(request.to)) == (self.cluster, number(self.me));
-        if is_for_this_number && self.addresses.is_removed(peer) {
-            return Err(Status::failed_precondition(format!("{REMOVED}: replica {}", number(peer))));
-        }
-        self.check_recipient(request.cluster, request.to)?;
-        if request.founds && self.addresses.is_non_member(peer) {
-            return Err(Status::failed_precondition(format!(
-                "replica {} is not a member of this cluster: start it with --join, and add it with \
-                 `heddle replica add`",
-                number(peer)
-            )));
-        }
-        let level =
-            highest_level(&self.catalog, self.groups).map_err(|error| Status::internal(error.to_string()))?;
-        if request.level < level {
-            return Err(Status::failed_precondition(format!(
-                "replica {} supports feature level {}, but the cluster is at level {level}: upgrade it to the release \
-                 that the other replicas run",
-                number(peer),
-                request.level
-            )));
-        }
-        let life = request.life.unwrap_or_default();
-        self.known.greet(peer, request.incarnation, &life)?;
-        self.addresses.record_announced(peer, &request.address);
-        self.greeted().insert(peer);
-        self.replica.send(Input::PeerLevel(peer, request.level));
-        Ok(Response::new(v1::GreetReply { level: LEVEL }))
-    }
-
-    async fn stream(&self, request: Request<Streaming<RaftBatch>>) -> Result<Response<RaftAck>, Status> {
-        let mut batches = request.into_inner();
-        while let Some(batch) = batches.next().await {
-            let batch = batch?;
-            self.check_recipient(batch.cluster, batch.to)?;
-            // A sender that has not called `Greet` runs release 0.4.0, which supports only feature level 0.
-            // Check on every batch, because the cluster's level can be raised while the stream is open.
-            if batch.life == 0 && !self.greeted().contains(&batch.from) {
-                let level = highest_level(&self.catalog, self.groups);
-                if level.map_err(|error| Status::internal(error.to_string()))? > 0 {
-                    return Err(Status::failed_precondition(
-                        "the sender's release is too old for the cluster's feature level",
-                    ));
-                }
-                self.replica.send(Input::PeerLevel(batch.from, 0));
-            }
-            if self.addresses.is_removed(batch.from) {
-                return Err(Status::unavailable(REMOVED));
-            }
-            self.known.check(batch.from, batch.incarnation, batch.life)?;
-            for message in batch.messages {
-                let envelope = decode(message, batch.from, self.me, self.groups)?;
-                self.replica.send(Input::Message(batch.from, envelope));
-            }
-        }
-        Ok(Response::new(RaftAck {}))
-    }
-
-    async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchReply>, Status> {
-        let request = request.into_inner();
-        if request.cluster != self.cluster {
-            return Err(Status::invalid_argument("this replica belongs to another cluster"));
-        }
-        let internal = |error: Error| Status::data_loss(error.to_string());
-        let parts = reader::parts(&self.catalog, &self.segments, &request.key).map_err(internal)?;
-        let parts =
-            parts.ok_or_else(|| Status::not_found("this replica does not have the requested catalog row"))?;
-        Ok(Response::new(v1::FetchReply { parts }))
-    }
-}
-
-impl TransportService {
-    fn greeted(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.greeted.lock()
-    }
-
-    fn check_recipient(&self, cluster: u64, to: u64) -> Result<(), Status> {
-        if (cluster, to) == (self.cluster, self.me) {
-            return Ok(());
-        }
-        let own_cluster = self.cluster;
-        let me = number(self.me);
-        let to = number(to);
-        if (cluster, to) == (own_cluster, me) {
-            return Err(Status::unavailable(format!("replica {me} was replaced")));
-        }
-        Err(Status::invalid_argument(format!(
-            "this is replica {me} of cluster {own_cluster:x}, not replica {to} of cluster {cluster:x}"
-        )))
-    }
-}
 
 /// Decodes a message from peer `from`, and rejects anything that would make raft-rs panic.
 pub fn decode(message: GroupMessage, from: u64, to: u64, groups: u32) -> Result<Envelope, Status> {

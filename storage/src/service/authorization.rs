@@ -1,13 +1,16 @@
 //! Authorizes access to individual recordings, based on label scopes, writer tokens and legal holds.
 
 use crate::repair::reader::Reader;
+use crate::service::internal;
 use crate::service::placement::Placements;
 use crate::service::recordings::{read_manifest, recording_row};
 use crate::service::shards::Shards;
+use crate::state::schema::Key;
 use bytes::Bytes;
 use heddle_link::caller::Caller;
 use heddle_proto::RecordingId;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::recovery::{RECOVERY_NOTE, Recovery};
 use heddle_proto::trash::is_in_trash;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -21,8 +24,14 @@ struct Labelled {
     labels: BTreeMap<String, String>,
 }
 
+/// Returns the creation time in a manifest, or zero if it cannot be parsed.
+pub(crate) fn created_unix_ms(manifest: &[u8]) -> u64 {
+    let fields: serde_json::Value = serde_json::from_slice(manifest).unwrap_or_default();
+    fields["created_unix_ms"].as_u64().unwrap_or(0)
+}
+
 /// Returns the labels of a manifest, or none if it cannot be parsed.
-fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
+pub(crate) fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
     serde_json::from_slice(manifest).map_or_else(|_| BTreeMap::new(), |manifest: Labelled| manifest.labels)
 }
 
@@ -65,10 +74,14 @@ impl Authorizer {
     }
 
     /// Fails if the recording has a legal hold, or if it is to be purged but is not in the trash. A recording with a
-    /// corrupt manifest is treated as having no labels.
-    pub(crate) async fn check_deletable(&self, id: RecordingId, is_purge: bool) -> Result<(), Status> {
+    /// corrupt manifest is treated as having no labels. Returns the labels.
+    pub(crate) async fn check_deletable(
+        &self,
+        id: RecordingId,
+        is_purge: bool,
+    ) -> Result<BTreeMap<String, String>, Status> {
         let manifest = match self.current_manifest(id).await {
-            Ok(None) => return Ok(()),
+            Ok(None) => return Ok(BTreeMap::new()),
             Err(status) if status.code() == Code::DataLoss => Bytes::new(),
             manifest => manifest?.unwrap_or_default(),
         };
@@ -86,7 +99,24 @@ impl Authorizer {
                 id.short()
             )));
         }
-        Ok(())
+        Ok(labels)
+    }
+
+    /// Fails if the recording may have lost a legal hold in a recovery that an operator has not finished yet.
+    pub(crate) async fn check_not_paused(&self, id: RecordingId) -> Result<(), Status> {
+        self.shards.read_index(0).await?;
+        let key = Key::meta(&format!("note/{RECOVERY_NOTE}"));
+        let Some(at) = self.reader.catalog.get(&key).map_err(internal)? else { return Ok(()) };
+        let recovery: Recovery = serde_json::from_slice(
+            &self.reader.read(&key.0, at).await.map_err(internal)?,
+        )
+        .map_err(|error| Status::data_loss(format!("cannot parse the note {RECOVERY_NOTE}: {error}")))?;
+        match self.current_manifest(id).await? {
+            Some(manifest) if created_unix_ms(&manifest) <= recovery.at_unix_ms => {
+                Err(Status::permission_denied(recovery.explain("deletions")))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Fails unless the caller may access a recording that has this manifest.

@@ -16,6 +16,7 @@ use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_link::clock;
 use heddle_proto::archive::{DELETED_NOTES, Deletion, Extent, HoldRelease, RELEASED_NOTES};
+use heddle_proto::recovery::INCOMPLETE;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::wire::Attempt;
 use heddle_store::{StoreClient, StoreError};
@@ -47,10 +48,17 @@ impl StoreService {
         if !caller.has(Role::Operator) {
             self.authorizer.authorize_writer(shard, recording, &request.token).await?;
         }
+        // A request with a token comes from a writer that discards its own recording, or replaces an incomplete one.
+        if request.token.is_empty() {
+            self.authorizer.check_not_paused(recording).await?;
+        }
         {
             let _labels = self.labelling.read().await;
-            self.authorizer.check_deletable(recording, is_purge).await?;
-            self.deletion_records.record_deletion(shard, recording).await?;
+            let labels = self.authorizer.check_deletable(recording, is_purge).await?;
+            // A record would let a sweep delete the complete copy of an incomplete recording.
+            if !labels.contains_key(INCOMPLETE) {
+                self.deletion_records.record_deletion(shard, recording).await?;
+            }
             self.shards.propose_attempt(attempt, shard, Command::Delete { recording }, Bytes::new()).await?;
         }
         // If this replica stops before the blocks are released, the next leader releases them.

@@ -1,5 +1,6 @@
 //! Changes the labels of a finished recording. Labels are the only part of a manifest that can change.
 
+use crate::service::authorization::labels_of;
 use crate::service::exposure::authorize_exposure;
 use crate::service::recordings::{describe, read_manifest};
 use crate::service::shards::feature_unavailable;
@@ -10,7 +11,7 @@ use crate::state::schema::{Key, RecordingRow, RecordingState};
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
 use heddle_proto::manifest::{HOLD, MANIFEST_BYTES_MAX};
-use heddle_proto::trash::TrashMark;
+use heddle_proto::trash::{TrashMark, is_in_trash};
 use heddle_proto::{Manifest, v1};
 use heddle_store::wire::Attempt;
 use serde_json::Value;
@@ -87,6 +88,9 @@ impl StoreService {
         }
         if !caller.has(Role::Operator) && request.set.contains_key(TrashMark::LABEL) {
             return Err(Status::permission_denied("moving a recording to the trash needs the role operator"));
+        }
+        if request.set.contains_key(TrashMark::LABEL) && !is_in_trash(&labels_of(&old)) {
+            self.authorizer.check_not_paused(recording).await?;
         }
         let before = v1::RecordingRow { manifest: old, ..describe(&self.catalog, shard, recording, row)? };
         authorize_exposure(&self.shards, &self.reader, caller, &before, &manifest).await?;

@@ -18,6 +18,8 @@ mod shards;
 mod status;
 mod streams;
 
+pub(crate) use authorization::created_unix_ms;
+
 use crate::error::Error;
 use crate::repair::reader::Reader;
 use crate::service::archive::Archiving;

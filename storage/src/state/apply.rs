@@ -88,6 +88,7 @@ pub enum InjectedFault {
     SnapshotOverNewerLog,
     ReferenceDroppedEarly,
     DamageTakenForTail,
+    FoundedByMajority,
 }
 
 /// The context in which one command of a committed entry is applied.

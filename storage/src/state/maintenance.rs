@@ -5,7 +5,7 @@
 //! unused segments.
 
 use crate::error::Error;
-use crate::journal::{Frame, FrameKind, Location, Segments, bulk_frame};
+use crate::journal::{Frame, FrameKind, Journal, Location, Segments, bulk_frame};
 use crate::state::catalog::{Catalog, Changes};
 use crate::state::checkpoint::CheckpointEncoder;
 use crate::state::rows::{Row, Rows};
@@ -28,6 +28,12 @@ const CHECKPOINT_BATCH_FRAMES: usize = 16;
 pub trait Sink {
     /// Writes frames, waits until they are durable, and returns the location of each frame's data.
     fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error>;
+}
+
+impl Sink for Journal {
+    fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error> {
+        self.append(&frames)
+    }
 }
 
 /// A checkpoint to be written.

@@ -1,6 +1,8 @@
 //! `heddle replica`: adds, removes and drains replicas of the store.
 
+use super::recovery;
 use crate::args::ReplicaCommand;
+use crate::catalog::archive::readable_error;
 use crate::catalog::listing::replica_rows;
 use crate::cluster::Cluster;
 use crate::exit::{OK, TIMEOUT, USAGE, coded};
@@ -54,6 +56,10 @@ pub async fn run(cluster: &Cluster, command: ReplicaCommand) -> Result<u8> {
         ReplicaCommand::Undrain { id } => {
             store.set_member(current_id(store, id).await?, "", DesiredState::Member).await?;
             Ok(OK)
+        }
+        ReplicaCommand::CheckRecovery => recovery::check(cluster).await.map_err(readable_error),
+        ReplicaCommand::ResumeDeletions { force } => {
+            recovery::resume_deletions(cluster, force).await.map_err(readable_error)
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `heddle serve storage`: runs one replica of the store.
 
-use super::{bind, check_urls};
+use super::{bind, check_urls, recovery};
 use crate::exit::{UNEXPECTED, USAGE, coded, server_error};
 use crate::local::archive_reader;
 use crate::process::restart;
@@ -41,6 +41,8 @@ pub(super) struct Options {
     pub shards: u32,
     pub join: Option<String>,
     pub replace: bool,
+    pub recover: Option<String>,
+    pub survivor: Option<u64>,
     pub trust_copy: bool,
     pub with_parent: bool,
 }
@@ -57,6 +59,8 @@ pub(super) async fn run(options: Options) -> Result<()> {
         shards,
         join,
         replace,
+        recover,
+        survivor,
         trust_copy,
         with_parent,
     } = options;
@@ -81,7 +85,6 @@ pub(super) async fn run(options: Options) -> Result<()> {
         _ => {}
     }
     check_urls(peers.values().chain(&join))?;
-    let listener = bind(listen, with_parent)?;
     let mut config = ReplicaConfig {
         id,
         cluster: cluster_id,
@@ -90,9 +93,18 @@ pub(super) async fn run(options: Options) -> Result<()> {
         shards,
         joins: false,
         trusts_copy: trust_copy,
+        declined_recovery: recover.clone(),
         archive: archive_reader::archive(),
     };
     let is_restart = Replica::is_in(&config.dir);
+    let replace = replace || survivor.is_some();
+    if let Some(name) = recover.filter(|_| survivor.is_none_or(|survivor| survivor == id)) {
+        if is_restart && join.is_some() {
+            config.adopt_cluster()?;
+        }
+        recovery::run(&config, &name, replace, || bind(listen, with_parent)).await?;
+    }
+    let listener = bind(listen, with_parent)?;
     if (replace || is_joining) && !is_restart {
         // Check the directory first, so that the membership is not changed for a replica that cannot
         // start.
@@ -237,7 +249,8 @@ async fn replace_lost(config: &mut ReplicaConfig, join: Option<String>) -> Resul
                 // hold the data.
                 tracing::warn!(
                     %error,
-                    "waiting for the cluster to admit this replica; to create a new cluster, start its replicas without --replace"
+                    "waiting for the cluster to admit this replica. If it has lost its majority, start a surviving \
+                     replica with --recover; to create a new cluster, start its replicas without --replace"
                 );
                 backoff.wait().await;
             }

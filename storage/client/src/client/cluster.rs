@@ -102,7 +102,12 @@ impl StoreClient {
     /// directory.
     #[boxed]
     pub async fn replace(&self, number: u64, address: &str) -> Result<Replaced, StoreError> {
-        let ask = |mut client: Client| async move { client.replicas(v1::ReplicasRequest {}).await };
+        let ask = |mut client: Client| async move {
+            let reply = client.replicas(v1::ReplicasRequest {}).await?;
+            // A replica without a leader may be empty, or left over from before a recovery.
+            let has_leader = reply.get_ref().leader != 0;
+            has_leader.then_some(reply).ok_or_else(|| tonic::Status::unavailable("shard 0 has no leader"))
+        };
         let reply = self.call(Route::Shard(0), ask).await?;
         let (lost, others): (Vec<v1::ReplicaRow>, _) =
             reply.peers.into_iter().chain(reply.me).partition(|row| replica_id::number(row.id) == number);

@@ -1,0 +1,212 @@
+//! `heddle replica check-recovery` and `resume-deletions`, which follow a recovery from one replica.
+
+use crate::catalog::archive::{readable_error, warn};
+use crate::catalog::restore;
+use crate::cluster::Cluster;
+use crate::exit::{CORRUPT, NOTHING, OK, UNEXPECTED, USAGE, coded};
+use crate::output::progress::Progress;
+use crate::output::recovery::possible_losses;
+use crate::output::{counted, plain};
+use anyhow::{Context, Result, ensure};
+use heddle_archive::format::{ManifestSummary, is_incomplete};
+use heddle_archive::history::History;
+use heddle_archive::names::Name;
+use heddle_archive::owner::Ownership;
+use heddle_archive::{Archive, Bucket, Catalog, Settings, entries, holds, probe};
+use heddle_node::completeness;
+use heddle_proto::recovery::{INCOMPLETE, RECOVERY_NOTE, Recovery, Stage};
+use heddle_proto::{Manifest, RecordingId, v1};
+use heddle_store::StoreError;
+use std::collections::HashMap;
+
+/// Takes the archive over, finds the recordings that are not whole, and gets lost labels and legal holds back.
+pub(super) async fn check(cluster: &Cluster) -> Result<u8> {
+    let failures = run_checks(cluster).await?;
+    let rows = cluster.store.list_with_trash().await?;
+    let incomplete = report_incomplete(&rows);
+    if failures.count > 0 {
+        let checks = counted(failures.count, "check");
+        return Err(coded(
+            UNEXPECTED,
+            format!("{checks} failed, so deletions stay paused; correct that and run this command again"),
+        ));
+    }
+    eprintln!(
+        "checked {}: {} whole, {incomplete} incomplete",
+        counted(rows.len(), "recording"),
+        rows.len() - incomplete
+    );
+    eprintln!(
+        "deletions are still paused; repeat your recent changes of policies, labels and legal holds, and then run \
+         `heddle replica resume-deletions`"
+    );
+    Ok(if incomplete == 0 { OK } else { CORRUPT })
+}
+
+/// Ends the recovery.
+pub(super) async fn resume_deletions(cluster: &Cluster, is_forced: bool) -> Result<u8> {
+    let catalog = &cluster.catalog();
+    if unfinished_recovery(catalog).await?.stage != Stage::LabelsChecked {
+        if !is_forced {
+            return Err(coded(
+                USAGE,
+                "`heddle replica check-recovery` has not passed yet; if it cannot pass, add --force",
+            ));
+        }
+        // This is the last chance to label the incomplete recordings, which protects their complete copies.
+        run_checks(cluster).await?;
+    }
+    catalog.delete_note(RECOVERY_NOTE).await?;
+    eprintln!("deletions are no longer paused");
+    Ok(OK)
+}
+
+/// Runs the checks, and stores how far they have passed.
+async fn run_checks(cluster: &Cluster) -> Result<Failures> {
+    let catalog = &cluster.catalog();
+    let mut recovery = unfinished_recovery(catalog).await?;
+    possible_losses(&recovery).iter().for_each(|line| eprintln!("{line}"));
+    let mut failures = Failures::default();
+    let archive = failures
+        .note(claim_archive(catalog, &recovery).await.context("cannot take the archive over"))
+        .flatten();
+    if !check_recordings(catalog, archive.as_ref(), &mut failures).await? {
+        return Ok(failures);
+    }
+    recovery.stage = Stage::RecordingsChecked;
+    catalog.set_note(RECOVERY_NOTE, &recovery).await?;
+
+    if let Some(Archive { settings, .. }) = &archive {
+        eprintln!(
+            "this cluster owns the archive at {}; the old members can no longer change it",
+            settings.url
+        );
+        let code = failures.note(restore::take_over(cluster, &settings.url, false).await);
+        failures.count += usize::from(code.is_some_and(|code| code != OK));
+    }
+    for backup in catalog.backups().await? {
+        let context = format!("cannot check the backup at {}", backup.url);
+        let checked = check_backup(catalog, backup, &mut failures).await;
+        failures.note(checked.context(context));
+    }
+    if failures.count == 0 {
+        recovery.stage = Stage::LabelsChecked;
+        catalog.set_note(RECOVERY_NOTE, &recovery).await?;
+    }
+    Ok(failures)
+}
+
+async fn unfinished_recovery(catalog: &Catalog) -> Result<Recovery> {
+    catalog.recovery().await?.ok_or_else(|| coded(NOTHING, "the store has no unfinished recovery"))
+}
+
+/// Counts the checks that have failed.
+#[derive(Default)]
+struct Failures {
+    count: usize,
+}
+
+impl Failures {
+    /// Prints and counts an error.
+    fn note<T>(&mut self, result: Result<T>) -> Option<T> {
+        self.count += usize::from(result.is_err());
+        result.map_err(|error| warn(&format!("{:#}", readable_error(error)))).ok()
+    }
+}
+
+/// Locks the old members out of the archive, if the cluster has one.
+async fn claim_archive(catalog: &Catalog, recovery: &Recovery) -> Result<Option<Archive>> {
+    if catalog.settings().await?.is_none() {
+        return Ok(None);
+    }
+    let archive = catalog.archive().await?.claim_after_recovery(catalog, &recovery.identity).await?;
+    probe::replicas_can_read(&catalog.store, &[Name::Owner(archive.settings.epoch)]).await?;
+    Ok(Some(archive))
+}
+
+/// Labels the incomplete recordings. Returns false if a recording that can be copied may be incomplete without a label.
+async fn check_recordings(
+    catalog: &Catalog,
+    archive: Option<&Archive>,
+    failures: &mut Failures,
+) -> Result<bool> {
+    let mut rows = catalog.store.list_with_trash().await?;
+    // Without the archive, the blocks of an evicted recording would seem lost.
+    let is_out_of_reach = |row: &mut v1::RecordingRow| {
+        archive.is_none() && row.archived.as_ref().is_some_and(|archived| archived.shelved)
+    };
+    let skipped = rows.extract_if(.., is_out_of_reach).count();
+    if skipped > 0 {
+        failures.count += 1;
+        warn(&format!("cannot check {} without the archive", counted(skipped, "archived recording")));
+    }
+    let mut is_done = true;
+    let mut progress = Progress::new("checking", rows.len() as u64);
+    for (number, row) in (1..).zip(&rows) {
+        let checked = completeness::check(&catalog.store, archive, row).await;
+        if checked.is_err() {
+            match catalog.store.get(RecordingId::from_slice(&row.recording)?).await {
+                // The recording was deleted in the meantime.
+                Err(StoreError::NotFound(_)) => {}
+                Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
+                _ => {
+                    is_done &= Manifest::decode(&row.manifest).is_err();
+                    failures.note(checked.with_context(|| format!("cannot check {}", describe(row))));
+                }
+            }
+        }
+        progress.update(number, &format!("{number} of {}{}", rows.len(), progress.time_left(number)));
+    }
+    Ok(is_done)
+}
+
+/// Gets a backup's legal holds back, and reports its other labels and the recordings that the cluster lacks.
+async fn check_backup(catalog: &Catalog, settings: Settings, failures: &mut Failures) -> Result<()> {
+    let backup = Archive { bucket: Bucket::open(&settings.url)?, settings };
+    ensure!(backup.ownership().await? != Ownership::Empty, "it is empty; is its disk mounted?");
+    let rows = catalog.store.list_with_trash().await?;
+    let rows: HashMap<&[u8], &v1::RecordingRow> = rows.iter().map(|row| (&row.recording[..], row)).collect();
+    let mut lacking: usize = 0;
+    for name in entries::newest(&backup.bucket).await? {
+        let id = name.recording;
+        let Some(row) = rows.get(&id.0[..]) else {
+            lacking += usize::from(catalog.deletion(id).await?.is_none());
+            continue;
+        };
+        let history = History::read(&backup.bucket, id).await?;
+        let mut row = (*row).clone();
+        // Each round restores one thing, until nothing is lost or only the operator can decide.
+        while let Some(loss) = holds::check_backup(catalog, &backup, &history, &row, false).await? {
+            warn(&format!("{}: {loss}", describe(&row)));
+            let before = std::mem::replace(&mut row, catalog.store.get(id).await?);
+            if row.manifest == before.manifest {
+                failures.count += 1;
+                break;
+            }
+        }
+    }
+    if lacking > 0 {
+        let url = &backup.settings.url;
+        warn(&format!(
+            "the backup has {} that the cluster lacks; run `heddle restore {url}`",
+            counted(lacking, "recording")
+        ));
+    }
+    Ok(())
+}
+
+/// Lists the recordings that are not whole, and returns their number.
+fn report_incomplete(rows: &[v1::RecordingRow]) -> usize {
+    let names: Vec<String> = rows.iter().filter(|row| is_incomplete(&row.manifest)).map(describe).collect();
+    for name in &names {
+        warn(&format!(
+            "{name} has lost blocks, and has the label {INCOMPLETE}; restore, import or delete it"
+        ));
+    }
+    names.len()
+}
+
+fn describe(row: &v1::RecordingRow) -> String {
+    let id = RecordingId::from_slice(&row.recording).unwrap_or_default();
+    format!("{} ({})", plain(&ManifestSummary::from_manifest(&row.manifest).name), id.short())
+}
