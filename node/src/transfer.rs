@@ -5,12 +5,14 @@
 pub mod sources;
 
 use crate::blocks::{BlockCache, put_missing};
+use crate::completeness;
 use crate::container::{Attachments, Container, Summary, Writer, blocks_of};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
 use crate::qemu::shared_folder::blocks_in_log;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use heddle_archive::format::is_incomplete;
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
@@ -105,7 +107,19 @@ pub async fn import(
     let hashes = container.block_hashes();
     let moved =
         TransferSummary { events: summary.events, blocks: hashes.len() as u64, already_stored: false };
+    let token = container.hash.0[..16].to_vec();
     match store.get(id).await {
+        // The recording lost blocks in a recovery. Keep its row, whose labels may be newer than the file's.
+        Ok(row) if is_incomplete(&row.manifest) && is_same_recording(&row.manifest, &container.manifest) => {
+            put_blocks(store, &mut container, &hashes).await?;
+            let is_whole = completeness::check(store, None, &row).await?;
+            ensure!(
+                is_whole,
+                "the file lacks blocks that recording {} has lost; delete it and import again",
+                id.short()
+            );
+            return import(store, coordinator, container).await.map(|_| moved);
+        }
         Ok(row) if row.state != RecordingState::Recording => {
             let is_same = is_same_recording(&row.manifest, &container.manifest);
             // Equal event counts do not prove that the stored copy is complete. If an import was interrupted
@@ -121,23 +135,29 @@ pub async fn import(
                 && !is_relabelled(&row.manifest, &container.manifest)
                 && is_partial_import(&row, &container)?;
             ensure!(is_partial, "the store already has a different recording with id {}", id.short());
-            store.delete(id).await?;
+            store.delete_as(id, &token).await?;
         }
         Ok(_) | Err(StoreError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
-    let token = container.hash.0[..16].to_vec();
     let mut writer = ImportWriter::open(store, coordinator, id, &token, &container.manifest).await?;
-    let read = |part: Vec<Hash>| {
-        let blocks = container.blocks(&part).map_err(|error| anyhow::anyhow!(error));
-        std::future::ready(blocks.map(|blocks| blocks.into_iter().map(Bytes::from).collect::<Vec<_>>()))
-    };
-    put_missing(store, id, &hashes, BLOCKS_PER_REQUEST, read).await?;
+    put_blocks(store, &mut container, &hashes).await?;
     for chunk in container.chunks() {
         writer.add(chunk?).await?;
     }
     writer.seal(&summary.snapshots, summary.events, summary.is_cut).await?;
     Ok(moved)
+}
+
+/// Uploads the blocks of an export file that the recording lacks.
+async fn put_blocks(store: &StoreClient, container: &mut Container, hashes: &[Hash]) -> Result<()> {
+    let id = container.id;
+    let read = |part: Vec<Hash>| {
+        let blocks = container.blocks(&part).map_err(|error| anyhow::anyhow!(error));
+        std::future::ready(blocks.map(|blocks| blocks.into_iter().map(Bytes::from).collect::<Vec<_>>()))
+    };
+    put_missing(store, id, hashes, BLOCKS_PER_REQUEST, read).await?;
+    Ok(())
 }
 
 /// Compares two manifests, except for the owner, which the store adds, and the labels, which users change.

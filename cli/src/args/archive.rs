@@ -207,6 +207,12 @@ pub struct Backup {
     /// under legal hold are kept.
     #[arg(long)]
     pub remove_unreferenced: bool,
+    /// Time for which deleted recordings stay in the backup. The default is 14d, and 0s removes them in this run.
+    #[arg(long, value_name = "DURATION", value_parser = values::unambiguous_seconds)]
+    pub grace: Option<u64>,
+    /// Remove the deleted recordings with this name or id from the backup at once (repeatable).
+    #[arg(long, value_name = "RECORDING")]
+    pub erase: Vec<String>,
 }
 
 /// The arguments of `heddle restore`.
@@ -218,8 +224,7 @@ pub struct Restore {
     /// Restore only the recordings that match this selector, such as name=boot-7. Job results are then not restored.
     #[arg(short = 'l', long, value_name = "SELECTOR")]
     pub selector: Option<Selector>,
-    /// Also undelete the recordings that were in the trash, and restore deleted recordings whose data is still in the
-    /// backup or archive, for example because an object lock prevented its removal.
+    /// Also restore the deleted recordings that the backup or archive still has, and undelete those in the trash.
     #[arg(long)]
     pub include_deleted: bool,
 }

@@ -13,7 +13,7 @@ use crate::output::progress::Progress;
 use crate::output::{self, counted, plain};
 use anyhow::{Context, Result};
 use heddle_archive::deletion_log::DeletionLog;
-use heddle_archive::format::{Entry, ManifestSummary, labels_of};
+use heddle_archive::format::{Entry, ManifestSummary, is_incomplete, labels_of};
 use heddle_archive::history::History;
 use heddle_archive::names::{EntryName, OWNERS, new_owner};
 use heddle_archive::objects::Objects;
@@ -24,7 +24,6 @@ use heddle_archive::verify::verify;
 use heddle_archive::{Archive, Bucket, Settings, entries, location, results, sweep};
 use heddle_link::clock::unix_ms;
 use heddle_node::archive::restore::{adopt, copy};
-use heddle_node::qemu::install::uploaded::EMULATOR;
 use heddle_proto::selector::Selector;
 use heddle_proto::trash::is_in_trash;
 use heddle_proto::view::{RestoreView, View};
@@ -111,12 +110,12 @@ pub async fn take_over(cluster: &Cluster, url: &str, takes_back: bool) -> Result
     let has_notes = results::update_archive(catalog, &archive, warn).await?;
 
     // Maps each recording in the store to the generation of its archive entry, or to `None` if it is not
-    // archived.
+    // archived or must be restored again.
     let mut known = HashMap::new();
     for row in catalog.store.list_with_trash().await? {
         known.insert(
             RecordingId::from_slice(&row.recording)?,
-            row.archived.map(|archived| archived.generation),
+            row.archived.filter(|_| !is_incomplete(&row.manifest)).map(|archived| archived.generation),
         );
     }
     let mut names = entries::newest(&archive.bucket).await?;
@@ -215,9 +214,7 @@ pub async fn copy_from(cluster: &Cluster, url: &str, command: &Restore, format: 
     .await;
     counts.is_incomplete |= !has_notes;
     if counts.deleted > 0 {
-        output::eprint_line(format_args!(
-            "heddle: to restore what is left of deleted recordings, pass --include-deleted"
-        ));
+        output::eprint_line(format_args!("heddle: to restore deleted recordings, pass --include-deleted"));
     }
     match format {
         Format::Json | Format::Yaml => {
@@ -259,7 +256,7 @@ async fn select(bucket: &Bucket, names: Vec<EntryName>, selector: &Selector) -> 
         if view.matches(selector, unix_ms()) {
             needs_emulators |= recording.manifest.qemu().is_some();
             selected.push(name);
-        } else if labels_of(entry.manifest.as_bytes()).contains_key(EMULATOR) {
+        } else if recording.manifest.is_stored_emulator() {
             emulators.push(name);
         }
         views.push(view);

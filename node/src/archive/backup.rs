@@ -3,10 +3,9 @@
 use super::{pack_loose_blocks, store_emulator};
 use crate::blocks::BlockCache;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::install::uploaded::EMULATOR;
 use anyhow::Result;
 use heddle_archive::backup::{Backup, BackupResult};
-use heddle_archive::sweep::{GRACE_PERIOD, Options};
+use heddle_archive::sweep::{GRACE_PERIOD, KeepDeleted, Options, SweepReport};
 use heddle_archive::{Archive, Catalog, Warn, ended, results};
 use heddle_link::clock::unix_ms;
 use heddle_proto::archive::LAST_BACKUP_NOTE;
@@ -29,6 +28,8 @@ pub struct BackupRun<'a> {
     pub verifies: bool,
     /// Whether to delete the recordings and objects that the cluster neither has nor remembers deleting.
     pub removes_unreferenced: bool,
+    /// How long deleted recordings stay in the backup.
+    pub deleted: KeepDeleted,
     /// Receives each warning and each failure.
     pub warn: Warn,
 }
@@ -48,6 +49,8 @@ pub struct BackupProgress {
 pub struct BackupReport {
     /// The totals.
     pub view: BackupView,
+    /// What the backup removed and kept.
+    pub swept: SweepReport,
     /// The first failure, or `None` if the backup is complete and intact.
     pub failure: Option<String>,
 }
@@ -89,7 +92,13 @@ impl BackupRun<'_> {
 
         let removes_unreferenced = self.removes_unreferenced;
         let options = Options { grace_period: GRACE_PERIOD, removes_unreferenced, is_dry_run: false };
-        let swept = backup.sweep(options).await?;
+        let swept = match catalog.recovery().await? {
+            Some(recovery) => {
+                (self.warn)(&recovery.explain("deletions from backups"));
+                SweepReport::default()
+            }
+            None => backup.sweep(options, &self.deleted).await?,
+        };
         let repair = format!("run `heddle backup --verify {url}`");
         swept.warn_about_kept(&format!("heddle restore {url}"), &repair, self.warn);
         for kept in &swept.unreferenced_recordings {
@@ -99,6 +108,14 @@ impl BackupRun<'_> {
                     &mut totals,
                     format!("{id} is damaged in the backup, and there is no other copy of it: {damage}"),
                 );
+            }
+        }
+        for id in &swept.kept_deleted {
+            if let Some(damage) = backup.damage(*id) {
+                (self.warn)(&format!(
+                    "the deleted recording {} is damaged in the backup: {damage}",
+                    id.short()
+                ));
             }
         }
         let Totals { recordings, new, repaired, failed, bytes, first_failure } = totals;
@@ -121,7 +138,7 @@ impl BackupRun<'_> {
             seconds: started.elapsed().as_secs_f64(),
             kept: swept.kept_view(),
         };
-        Ok(BackupReport { view, failure })
+        Ok(BackupReport { view, swept, failure })
     }
 
     /// Uploads to the cluster each QEMU binary that made a recording and is installed on this machine, so that the
@@ -132,8 +149,10 @@ impl BackupRun<'_> {
         for row in store.list_with_trash().await? {
             // Skip a recording with an invalid manifest here, because `add_all` reports the error later.
             let Ok(manifest) = Manifest::decode(&row.manifest) else { continue };
-            let is_emulator = manifest.labels.contains_key(EMULATOR);
-            if manifest.qemu().is_some() && !is_emulator && known.insert(manifest.build.clone()) {
+            if manifest.qemu().is_some()
+                && !manifest.is_stored_emulator()
+                && known.insert(manifest.build.clone())
+            {
                 let build = find_qemu(&manifest.build).await;
                 if let Err(error) = store_emulator(store, build.as_slice(), &manifest).await {
                     (self.warn)(&format!("{} is not in the backup: {error:#}", manifest.build));

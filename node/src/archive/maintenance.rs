@@ -9,12 +9,12 @@ use crate::metrics::METRICS;
 use anyhow::{Context, Result, bail};
 use heddle_archive::backup::destination::{self, BackupMode};
 use heddle_archive::compact::{self, DEFAULT_LEVEL};
-use heddle_archive::holds::{self, LabelCheck};
+use heddle_archive::holds::DeletionCheck;
 use heddle_archive::location::Location;
-use heddle_archive::sweep::{self, GRACE_PERIOD, Options, REPAIR_ADVICE};
+use heddle_archive::sweep::{self, GRACE_PERIOD, KeepDeleted, Options, REPAIR_ADVICE};
 use heddle_archive::{Bucket, Catalog, push, quota, results};
+use heddle_proto::RecordingId;
 use heddle_proto::archive::{Archived, Maintenance};
-use heddle_proto::{RecordingId, v1};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::{Instrument, Span};
@@ -71,28 +71,9 @@ fn log_warning(text: &str) {
 /// Fails unless the archive and the reachable backups agree that the recording may be deleted.
 async fn check_labels(catalog: &Catalog, id: RecordingId) -> Result<()> {
     let row = catalog.store.get(id).await?;
-    if catalog.settings().await?.is_some() {
-        check_archive(catalog, &row).await?;
-    }
-    holds::check_backups(catalog, &row).await.context("it is not deleted")
-}
-
-async fn check_archive(catalog: &Catalog, row: &v1::RecordingRow) -> Result<()> {
-    let archive = catalog.archive().await?;
-    match holds::check_labels(catalog, &archive, row, false).await? {
-        LabelCheck::Current => Ok(()),
-        // An archive whose disk is not mounted has no entries either, and may hide a legal hold.
-        LabelCheck::NoEntry => archive.ensure_ours().await,
-        LabelCheck::Held => bail!(
-            "it is not deleted, because the archive has a legal hold for it, which is now set in the cluster too; if \
-             the cluster was restored from an older copy, run `heddle archive take-over {}`",
-            archive.settings.url
-        ),
-        LabelCheck::NewerLabels => bail!(
-            "it is not deleted, because the archive has newer labels for it than the cluster; run `heddle archive \
-             take-over {}`",
-            archive.settings.url
-        ),
+    match DeletionCheck::open(catalog, false).await?.objection(&row).await? {
+        Some(objection) => bail!("it is not deleted, because {objection}"),
+        None => Ok(()),
     }
 }
 
@@ -155,11 +136,17 @@ async fn back_up(context: &TaskContext, url: &str, verifies: bool) -> Result<Arc
     let backing_up = async {
         let destination =
             &destination::open(catalog, Bucket::open(url)?, url, BackupMode::Unattended, log_warning).await?;
-        let backup =
-            BackupRun { catalog, destination, verifies, removes_unreferenced: false, warn: log_warning };
+        let backup = BackupRun {
+            catalog,
+            destination,
+            verifies,
+            removes_unreferenced: false,
+            deleted: KeepDeleted::default(),
+            warn: log_warning,
+        };
         backup.run(async |name: &str| context.installed_qemu(name).await, |_| {}).await
     };
-    let BackupReport { view, failure } =
+    let BackupReport { view, failure, .. } =
         backing_up.await.with_context(|| format!("cannot back up to {url}"))?;
     METRICS.record_repairs("backup", view.repaired);
     match failure {

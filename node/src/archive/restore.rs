@@ -2,9 +2,12 @@
 
 use super::pack_loose_blocks;
 use crate::blocks::BlockCache;
+use crate::completeness;
 use crate::delivery::import::ImportWriter;
 use anyhow::{Context, Result, ensure};
-use heddle_archive::format::{Entry, PackPart, is_current, labels_of, object_number, rechained};
+use heddle_archive::format::{
+    Entry, PackPart, is_current, is_incomplete, labels_of, object_number, rechained,
+};
 use heddle_archive::history::History;
 use heddle_archive::objects::Objects;
 use heddle_archive::push::push;
@@ -13,6 +16,8 @@ use heddle_archive::{Archive, Catalog, holds};
 use heddle_link::boxed;
 use heddle_proto::archive::{HoldRelease, RELEASED_NOTES};
 use heddle_proto::manifest::HOLD;
+use heddle_proto::query::SymbolFile;
+use heddle_proto::recovery::INCOMPLETE;
 use heddle_proto::trash::{TrashMark, is_in_trash};
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, Manifest, RecordingId, v1};
@@ -46,24 +51,30 @@ async fn store_entry(
 ) -> Result<bool> {
     let store = &catalog.store;
     let id = entry.recording;
+    let token = Hash::of(&entry.encode()).0[..16].to_vec();
     let mut manifest = entry.manifest.clone();
     match store.get(id).await {
         Ok(row) if entry.exceeds(&row) => {
+            // Add only the lost blocks if that is enough, because the row's labels may be newer than the entry's.
+            if is_incomplete(&row.manifest)
+                && row.state == entry.state
+                && row.committed_events == entry.events
+            {
+                copy_packs(store, objects, entry, residence).await?;
+                if completeness::check(store, None, &row).await? {
+                    return Ok(true);
+                }
+            }
             // The cluster has an incomplete copy of the recording. That copy may be the only usable data, so
             // check that the archived copy is intact before deleting it.
             objects.check(entry).await?;
-            if let Some(hold) = labels_of(&row.manifest).remove(HOLD).filter(|_| entry.hold().is_none()) {
-                let mut fields: Value = serde_json::from_str(&manifest)?;
-                fields["labels"][HOLD] = hold.into();
-                manifest = fields.to_string();
-            }
-            discard(catalog, id).await.context("cannot delete the incomplete copy in the cluster")?;
+            manifest = with_added_labels(&manifest, &row)?;
+            discard(catalog, id, &token).await.context("cannot delete the incomplete copy in the cluster")?;
         }
         Ok(row) if row.state != RecordingState::Recording => return Ok(false),
         Ok(_) | Err(StoreError::NotFound(_)) => {}
         Err(error) => return Err(error.into()),
     }
-    let token = Hash::of(&entry.encode()).0[..16].to_vec();
     let mut writer = ImportWriter::open(store, &catalog.coordinator, id, &token, manifest.as_bytes()).await?;
     let transfer = async {
         copy_packs(store, objects, entry, residence).await?;
@@ -77,22 +88,39 @@ async fn store_entry(
     };
     if let Err(error) = transfer.await {
         // Delete the partial copy, because it would look like a short recording. There are two exceptions. If
-        // the error came from the store, keep the copy so that the next attempt can resume it. If a legal
-        // hold was added to its manifest above, keep it because that hold may be recorded nowhere else.
+        // the error came from the store, keep the copy so that the next attempt can resume it. If a label
+        // was added to its manifest above, keep it because that label may be recorded nowhere else.
         if error.downcast_ref::<StoreError>().is_none() && manifest == entry.manifest {
             let opened = store.open(id, &token, manifest.as_bytes(), false).await?;
             store
                 .seal(id, opened.epoch, opened.committed_events, Hash::from_slice(&opened.last_chunk)?, true)
                 .await?;
-            discard(catalog, id).await?;
+            discard(catalog, id, &token).await?;
         }
         return Err(error);
     }
     writer.seal(&entry.snapshots, entry.events, entry.state == RecordingState::Cut).await.map(|()| true)
 }
 
+/// Adds the labels that only the incomplete copy `row` has to `manifest`, because they may protect the recording.
+fn with_added_labels(manifest: &str, row: &v1::RecordingRow) -> Result<String> {
+    let known = labels_of(manifest.as_bytes());
+    let mut added = labels_of(&row.manifest);
+    added.retain(|key, _| {
+        !known.contains_key(key) && ![INCOMPLETE, TrashMark::LABEL, SymbolFile::LABEL].contains(&key.as_str())
+    });
+    if added.is_empty() {
+        return Ok(manifest.into());
+    }
+    let mut fields: Value = serde_json::from_str(manifest)?;
+    for (key, value) in added {
+        fields["labels"][key] = value.into();
+    }
+    Ok(fields.to_string())
+}
+
 /// Deletes an incomplete copy of a recording from the store, even if it has a legal hold.
-async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
+async fn discard(catalog: &Catalog, id: RecordingId, token: &[u8]) -> Result<()> {
     if labels_of(&catalog.store.get(id).await?.manifest).contains_key(HOLD) {
         // The hold label must be removed before the recording can be deleted. The cluster then stores the
         // current time as the time at which the hold was released. No user released the hold, so write the
@@ -105,7 +133,7 @@ async fn discard(catalog: &Catalog, id: RecordingId) -> Result<()> {
             .await?;
         catalog.set_note(&format!("{RELEASED_NOTES}{id}"), &release).await?;
     }
-    Ok(catalog.store.delete(id).await?)
+    Ok(catalog.store.delete_as(id, token).await?)
 }
 
 async fn copy_packs(
@@ -144,10 +172,10 @@ pub async fn adopt(
 ) -> Result<()> {
     let store = &catalog.store;
     let id = entry.recording;
-    let is_new = store_entry(catalog, objects, entry, Residence::Archive).await?;
+    store_entry(catalog, objects, entry, Residence::Archive).await?;
     let before = store.get(id).await?;
     holds::reinstate_from(catalog, history).await?;
-    if !is_new && entry.is_newer_than(&before) {
+    if entry.is_newer_than(&before) {
         merge_labels(store, &before, history, entry).await?;
     }
     let row = store.get(id).await?;

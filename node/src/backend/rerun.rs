@@ -97,6 +97,7 @@ impl Rerun<'_> {
 /// A legal hold is inherited only from a guest template, which is a stored guest without events. The user
 /// chose a template's labels for the recordings that are made from it.
 fn inherited(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    labels.remove(heddle_proto::recovery::INCOMPLETE);
     if !labels.contains_key(TEMPLATE) {
         labels.remove(HOLD);
     }

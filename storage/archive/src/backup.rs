@@ -11,7 +11,7 @@ use crate::names::{DATA, DENSE};
 use crate::objects::Objects;
 use crate::settings::Archive;
 use crate::source::Source;
-use crate::sweep::{Options, Sweep, SweepReport, Target};
+use crate::sweep::{KeepDeleted, Options, Sweep, SweepReport, Target};
 use crate::write::{build_entry, own_entry, to_pack_part};
 use crate::{entries, holds};
 use anyhow::{Result, ensure};
@@ -39,7 +39,7 @@ pub struct Backup<'a> {
 struct RecordingCopy {
     entry: Entry,
     has_intact_log: bool,
-    /// Whether this cluster wrote the entry.
+    /// Whether this cluster wrote the entry, and the deletion log does not list it.
     is_ours: bool,
 }
 
@@ -57,6 +57,7 @@ impl<'a> Backup<'a> {
     /// `verifies`, also reads the data.
     pub async fn open(catalog: &'a Catalog, archive: &'a Archive, verifies: bool) -> Result<Backup<'a>> {
         let bucket = &archive.bucket;
+        catalog.ensure_recordings_checked().await?;
         let lock = Lock::take(archive).await?;
         let names = entries::newest(bucket).await?;
         let log = DeletionLog::read(bucket).await?;
@@ -64,8 +65,11 @@ impl<'a> Backup<'a> {
         let mut read = vec![];
         let mut damage = HashMap::new();
         entries::read(bucket, names, |name, entry| match entry {
-            Ok(entry) if log.has_entry(&name, entry.archived_unix_ms) => {}
-            Ok(entry) => read.push((entry, name.owner == archive.settings.owner)),
+            Ok(entry) => {
+                let is_ours =
+                    name.owner == archive.settings.owner && !log.has_entry(&name, entry.archived_unix_ms);
+                read.push((entry, is_ours));
+            }
             Err(error) => drop(damage.insert(name.recording, vec![error])),
         })
         .await?;
@@ -228,9 +232,10 @@ impl<'a> Backup<'a> {
         self.damage.get(&id)?.first().map(String::as_str)
     }
 
-    /// Deletes replaced entries, deleted recordings and their data.
-    pub async fn sweep(&self, options: Options) -> Result<SweepReport> {
-        let sweep = Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup, options };
+    /// Deletes replaced entries, the deleted recordings that are no longer kept, and their data.
+    pub async fn sweep(&self, options: Options, deleted: &KeepDeleted) -> Result<SweepReport> {
+        let sweep =
+            Sweep { catalog: self.catalog, archive: self.archive, target: Target::Backup(deleted), options };
         sweep.run(Some(&self.lock)).await
     }
 }

@@ -10,8 +10,10 @@ use crate::format::{Entry, labels_of};
 use anyhow::Result;
 use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::recovery::{INCOMPLETE, Recovery};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::v1;
+use heddle_store::placement::placement;
 use serde::{Deserialize, Serialize};
 
 /// The key prefix of the coordinator notes that hold a [`Period`].
@@ -36,13 +38,14 @@ impl Period {
 pub(crate) struct Runs {
     earlier: Vec<Period>,
     current: Option<Period>,
+    recovery: Option<Recovery>,
 }
 
 impl Runs {
     pub(crate) async fn read(catalog: &Catalog) -> Result<Runs> {
         let notes = catalog.notes(RUN_NOTES).await?;
         let earlier = notes.iter().filter_map(|note| serde_json::from_slice(&note.value).ok()).collect();
-        Ok(Runs { earlier, current: None })
+        Ok(Runs { earlier, current: None, recovery: catalog.recovery().await? })
     }
 
     /// Like [`Runs::read`], but for a run that starts. The cluster's first run is noted even if it writes no entry.
@@ -82,6 +85,14 @@ impl Runs {
     /// before the first noted run counts as known.
     pub(crate) fn knows(&self, entry: &Entry) -> bool {
         let at = entry.archived_unix_ms;
+        // After a recovery, the recording's shard may be further behind than the notes, which are in shard 0.
+        if let Some(Recovery { newest_unix_ms: newest, at_unix_ms, .. }) = &self.recovery
+            && let Some(from) =
+                newest.get(placement(entry.recording, newest.len().max(1) as u32) as usize - 1)
+            && (from..at_unix_ms).contains(&&at)
+        {
+            return false;
+        }
         let periods = || self.earlier.iter().chain(&self.current);
         periods().all(|period| at < period.from_unix_ms)
             || periods().any(|period| (period.from_unix_ms..=period.to_unix_ms).contains(&at))
@@ -110,10 +121,9 @@ fn merge_closest(periods: &mut Vec<Period>, limit: usize) -> Option<(Period, Per
 pub(crate) fn label_difference(entry: &Entry, row: &v1::RecordingRow) -> Option<String> {
     let theirs = labels_of(entry.manifest.as_bytes());
     let ours = labels_of(&row.manifest);
-    let key = theirs
-        .keys()
-        .chain(ours.keys())
-        .find(|key| *key != HOLD && *key != TrashMark::LABEL && theirs.get(*key) != ours.get(*key))?;
+    let key = theirs.keys().chain(ours.keys()).find(|key| {
+        ![HOLD, TrashMark::LABEL, INCOMPLETE].contains(&key.as_str()) && theirs.get(*key) != ours.get(*key)
+    })?;
     let show = |value: Option<&String>| value.map_or("not set".to_string(), |value| format!("{value:?}"));
     Some(format!(
         "{key:?} is {} in the backup and {} in the cluster",

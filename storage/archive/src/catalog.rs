@@ -3,11 +3,12 @@
 
 use crate::bucket::Bucket;
 use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use heddle_link::backoff::Backoff;
 use heddle_link::boxed;
 use heddle_link::channel::{Channel, is_transient};
 use heddle_proto::archive::{DELETED_NOTES, Deletion, HoldRelease, RELEASED_NOTES};
+use heddle_proto::recovery::{RECOVERY_NOTE, Recovery, Stage};
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::StoreClient;
@@ -64,6 +65,19 @@ impl Catalog {
     /// Returns the store's record that a recording was deleted.
     pub async fn deletion(&self, id: RecordingId) -> Result<Option<Deletion>> {
         self.note(&format!("{DELETED_NOTES}{id}")).await
+    }
+
+    /// Returns the store's recovery from one replica, unless an operator has finished it.
+    pub async fn recovery(&self) -> Result<Option<Recovery>> {
+        self.note(RECOVERY_NOTE).await
+    }
+
+    /// Fails while a recording may have lost blocks unnoticed. Its copy would replace a complete one.
+    pub(crate) async fn ensure_recordings_checked(&self) -> Result<()> {
+        match self.recovery().await?.filter(|recovery| recovery.stage == Stage::Unchecked) {
+            Some(recovery) => bail!(recovery.explain("archiving and backups")),
+            None => Ok(()),
+        }
     }
 
     /// Returns the time at which a recording's legal hold was last removed, or zero.

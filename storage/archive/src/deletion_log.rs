@@ -5,13 +5,16 @@
 //! because the sweep crashed, because the bucket refused to delete them, or because another recording is
 //! still compressed against them. The record also keeps a restore from bringing back a recording whose data
 //! is already partly deleted.
+//!
+//! A backup keeps a deleted recording on purpose, until the record that lists it has reached a certain age.
 
 use crate::bucket::Bucket;
 use crate::format::{object_name, object_number};
 use crate::names::{DELETIONS, EntryName, Name};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
 /// One record of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,29 +40,40 @@ impl Record {
 #[derive(Debug, Default)]
 pub struct DeletionLog {
     pub(crate) records: Vec<(Name, Record)>,
+    /// The age of the record that lists each entry, by the entry's name and `archived_unix_ms`.
+    ages: HashMap<(String, u64), Duration>,
 }
 
 impl DeletionLog {
     /// Reads the log. A corrupt record is skipped, so the objects that it lists are kept.
     pub async fn read(bucket: &Bucket) -> Result<DeletionLog> {
-        let mut records = vec![];
+        let mut log = DeletionLog::default();
         for listed in bucket.list(DELETIONS).await? {
             let read = async { anyhow::Ok(serde_json::from_slice(&bucket.get_sealed(&listed.name).await?)?) };
             match read.await {
-                Ok(record) => records.push((listed.name, record)),
+                Ok(record) => log.add(listed.name, record, listed.age),
                 Err(error) => {
                     let damage = bucket.certain_damage(error).await?;
                     tracing::warn!("skipping a record of the deletion log: {damage}");
                 }
             }
         }
-        Ok(DeletionLog { records })
+        Ok(log)
     }
 
     /// Returns whether the deletion log lists this archive entry as the last entry of a deleted recording.
     pub fn has_entry(&self, name: &EntryName, archived_unix_ms: u64) -> bool {
-        let name = name.to_string();
-        self.records.iter().any(|(_, record)| record.entries.get(&name) == Some(&archived_unix_ms))
+        self.age_of(name, archived_unix_ms).is_some()
+    }
+
+    /// Returns the time for which the log has listed an entry.
+    pub(crate) fn age_of(&self, name: &EntryName, archived_unix_ms: u64) -> Option<Duration> {
+        self.ages.get(&(name.to_string(), archived_unix_ms)).copied()
+    }
+
+    fn add(&mut self, name: Name, record: Record, age: Duration) {
+        self.ages.extend(record.entries.clone().into_iter().map(|entry| (entry, age)));
+        self.records.push((name, record));
     }
 
     /// Adds a record, unless it is empty.
@@ -67,7 +81,7 @@ impl DeletionLog {
         if record != Record::default() {
             let name = Name::Deletions(rand::random());
             bucket.create_sealed(&name, &serde_json::to_vec(&record)?).await?;
-            self.records.push((name, record));
+            self.add(name, record, Duration::ZERO);
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use heddle_proto::archive::Extent;
 use heddle_proto::chunk::HEADER_BYTES;
 use heddle_proto::manifest::HOLD;
+use heddle_proto::recovery::INCOMPLETE;
 use heddle_proto::wire::RecordingState;
 use heddle_proto::{Chunk, ChunkHeader, Hash, RecordingId, SnapshotPlace, v1};
 use serde::{Deserialize, Serialize};
@@ -103,9 +104,12 @@ impl Entry {
     }
 
     /// Returns whether `row` holds only part of this recording. An interrupted restore leaves such a row, and so does a
-    /// copy of the cluster that was made while the recording was running.
+    /// copy of the cluster that was made while the recording was running, or a recovery from one replica.
     pub fn exceeds(&self, row: &v1::RecordingRow) -> bool {
         Extent::of_row(row).is_part_of(self.extent())
+            || is_incomplete(&row.manifest)
+                && !is_incomplete(self.manifest.as_bytes())
+                && self.events >= row.committed_events
     }
 
     /// Returns the packs in the order of their objects and offsets, which is the cheapest order to read them in.
@@ -171,6 +175,11 @@ pub fn object_number(name: &str) -> Option<u64> {
 /// Returns the labels in a manifest, even if this release does not know the manifest's version.
 pub fn labels_of(manifest: &[u8]) -> BTreeMap<String, String> {
     ManifestSummary::from_manifest(manifest).labels
+}
+
+/// Returns whether a manifest says that its recording has lost blocks.
+pub fn is_incomplete(manifest: &[u8]) -> bool {
+    labels_of(manifest).contains_key(INCOMPLETE)
 }
 
 /// The fields that every version of a manifest has.

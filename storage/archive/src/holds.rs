@@ -9,83 +9,124 @@ use crate::catalog::Catalog;
 use crate::format::{Entry, labels_of};
 use crate::history::History;
 use crate::settings::Archive;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use heddle_proto::manifest::HOLD;
 use heddle_proto::trash::{TrashMark, is_in_trash};
 use heddle_proto::{RecordingId, v1};
 
-/// The result of comparing a recording's labels in the cluster with those in the archive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LabelCheck {
-    /// The archive has no entry for the recording.
-    NoEntry,
-    /// The cluster has lost nothing.
-    Current,
-    /// The archive has a legal hold that the cluster had lost, or that the cluster has too.
-    Held,
-    /// The archive has newer labels than the cluster.
-    NewerLabels,
+/// The archive and the backups that a rule consults before it deletes a recording.
+pub struct DeletionCheck<'a> {
+    catalog: &'a Catalog,
+    archive: Option<Archive>,
+    backups: Vec<Archive>,
+    is_dry_run: bool,
 }
 
-/// Checks whether the archive has labels that forbid deleting an expired recording. Sets a lost legal hold again,
-/// unless this is a dry run.
-pub async fn check_labels(
+impl DeletionCheck<'_> {
+    /// Opens the cluster's archive, and the backups that this machine can reach. A dry run changes nothing.
+    pub async fn open(catalog: &Catalog, is_dry_run: bool) -> Result<DeletionCheck<'_>> {
+        let archive = if catalog.settings().await?.is_some() { Some(catalog.archive().await?) } else { None };
+        Ok(DeletionCheck { catalog, archive, backups: catalog.reachable_backups().await?, is_dry_run })
+    }
+
+    /// Returns the reason to keep the recording, if a copy has a legal hold or labels that the cluster has lost. Sets a
+    /// lost hold again. Fails if the archive cannot be read.
+    pub async fn objection(&self, row: &v1::RecordingRow) -> Result<Option<String>> {
+        let id = RecordingId::from_slice(&row.recording)?;
+        if let Some(archive) = &self.archive
+            && let Some(objection) = self.check_archive(archive, id, row).await?
+        {
+            return Ok(Some(objection));
+        }
+        for backup in &self.backups {
+            match History::read(&backup.bucket, id).await {
+                Ok(history) => {
+                    if let Some(objection) =
+                        check_backup(self.catalog, backup, &history, row, self.is_dry_run).await?
+                    {
+                        return Ok(Some(objection));
+                    }
+                }
+                Err(error) => {
+                    let url = &backup.settings.url;
+                    tracing::warn!(recording = %id, "cannot check the labels in the backup at {url}: {error:#}");
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn check_archive(
+        &self,
+        archive: &Archive,
+        id: RecordingId,
+        row: &v1::RecordingRow,
+    ) -> Result<Option<String>> {
+        let history = History::read(&archive.bucket, id).await?;
+        let take_over = format!("run `heddle archive take-over {}`", archive.settings.url);
+        if let Some(entry) = history.held()
+            && (labels_of(&row.manifest).contains_key(HOLD)
+                || lost_hold(self.catalog, row, entry).await?.is_some())
+        {
+            let hold = restore_hold(self.catalog, row, entry, self.is_dry_run).await?;
+            return Ok(Some(format!(
+                "the archive has {hold}; if the cluster was restored from an older copy, {take_over}"
+            )));
+        }
+        // An archive whose disk is not mounted has no entries either, and may hide a legal hold.
+        if history.newest_name().is_none() {
+            archive.check_ours().await?;
+        }
+        Ok(history
+            .has_other_labels(row)
+            .then(|| format!("the archive has newer labels for it than the cluster; {take_over}")))
+    }
+}
+
+/// Describes the first thing that a recording has in a backup and has lost in the cluster: its legal hold, its
+/// undeletion or a label. Restores the first two, unless this is a dry run.
+pub async fn check_backup(
     catalog: &Catalog,
-    archive: &Archive,
+    backup: &Archive,
+    history: &History,
     row: &v1::RecordingRow,
     is_dry_run: bool,
-) -> Result<LabelCheck> {
-    let history = History::read(&archive.bucket, RecordingId::from_slice(&row.recording)?).await?;
+) -> Result<Option<String>> {
+    let url = &backup.settings.url;
     if let Some(entry) = history.held()
-        && (labels_of(&row.manifest).contains_key(HOLD) || lost_hold(catalog, row, entry).await?.is_some())
+        && lost_hold(catalog, row, entry).await?.is_some()
     {
-        if !is_dry_run {
-            reinstate(catalog, row, entry).await?;
-        }
-        return Ok(LabelCheck::Held);
+        return Ok(Some(format!(
+            "the backup at {url} has {}",
+            restore_hold(catalog, row, entry, is_dry_run).await?
+        )));
     }
-    Ok(match history.newest_name() {
-        None => LabelCheck::NoEntry,
-        Some(_) if history.has_other_labels(row) => LabelCheck::NewerLabels,
-        Some(_) => LabelCheck::Current,
-    })
+    if let Some((name, entry)) = history.current()
+        && name.owner == backup.settings.owner
+        && labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest)
+        && !Runs::read(catalog).await?.knows(entry)
+    {
+        if !is_dry_run && undelete_if_lost(catalog, row, entry).await? {
+            return Ok(Some(format!(
+                "the backup at {url} has it outside the trash and is newer than the cluster, so it is undeleted"
+            )));
+        }
+        return Ok(label_difference(entry, row).map(|difference| lost_labels(url, &difference).to_string()));
+    }
+    Ok(None)
 }
 
-/// Fails if a backup has a legal hold or labels for the recording that the cluster has lost, and sets a lost hold
-/// again. Skips the backups that this machine cannot read.
-pub async fn check_backups(catalog: &Catalog, row: &v1::RecordingRow) -> Result<()> {
-    let id = RecordingId::from_slice(&row.recording)?;
-    for backup in catalog.reachable_backups().await? {
-        let url = &backup.settings.url;
-        let history = match History::read(&backup.bucket, id).await {
-            Ok(history) => history,
-            Err(error) => {
-                tracing::warn!(recording = %id, "cannot check the labels in the backup at {url}: {error:#}");
-                continue;
-            }
-        };
-        if let Some(entry) = history.held()
-            && lost_hold(catalog, row, entry).await?.is_some()
-        {
-            reinstate(catalog, row, entry).await?;
-            bail!("the backup at {url} has a legal hold for it, which is now set in the cluster too");
-        }
-        if let Some((name, entry)) = history.current()
-            && name.owner == backup.settings.owner
-            && labels_of(entry.manifest.as_bytes()) != labels_of(&row.manifest)
-            && !Runs::read(catalog).await?.knows(entry)
-        {
-            if undelete_if_lost(catalog, row, entry).await? {
-                bail!(
-                    "the backup at {url} has it outside the trash and is newer than the cluster, so it is undeleted"
-                );
-            }
-            if let Some(difference) = label_difference(entry, row) {
-                return Err(lost_labels(url, &difference));
-            }
-        }
+/// Calls [`reinstate`] unless this is a dry run, and describes the hold.
+async fn restore_hold(
+    catalog: &Catalog,
+    row: &v1::RecordingRow,
+    entry: &Entry,
+    is_dry_run: bool,
+) -> Result<&'static str> {
+    if is_dry_run {
+        return Ok("a legal hold for it");
     }
-    Ok(())
+    reinstate(catalog, row, entry).await.map(|()| "a legal hold for it, which is now set in the cluster too")
 }
 
 /// Undeletes a recording that is in the trash in the store's `row`, but not in a backup's `entry` that is newer than

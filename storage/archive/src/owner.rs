@@ -8,9 +8,10 @@
 //! moves the archive, or takes it back from another cluster.
 
 use crate::bucket::Bucket;
+use crate::catalog::Catalog;
 use crate::fence::{claim, highest};
 use crate::names::{EntryName, Name, OWNERS};
-use crate::settings::{Archive, Settings};
+use crate::settings::{Archive, NOTE, Settings};
 use crate::{entries, notes};
 use anyhow::{Result, bail};
 use bytes::Bytes;
@@ -66,17 +67,30 @@ impl Archive {
         Ok(Archive { settings: Settings { epoch, ..self.settings }, ..self })
     }
 
+    /// Claims the cluster's archive under its new `identity`, which locks out the members from before the recovery. Fails
+    /// if another cluster owns the archive.
+    pub async fn claim_after_recovery(self, catalog: &Catalog, identity: &str) -> Result<Archive> {
+        let mut recovered = self.clone();
+        recovered.settings.recovered_as = Some(identity.into());
+        if recovered.ownership().await? != Ownership::Ours {
+            self.check_ours().await?;
+            recovered = recovered.claim().await?;
+        }
+        catalog.set_note(NOTE, &recovered.settings).await.map(|()| recovered)
+    }
+
     /// Determines whether this cluster is the owner. Writes nothing.
     pub async fn ownership(&self) -> Result<Ownership> {
         let newest = newest(&self.bucket).await?;
         if let Some(Owner { epoch, owner, notes, .. }) = &newest {
-            if *owner == self.settings.owner {
+            if owner == self.settings.claimant() {
                 // The newest owner object names this cluster. But if another cluster has written to `notes/`
                 // since this epoch started, that cluster has taken over the archive, and the owner object
                 // that it wrote was lost.
                 let started = notes.unwrap_or(if *epoch == 1 { 0 } else { u64::MAX });
                 let current = notes::current(&self.bucket).await?;
-                let is_taken = current.is_some_and(|(number, writer)| writer != *owner && number > started);
+                let is_taken =
+                    current.is_some_and(|(number, writer)| writer != self.settings.owner && number > started);
                 return Ok(if is_taken { Ownership::Fenced } else { Ownership::Ours });
             }
             if *epoch > self.settings.epoch || *epoch == self.settings.epoch && !owner.is_empty() {
@@ -145,7 +159,7 @@ impl Archive {
 
     async fn owner_object(&self) -> Result<Bytes> {
         let notes = Some(notes::current(&self.bucket).await?.map_or(0, |(number, _)| number));
-        let owner = self.settings.owner.clone();
+        let owner = self.settings.claimant().into();
         let is_backup = Some(self.settings.is_backup);
         Ok(serde_json::to_vec(&Owner { epoch: 0, owner, is_backup, notes })?.into())
     }

@@ -18,6 +18,9 @@ pub struct Settings {
     pub url: String,
     /// The random name that identifies this cluster in the archive.
     pub owner: String,
+    /// The name in the owner object, if a recovery has made it differ from `owner`. The entries keep their names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered_as: Option<String>,
     /// The epoch in which this cluster became the owner. A takeover starts a higher one.
     pub epoch: u64,
     /// Whether this is a backup and not the cluster's archive.
@@ -29,6 +32,13 @@ pub struct Settings {
     /// The maximum size of the archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
+}
+
+impl Settings {
+    /// Returns the name under which the cluster claims the location.
+    pub fn claimant(&self) -> &str {
+        self.recovered_as.as_ref().unwrap_or(&self.owner)
+    }
 }
 
 /// An open archive or backup.

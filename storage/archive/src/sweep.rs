@@ -42,12 +42,27 @@ pub struct Options {
     pub is_dry_run: bool,
 }
 
+/// How long a backup keeps the recordings that the cluster has deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeepDeleted {
+    /// The time from the first backup after the deletion.
+    pub period: Duration,
+    /// The names or ids of the deleted recordings that are removed at once.
+    pub erased: Vec<String>,
+}
+
+impl Default for KeepDeleted {
+    fn default() -> KeepDeleted {
+        KeepDeleted { period: Duration::from_secs(heddle_proto::trash::GRACE_SECONDS), erased: vec![] }
+    }
+}
+
 /// Whether the sweep runs on the archive or on a backup. The store's rows can refer to objects in the
 /// archive, but never to objects in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
+pub(crate) enum Target<'a> {
     Archive,
-    Backup,
+    Backup(&'a KeepDeleted),
 }
 
 /// The report of a sweep: the objects that it deleted or would delete, and those that it kept.
@@ -59,6 +74,10 @@ pub struct SweepReport {
     pub objects: u64,
     /// The total size of the deleted entries and data objects, in bytes.
     pub bytes: u64,
+    /// The deleted recordings that a backup still keeps.
+    pub kept_deleted: Vec<RecordingId>,
+    /// The items of [`KeepDeleted::erased`] that named a deleted recording.
+    pub erased: Vec<String>,
     /// Recordings that the cluster does not have, and whose deletion it has no record of.
     pub unreferenced_recordings: Vec<Unreferenced>,
     /// Objects that nothing refers to, and that are not known to be unnecessary.
@@ -84,6 +103,9 @@ pub struct Unreferenced {
 
 /// Sweeps a cluster's archive.
 pub async fn sweep(catalog: &Catalog, archive: &Archive, options: Options) -> Result<SweepReport> {
+    if let Some(recovery) = catalog.recovery().await?.filter(|_| !options.is_dry_run) {
+        anyhow::bail!(recovery.explain("sweeps"));
+    }
     let lock = match options.is_dry_run {
         true => archive.check_ours().await.map(|_| None)?,
         false => Some(Lock::take(archive).await?),
@@ -109,7 +131,7 @@ pub async fn sweep_and_measure(
 pub(crate) struct Sweep<'a> {
     pub catalog: &'a Catalog,
     pub archive: &'a Archive,
-    pub target: Target,
+    pub target: Target<'a>,
     pub options: Options,
 }
 
@@ -204,11 +226,14 @@ impl Sweep<'_> {
 
         let is_unused =
             |object: &&ListedObject| object.name.object().is_none_or(|number| !needed.contains(&number));
-        let (old, new): (Vec<&ListedObject>, _) =
-            objects.into_iter().filter(is_unused).partition(|object| object.age >= self.options.grace_period);
-        let (released, orphans): (Vec<&ListedObject>, _) = old
-            .into_iter()
-            .partition(|object| object.name.object().is_some_and(|number| released.contains(&number)));
+        let is_released =
+            |object: &&ListedObject| object.name.object().is_some_and(|number| released.contains(&number));
+        // Only a backup erases, and its lock excludes a running upload.
+        let is_old = |object: &&ListedObject| {
+            object.age >= self.options.grace_period || !swept.erased.is_empty() && is_released(object)
+        };
+        let (old, new): (Vec<&ListedObject>, _) = objects.into_iter().filter(is_unused).partition(is_old);
+        let (released, orphans): (Vec<&ListedObject>, _) = old.into_iter().partition(is_released);
         let mut unneeded: HashMap<Name, Evidence> =
             released.iter().map(|object| (object.name.clone(), Evidence::RecordedDeletion)).collect();
         let duplicates = self.duplicates(&orphans, entries).await?;

@@ -5,7 +5,9 @@
 
 use crate::catalog::Catalog;
 use crate::entries;
-use crate::format::{Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, object_name, revision_of};
+use crate::format::{
+    Entry, LogPart, OBJECT_BYTES, PackPart, VERSION, is_incomplete, object_name, revision_of,
+};
 use crate::history::History;
 use crate::names::EntryName;
 use crate::settings::Archive;
@@ -42,6 +44,7 @@ pub(crate) async fn write(
     let store = source.store;
     let id = source.id;
     archive.ensure_ours().await?;
+    catalog.ensure_recordings_checked().await?;
     // Read the existing entries before reading the recording's row from the store. Otherwise an entry built
     // from an outdated row could get a higher generation than an entry built from a newer row. If another
     // writer adds an entry after this read, both writers choose the same generation, and this write fails.
@@ -50,7 +53,7 @@ pub(crate) async fn write(
     let row = store.get(id).await?;
     ensure!(row.state != RecordingState::Recording, "the recording is still in progress; end it first");
     ensure!(
-        !history.intact().any(|(_, entry)| row.archived.is_none() && entry.exceeds(&row)),
+        !history.intact().any(|(_, entry)| (row.archived.is_none() || is_incomplete(&row.manifest)) && entry.exceeds(&row)),
         "the cluster has only part of it, but the archive has the complete recording; run `heddle archive take-over {}`",
         archive.settings.url
     );

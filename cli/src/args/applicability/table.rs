@@ -434,7 +434,11 @@ pub(super) const TABLE: &[Entry] = &[
     Entry { commands: "policy apply", effective: "--file --owner --prune --dry-run", rules: &[] },
     Entry { commands: "policy delete", effective: "--dry-run", rules: &[] },
     Entry { commands: "policy run", effective: "--dry-run --confirm-delete --wait", rules: &[] },
-    Entry { commands: "backup", effective: "--verify --take-over --remove-unreferenced", rules: &[] },
+    Entry {
+        commands: "backup",
+        effective: "--verify --take-over --remove-unreferenced --grace --erase",
+        rules: &[],
+    },
     Entry { commands: "restore", effective: "--selector --include-deleted", rules: &[] },
     // Operate a cluster
     Entry {
@@ -457,7 +461,7 @@ pub(super) const TABLE: &[Entry] = &[
     },
     Entry {
         commands: "serve storage",
-        effective: "--id --dir --peer --address --join --replace --trust-copy",
+        effective: "--id --dir --peer --address --join --replace --recover --survivor --trust-copy",
         rules: &[warn(
             "--cluster-id --shards",
             mode("with --join", "--join"),
@@ -477,6 +481,7 @@ pub(super) const TABLE: &[Entry] = &[
         rules: &[],
     },
     Entry { commands: "replica add, replica remove, replica drain", effective: "--timeout", rules: &[] },
+    Entry { commands: "replica resume-deletions", effective: "--force", rules: &[] },
     Entry { commands: "scrub", effective: "--rate", rules: &[] },
     Entry {
         commands: "certificate",

@@ -5,15 +5,16 @@ use crate::args::{Backup as Command, Format, Restore};
 use crate::catalog::archive::{open, to_url, warn};
 use crate::catalog::restore;
 use crate::cluster::Cluster;
-use crate::exit::{OK, UNEXPECTED, USAGE, coded};
+use crate::exit::{NOTHING, OK, UNEXPECTED, USAGE, coded};
 use crate::output::progress::Progress;
 use crate::output::{self, counted, grouped};
 use anyhow::Result;
 use heddle_archive::backup::destination::{self, BackupMode, Refusal};
+use heddle_archive::sweep::KeepDeleted;
 use heddle_node::archive::backup::{BackupProgress, BackupReport, BackupRun};
 use heddle_node::qemu::install::discovery;
 use heddle_proto::view::BackupView;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Backs up the cluster's recordings, results and accepted findings.
 pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<u8> {
@@ -27,8 +28,10 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
     })?;
     let verifies = command.verify;
     let removes_unreferenced = command.remove_unreferenced;
-    let backup = BackupRun { catalog, destination, verifies, removes_unreferenced, warn };
-    let BackupReport { view, failure } =
+    let period = command.grace.map_or(KeepDeleted::default().period, Duration::from_secs);
+    let deleted = KeepDeleted { period, erased: command.erase.clone() };
+    let backup = BackupRun { catalog, destination, verifies, removes_unreferenced, deleted, warn };
+    let BackupReport { view, swept, failure } =
         backup.run(async |name: &str| discovery::named(name), show_progress()).await?;
     let BackupView { recordings, new, repaired, failed, .. } = view;
     match format {
@@ -41,7 +44,24 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
             grouped(view.bytes_freed)
         ))?,
     }
-    Ok(if failure.is_none() { OK } else { UNEXPECTED })
+    if !swept.kept_deleted.is_empty() && !output::is_machine_readable(format) {
+        let kept = counted(swept.kept_deleted.len(), "deleted recording");
+        eprintln!(
+            "the backup also keeps {kept}; see `heddle restore --include-deleted` and `heddle backup --erase`"
+        );
+    }
+    if let Some(name) = command.erase.iter().find(|name| !swept.erased.contains(name)) {
+        let text = format!(
+            "{name:?} was not erased; it must be in the backup, and deleted from the cluster and its trash"
+        );
+        return Err(coded(NOTHING, text));
+    }
+    let is_erased = command.erase.is_empty() || swept.refusal.is_none();
+    if is_erased && !swept.erased.is_empty() {
+        let erased = counted(swept.erased.len(), "recording");
+        eprintln!("erased {erased}, except for objects that also hold data of other recordings");
+    }
+    Ok(if failure.is_none() && is_erased { OK } else { UNEXPECTED })
 }
 
 /// Returns a function that displays a backup's progress.

@@ -17,7 +17,7 @@ use crate::output::{self, counted, grouped, plain};
 use anyhow::{Context, Result};
 use heddle_archive::compact::DEFAULT_LEVEL;
 use heddle_archive::cost::Cost;
-use heddle_archive::holds::{LabelCheck, check_labels};
+use heddle_archive::holds::DeletionCheck;
 use heddle_archive::retention::ArchiveRule;
 use heddle_archive::sweep::{GRACE_PERIOD, Options};
 use heddle_proto::archive::ArchiveStep;
@@ -67,7 +67,10 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
         return print_dry_run(&plan, format).map(|()| OK);
     }
     let mut code = if expiry.deleted.len() < expiry.expired.len() { UNEXPECTED } else { OK };
-    if command.delete_after().is_some() {
+    if let Some(recovery) = cluster.catalog().recovery().await?.filter(|_| !to_delete.is_empty()) {
+        warn(&recovery.explain("deletions"));
+        code = UNEXPECTED;
+    } else if command.delete_after().is_some() {
         move_to_trash(cluster, &to_delete, &expiry).await?;
         // Sweep even if nothing was deleted now, because the cluster may have purged the trash since the last run.
         let options = Options { grace_period: GRACE_PERIOD, ..Options::default() };
@@ -99,7 +102,7 @@ async fn apply_once(cluster: &Cluster, command: &Apply, format: Format) -> Resul
 
 /// Returns the expired recordings that are safe to delete.
 ///
-/// A cluster that was restored from an older copy may have lost labels that the archive still has. A
+/// A cluster that was restored from an older copy may have lost labels that a copy still has. A
 /// recording with lost labels is not deleted, and its legal hold is set again if that was lost.
 async fn without_lost_labels(
     cluster: &Cluster,
@@ -107,17 +110,14 @@ async fn without_lost_labels(
     is_dry_run: bool,
 ) -> Result<Vec<Recording>> {
     let catalog = cluster.catalog();
-    let archive = open_cluster(cluster).await?;
+    let check = DeletionCheck::open(&catalog, is_dry_run).await?;
     let mut deletable = vec![];
     for recording in expired {
-        match check_labels(&catalog, &archive, &recording.row, is_dry_run).await? {
-            LabelCheck::NoEntry | LabelCheck::Current => deletable.push(recording),
-            LabelCheck::Held => {}
-            LabelCheck::NewerLabels => output::eprint_line(format_args!(
-                "heddle: {} is not deleted, because the archive has newer labels for it than the cluster; run `heddle archive take-over {}`",
-                plain(&recording.manifest.name),
-                archive.settings.url
-            )),
+        match check.objection(&recording.row).await? {
+            Some(objection) => {
+                warn(&format!("{} is not deleted, because {objection}", plain(&recording.manifest.name)))
+            }
+            None => deletable.push(recording),
         }
     }
     Ok(deletable)
@@ -180,7 +180,7 @@ async fn move_to_trash(cluster: &Cluster, recordings: &[Recording], expiry: &Exp
         let costs = Cost::measure_each(&cluster.store, trashed.iter().collect()).await?;
         output::eprint_line(format_args!(
             "the trash holds {} with up to {} bytes. Its grace periods pass only while the embedded cluster runs; to \
-             purge it now, run `heddle delete recordings --deleted -l name`",
+             purge it now, run `heddle delete recordings --deleted -l deleted_by`",
             counted(trashed.len(), "recording"),
             grouped(costs.iter().map(|cost| cost.local + cost.archive_only).sum())
         ));

@@ -224,6 +224,7 @@ async fn stored_copies(store: &StoreClient, name: &str) -> Result<Vec<Manifest>>
     let manifests = sealed.filter_map(|row| Manifest::decode(&row.manifest).ok());
     Ok(manifests
         .filter(|manifest| manifest.labels.get(EMULATOR).is_some_and(|label| label == name))
+        .filter(|manifest| !manifest.labels.contains_key(heddle_proto::recovery::INCOMPLETE))
         .collect())
 }
 

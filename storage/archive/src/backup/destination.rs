@@ -53,7 +53,9 @@ pub async fn open(
 ) -> Result<Archive> {
     if let Some(archive) = catalog.settings().await?
         && (location::is_same(&archive.url, url)
-            || owner::newest(&bucket).await?.is_some_and(|newest| newest.owner == archive.owner))
+            || owner::newest(&bucket)
+                .await?
+                .is_some_and(|newest| newest.owner == archive.owner || newest.owner == archive.claimant()))
     {
         let message =
             format!("{url} is the cluster's archive, or a copy of it; a backup needs a location of its own");

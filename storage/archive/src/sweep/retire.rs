@@ -113,10 +113,9 @@ impl Sweep<'_> {
         log: &DeletionLog,
         swept: &mut SweepReport,
     ) -> Result<Entries> {
-        // In a backup, entries have no grace period. The entry of a deleted recording is removed at once, so
-        // that a restore does not bring the recording back.
+        // A backup logs a deletion however new the entry is, so that a restore does not bring the recording back.
         let is_eligible =
-            |entry: &&ListedObject| self.target == Target::Backup || entry.age >= self.options.grace_period;
+            |entry: &&ListedObject| self.target != Target::Archive || entry.age >= self.options.grace_period;
         let eligible: HashSet<&Name> = listed.iter().filter(is_eligible).map(|entry| &entry.name).collect();
         let mut recordings: BTreeMap<RecordingId, Vec<Stored>> = BTreeMap::new();
         entries::read(&self.archive.bucket, entries::names(listed), |name, entry| {
@@ -147,7 +146,7 @@ impl Sweep<'_> {
                 None => match self.evidence_of_deletion(&generations, log).await? {
                     Some(evidence) => {
                         entries.deleted.insert(newest.name.clone(), newest.archived_unix_ms());
-                        (generations.len(), evidence)
+                        (self.count_expired(&generations, evidence, log, swept), evidence)
                     }
                     None => {
                         let Summary { name, is_held, .. } = generations
@@ -165,6 +164,34 @@ impl Sweep<'_> {
         }
         entries.kept_objects = entries.kept.iter().flat_map(Stored::objects).collect();
         Ok(entries)
+    }
+
+    /// Returns how many of a deleted recording's oldest entries are removed now.
+    fn count_expired(
+        &self,
+        generations: &[Stored],
+        evidence: Evidence,
+        log: &DeletionLog,
+        swept: &mut SweepReport,
+    ) -> usize {
+        let (Target::Backup(keep), Some(Stored { name, summary: Ok(summary), .. })) =
+            (self.target, generations.last())
+        else {
+            return generations.len();
+        };
+        let id = name.recording;
+        let is_named = |text: &&String| {
+            **text == summary.name || text.starts_with(&id.short()) && id.to_string().starts_with(*text)
+        };
+        let erased: Vec<String> = keep.erased.iter().filter(is_named).cloned().collect();
+        let age = log.age_of(name, summary.archived_unix_ms).unwrap_or_default();
+        if !erased.is_empty() || evidence == Evidence::OperatorRequest || age >= keep.period {
+            swept.erased.extend(erased);
+            return generations.len();
+        }
+        swept.kept_deleted.push(id);
+        // A damaged entry would keep every sweep from deleting data.
+        generations.iter().rposition(|entry| entry.summary.is_err()).map_or(0, |index| index + 1)
     }
 
     /// Looks for evidence that a recording without a row was deleted. `generations` are its entries, oldest first.
@@ -236,7 +263,7 @@ impl Sweep<'_> {
         let is_current = |entry: &Stored| {
             let is_known = |archived: &v1::ArchivedRow| archived.generation == entry.name.generation;
             entry.name.owner == self.archive.settings.owner
-                && (self.target == Target::Backup || row.archived.as_ref().is_some_and(is_known))
+                && (self.target != Target::Archive || row.archived.as_ref().is_some_and(is_known))
         };
         let Some(index) = generations.iter().rposition(is_current) else { return Ok(0) };
         let Ok(current) = &generations[index].summary else { return Ok(0) };
