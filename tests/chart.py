@@ -187,6 +187,10 @@ class Chart(unittest.TestCase):
         self.assertEqual(endpoint["tlsConfig"], {"ca": authority, "serverName": "loom-heddle-coordinator"})
         self.assertIn("loom-heddle-coordinator", self.full["Certificate/tls"]["spec"]["dnsNames"])
 
+    def test_recovery_names_its_survivor(self):
+        objects = plain({"store": {"recover": {"survivor": 3, "name": "may"}}}, "--is-upgrade")
+        self.assertEqual(container(objects["StatefulSet/store"])["args"][-2:], ["--recover=may", "--survivor=3"])
+
     def test_replace_takes_effect_only_in_an_upgrade(self):
         self.assertNotIn("--replace", container(self.full["StatefulSet/store"])["args"])
         upgraded = plain({"store": {"replace": True}}, "--is-upgrade")

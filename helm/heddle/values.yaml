@@ -117,6 +117,9 @@ store:
   # Let a replica that lost its volume rejoin automatically. This takes effect with the first upgrade of a
   # running cluster, because the replicas of a new cluster would wait for each other.
   replace: false
+  # After most volumes are lost, recover the cluster from one replica as docs/runbook.md describes. The value
+  # {survivor: 3, name: may-outage} names the pod store-2. Each name recovers only once, so it can stay.
+  recover: {}
   storage:
     size: 100Gi             # docs/kubernetes.md shows how to grow existing volumes
     storageClassName: ""    # defaults to the cluster's default storage class

@@ -74,6 +74,10 @@ spec:
             {{- if and $replace (not (has "--replace" (.Values.store.extraArgs | default list))) }}
             - --replace
             {{- end }}
+            {{- with .Values.store.recover }}
+            - {{ required "store.recover needs a name" .name | printf "--recover=%s" | quote }}
+            - --survivor={{ required "store.recover needs the id of the survivor" .survivor }}
+            {{- end }}
             {{- range .Values.store.extraArgs }}
             - {{ quote . }}
             {{- end }}
