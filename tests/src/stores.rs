@@ -117,6 +117,12 @@ impl Stores {
         self.dir.path().join(format!("replica-{id}"))
     }
 
+    /// Returns the identity of the cluster that a replica's directory belongs to.
+    pub fn identity(&self, id: usize) -> Option<u64> {
+        let json = std::fs::read(self.dir(id).join("identity.json")).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&json).unwrap()["cluster_identity"].as_u64()
+    }
+
     /// Starts a replica with extra arguments.
     pub fn start(&mut self, id: usize, more: &[&str]) {
         self.start_with_program(&program(), id, more);

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "sim [--seeds N] [--from SEED] [--planted ack-before-fsync|vote-not-persisted|\
-commit-of-old-term|snapshot-over-newer-log|reference-dropped-early|damage-taken-for-tail] [--threads N]";
+commit-of-old-term|snapshot-over-newer-log|reference-dropped-early|damage-taken-for-tail|founded-by-majority] \
+[--threads N]";
 
 fn parse_fault(name: &str) -> Option<InjectedFault> {
     Some(match name {
@@ -19,6 +20,7 @@ fn parse_fault(name: &str) -> Option<InjectedFault> {
         "snapshot-over-newer-log" => InjectedFault::SnapshotOverNewerLog,
         "reference-dropped-early" => InjectedFault::ReferenceDroppedEarly,
         "damage-taken-for-tail" => InjectedFault::DamageTakenForTail,
+        "founded-by-majority" => InjectedFault::FoundedByMajority,
         _ => return None,
     })
 }

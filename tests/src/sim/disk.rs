@@ -30,6 +30,8 @@ struct State {
     files: BTreeMap<String, Arc<Mutex<File>>>,
     free_bytes: u64,
     fails: bool,
+    /// The number of writes and syncs after which the disk fails, if that is planned.
+    operations_left: Option<u32>,
     /// The number of power losses so far. A file handle that was opened before the latest power loss rejects
     /// writes and syncs.
     life: u64,
@@ -51,6 +53,7 @@ impl SimDisk {
         let mut state = self.0.lock();
         state.life += 1;
         state.fails = false;
+        state.operations_left = None;
         for file in state.files.values_mut() {
             let old = file.lock();
             let mut durable = old.durable.clone();
@@ -84,6 +87,11 @@ impl SimDisk {
     /// Makes all writes and syncs fail until the next power loss or call to `recover`.
     pub fn fail(&self) {
         self.0.lock().fails = true;
+    }
+
+    /// Like `fail`, but only after this number of writes and syncs.
+    pub fn fail_after(&self, operations: u32) {
+        self.0.lock().operations_left = Some(operations);
     }
 
     /// Returns whether writes currently fail.
@@ -196,7 +204,9 @@ struct SimFile {
 
 impl SimFile {
     fn check(&self) -> io::Result<()> {
-        let state = self.disk.0.lock();
+        let mut state = self.disk.0.lock();
+        state.fails |= state.operations_left == Some(0);
+        state.operations_left = state.operations_left.and_then(|left| left.checked_sub(1));
         if state.fails || state.life != self.life { Err(failed()) } else { Ok(()) }
     }
 }

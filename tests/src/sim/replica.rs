@@ -2,13 +2,13 @@
 
 use super::disk::SimDisk;
 use heddle_storage::error::Error;
-use heddle_storage::journal::{Frame, Journal, JournalConfig, Location};
+use heddle_storage::journal::JournalConfig;
 use heddle_storage::raft::recover;
 use heddle_storage::raft::writer::{Waiter, Writer};
 use heddle_storage::raft::{Core, CoreConfig, Input, Output};
 use heddle_storage::state::apply::InjectedFault;
 use heddle_storage::state::levels::LEVEL;
-use heddle_storage::state::maintenance::{self, Job, Sink};
+use heddle_storage::state::maintenance::{self, Job};
 use heddle_storage::state::rows::MemRows;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -49,15 +49,6 @@ pub struct SimReplica {
     /// The feature level that the replica supports.
     pub level: u32,
     voters: Vec<u64>,
-}
-
-/// A sink that appends directly to the journal, bypassing the writer's queue.
-pub(super) struct Direct<'a>(pub(super) &'a mut Journal);
-
-impl Sink for Direct<'_> {
-    fn write(&mut self, frames: Vec<Frame>) -> Result<Vec<Location>, Error> {
-        self.0.append(&frames)
-    }
 }
 
 impl SimReplica {
@@ -171,7 +162,7 @@ impl SimReplica {
         let Some(job) = running.jobs.front() else { return Ok(false) };
         let catalog = running.core.catalog().clone();
         let segments = running.writer.journal.segments();
-        match maintenance::run(job, &catalog, &segments, &mut Direct(&mut running.writer.journal)) {
+        match maintenance::run(job, &catalog, &segments, &mut running.writer.journal) {
             Ok(kept) => {
                 running.jobs.pop_front();
                 running.core.take(Input::MaintenanceDone(Box::new(kept)))?;

@@ -409,14 +409,19 @@ impl World {
             return;
         }
         let index = rng.gen_range(0..self.replicas.len());
-        match rng.gen_range(0..14) {
+        match rng.gen_range(0..15) {
             0..=2 => self.crash(index, rng),
             3 => {
                 for index in 0..self.replicas.len() {
                     self.crash(index, rng);
                 }
             }
-            4 | 5 => {
+            4 => {
+                self.count_event("links cut in one direction");
+                let other = (index + rng.gen_range(1..self.replicas.len())) % self.replicas.len();
+                self.partitions.push((index, other));
+            }
+            5 | 14 => {
                 self.count_event("partitions");
                 let n = self.replicas.len();
                 for other in (0..n).filter(|other| *other != index) {

@@ -8,3 +8,4 @@ mod maintenance;
 mod model;
 mod operations;
 mod policies;
+mod survivor;

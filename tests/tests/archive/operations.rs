@@ -1,6 +1,7 @@
 //! Tests the output of the operator's commands on archives and backups: moves, takeovers, restores and
 //! repairs. The `model` module tests that no sequence of these commands loses data.
 
+mod mistakes;
 mod recovery;
 mod site;
 

@@ -93,6 +93,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("policy resume shared", OPERATORS, 0),
     ("policy delete of-{user}", OPERATORS, 0),
     ("scrub --rate 0", OPERATORS, 0),
+    ("replica check-recovery", UNSCOPED, 4),
     ("replica undrain 1", "admin", 0),
 ];
 
@@ -180,6 +181,7 @@ async fn each_user_gets_the_documented_access() {
     scoped_user_queries_only_its_own_recordings(&users);
     replayer_cannot_set_reserved_labels(&users);
     every_command(&users);
+    scoped_wait_fails_although_the_recording_is_gone(&users);
     recorder_exposes_only_its_own_recordings(&users);
     scoped_user_gets_no_metrics_of_policies(&users).await;
     no_client_can_submit_maintenance(&users);
@@ -251,6 +253,16 @@ fn scoped_user_sees_only_its_own_results(users: &Users) {
         let visible = notes(users, "scoped", &prefix);
         assert_eq!((visible.contains(foreign), visible.contains("match")), (false, prefix == "judged/"));
     }
+}
+
+fn scoped_wait_fails_although_the_recording_is_gone(users: &Users) {
+    users.run("scoped", "record builtin --until round --name gone --label team=a").expect(0);
+    let passed = users.batch("scoped", "replay -l name=gone", 0);
+    let diverged = users.batch("scoped", "replay -l name=gone --against +flip:9000000:x10:3 --hunts 0", 3);
+    users.run("admin", "delete recording gone").expect(0);
+    users.run("scoped", &format!("wait {passed}")).expect(0);
+    users.run("scoped", &format!("wait {diverged} --junit gone.xml")).expect(3);
+    assert!(std::fs::read_to_string(users.dir.join("gone.xml")).unwrap().contains("1 unsuccessful job"));
 }
 
 fn scoped_user_queries_only_its_own_recordings(users: &Users) {

@@ -106,7 +106,11 @@ async fn upgrade_replicas(release: &Release) {
         );
     }
     stores.stop(3).await;
+    assert_eq!(stores.identity(1), None, "the cluster is named only after all replicas are upgraded");
     stores.start(3, &[]);
+    let identity = until("an identity", async || stores.identity(3)).await;
+    until("one identity", async || (1..=2).all(|id| stores.identity(id) == Some(identity)).then_some(()))
+        .await;
     until("the store to accept packs", async || accepts_packs(&client).await.then_some(())).await;
     all.push(store(&client, 9).await);
     check(&stores, &all).await;

@@ -33,7 +33,7 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
             &["delivery"],
             &["builtin", "qemu"],
             &["backend", "container"],
-            &["query"],
+            &["query", "completeness"],
             &["guest", "archive", "transfer", "recovery", "verify"],
             &["worker"],
         ],

@@ -62,6 +62,11 @@ fn no_seed_violates_an_invariant() {
         "repairs",
         "replicas replaced",
         "packs",
+        "links cut in one direction",
+        "wiped disks",
+        "foundings",
+        "recoveries",
+        "upgraded clusters",
     ] {
         assert!(seen.get(event).is_some_and(|n| *n > 0), "no {event}");
     }
@@ -87,6 +92,7 @@ fn every_injected_fault_is_found() {
         InjectedFault::SnapshotOverNewerLog,
         InjectedFault::ReferenceDroppedEarly,
         InjectedFault::DamageTakenForTail,
+        InjectedFault::FoundedByMajority,
     ] {
         let (found, _) = seeds(400, fault, true);
         let (seed, violation) = found.first_key_value().unwrap_or_else(|| panic!("{fault:?} was not found"));

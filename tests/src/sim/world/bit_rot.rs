@@ -7,7 +7,7 @@
 
 use super::World;
 use crate::sim::disk::SimDisk;
-use crate::sim::replica::{Direct, SimReplica};
+use crate::sim::replica::SimReplica;
 use bytes::Bytes;
 use heddle_storage::error::Error;
 use heddle_storage::journal::{FRAME_BYTES, FrameKind, Location};
@@ -151,7 +151,7 @@ impl World {
             return None;
         }
         let running = self.replicas[index].running.as_mut()?;
-        let sink = &mut Direct(&mut running.writer.journal);
+        let sink = &mut running.writer.journal;
         match reader::store(sink, key.to_vec(), at, bytes.clone()) {
             Ok(input) => self.input(index, input),
             Err(Error::Full { .. }) => return None,

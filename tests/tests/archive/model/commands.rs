@@ -152,6 +152,8 @@ impl Model {
 
     pub async fn backup(&mut self) {
         let mut arguments = vec!["backup", BACKUP_URL];
+        // Policies keep deleted recordings, so both kinds of sweep occur.
+        arguments.push("--grace=0s");
         arguments.extend(self.needs_backup_takeover.then_some("--take-over"));
         arguments.extend(self.random.gen_bool(0.3).then_some("--verify"));
         let Some(output) = self.world.heddle(&arguments).await else { return };

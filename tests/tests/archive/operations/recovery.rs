@@ -153,3 +153,22 @@ fn unknown_damaged_entry_is_treated_as_held() {
     let swept = site.heddle("archive sweep --older-than 0s -o json").expect(1).json();
     assert_eq!((swept["entries"].as_u64(), swept["objects"].as_u64()), (Some(0), Some(0)));
 }
+
+#[test]
+fn apply_checks_the_backups_and_that_the_archive_is_mounted() {
+    let site = Site::new(&["warp"]);
+    site.heddle("archive set file:DIR/archive").expect(0);
+    site.heddle("backup DIR/backup").expect(0);
+    site.copy_cluster();
+    site.heddle("label warp legal-hold=case-7").expect(0);
+    site.heddle("backup DIR/backup").expect(0);
+    site.roll_back();
+    let apply = "archive apply -l name --delete-after 0s --grace 0s";
+    fs::rename(site.path("archive"), site.path("unmounted")).unwrap();
+    fs::create_dir(site.path("archive")).unwrap();
+    assert_prints(site.heddle(apply), 1, "contains no archive");
+    fs::rename(site.path("unmounted"), site.path("archive")).unwrap();
+    assert_prints(site.heddle(&format!("{apply} --dry-run")), 0, "has a legal hold for it");
+    assert_prints(site.heddle(apply), 0, "which is now set in the cluster too");
+    assert_prints(site.heddle("get recordings -l legal-hold -o name"), 0, "warp");
+}
