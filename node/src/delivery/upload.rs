@@ -95,7 +95,8 @@ impl Uploader {
             tokio::time::timeout(REPLY_TIMEOUT, client.append(ReceiverStream::new(requests))).await;
         let response = response
             .map_err(|_| StreamError::Retry(Status::unavailable("timed out opening the append stream")))?;
-        let mut replies = response.map_err(StreamError::from_status)?.into_inner();
+        let to_error = |status| StreamError::from_status(status, self.committed.load(Ordering::Relaxed));
+        let mut replies = response.map_err(to_error)?.into_inner();
         // The number and size of the chunks that this stream has sent and the store has not yet acknowledged.
         let mut sent = 0usize;
         let mut sent_bytes = 0u64;
@@ -134,7 +135,7 @@ impl Uploader {
             }
             tokio::select! {
                 reply = replies.message() => {
-                    let reply = reply.map_err(StreamError::from_status)?;
+                    let reply = reply.map_err(to_error)?;
                     let reply = reply.ok_or_else(|| StreamError::Retry(Status::unavailable("the store closed the append stream")))?;
                     last_reply = tokio::time::Instant::now();
                     credit = reply.credit_bytes.max(1);
@@ -181,12 +182,30 @@ enum StreamError {
 }
 
 impl StreamError {
-    fn from_status(status: Status) -> StreamError {
+    fn from_status(status: Status, acknowledged: u64) -> StreamError {
         match StoreError::from(status.clone()) {
+            StoreError::Gap(stored) if stored < acknowledged => {
+                StreamError::Fatal(StoreError::Conflict(format!(
+                    "the store has only {stored} of the {acknowledged} events that it had acknowledged, because it was \
+                 recovered or restored; the recording cannot continue"
+                )))
+            }
             // If the store reports missing chunks, retrying fixes that, because a new stream restarts at the
             // oldest unacknowledged chunk.
             StoreError::Unavailable(_) | StoreError::Gap(_) => StreamError::Retry(status),
             error => StreamError::Fatal(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_is_final_only_if_acknowledged_events_are_missing() {
+        let error = |acknowledged| StreamError::from_status(Status::out_of_range("22"), acknowledged);
+        assert!(matches!(error(22), StreamError::Retry(_)));
+        assert!(matches!(error(23), StreamError::Fatal(StoreError::Conflict(_))));
     }
 }
