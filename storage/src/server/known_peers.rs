@@ -8,6 +8,7 @@ use crate::error::{Error, IoContext};
 use crate::raft::admission::{Admission, Introduction, Relation, Standing};
 use crate::server::atomic_file::write_synced;
 use crate::server::identity::update_identity;
+use crate::server::layout::{INCARNATIONS, RUNS};
 use crate::state::apply::InjectedFault;
 use heddle_proto::v1;
 use heddle_store::replica_id::number;
@@ -19,8 +20,6 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 use tonic::Status;
 
-pub(crate) const INCARNATIONS: &str = "peers.json";
-pub(crate) const RUNS: &str = "lives.json";
 pub(crate) const SUPERSEDED: &str = "another replica has recovered the cluster without this one. Keep this directory, \
     because it may hold writes that the recovered cluster lacks. To rejoin, start with an empty directory and --replace";
 const RECOVERY_ADVICE: &str =

@@ -3,8 +3,6 @@
 use crate::error::{Error, IoContext};
 use crate::journal::{is_partial_segment, parse_segment_name};
 use crate::server::atomic_file::write_synced;
-use crate::server::known_peers::{INCARNATIONS, RUNS};
-use crate::server::run_history;
 use heddle_link::private::private_dir;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -18,8 +16,14 @@ pub(crate) const CATALOG: &str = "catalog";
 pub(crate) const JOURNAL: &str = "journal";
 /// An empty marker file which records that the catalog ran out of disk space.
 pub(crate) const NO_SPACE: &str = "no-room";
+/// The file that describes the replica's current run.
+pub(crate) const OWN_RUN: &str = "life.json";
+/// The file with the incarnation of each peer's directory.
+pub(crate) const INCARNATIONS: &str = "peers.json";
+/// The file with the most recent run of each peer.
+pub(crate) const RUNS: &str = "lives.json";
 /// The other files that a replica overwrites or removes.
-const FILES: [&str; 4] = [run_history::FILE, INCARNATIONS, RUNS, NO_SPACE];
+const FILES: [&str; 4] = [OWN_RUN, INCARNATIONS, RUNS, NO_SPACE];
 
 /// Fails if a new replica in `dir` would overwrite or delete existing files. Always succeeds if `dir` already
 /// belongs to a replica.

@@ -267,7 +267,11 @@ impl Replica {
     pub fn discard_if_empty(mut self) -> Result<(), Error> {
         self.join();
         match *self.stopped.borrow() {
-            Some(StopReason::RefusedEmpty { .. }) => layout::remove_replica(&self.dir),
+            Some(StopReason::RefusedEmpty { .. }) => {
+                // After a crash in between, a directory with an identity but no journal would not start.
+                update_identity(&self.dir, |identity| identity.cluster_identity = None)?;
+                layout::remove_replica(&self.dir)
+            }
             _ => Ok(()),
         }
     }

@@ -19,6 +19,7 @@
 use crate::error::{Error, IoContext};
 use crate::server::atomic_file::write_synced_with;
 use crate::server::known_peers;
+use crate::server::layout::OWN_RUN;
 use heddle_proto::v1;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,6 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-pub(crate) const FILE: &str = "life.json";
 /// The maximum number of earlier run ids that `life.json` lists.
 const HISTORY_MAX: usize = 256;
 /// If a peer reports a wrong cluster or replica id within this time of a replica's first start, the replica
@@ -126,7 +126,7 @@ impl ReplicaRun {
     /// replicas. `trusted` means that the operator guarantees that nothing was written since the directory
     /// was copied.
     pub(crate) fn start(dir: &Path, others: BTreeSet<u64>, trusted: bool) -> Result<ReplicaRun, Error> {
-        let path = dir.join(FILE);
+        let path = dir.join(OWN_RUN);
         let journal = dir.join("journal");
         if others.is_empty() && !path.exists() {
             // A replica without peers needs no run history, because no other replica relies on its votes or
@@ -280,7 +280,7 @@ fn inode_fingerprint(path: &Path) -> Result<u64, Error> {
 }
 
 fn store(dir: &Path, stored: &RunRecord) -> Result<(), Error> {
-    write_synced_with(dir, &dir.join(FILE), |new| {
+    write_synced_with(dir, &dir.join(OWN_RUN), |new| {
         Ok(serde_json::to_vec(&RunRecord { file: Some(inode_fingerprint(new)?), ..stored.clone() })
             .unwrap_or_default())
     })
