@@ -496,7 +496,8 @@ impl Core {
             journal_bytes: self.segments.total_bytes(),
             live_bytes: self.catalog.live().values().sum(),
             is_full: self.space.is_full(),
-            expects_level: self.upgrade.expects_level(self.now),
+            // A founder may wait for the others for any length of time.
+            expects_level: self.is_empty() || self.upgrade.expects_level(self.now),
             stamp: self.attempts.stamp(self.terms()),
         }
     }

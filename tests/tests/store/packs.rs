@@ -159,34 +159,18 @@ async fn rejects_invalid_packs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_cluster_waits_only_briefly_for_its_last_replica() {
-    for is_in_time in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let ports = [free_port(), free_port(), free_port()];
-        let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);
-        let _majority = [start(1), start(2)];
-        let store = StoreClient::new(ports.map(|port| format!("http://127.0.0.1:{port}")).to_vec());
-        store.shards().await.unwrap();
-        let id = new_id();
-        let all = pages(1, 100);
-        let put = tokio::spawn({
-            let store = store.clone();
-            let all = all.clone();
-            async move { store.put_blocks(id, all).await.unwrap().0 }
-        });
-        if is_in_time {
-            tokio::time::sleep(Duration::from_millis(300)).await;
-        } else {
-            until("the blocks to be stored", async || put.is_finished().then_some(())).await;
-            let refused = store.packs(id).await.unwrap_err().to_string();
-            assert!(refused.contains("has not been reached yet"), "{refused}");
-        }
-        let _last = start(3);
-        assert_eq!(put.await.unwrap(), 100);
-        let (packs, has_blocks) = until("the level to rise", async || store.packs(id).await.ok()).await;
-        assert_eq!((!packs.is_empty(), has_blocks), (is_in_time, !is_in_time));
-        let hashes: Vec<Hash> = all.iter().map(|(hash, _)| *hash).collect();
-        let found = store.reading(id).get_blocks(&hashes).await.unwrap();
-        assert!(found.iter().eq(all.iter().map(|(_, page)| page)));
-    }
+async fn new_cluster_waits_for_its_last_founder_and_then_stores_packs() {
+    let dir = tempfile::tempdir().unwrap();
+    let ports = [free_port(), free_port(), free_port()];
+    let start = |id: usize| Store::start(&dir.path().join(id.to_string()), id, &ports, &[], &[]);
+    let _majority = [start(1), start(2)];
+    let store = StoreClient::new(ports.map(|port| format!("http://127.0.0.1:{port}")).to_vec());
+    store.shards().await.unwrap();
+    let early = store.with_retry_timeout(Duration::from_secs(3)).meta_acquire("coordinator").await;
+    assert!(matches!(early, Err(StoreError::Unavailable(_))), "{early:?}");
+    let _last = start(3);
+    let id = new_id();
+    assert_eq!(store.put_blocks(id, pages(1, 100)).await.unwrap().0, 100);
+    let (packs, has_blocks) = store.packs(id).await.unwrap();
+    assert!(!packs.is_empty() && !has_blocks);
 }
