@@ -134,7 +134,12 @@ pub async fn import(
                 && row.state == RecordingState::Cut
                 && !is_relabelled(&row.manifest, &container.manifest)
                 && is_partial_import(&row, &container)?;
-            ensure!(is_partial, "the store already has a different recording with id {}", id.short());
+            let advice = if is_same && row.state == RecordingState::Cut {
+                "; it is truncated, so delete it to import this one"
+            } else {
+                ""
+            };
+            ensure!(is_partial, "the store already has a different recording with id {}{advice}", id.short());
             store.delete_as(id, &token).await?;
         }
         Ok(_) | Err(StoreError::NotFound(_)) => {}

@@ -334,8 +334,8 @@ pub enum ReplicaCommand {
     },
     /// Check the store after `heddle serve storage --recover`.
     ///
-    /// Takes the archive over, checks that each recording has all its blocks, and gets lost labels and legal holds
-    /// back from the archive and the backups. Exits with 5 if a recording is incomplete, and with 1 if a check failed.
+    /// Takes the archive and the backups over, gets lost labels and legal holds back from them, and checks that each
+    /// recording has all its blocks. Exits with 5 if a recording is incomplete, and with 1 if a check failed.
     CheckRecovery,
     /// Allow deletions again after a recovery has been checked.
     ResumeDeletions {

@@ -150,7 +150,8 @@ impl<'a> Backup<'a> {
         if let Some(RecordingCopy { entry, is_ours, .. }) = self.copies.get(&id) {
             ensure!(
                 !entry.exceeds(row),
-                "the cluster has only part of it, but the backup has the complete recording; run `heddle restore {}`",
+                "the cluster has only part of it, but the backup has the complete recording; run `heddle restore {} \
+                 -l id={id} --include-deleted`",
                 self.archive.settings.url
             );
             // If another cluster wrote the entry before this cluster took over the backup, write the entry

@@ -11,7 +11,7 @@ use crate::bucket::Bucket;
 use crate::catalog::Catalog;
 use crate::fence::{claim, highest};
 use crate::names::{EntryName, Name, OWNERS};
-use crate::settings::{Archive, NOTE, Settings};
+use crate::settings::{Archive, BACKUP_NOTES, NOTE, Settings};
 use crate::{entries, notes};
 use anyhow::{Result, bail};
 use bytes::Bytes;
@@ -67,16 +67,30 @@ impl Archive {
         Ok(Archive { settings: Settings { epoch, ..self.settings }, ..self })
     }
 
-    /// Claims the cluster's archive under its new `identity`, which locks out the members from before the recovery. Fails
-    /// if another cluster owns the archive.
+    /// Claims the cluster's archive or backup under its new `identity`, which locks out the members from before the recovery. Fails
+    /// if another cluster is the owner.
     pub async fn claim_after_recovery(self, catalog: &Catalog, identity: &str) -> Result<Archive> {
         let mut recovered = self.clone();
-        recovered.settings.recovered_as = Some(identity.into());
+        // The name includes the owner's, because that tells the archive from the backups.
+        let recovered_as = Some(format!("{}-{identity}", self.settings.owner));
+        recovered.settings.recovered_as = recovered_as.clone();
         if recovered.ownership().await? != Ownership::Ours {
             self.check_ours().await?;
             recovered = recovered.claim().await?;
         }
-        catalog.set_note(NOTE, &recovered.settings).await.map(|()| recovered)
+        if !self.settings.is_backup {
+            return catalog.set_note(NOTE, &recovered.settings).await.map(|()| recovered);
+        }
+        for note in catalog.notes(BACKUP_NOTES).await? {
+            let stored: Settings = serde_json::from_slice(&note.value)?;
+            if stored.url == self.settings.url && stored.owner == self.settings.owner {
+                // The epoch stays, because backups at new locations start from these settings.
+                catalog
+                    .set_note(&note.key, &Settings { recovered_as: recovered_as.clone(), ..stored })
+                    .await?;
+            }
+        }
+        Ok(recovered)
     }
 
     /// Determines whether this cluster is the owner. Writes nothing.

@@ -53,7 +53,11 @@ pub(crate) async fn write(
     let row = store.get(id).await?;
     ensure!(row.state != RecordingState::Recording, "the recording is still in progress; end it first");
     ensure!(
-        !history.intact().any(|(_, entry)| (row.archived.is_none() || is_incomplete(&row.manifest)) && entry.exceeds(&row)),
+        !is_incomplete(&row.manifest),
+        "it lost blocks when the store was recovered; restore, import or delete it"
+    );
+    ensure!(
+        !history.intact().any(|(_, entry)| row.archived.is_none() && entry.exceeds(&row)),
         "the cluster has only part of it, but the archive has the complete recording; run `heddle archive take-over {}`",
         archive.settings.url
     );

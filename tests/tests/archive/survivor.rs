@@ -162,10 +162,11 @@ async fn cluster_is_recovered_from_a_lagging_survivor() {
     site.stores.kill(3);
     site.stores.start(1, &[]);
     site.assert_stops(1, "Keep this directory").await;
-    // Even if the operator starts the old cluster again, it cannot change the archive.
+    // Even if the operator starts the old cluster again, it cannot change the archive or the backup.
     [1, 2].into_iter().for_each(|replica| site.stores.start(replica, &["--trust-copy"]));
     site.start_others().await;
     site.assert_prints("archive sweep", 1, "another cluster has taken the archive");
+    site.assert_prints("backup DIR/backup", 1, "holds the backup of another cluster");
 }
 
 fn finish_recovery(site: &Site) {
@@ -189,6 +190,7 @@ fn finish_recovery(site: &Site) {
     assert_eq!(site.names("heddle.incomplete"), ["backed-up", "exported"]);
     assert_eq!(site.names("legal-hold"), ["held"]);
     site.assert_prints("backup DIR/backup", 1, "the backup has the complete recording");
+    site.assert_prints("archive push exported", 1, "it lost blocks");
     site.heddle("label backed-up keep=yes").expect(0);
     site.heddle("restore DIR/backup").expect(0);
     assert_eq!(site.names("keep"), ["backed-up"]);

@@ -87,7 +87,7 @@ async fn check_foreign_archive(catalog: &Catalog, archive: &Archive, force: bool
     let url = &archive.settings.url;
     let names = entries::all(&archive.bucket).await?;
     let owner = owner::newest(&archive.bucket).await?.unwrap_or_default().owner;
-    if catalog.backups().await?.iter().any(|backup| backup.owner == owner) {
+    if catalog.backups().await?.iter().any(|backup| backup.owner == owner || backup.claimant() == owner) {
         return Err(coded(
             USAGE,
             format!("{url} is a backup of this cluster; the archive needs a location of its own"),

@@ -8,6 +8,7 @@ use crate::output::progress::Progress;
 use crate::output::recovery::possible_losses;
 use crate::output::{counted, plain};
 use anyhow::{Context, Result, ensure};
+use heddle_archive::deletion_log::DeletionLog;
 use heddle_archive::format::{ManifestSummary, is_incomplete};
 use heddle_archive::history::History;
 use heddle_archive::names::Name;
@@ -58,6 +59,9 @@ pub(super) async fn resume_deletions(cluster: &Cluster, is_forced: bool) -> Resu
     }
     catalog.delete_note(RECOVERY_NOTE).await?;
     eprintln!("deletions are no longer paused");
+    if let count @ ..3 = cluster.store.replicas().await.len() {
+        warn(&format!("the store has only {}; start the others with --replace", counted(count, "replica")));
+    }
     Ok(OK)
 }
 
@@ -86,7 +90,7 @@ async fn run_checks(cluster: &Cluster) -> Result<Failures> {
     }
     for backup in catalog.backups().await? {
         let context = format!("cannot check the backup at {}", backup.url);
-        let checked = check_backup(catalog, backup, &mut failures).await;
+        let checked = check_backup(catalog, backup, &recovery, &mut failures).await;
         failures.note(checked.context(context));
     }
     if failures.count == 0 {
@@ -160,10 +164,25 @@ async fn check_recordings(
     Ok(is_done)
 }
 
-/// Gets a backup's legal holds back, and reports its other labels and the recordings that the cluster lacks.
-async fn check_backup(catalog: &Catalog, settings: Settings, failures: &mut Failures) -> Result<()> {
+/// Takes a backup over, gets its legal holds back, and reports its other labels and the recordings that the cluster lacks.
+async fn check_backup(
+    catalog: &Catalog,
+    settings: Settings,
+    recovery: &Recovery,
+    failures: &mut Failures,
+) -> Result<()> {
     let backup = Archive { bucket: Bucket::open(&settings.url)?, settings };
     ensure!(backup.ownership().await? != Ownership::Empty, "it is empty; is its disk mounted?");
+    if let Err(error) = backup.clone().claim_after_recovery(catalog, &recovery.identity).await {
+        if backup.ownership().await? != Ownership::Fenced {
+            return Err(error);
+        }
+        let url = &backup.settings.url;
+        warn(&format!(
+            "this cluster does not own the backup at {url}; to continue it, run `heddle backup {url} --take-over`"
+        ));
+    }
+    let log = DeletionLog::read(&backup.bucket).await?;
     let rows = catalog.store.list_with_trash().await?;
     let rows: HashMap<&[u8], &v1::RecordingRow> = rows.iter().map(|row| (&row.recording[..], row)).collect();
     let mut lacking: usize = 0;
@@ -174,6 +193,18 @@ async fn check_backup(catalog: &Catalog, settings: Settings, failures: &mut Fail
             continue;
         };
         let history = History::read(&backup.bucket, id).await?;
+        if let Some((name, entry)) = history.current() {
+            if log.has_entry(name, entry.archived_unix_ms) {
+                warn(&format!("{} is in the cluster, but the backup lists it as deleted", describe(row)));
+            } else if entry.exceeds(row) {
+                lacking += 1;
+                // A truncated recording gets the backup's labels when it is restored.
+                if row.state != entry.state {
+                    holds::reinstate(catalog, row, entry).await?;
+                    continue;
+                }
+            }
+        }
         let mut row = (*row).clone();
         // Each round restores one thing, until nothing is lost or only the operator can decide.
         while let Some(loss) = holds::check_backup(catalog, &backup, &history, &row, false).await? {
@@ -188,7 +219,7 @@ async fn check_backup(catalog: &Catalog, settings: Settings, failures: &mut Fail
     if lacking > 0 {
         let url = &backup.settings.url;
         warn(&format!(
-            "the backup has {} that the cluster lacks; run `heddle restore {url}`",
+            "the backup has {} that the cluster lacks in whole or in part; run `heddle restore {url}`",
             counted(lacking, "recording")
         ));
     }

@@ -77,7 +77,7 @@ async fn trash_keeps_every_copy_until_it_is_purged() {
     site.each(&[
         "delete recordings --deleted -l deleted_by=old",
         "archive sweep --older-than 0s",
-        "backup backup",
+        "backup backup --grace 0s",
     ]);
     assert_eq!((site.names(TRASH), site.entries("archive"), site.entries("backup")), (String::new(), 2, 2));
 }
