@@ -241,10 +241,10 @@ impl Site {
             let ids: BTreeSet<u64> = site.hosts.iter().map(|host| host.replica.id).collect();
             site.hosts.iter().all(|host| {
                 let core = host.core().expect("a member has stopped");
-                let votes = core
-                    .groups()
-                    .iter()
-                    .all(|group| group.node.store().conf_state().voters.len() == ids.len());
+                // Until a joint change has ended, the cluster also needs a majority of its old voters.
+                let mut confs = core.groups().iter().map(|group| group.node.store().conf_state());
+                let votes =
+                    confs.all(|conf| conf.voters.len() == ids.len() && conf.voters_outgoing.is_empty());
                 let is_named = host.identity().is_some() && host.identity() == site.hosts[0].identity();
                 is_named && votes && host.has_data && core.active_members().as_ref() == Some(&ids)
             })
