@@ -1,12 +1,17 @@
 //! Client connections to any component, over TCP or a Unix socket.
 
 pub use crate::error::chain;
+pub use crate::traffic::Traffic;
 
 use crate::io::Io;
 use crate::tls::{CertificateRejected, Credentials};
+use crate::traffic::Metered;
 use crate::{LinkError, handshake, telemetry};
 use heddle_proto::v1::coordinator_server;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustix::net::sockopt::set_tcp_user_timeout;
+use std::error::Error as _;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,13 +37,42 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for a coordinator to report whether it is the leader. All coordinators are queried
 /// concurrently.
-const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(900);
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a standby is asked again, while another coordinator has not answered yet.
+const LEADER_RECHECK_DELAY: Duration = Duration::from_millis(300);
+
+/// The time after which the kernel closes a connection whose data is not acknowledged, in milliseconds.
+const UNACKNOWLEDGED_MS: u32 = 8000;
+
+/// The amount of data that a channel carries. It decides how long a keep-alive ping may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    /// The messages are small, so a frozen server is noticed within seconds.
+    Light,
+    /// A ping may queue behind megabytes on a slow link. A broken link is still noticed within seconds, but the caller
+    /// must check for a frozen server itself.
+    Heavy,
+}
+
+impl Load {
+    pub(crate) fn ping_timeout(self) -> Duration {
+        Duration::from_secs(if self == Load::Light { 4 } else { 120 })
+    }
+}
 
 /// A connection to a component, which reconnects automatically after a failure. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel {
     channel: tonic::transport::Channel,
     is_secure: bool,
+    traffic: Arc<Mutex<Traffic>>,
+}
+
+impl Channel {
+    /// Returns the traffic of this channel and its clones so far.
+    pub fn traffic(&self) -> Traffic {
+        *self.traffic.lock()
+    }
 }
 
 impl Service<Request<Body>> for Channel {
@@ -81,6 +115,11 @@ struct Server {
 /// The channel sends keep-alive pings, because a request deadline alone does not detect a peer that vanished
 /// without closing the connection.
 pub fn connect(address: &str) -> Result<Channel, LinkError> {
+    connect_for(address, Load::Light)
+}
+
+/// Like [`connect`], for the given amount of data.
+pub fn connect_for(address: &str, load: Load) -> Result<Channel, LinkError> {
     let mut servers = vec![];
     let mut first = None;
     for one in each(address) {
@@ -91,7 +130,8 @@ pub fn connect(address: &str) -> Result<Channel, LinkError> {
     let is_secure = servers.iter().all(|server| matches!(server.target, Target::Tcp { is_secure: true, .. }));
     let endpoint = first.unwrap_or_else(|| Endpoint::from_static("http://unix.socket"));
     let servers = Arc::new(servers);
-    Ok(lazy_channel(endpoint, is_secure, CONNECT_TIMEOUT, move || {
+    let timeout = CONNECT_TIMEOUT + if servers.len() > 1 { LEADER_CHECK_TIMEOUT } else { Duration::ZERO };
+    Ok(lazy_channel(endpoint, is_secure, timeout, load, move || {
         let servers = servers.clone();
         Box::pin(async move {
             match &servers[..] {
@@ -107,6 +147,7 @@ pub(crate) fn lazy_channel(
     endpoint: Endpoint,
     is_secure: bool,
     connect_timeout: Duration,
+    load: Load,
     open: impl Fn() -> Pin<Box<dyn Future<Output = io::Result<Io>> + Send>> + Send + 'static,
 ) -> Channel {
     let endpoint = endpoint
@@ -114,13 +155,16 @@ pub(crate) fn lazy_channel(
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20)
         .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(4))
+        .keep_alive_timeout(load.ping_timeout())
         .keep_alive_while_idle(true);
+    let traffic: Arc<Mutex<Traffic>> = Arc::default();
+    let shared = traffic.clone();
     let channel = endpoint.connect_with_connector_lazy(service_fn(move |_: Uri| {
         let opening = open();
-        async move { opening.await.map(TokioIo::new) }
+        let traffic = shared.clone();
+        async move { opening.await.map(|io| TokioIo::new(Metered::new(io, traffic))) }
     }));
-    Channel { channel, is_secure }
+    Channel { channel, is_secure, traffic }
 }
 
 /// Like [`connect`], but if `tls_name` is given, the server's certificate must be valid for that name instead
@@ -132,7 +176,7 @@ pub fn connect_as(address: &str, tls_name: Option<&str>) -> Result<Channel, Link
     };
     let target = Target::Tcp { host: name.into(), port, is_secure: true };
     let server = Arc::new(Server { address: address.to_string(), target });
-    Ok(lazy_channel(endpoint, true, CONNECT_TIMEOUT, move || {
+    Ok(lazy_channel(endpoint, true, CONNECT_TIMEOUT, Load::Light, move || {
         let server = server.clone();
         Box::pin(async move { secure(Io::tcp(dial_url(&server.address).await?), &server.target).await })
     }))
@@ -169,12 +213,22 @@ async fn find_leader(servers: &[Server]) -> io::Result<&Target> {
         checks.spawn(async move { (index, check.await) });
     }
     let mut refusal = None;
+    let mut has_answered = vec![false; servers.len()];
     // Take the answers as they arrive, so that a lost coordinator does not delay every new connection.
-    while let Some(answer) = checks.join_next().await {
+    while has_answered.contains(&false)
+        && let Some(Ok((index, answer))) = checks.join_next().await
+    {
+        has_answered[index] = true;
         match answer {
-            Ok((index, Leadership::Yes)) => return Ok(&servers[index].target),
-            Ok((index, Leadership::Refused)) => refusal = refusal.or(Some(&servers[index].target)),
-            _ => {}
+            Leadership::Yes => return Ok(&servers[index].target),
+            Leadership::Refused => refusal = refusal.or(Some(&servers[index].target)),
+            Leadership::No => {
+                let check = check_leadership(servers[index].address.clone());
+                checks.spawn(async move {
+                    tokio::time::sleep(LEADER_RECHECK_DELAY).await;
+                    (index, check.await)
+                });
+            }
         }
     }
     // No leader was found. If a coordinator refused this client, connect to that one, so that the caller's
@@ -263,7 +317,11 @@ async fn dial(host: &str, port: u16) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address"));
     for address in addresses {
         match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Ok(stream)) => {
+                // Some sandboxes lack this option. The pings then find a broken link, only later.
+                let _ = set_tcp_user_timeout(&stream, UNACKNOWLEDGED_MS);
+                return Ok(stream);
+            }
             Ok(Err(error)) => last = error,
             Err(_) => last = io::ErrorKind::TimedOut.into(),
         }
@@ -284,7 +342,10 @@ pub async fn answers(channel: Channel, within: Duration) -> bool {
 /// Returns whether a failed call may be retried, because the connection broke or the server became
 /// unavailable.
 pub fn is_transient(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
+    // tonic reports an HTTP/2 connection that was closed for overload in this way. A server's own answer has no source.
+    let is_overload = status.code() == Code::ResourceExhausted && status.source().is_some();
+    is_overload
+        || matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal)
 }
 
 /// Returns whether a call failed because either side rejected the other's certificate. The status message

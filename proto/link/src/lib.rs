@@ -27,6 +27,7 @@ pub mod telemetry;
 pub mod temporary;
 pub mod tls;
 pub mod tokens;
+mod traffic;
 pub mod tunnel;
 pub mod web;
 

@@ -54,8 +54,11 @@ enum ServerKind {
 }
 
 /// The maximum size of an HTTP/2 frame. Each frame costs a system call, so with the default of 16 KiB the
-/// throughput is up to 10% lower.
-const FRAME_BYTES: u32 = 1 << 20;
+/// throughput is up to 10% lower. On a slow link, a large frame delays the other requests and the pings.
+const FRAME_BYTES: u32 = 256 << 10;
+/// The number of requests that a client may abandon before the server has read them. HTTP/2 then closes the connection.
+/// The default of 20 is reached whenever a busy server pauses.
+const ABANDONED_MAX: usize = 4096;
 /// The maximum number of accepted connections that wait to be served.
 const BACKLOG_MAX: usize = 64;
 /// The delay before retrying a failed `accept`, for example after running out of file descriptors.
@@ -173,6 +176,8 @@ async fn serve_as(
         .initial_stream_window_size(8 << 20)
         .max_frame_size(Some(FRAME_BYTES))
         .initial_connection_window_size(16 << 20)
+        .http2_max_pending_accept_reset_streams(Some(ABANDONED_MAX))
+        .http2_keepalive_timeout(Some(crate::channel::Load::Heavy.ping_timeout()))
         .http2_keepalive_interval(Some(Duration::from_secs(5)));
     let mut activation = ready.clone();
     let serving = async move {

@@ -11,7 +11,7 @@
 mod stream;
 
 use crate::LinkError;
-use crate::channel::{self, CONNECT_TIMEOUT, Channel, Target};
+use crate::channel::{self, CONNECT_TIMEOUT, Channel, Load, Target};
 use crate::instance::INSTANCE_KEY;
 use crate::io::Io;
 use crate::tls::CertificateRejected;
@@ -89,6 +89,8 @@ pub struct Unsupported(String);
 pub struct Tunnel {
     coordinator: Arc<str>,
     mode: Mode,
+    /// The load of the channel that this clone serves.
+    load: Load,
     known: Arc<Mutex<Known>>,
 }
 
@@ -141,19 +143,24 @@ impl Tunnel {
     /// Prepares to connect through `coordinator`, which is an address or a list as for [`channel::connect`].
     pub fn new(coordinator: &str, mode: Mode) -> Result<Tunnel, LinkError> {
         channel::each(coordinator).try_for_each(|address| channel::parse(address).map(drop))?;
-        Ok(Tunnel { coordinator: coordinator.into(), mode, known: Arc::default() })
+        Ok(Tunnel { coordinator: coordinator.into(), mode, load: Load::Light, known: Arc::default() })
     }
 
     /// Returns a lazily connected channel to the replica at `address`. Each reconnection finds the leading
     /// coordinator again.
     pub fn connect(&self, address: &str) -> Result<Channel, LinkError> {
+        self.connect_for(address, Load::Light)
+    }
+
+    /// Like [`Tunnel::connect`], for the given amount of data.
+    pub fn connect_for(&self, address: &str, load: Load) -> Result<Channel, LinkError> {
         let (endpoint, target) = channel::parse(address)?;
         let is_secure = match target {
             Target::Tcp { is_secure, .. } if self.mode != Mode::Never => is_secure,
-            _ => return channel::connect(address),
+            _ => return channel::connect_for(address, load),
         };
-        let shared = Arc::new((self.clone(), address.to_string(), target));
-        Ok(channel::lazy_channel(endpoint, is_secure, OPEN_TIMEOUT, move || {
+        let shared = Arc::new((Tunnel { load, ..self.clone() }, address.to_string(), target));
+        Ok(channel::lazy_channel(endpoint, is_secure, OPEN_TIMEOUT, load, move || {
             let shared = shared.clone();
             Box::pin(async move {
                 let (tunnel, address, target) = &*shared;
@@ -277,7 +284,7 @@ impl Tunnel {
         let key = address.to_string();
         let on_answer = move || known.lock().remember(&key, Path::Tunneled);
         let started = Instant::now();
-        let io = stream::open(&self.coordinator, address, on_answer).await?;
+        let io = stream::open(&self.coordinator, address, self.load, on_answer).await?;
         self.known.lock().setup_time = started.elapsed();
         tracing::debug!(address, "opened a tunnel through the coordinator");
         channel::secure(io, target).await

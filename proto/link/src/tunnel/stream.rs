@@ -1,7 +1,7 @@
 //! Turns a call of `OpenTunnel` into a byte stream.
 
 use super::{DATA_BYTES_MAX, Unsupported, to_io_error};
-use crate::channel::{connect, is_certificate_error};
+use crate::channel::{Load, connect_for, is_certificate_error};
 use crate::io::Io;
 use heddle_proto::v1;
 use heddle_proto::v1::tunnel_client::TunnelClient;
@@ -18,9 +18,10 @@ use tonic::{Code, Status, Streaming};
 pub(super) async fn open(
     coordinator: &str,
     address: &str,
+    load: Load,
     on_answer: impl FnOnce() + Send + 'static,
 ) -> io::Result<Io> {
-    let mut client = TunnelClient::new(connect(coordinator).map_err(io::Error::other)?);
+    let mut client = TunnelClient::new(connect_for(coordinator, load).map_err(io::Error::other)?);
     let (requests, queued) = mpsc::channel(2);
     let first = v1::TunnelRequest { address: address.into(), ..Default::default() };
     let opened = client.open_tunnel(tokio_stream::once(first).chain(ReceiverStream::new(queued))).await;
