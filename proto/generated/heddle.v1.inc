@@ -728,6 +728,7 @@ pub mod log_store_client {
             self
         }
         /// Opens a recording for writing. Repeating the call with the same id and token returns the same epoch.
+        /// With `fence` and the metadata key `heddle-resume`, reopens a truncated recording for the writer with that token.
         pub async fn open(
             &mut self,
             request: impl tonic::IntoRequest<super::OpenRequest>,
@@ -1407,6 +1408,7 @@ pub mod log_store_server {
     #[async_trait]
     pub trait LogStore: std::marker::Send + std::marker::Sync + 'static {
         /// Opens a recording for writing. Repeating the call with the same id and token returns the same epoch.
+        /// With `fence` and the metadata key `heddle-resume`, reopens a truncated recording for the writer with that token.
         async fn open(
             &self,
             request: tonic::Request<super::OpenRequest>,
@@ -4151,7 +4153,7 @@ pub struct RecordingRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordingReply {
-    /// The coordinator has already truncated the recording, so the recorder must stop.
+    /// A coordinator before release 0.8.0 has taken the recording from its recorder.
     #[prost(bool, tag = "1")]
     pub fenced: bool,
     /// A recorder that sends no heartbeat for this long is considered dead.

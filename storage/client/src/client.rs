@@ -1,22 +1,26 @@
 //! The client of the log store. It finds leaders, retries requests when that is safe, and verifies the data
 //! that it reads.
 
+pub(crate) mod appends;
 mod archive;
 mod blocks;
 mod chunks;
 pub mod claim;
 pub mod cluster;
 mod leaders;
+mod liveness;
 mod packs;
+mod retries;
 mod trash;
 mod writes;
 
-use crate::wire::{ARCHIVE_PREFIX, CLOCK_KEY, TrashScope, clock_of};
+use crate::wire::{ARCHIVE_PREFIX, CLOCK_KEY, RESUME_KEY, TrashScope, clock_of};
 use bytes::Bytes;
-use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, connect, is_transient};
+use heddle_link::boxed;
+use heddle_link::channel::{Channel, MESSAGE_BYTES_MAX, is_transient};
 use heddle_link::tunnel::Tunnel;
-use heddle_link::{LinkError, boxed};
 use heddle_proto::v1::log_store_client::LogStoreClient;
+use heddle_proto::wire::RecordingState;
 use heddle_proto::{Hash, RecordingId, v1};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
@@ -24,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 /// The raw gRPC client for one storage replica.
@@ -31,8 +36,6 @@ pub type Client = LogStoreClient<Channel>;
 
 /// The default time for which a request is retried while there is no leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay between two attempts of a request.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a request is retried after it fails for lack of disk space. A retry can succeed, because a leader
 /// whose disk is full hands leadership to another replica within a second or two.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(3);
@@ -87,6 +90,7 @@ impl From<Status> for StoreError {
     fn from(status: Status) -> StoreError {
         let message = status.message().to_string();
         match status.code() {
+            _ if is_transient(&status) => StoreError::Unavailable(message),
             Code::Aborted => StoreError::Fenced(message),
             Code::AlreadyExists => StoreError::Conflict(message),
             Code::OutOfRange => StoreError::Gap(message.parse().unwrap_or(0)),
@@ -123,8 +127,10 @@ impl From<RecordingId> for Route {
 #[derive(Clone)]
 pub struct StoreClient {
     addresses: Arc<RwLock<Vec<String>>>,
-    channels: Arc<Mutex<HashMap<String, Channel>>>,
-    leaders: Arc<Mutex<HashMap<Route, usize>>>,
+    connections: Arc<Mutex<HashMap<String, liveness::Connections>>>,
+    /// The time that recent health checks took.
+    check_latency: Arc<Mutex<Duration>>,
+    leaders: Arc<Mutex<HashMap<Route, leaders::Leader>>>,
     shards: Arc<AtomicU32>,
     /// The time at which each replica was last found unresponsive, by replica index.
     unresponsive: Arc<Mutex<HashMap<usize, Instant>>>,
@@ -141,6 +147,7 @@ pub struct StoreClient {
     reads: Option<RecordingId>,
     session: Arc<writes::Session>,
     tunnel: Option<Tunnel>,
+    introduce: Arc<dyn Fn(&mut MetadataMap) + Send + Sync>,
 }
 
 impl StoreClient {
@@ -150,7 +157,8 @@ impl StoreClient {
         let read_replica = rand::random::<u32>() as usize % addresses.len();
         StoreClient {
             addresses: Arc::new(RwLock::new(addresses)),
-            channels: Arc::default(),
+            connections: Arc::default(),
+            check_latency: Arc::default(),
             leaders: Arc::default(),
             shards: Arc::default(),
             unresponsive: Arc::default(),
@@ -162,15 +170,27 @@ impl StoreClient {
             reads: None,
             session: Arc::new(writes::Session::new()),
             tunnel: None,
+            introduce: Arc::new(|_| {}),
         }
     }
 
     /// Returns a clone that reaches the replicas through a coordinator, as far as the tunnel's mode asks for that.
     pub fn with_tunnel(&self, tunnel: Tunnel) -> StoreClient {
-        StoreClient { tunnel: Some(tunnel), channels: Arc::default(), ..self.clone() }
+        StoreClient { tunnel: Some(tunnel), connections: Arc::default(), ..self.clone() }
     }
 
-    /// Returns a clone that retries each request for at most `retry_timeout`.
+    /// Returns a clone for a replica's calls to its peers. `introduce` adds the replica's identity to each write.
+    pub fn for_replica(&self, introduce: impl Fn(&mut MetadataMap) + Send + Sync + 'static) -> StoreClient {
+        StoreClient { introduce: Arc::new(introduce), ..self.clone() }
+    }
+
+    fn introduced<M>(&self, message: M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        (self.introduce)(request.metadata_mut());
+        request
+    }
+
+    /// Returns a clone that gives up on a request after `retry_timeout` without progress.
     pub fn with_retry_timeout(&self, retry_timeout: Duration) -> StoreClient {
         StoreClient { retry_timeout, ..self.clone() }
     }
@@ -190,7 +210,7 @@ impl StoreClient {
     /// Returns a clone for background work. The clone has its own connections, which are driven by the
     /// runtime that first uses them.
     pub fn apart(&self) -> StoreClient {
-        StoreClient { channels: Arc::default(), uploads: BACKGROUND_UPLOADS, ..self.clone() }
+        StoreClient { connections: Arc::default(), uploads: BACKGROUND_UPLOADS, ..self.clone() }
     }
 
     /// Returns the addresses of all known replicas.
@@ -200,28 +220,12 @@ impl StoreClient {
 
     /// Returns a raw client for the replica at `address`.
     pub fn at(&self, address: &str) -> Result<Client, StoreError> {
-        let mut channels = self.channels.lock();
-        let channel = match channels.get(address) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = self.connect(address).map_err(|e| StoreError::Invalid(e.to_string()))?;
-                channels.insert(address.to_string(), channel.clone());
-                channel
-            }
-        };
-        Ok(LogStoreClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+        Ok(client_on(self.connections(address)?.control))
     }
 
     /// Returns a raw client for the replica that is presumed to be the leader for `route`.
     pub fn leader(&self, route: impl Into<Route>) -> Result<Client, StoreError> {
-        self.replica(self.tried(route))
-    }
-
-    /// Returns a new channel to a replica. Every connection of this client starts here.
-    fn connect(&self, address: &str) -> Result<Channel, LinkError> {
-        self.tunnel.as_ref().map_or_else(|| connect(address), |tunnel| tunnel.connect(address))
+        self.at(&self.address(self.tried(route)))
     }
 
     /// Awaits a request that may have to connect first. The limit is extended if the connection needs a tunnel.
@@ -232,8 +236,9 @@ impl StoreClient {
         }
     }
 
+    /// Returns a client whose calls must be watched, because its connection outlasts a frozen replica.
     fn replica(&self, index: usize) -> Result<Client, StoreError> {
-        self.at(&self.address(index))
+        Ok(client_on(self.connections(&self.address(index))?.data))
     }
 
     fn address(&self, index: usize) -> String {
@@ -249,9 +254,10 @@ impl StoreClient {
             return Ok(known);
         }
         let ask = |mut client: Client| async move { client.replicas(v1::ReplicasRequest {}).await };
-        let shards = self.call(Route::Shard(0), ask).await?.shards;
-        self.shards.store(shards, Ordering::Relaxed);
-        Ok(shards.max(1))
+        let reply = self.call(Route::Shard(0), ask).await?;
+        self.learn_leaders(&reply);
+        self.shards.store(reply.shards, Ordering::Relaxed);
+        Ok(reply.shards.max(1))
     }
 
     /// Returns the time by the store's clock, which dates recordings. For a store of release 0.6.0 or older, returns
@@ -303,7 +309,8 @@ impl StoreClient {
         .await
     }
 
-    /// Seals a recording, so that no more events can be appended. `cut` marks the recording as truncated.
+    /// Seals a recording, so that no more events can be appended. `cut` marks the recording as truncated. Without
+    /// it, fails with [`StoreError::Sealed`] if the recording is already truncated.
     #[boxed]
     pub async fn seal(
         &self,
@@ -320,12 +327,17 @@ impl StoreClient {
             last_chunk: last_chunk.to_vec().into(),
             cut,
         };
-        self.call(id, |mut client| {
+        let sealing = self.call(id, |mut client| {
             let request = request.clone();
-            async move { client.seal(request).await }
-        })
-        .await
-        .map(drop)
+            async move {
+                Ok(tonic::Response::new(client.seal(request).await?.metadata().contains_key(RESUME_KEY)))
+            }
+        });
+        // Releases before 0.8.0 also report success if the recording stays truncated.
+        if !sealing.await? && !cut && self.get(id).await?.state == RecordingState::Cut {
+            return Err(StoreError::Sealed);
+        }
+        Ok(())
     }
 
     /// Replaces the log that ends with chunk `old` by the rewritten log that ends with chunk `new`.
@@ -436,7 +448,6 @@ impl StoreClient {
     fn stream_error(&self, route: Route, tried: usize, status: Status) -> StoreError {
         if is_transient(&status) {
             self.redirect(route, tried, &status);
-            return StoreError::Unavailable(status.message().into());
         }
         status.into()
     }
@@ -486,6 +497,12 @@ impl StoreClient {
         };
         self.call(Route::Shard(0), scan).await.map(|reply| (reply.rows, reply.more))
     }
+}
+
+fn client_on(channel: Channel) -> Client {
+    LogStoreClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// Collects all rows of a paginated listing. `fetch` receives the last row so far, and returns the next page

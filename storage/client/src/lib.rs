@@ -8,6 +8,7 @@ pub mod placement;
 pub mod replica_id;
 pub mod wire;
 
+pub use client::appends::{AppendRequests, append_request};
 pub use client::claim::Claim;
 pub use client::cluster::Replaced;
 pub use client::{FULL_PATIENCE, Route, StoreClient, StoreError};

@@ -19,6 +19,9 @@ const TRASH_KEY: &str = "heddle-trash";
 /// The metadata key of the sender's clock, in milliseconds since 1970. It is in the `Open` request for a new
 /// recording, and in a `Replicas` reply.
 pub const CLOCK_KEY: &str = "heddle-clock";
+/// The metadata key with which an `Open` request asks to reopen a truncated recording for its writer. Its reply
+/// and that of `Seal` have the key too, unless the replica runs a release before 0.8.0.
+pub const RESUME_KEY: &str = "heddle-resume";
 /// The prefix of a replica's error message if evicted data cannot be read from the archive.
 pub const ARCHIVE_PREFIX: &str = "ARCHIVE: ";
 /// The maximum uncompressed size of a block.

@@ -10,6 +10,7 @@ use crate::raft::attempts::Attempts;
 use crate::raft::checkpoint_policy::{CheckpointPolicy, RecoveredCheckpoint};
 use crate::raft::full_disk::DiskSpace;
 use crate::raft::group::{ELECTION_TICKS, Round};
+use crate::raft::links::Links;
 use crate::raft::log::{EntryId, FIRST};
 use crate::raft::membership;
 use crate::raft::snapshot::{Fetch, ServePage, SnapshotSources};
@@ -63,6 +64,7 @@ pub struct Core {
     snapshots: SnapshotSources,
     space: DiskSpace,
     upgrade: Upgrade,
+    links: Links,
 }
 
 impl Core {
@@ -80,6 +82,7 @@ impl Core {
             snapshots: SnapshotSources::default(),
             space: DiskSpace::new(segments.clone(), checkpoint.size),
             upgrade: Upgrade::new(config.level, groups.len()),
+            links: Links::default(),
             config,
             groups,
             catalog,
@@ -143,11 +146,15 @@ impl Core {
                 }
             }
             Input::Unreachable(peer) => {
+                self.links.record_failure(peer, self.now);
                 for group in &mut self.groups {
                     group.node.report_unreachable(peer);
                 }
             }
-            Input::PeerLevel(peer, level) => self.upgrade.record_peer_level(peer, level, self.now),
+            Input::PeerLevel(peer, level) => {
+                self.links.record_connection(peer);
+                self.upgrade.record_peer_level(peer, level, self.now);
+            }
             Input::Written(marks) => {
                 self.unwritten -= marks.len();
                 for (mark, places) in marks {
@@ -203,6 +210,7 @@ impl Core {
     fn handle_message(&mut self, from: u64, envelope: Envelope) -> Result<(), Error> {
         match envelope {
             Envelope::Raft { group, message } => {
+                self.links.read_report(&message);
                 let kind = message.get_msg_type();
                 // A follower with a full disk falls behind rather than accept entries that it cannot write.
                 if self.space.is_full() && kind == MessageType::MsgAppend {
@@ -328,15 +336,15 @@ impl Core {
     }
 
     fn send(&mut self, group: u32, messages: Vec<Message>) {
-        self.outputs.extend(
-            messages.into_iter().map(|message| {
-                Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
-            }),
-        );
+        self.outputs.extend(messages.into_iter().map(|mut message| {
+            self.links.write_report(&mut message);
+            Output::Send(message.to, Envelope::Raft { group, message: Box::new(message) })
+        }));
     }
 
     fn tick(&mut self) -> Result<(), Error> {
         self.now += 1;
+        self.links.tick(self.now);
         let now = self.now;
         for id in 0..self.groups.len() as u32 {
             self.with_group(id, |group, random_timeout| group.tick(now, random_timeout));
@@ -406,7 +414,8 @@ impl Core {
             if group.is_leader() {
                 let level = self.catalog.level(id as u32)?;
                 let supports_level = |id: &u64| level == 0 || self.upgrade.peer_supports(*id, level);
-                is_moving |= membership::converge(group, &members, supports_level, now, must_step_down);
+                is_moving |=
+                    membership::converge(group, &members, &self.links, supports_level, now, must_step_down);
                 self.touched.insert(id as u32);
             } else if group.is_handed_over {
                 // The transfer is complete only once the new leader has announced itself.

@@ -51,6 +51,8 @@ pub struct Group {
     pub led_since: Option<u64>,
     /// Whether a leadership transfer has started and the new leader has not announced itself yet.
     pub is_handed_over: bool,
+    /// Whether a follower reached more replicas than this leader at the last membership check.
+    pub had_better_peer: bool,
     /// Whether a message from a leader has revealed that this replica no longer has entries that it once
     /// acknowledged.
     pub has_lost_entries: bool,
@@ -130,6 +132,7 @@ impl Group {
             fetch: None,
             led_since: None,
             is_handed_over: false,
+            had_better_peer: false,
             has_lost_entries: false,
             proposals: vec![],
             waiting: BTreeMap::new(),
@@ -195,6 +198,7 @@ impl Group {
         for (_, senders) in old.into_iter().filter_map(|context| self.reads.remove(&context)) {
             senders.into_iter().for_each(|sender| drop(sender.send(Err(RequestError::Retry))));
         }
+        self.had_better_peer &= self.is_leader();
         self.led_since = if self.is_leader() { self.led_since.or(Some(now)) } else { None };
     }
 

@@ -6,6 +6,7 @@
 
 use crate::error::Error;
 use crate::raft::Group;
+use crate::raft::links::Links;
 use crate::state::catalog::Catalog;
 use crate::state::command::{Command, Proposal};
 use crate::state::schema::{DesiredState, MemberRow};
@@ -63,6 +64,7 @@ fn change(kind: ConfChangeType, node: u64) -> ConfChangeSingle {
 pub(crate) fn converge(
     group: &mut Group,
     members: &BTreeMap<u64, MemberRow>,
+    links: &Links,
     supports_level: impl Fn(&u64) -> bool,
     now: u64,
     must_step_down: bool,
@@ -119,13 +121,17 @@ pub(crate) fn converge(
         .collect();
     eligible.sort_unstable();
     let is_settled = group.led_since.is_some_and(|since| now - since >= MIN_LEAD_TICKS);
-    let must_step_down = must_step_down || !eligible.contains(&me);
-    let others: Vec<u64> = eligible.iter().filter(|id| **id != me && is_caught_up(id)).copied().collect();
+    let mut others: Vec<u64> = eligible.iter().filter(|id| **id != me && is_caught_up(id)).copied().collect();
+    let reaches_more = |id: &u64| links.compare_reach(*id).is_gt();
+    let has_better_peer = others.iter().any(reaches_more);
+    // Wait for a second check, because the replicas notice the loss or the return of a peer at different times.
+    let is_badly_linked = has_better_peer && group.had_better_peer;
+    others.retain(|id| !has_better_peer || reaches_more(id));
+    let must_step_down = must_step_down || !eligible.contains(&me) || is_badly_linked;
     let preferred = eligible.get(group.id as usize % eligible.len().max(1)).copied();
-    let target = match preferred {
-        Some(target) if target != me && is_caught_up(&target) && (is_settled || must_step_down) => {
-            Some(target)
-        }
+    group.had_better_peer = has_better_peer;
+    let target = match preferred.filter(|id| others.contains(id) && links.compare_reach(*id).is_ge()) {
+        Some(target) if is_settled || must_step_down => Some(target),
         _ if must_step_down => others.get(now as usize / CHECK_TICKS as usize % others.len().max(1)).copied(),
         _ => None,
     };

@@ -10,6 +10,7 @@ mod envelope;
 mod full_disk;
 mod group;
 pub(crate) mod handle;
+mod links;
 pub mod log;
 mod log_recovery;
 mod membership;

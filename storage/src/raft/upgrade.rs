@@ -67,23 +67,24 @@ impl Upgrade {
             && self.levels.values().all(|supported| *supported >= self.level)
     }
 
-    /// Proposes raising a group's feature level, if this replica is the leader and all members support the
-    /// new level.
+    /// Proposes raising a group's feature level to the highest one that all members support, if this replica is
+    /// the leader.
     pub(crate) fn raise_level(
         &mut self,
         group: &mut Group,
         catalog: &Catalog,
         now: u64,
     ) -> Result<(), Error> {
-        let supported = self.level;
         let progress = &mut self.progress[group.id as usize];
         if progress.is_done || !group.is_leader() || now < progress.next {
             return Ok(());
         }
         progress.next = now + 1;
-        if catalog.level(group.id)? >= supported {
+        let current = catalog.level(group.id)?;
+        let supported = lowest_level_of_peers(group, &self.levels).min(self.level);
+        if current >= self.level {
             progress.is_done = true;
-        } else if all_members_support(group, &self.levels, supported) {
+        } else if supported > current {
             progress.next = now + RETRY_TICKS;
             let (reply, _) = oneshot::channel();
             group.propose(
@@ -116,9 +117,9 @@ pub(crate) fn agree_on_identity(
     Ok(None)
 }
 
-fn all_members_support(group: &Group, levels: &BTreeMap<u64, u32>, level: u32) -> bool {
+fn lowest_level_of_peers(group: &Group, levels: &BTreeMap<u64, u32>) -> u32 {
     let conf = group.node.store().conf_state();
     let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
     let others = members.into_iter().flatten().filter(|id| **id != group.node.raft.id);
-    others.into_iter().all(|id| levels.get(id).is_some_and(|supported| *supported >= level))
+    others.map(|id| levels.get(id).copied().unwrap_or(0)).min().unwrap_or(u32::MAX)
 }

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The timeout for fetching a copy of corrupt data from one peer.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for fetching a copy of corrupt data from one peer. The connection notices a silent peer sooner.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Read access to the archive. A replica knows the locations of evicted data, but not the archive's format.
 pub trait Archive: Send + Sync + std::fmt::Debug {

@@ -4,6 +4,7 @@ use crate::error::{Error, IoContext};
 use crate::server::ReplicaConfig;
 use crate::server::atomic_file::write_synced;
 use crate::server::layout::{IDENTITY, has_segments};
+use crate::state::levels::RESUME;
 use heddle_store::replica_id::number;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,9 @@ use std::path::Path;
 const IDENTITY_VERSION: u32 = 4;
 /// The directory version that is set once the journal holds data of a feature level above 0. Release 0.4.0
 /// cannot read such data.
-pub(super) const IDENTITY_VERSION_MAX: u32 = 5;
+const IDENTITY_VERSION_OF_PACKS: u32 = 5;
+/// The directory version that is set with feature level 3, which releases before 0.8.0 cannot read.
+const IDENTITY_VERSION_MAX: u32 = 6;
 /// The oldest directory version that this release reads.
 const IDENTITY_VERSION_MIN: u32 = 2;
 /// The maximum number of shards in a cluster.
@@ -106,6 +109,12 @@ pub(super) fn check_identity(config: &ReplicaConfig) -> Result<Identity, Error> 
         write_synced(&config.dir, &path, &serde_json::to_vec(&found).unwrap_or_default())?;
     }
     Ok(found)
+}
+
+/// Keeps the releases that do not support feature level `level` from opening `dir`.
+pub(super) fn raise_version(dir: &Path, level: u32) -> Result<(), Error> {
+    let version = if level < RESUME { IDENTITY_VERSION_OF_PACKS } else { IDENTITY_VERSION_MAX };
+    update_identity(dir, |identity| identity.version = identity.version.max(version))
 }
 
 /// Durably changes the identity file in `dir`. Writes nothing if it stays the same.

@@ -67,6 +67,16 @@ impl KnownPeers {
         self.own.subscribe()
     }
 
+    /// Fails if a request to the store's service comes from a replica of another cluster.
+    pub(crate) fn refuse_strangers(&self, request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
+        if let Some(theirs) = Introduction::of(request.metadata())
+            && self.inspect(|admission| admission.relation(theirs)) == Relation::Stranger
+        {
+            require_peer(theirs.replica, Relation::Stranger)?;
+        }
+        Ok(request)
+    }
+
     /// Reads the state of the admission.
     pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Admission) -> T) -> T {
         inspect(&self.known.lock().admission)

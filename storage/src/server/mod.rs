@@ -22,9 +22,7 @@ use crate::raft::admission::{Introduction, Standing};
 use crate::raft::handle::Handle;
 use crate::raft::{CoreConfig, Input, ShutdownRequest};
 use crate::repair::reader::{Archive, Reader};
-use crate::server::identity::{
-    IDENTITY_VERSION_MAX, Identity, check_identity, read_identity, update_identity,
-};
+use crate::server::identity::{Identity, check_identity, raise_version, read_identity, update_identity};
 use crate::server::inbound::TransportService;
 use crate::server::known_peers::{KnownPeers, SUPERSEDED};
 use crate::server::layout::IDENTITY;
@@ -49,6 +47,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 
 /// The configuration for starting a replica.
 #[derive(Clone, Debug)]
@@ -149,7 +148,7 @@ impl Replica {
         let (stopping, stopped) = watch::channel(None);
         let raise_version = {
             let dir = dir.clone();
-            move || update_identity(&dir, |identity| identity.version = IDENTITY_VERSION_MAX)
+            move |level| raise_version(&dir, level)
         };
         let started = opened.start(outbound, raise_version, archive, move |end| {
             // Keep the first reason, because later failures are usually its consequences.
@@ -160,7 +159,10 @@ impl Replica {
             });
         });
         let (reader, threads) = started.at("start the threads for", &dir)?;
-        let service = Arc::new(StoreService::start(reader.clone(), shards, StoreClient::new(replicas)));
+        let introduction = known.own();
+        let peers =
+            StoreClient::new(replicas).for_replica(move |metadata| introduction.borrow().attach(metadata));
+        let service = Arc::new(StoreService::start(reader.clone(), shards, peers));
         tokio::spawn(ReplicaRun::renew_periodically(Arc::downgrade(&life)));
         let (readiness, is_ready) = watch::channel(Err("the replica has just started".to_string()));
         let segments = reader.segments.clone();
@@ -200,6 +202,8 @@ impl Replica {
         let store = LogStoreServer::from_arc(self.service.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let known = self.known.clone();
+        let store = InterceptedService::new(store, move |request| known.refuse_strangers(request));
         let transport = TransportService {
             cluster: self.cluster,
             me: self.id,

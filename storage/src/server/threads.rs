@@ -19,6 +19,7 @@ use crate::server::transport::{Outbound, REMOVED};
 use crate::service::metrics::METRICS;
 use crate::state::checkpoint::decode_rows;
 use crate::state::command::newer_version;
+use crate::state::levels::LEVEL;
 use crate::state::maintenance::{self, Job};
 use crate::state::rows::{MemRows, Rows, SledRows};
 use crate::state::schema::Key;
@@ -166,12 +167,12 @@ impl Opened {
 
     /// Starts the replica's threads, and returns them with a reader of its data.
     ///
-    /// `raise_version` is called before the first write that needs a feature level above 0. `archive`
+    /// `raise_version` is called with a feature level before the first write that needs it. `archive`
     /// provides evicted data. `stopped` is called with the reason when a thread ends.
     pub fn start(
         self,
         outbound: Outbound,
-        raise_version: impl FnMut() -> Result<(), Error> + Send + 'static,
+        raise_version: impl FnMut(u32) -> Result<(), Error> + Send + 'static,
         archive: Option<Arc<dyn Archive>>,
         stopped: impl Fn(StopReason) + Send + Sync + 'static,
     ) -> std::io::Result<(Reader, Vec<JoinHandle<()>>)> {
@@ -407,9 +408,9 @@ fn write_loop(
     journal: Journal,
     writes: &Receiver<WriteRequest>,
     inputs: &Handle,
-    mut raise_version: impl FnMut() -> Result<(), Error>,
+    mut raise_version: impl FnMut(u32) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut is_raised = false;
+    let mut level = 0;
     let mut writer: Writer<Sender<Vec<Location>>> = Writer::new(journal);
     let mut was_full = false;
     loop {
@@ -426,9 +427,9 @@ fn write_loop(
         while let Some(request) = next {
             match request {
                 WriteRequest::Core(frames, marks) => {
-                    if !is_raised && frames.iter().any(is_above_level_0) {
-                        raise_version()?;
-                        is_raised = true;
+                    while level < LEVEL && frames.iter().any(|frame| is_above_level(frame, level)) {
+                        level += 1;
+                        raise_version(level)?;
                     }
                     writer.push(frames, Waiter::Core(marks));
                 }
@@ -464,12 +465,15 @@ fn write_loop(
     }
 }
 
-/// Returns whether a release that supports only feature level 0 would misinterpret this frame.
-fn is_above_level_0(frame: &Frame) -> bool {
+/// Returns whether a release that supports only feature level `level` would misinterpret this frame.
+fn is_above_level(frame: &Frame, level: u32) -> bool {
     match frame.kind {
-        FrameKind::Entry => newer_version(&frame.data, 0).is_some(),
+        FrameKind::Entry => newer_version(&frame.data, level).is_some(),
         FrameKind::Rows => {
-            decode_rows(&frame.data).is_ok_and(|rows| rows.iter().any(|(key, _)| Key::is_level(key)))
+            let is_higher =
+                |value: &[u8]| postcard::from_bytes::<u32>(value).is_ok_and(|found| found > level);
+            decode_rows(&frame.data)
+                .is_ok_and(|rows| rows.iter().any(|(key, value)| Key::is_level(key) && is_higher(value)))
         }
         _ => false,
     }

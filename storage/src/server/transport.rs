@@ -13,7 +13,7 @@ use crate::state::catalog::Catalog;
 use crate::state::levels::{LEVEL, highest_level};
 use crate::state::schema::{Key, VALUE_BYTES_MAX};
 use bytes::Bytes;
-use heddle_link::channel::{Channel, connect};
+use heddle_link::channel::{Channel, Load, connect_for};
 use heddle_proto::v1;
 use heddle_proto::v1::log_store_client::LogStoreClient;
 use heddle_proto::v1::raft_transport_client::RaftTransportClient;
@@ -102,15 +102,15 @@ impl Outbound {
         streams.retain(|id, (addresses, _)| wanted.get(id) == Some(addresses) && !is_out);
         for (id, addresses) in wanted.into_iter().filter(|(id, _)| *id != self.0.context.identity.me) {
             streams.entry(id).or_insert_with(|| {
-                let started = [0, 1].map(|_| self.start(id, &addresses));
+                let started = [Load::Light, Load::Heavy].map(|load| self.start(id, &addresses, load));
                 (addresses, started)
             });
         }
     }
 
-    fn start(&self, id: u64, addresses: &[String]) -> mpsc::Sender<(u32, Envelope)> {
+    fn start(&self, id: u64, addresses: &[String], load: Load) -> mpsc::Sender<(u32, Envelope)> {
         let (sender, messages) = mpsc::channel(self.0.queue);
-        self.0.runtime.spawn(send_to(self.0.context.clone(), id, addresses.to_vec(), messages));
+        self.0.runtime.spawn(send_to(self.0.context.clone(), id, addresses.to_vec(), load, messages));
         sender
     }
 
@@ -198,11 +198,12 @@ async fn send_to(
     context: Arc<SendContext>,
     peer: u64,
     addresses: Vec<String>,
+    load: Load,
     mut messages: mpsc::Receiver<(u32, Envelope)>,
 ) {
     let mut channels: Vec<(&String, Channel)> = vec![];
     for address in &addresses {
-        match connect(address) {
+        match connect_for(address, load) {
             Ok(channel) => channels.push((address, channel)),
             Err(error) => tracing::error!(peer, "cannot connect to the peer: {error}"),
         }

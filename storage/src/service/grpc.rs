@@ -4,7 +4,7 @@ use crate::service::recordings::{describe, read_manifest, recording_row};
 use crate::service::{ReplyStream, StoreService, hash, internal, origin, recording_id};
 use crate::state::apply::{ADDRESS_BYTES_MAX, CommandOutcome, TOKEN_BYTES_MAX};
 use crate::state::command::Command;
-use crate::state::schema::{DesiredState, Key};
+use crate::state::schema::{DesiredState, Key, RecordingState};
 use bytes::Bytes;
 use heddle_link::access::Role;
 use heddle_link::caller::Caller;
@@ -12,7 +12,7 @@ use heddle_link::clock::unix_ms;
 use heddle_proto::manifest::MANIFEST_BYTES_MAX;
 use heddle_proto::v1::log_store_server::LogStore;
 use heddle_proto::{v1, wire};
-use heddle_store::wire::{Attempt, BULK_BYTES_MAX, TrashScope, clock_of};
+use heddle_store::wire::{Attempt, BULK_BYTES_MAX, RESUME_KEY, TrashScope, clock_of};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -35,6 +35,7 @@ impl LogStore for StoreService {
         let caller = Caller::of(&request);
         let attempt = Attempt::of(request.metadata());
         let clock = clock_of(request.metadata());
+        let resumes = request.metadata().contains_key(RESUME_KEY);
         let mut request = request.into_inner();
         let recording = recording_id(&request.recording)?;
         let is_new = !request.fence;
@@ -52,6 +53,11 @@ impl LogStore for StoreService {
             return Err(Status::invalid_argument("the manifest or the writer's token is too long"));
         }
         let shard = self.placements.shard_of(recording, is_new).await?;
+        if resumes {
+            let mut reply = Response::new(self.resume(attempt, shard, recording, &request.token).await?);
+            reply.metadata_mut().insert(RESUME_KEY, 1.into());
+            return Ok(reply);
+        }
         let command = Command::Open { recording, token: request.token.to_vec(), fence: request.fence };
         match self.shards.propose_attempt(attempt, shard, command, request.manifest).await? {
             CommandOutcome::Opened { epoch, events, last_chunk } => {
@@ -91,7 +97,13 @@ impl LogStore for StoreService {
         };
         match self.shards.propose(shard, command, Bytes::new()).await? {
             CommandOutcome::Committed { events } => {
-                Ok(Response::new(v1::SealReply { committed_events: events }))
+                let row = recording_row(&self.catalog, shard, recording);
+                if !r.cut && row.is_ok_and(|row| row.state != RecordingState::Sealed) {
+                    return Err(Status::failed_precondition("SEALED: the recording has been truncated"));
+                }
+                let mut reply = Response::new(v1::SealReply { committed_events: events });
+                reply.metadata_mut().insert(RESUME_KEY, 1.into());
+                Ok(reply)
             }
             _ => Err(Status::internal("unexpected outcome of a Seal command")),
         }

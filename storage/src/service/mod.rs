@@ -14,6 +14,7 @@ mod packs;
 mod placement;
 mod reconcile;
 mod recordings;
+mod resumption;
 mod shards;
 mod status;
 mod streams;
@@ -56,6 +57,7 @@ pub struct StoreService {
     reconciler: Arc<Reconciler>,
     deletion_records: DeletionRecords,
     members: Members,
+    peers: StoreClient,
     name_index: NameIndex,
     /// A lock that label changes take exclusively. A deletion takes it in shared mode, so that no legal hold
     /// can be added between the deletion's check and its commit.
@@ -88,7 +90,8 @@ impl StoreService {
             )),
             blocks: Arc::new(Blocks::new(shards.clone(), reader.clone(), placements.clone(), packs.clone())),
             archiving: Arc::new(Archiving::new(shards.clone(), reader.clone(), placements.clone())),
-            deletion_records: DeletionRecords::new(shards.clone(), catalog.clone(), peers),
+            deletion_records: DeletionRecords::new(shards.clone(), catalog.clone(), peers.clone()),
+            peers,
             members: Members::new(reader.cluster, shards.clone(), catalog.clone(), reader.addresses.clone()),
             catalog,
             reader,

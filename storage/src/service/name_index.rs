@@ -193,9 +193,10 @@ impl Index {
         let is_same = |entry: &Entry| (entry.shard, entry.manifest) == (shard, row.manifest);
         if let Some(entry) = self.all.get_mut(&id).filter(|entry| is_same(entry)) {
             entry.state = row.state;
-            if row.state != RecordingState::Recording {
-                self.open.remove(&id);
-            }
+            match row.state {
+                RecordingState::Recording => self.open.insert(id),
+                _ => self.open.remove(&id),
+            };
             return;
         }
         self.forget(id);

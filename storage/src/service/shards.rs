@@ -155,7 +155,9 @@ impl Shards {
     pub(crate) async fn read_index(&self, group: u32) -> Result<(), Status> {
         let deadline = Instant::now() + READ_TIMEOUT;
         loop {
-            match self.replica.read_index(group).await {
+            // A follower that cannot keep up would otherwise hold the request, which another replica can serve.
+            let read = tokio::time::timeout_at(deadline, self.replica.read_index(group)).await;
+            match read.unwrap_or(Err(RequestError::Retry)) {
                 Ok(()) => return Ok(()),
                 Err(RequestError::Retry) if Instant::now() < deadline => {}
                 Err(other) => return Err(self.error_status(other)),

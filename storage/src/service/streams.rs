@@ -252,10 +252,11 @@ impl Streams {
                     return Ok(());
                 }
                 tokio::select! {
-                    () = changed => {}
-                    () = tokio::time::sleep(FOLLOW_INTERVAL) => {}
-                    () = replies.closed() => return Ok(()),
-                }
+                                    () = changed => {}
+                                    // If this replica is cut off from the leader, the client must go to another.
+                () = tokio::time::sleep(FOLLOW_INTERVAL) => self.shards.read_index(shard).await?,
+                                    () = replies.closed() => return Ok(()),
+                                }
                 continue;
             }
             for row in chunks {

@@ -122,6 +122,7 @@ impl ApplyContext<'_, '_> {
         }
         match proposal.command {
             Command::Open { recording, token, fence } => self.open(recording, token, fence),
+            Command::Resume { recording, token } => self.resume(recording, &token),
             Command::Append { recording, epoch } => self.append(recording, epoch),
             Command::AppendMany { recording, epoch, lengths } => self.append_many(recording, epoch, &lengths),
             Command::Seal { recording, epoch, events, last_chunk, cut } => {
@@ -229,6 +230,19 @@ impl ApplyContext<'_, '_> {
         };
         self.rows.put(&key, &row);
         Ok(opened(&row))
+    }
+
+    fn resume(&mut self, id: RecordingId, token: &[u8]) -> Result<CommandOutcome, Error> {
+        let key = Key::recording(self.group, id);
+        let row = self.rows.get::<RecordingRow>(&key)?;
+        let Some(row) = row.filter(|row| row.state != RecordingState::Deleted) else {
+            return refused(Refusal::NotFound);
+        };
+        if !row.is_resumable_with(token) || self.rows.has(&Key::archived(self.group, id))? {
+            return refused(Refusal::Sealed);
+        }
+        self.rows.put(&key, &RecordingRow { state: RecordingState::Recording, ..row });
+        Ok(CommandOutcome::Done)
     }
 
     /// Returns the recording's row, or a refusal if the recording does not exist or `epoch` is not current.

@@ -4,8 +4,8 @@
 //! entry data   version u8 | 0 x3 | commands u32, then for each command:
 //!              head bytes u32 | bulk bytes u32 | head (postcard) | bulk
 //! ```
-//! Version 3 is used for entries that hold only commands of feature level 0. Versions 4 and 5 are used for
-//! entries that hold a command of level 1 or 2 (see `levels`). Version 2 is like version 3, except that
+//! Version 3 is used for entries that hold only commands of feature level 0. Versions 4 to 6 are used for
+//! entries that hold a command of level 1 to 3 (see `levels`). Version 2 is like version 3, except that
 //! `DropOwner` and `Unplace` lack their last field, `until`.
 //!
 //! A command's *bulk data* is its large payload, such as a chunk, a manifest or blocks. It is copied once,
@@ -20,7 +20,7 @@ use crate::state::schema::{ArchivedRow, DesiredState, Hint};
 
 /// The size, in bytes, up to which commands are batched into one entry.
 pub const ENTRY_BYTES: usize = 256 << 10;
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The version of entries that hold only commands of feature level 0. Each level adds one to it.
 const VERSION_OF_LEVEL_0: u8 = 3;
 /// The oldest entry version that this release reads.
@@ -241,6 +241,13 @@ pub enum Command {
         /// The first event of the first chunk.
         first_event: u64,
     },
+    /// Reopens a truncated recording, unless it has been archived or compacted. The epoch stays the same.
+    Resume {
+        /// The recording to reopen.
+        recording: RecordingId,
+        /// The token of the recording's writer.
+        token: Vec<u8>,
+    },
 }
 
 impl Command {
@@ -254,6 +261,7 @@ impl Command {
             | Command::Evict { .. }
             | Command::Restore { .. }
             | Command::PutChunks { .. } => levels::ARCHIVE,
+            Command::Resume { .. } => levels::RESUME,
             _ => 0,
         }
     }
@@ -261,7 +269,12 @@ impl Command {
     /// Returns the lowest entry format version that can hold this command. An older release that does not
     /// know the command does not know this version either, so it rejects the entry.
     fn version(&self) -> u8 {
-        let level = if matches!(self, Command::Level { .. }) { 1 } else { self.level() };
+        let level = match self {
+            Command::Level { level } if *level >= levels::RESUME => *level,
+            // Release 0.5.0 introduced levels 1 and 2 together.
+            Command::Level { .. } => 1,
+            _ => self.level(),
+        };
         VERSION_OF_LEVEL_0 + level as u8
     }
 

@@ -105,6 +105,16 @@ pub struct RecordingRow {
     pub rewriting: Option<Chain>,
 }
 
+impl RecordingRow {
+    /// Returns whether the writer with this token may add events, provided that the recording is not archived.
+    pub(crate) fn is_resumable_with(&self, token: &[u8]) -> bool {
+        let is_compacted = self.rewritten_from != Hash::ZERO || self.rewriting.is_some();
+        matches!(self.state, RecordingState::Recording | RecordingState::Truncated)
+            && !is_compacted
+            && self.token == token
+    }
+}
+
 /// The totals of a recording's sequence of chunks. Each chunk holds the id of its predecessor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heddle_cli::local::{LocalCluster, LocalConfig};
 use heddle_proto::{Body, Chunk, Event, Hash, RecordingId, Role, v1};
-use heddle_storage::state::levels::{LEVEL, PACKS};
+use heddle_storage::state::levels::PACKS;
 use heddle_store::{Route, StoreClient};
 use heddle_tests::stores::{Stores, free_port};
 use heddle_tests::{Child, append, chunks, new_id, old_release, program, root, run, three_replicas, until};
@@ -114,18 +114,19 @@ async fn upgrade_replicas(release: &Release) {
     until("the store to accept packs", async || accepts_packs(&client).await.then_some(())).await;
     all.push(store(&client, 9).await);
     check(&stores, &all).await;
+    until("the new feature level", async || {
+        let identity = std::fs::read(stores.dir(2).join("identity.json")).ok()?;
+        (serde_json::from_slice::<serde_json::Value>(&identity).ok()?["version"] == 6).then_some(())
+    })
+    .await;
+    // The old release refuses a directory that it cannot read, and the other replicas continue.
     stores.stop(2).await;
     stores.start_with_program(&old, 2, &[]);
-    if release.level == LEVEL {
-        all.push(store(&client, 10).await);
-    } else {
-        // The old release refuses a directory that it cannot read, and the other replicas continue.
-        let ended = stores.replica(2).ended().await;
-        let output = stores.replica(2).stderr();
-        assert!(!ended.success() && output.contains("has version"), "{ended}: {output}");
-        all.push(store(&client, 10).await);
-        stores.start(2, &[]);
-    }
+    let ended = stores.replica(2).ended().await;
+    let output = stores.replica(2).stderr();
+    assert!(!ended.success() && output.contains("has version"), "{ended}: {output}");
+    all.push(store(&client, 10).await);
+    stores.start(2, &[]);
     check(&stores, &all).await;
 }
 

@@ -7,6 +7,7 @@ use heddle_proto::{Hash, RecordingId, v1};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
+use tonic::Status;
 
 /// The maximum number of pack locations or object numbers in one request.
 const ITEMS_PER_REQUEST: usize = 4096;
@@ -55,28 +56,49 @@ impl StoreClient {
     /// Reads packs of a recording in the given order, and verifies their hashes.
     #[boxed]
     pub async fn read_packs(&self, id: RecordingId, names: &[Hash]) -> Result<Vec<Bytes>, StoreError> {
+        let mut packs = Vec::with_capacity(names.len());
+        let mut retries = self.retries();
+        while packs.len() < names.len() {
+            let before = packs.len();
+            if let Err(error) = self.try_read_packs(id, &names[before..], &mut packs).await {
+                if packs.len() > before {
+                    retries = self.retries();
+                }
+                retries.wait(error).await?;
+            }
+        }
+        Ok(packs)
+    }
+
+    async fn try_read_packs(
+        &self,
+        id: RecordingId,
+        names: &[Hash],
+        packs: &mut Vec<Bytes>,
+    ) -> Result<(), StoreError> {
         let request = v1::ReadPacksRequest {
             recording: id.to_vec().into(),
             packs: names.iter().map(|name| name.to_vec().into()).collect(),
         };
-        let read = |mut client: Client| {
-            let request = request.clone();
-            async move { client.read_packs(request).await }
-        };
         // Any replica could serve the packs. The leader of the recording's shard is used because it is known
         // to be up.
-        let mut stream = self.call(id, read).await?;
-        let mut packs = Vec::with_capacity(names.len());
-        for name in names {
-            let pack = stream.message().await?.map(|reply| reply.pack);
-            let pack =
-                pack.ok_or_else(|| StoreError::Unavailable("the stream of packs ended early".into()))?;
-            if Hash::of(&pack) != *name {
-                return Err(StoreError::Corrupt(format!("pack {name} does not match its hash")));
+        let tried = self.tried(id);
+        let to_error = |status| self.stream_error(id.into(), tried, status);
+        let mut client = self.replica(tried)?;
+        let mut stream =
+            self.await_response(tried, client.read_packs(request)).await.map_err(to_error)?.into_inner();
+        let reading = async {
+            for name in names {
+                let reply = stream.message().await?;
+                let pack = reply.ok_or_else(|| Status::unavailable("the stream of packs ended early"))?.pack;
+                if Hash::of(&pack) != *name {
+                    return Err(Status::data_loss(format!("pack {name} does not match its hash")));
+                }
+                packs.push(pack);
             }
-            packs.push(pack);
-        }
-        Ok(packs)
+            Ok(())
+        };
+        self.await_stream(tried, reading).await.map_err(to_error)
     }
 
     /// Records the locations of packs in the archive.

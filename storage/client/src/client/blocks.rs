@@ -1,6 +1,6 @@
 //! Uploads and downloads of blocks. A block's hash determines its shard.
 
-use super::{BLOCKS_BYTES, Client, RETRY_DELAY, Route, StoreClient, StoreError};
+use super::{BLOCKS_BYTES, Client, Route, StoreClient, StoreError};
 use crate::placement::block_shard;
 use crate::wire::{BLOCK_BYTES_MAX, BULK_BYTES_MAX, PIN_MAX, pack};
 use bytes::Bytes;
@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tonic::Status;
 use tracing::Instrument;
 
@@ -109,7 +108,7 @@ impl StoreClient {
             let request = request.clone();
             async move { client.put_blocks(request).await }
         };
-        self.call(Route::Shard(shard), put).await?;
+        self.call_with_data(Route::Shard(shard), put).await?;
         Ok(sent)
     }
 
@@ -132,21 +131,21 @@ impl StoreClient {
         Ok(is_missing)
     }
 
-    /// Reads blocks in the given order, and verifies their hashes.
+    /// Reads blocks in the given order, and verifies their hashes. An interrupted stream is resumed.
     #[boxed]
     pub async fn get_blocks(&self, hashes: &[Hash]) -> Result<Vec<Bytes>, StoreError> {
-        if hashes.is_empty() {
-            return Ok(vec![]);
-        }
-        let deadline = Instant::now() + self.retry_timeout;
-        loop {
-            match self.try_get_blocks(hashes).await {
-                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_DELAY).await
+        let mut blocks = Vec::with_capacity(hashes.len());
+        let mut retries = self.retries();
+        while blocks.len() < hashes.len() {
+            let before = blocks.len();
+            if let Err(error) = self.try_get_blocks(&hashes[before..], &mut blocks).await {
+                if blocks.len() > before {
+                    retries = self.retries();
                 }
-                done => return done,
+                retries.wait(error).await?;
             }
         }
+        Ok(blocks)
     }
 
     /// Converts the error of a block read. After a transient error, later reads go to the next replica,
@@ -156,12 +155,11 @@ impl StoreClient {
             let next = (tried + 1) % self.addresses().len();
             let _moved =
                 self.read_replica.compare_exchange(tried, next, Ordering::Relaxed, Ordering::Relaxed);
-            return StoreError::Unavailable(status.message().into());
         }
         status.into()
     }
 
-    async fn try_get_blocks(&self, hashes: &[Hash]) -> Result<Vec<Bytes>, StoreError> {
+    async fn try_get_blocks(&self, hashes: &[Hash], blocks: &mut Vec<Bytes>) -> Result<(), StoreError> {
         let recording = self.reads.map(|id| id.to_vec().into()).unwrap_or_default();
         let request =
             v1::BlockHashes { hashes: hashes.iter().map(|h| h.to_vec().into()).collect(), recording };
@@ -170,19 +168,20 @@ impl StoreClient {
         let mut client = self.replica(tried)?;
         let stream = self.await_response(tried, client.get_blocks(request)).await.map_err(to_error)?;
         let mut stream = stream.into_inner();
-        let mut blocks = Vec::with_capacity(hashes.len());
-        for hash in hashes {
-            let block = stream.message().await.map_err(to_error)?;
-            let block =
-                block.ok_or_else(|| StoreError::Unavailable("the stream of blocks ended early".into()))?;
-            let raw = decompress(&block.data, BLOCK_BYTES_MAX)
-                .ok_or_else(|| StoreError::Corrupt(format!("cannot decompress block {hash}")))?;
-            if Hash::of(&raw) != *hash {
-                return Err(StoreError::Corrupt(format!("block {hash} does not match its hash")));
+        let reading = async {
+            for hash in hashes {
+                let block = stream.message().await?;
+                let block = block.ok_or_else(|| Status::unavailable("the stream of blocks ended early"))?;
+                let raw = decompress(&block.data, BLOCK_BYTES_MAX)
+                    .ok_or_else(|| Status::data_loss(format!("cannot decompress block {hash}")))?;
+                if Hash::of(&raw) != *hash {
+                    return Err(Status::data_loss(format!("block {hash} does not match its hash")));
+                }
+                blocks.push(Bytes::from(raw));
             }
-            blocks.push(Bytes::from(raw));
-        }
-        Ok(blocks)
+            Ok(())
+        };
+        self.await_stream(tried, reading).await.map_err(to_error)
     }
 }
 

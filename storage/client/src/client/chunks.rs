@@ -1,9 +1,9 @@
 //! Reads a recording's log chunk by chunk, and verifies the hash chain.
 
-use super::{RETRY_DELAY, StoreClient, StoreError};
+use super::{StoreClient, StoreError};
 use heddle_link::boxed;
 use heddle_proto::{Chunk, RecordingId, v1};
-use tokio::time::Instant;
+use tonic::Status;
 
 impl StoreClient {
     /// Returns the chunks that contain the events `from..to`, and verifies their hashes. If `to` is zero,
@@ -11,7 +11,8 @@ impl StoreClient {
     #[boxed]
     pub async fn read(&self, id: RecordingId, from: u64, to: u64) -> Result<Vec<Chunk>, StoreError> {
         let mut chunks: Vec<Chunk> = vec![];
-        let deadline = Instant::now() + self.retry_timeout;
+        let mut retries = self.retries();
+        let mut furthest = from;
         loop {
             let from_event = chunks.last().map_or(from, |chunk| chunk.header.end_event());
             if to != 0 && from_event >= to {
@@ -29,20 +30,17 @@ impl StoreClient {
                 if !follows {
                     // The log was rewritten with different chunk boundaries during the read, so start again.
                     chunks.clear();
-                    return Err(StoreError::Unavailable(
-                        "the log was rewritten while it was being read".into(),
-                    ));
+                    return Err(Status::unavailable("the log was rewritten while it was being read"));
+                }
+                if header.end_event() > furthest {
+                    furthest = header.end_event();
+                    retries = self.retries();
                 }
                 chunks.push(chunk);
                 Ok(true)
             });
-            match attempt.await {
-                Ok(()) => return Ok(chunks),
-                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_DELAY).await
-                }
-                Err(error) => return Err(error),
-            }
+            let Err(error) = attempt.await else { return Ok(chunks) };
+            retries.wait(error).await?;
         }
     }
 
@@ -55,20 +53,21 @@ impl StoreClient {
         mut take: impl FnMut(Chunk) -> bool,
     ) -> Result<(), StoreError> {
         let mut from_event = event;
-        let mut deadline = Instant::now() + self.retry_timeout;
+        let mut retries = self.retries();
         loop {
             let request = v1::ReadRequest { from_event, follow: true, ..Default::default() };
+            let started = tokio::time::Instant::now();
             let attempt = self.read_once(id, request, |chunk| {
-                deadline = Instant::now() + self.retry_timeout;
+                retries = self.retries();
                 from_event = chunk.header.end_event();
                 Ok(take(chunk))
             });
-            match attempt.await {
-                Err(StoreError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_DELAY).await
-                }
-                done => return done,
+            let Err(error) = attempt.await else { return Ok(()) };
+            // A stream that has lasted was healthy, even if an idle guest had no events.
+            if started.elapsed() > self.retry_timeout + self.attempt_timeout() {
+                retries = self.retries();
             }
+            retries.wait(error).await?;
         }
     }
 
@@ -77,7 +76,7 @@ impl StoreClient {
         &self,
         id: RecordingId,
         request: v1::ReadRequest,
-        mut take: impl FnMut(Chunk) -> Result<bool, StoreError>,
+        mut take: impl FnMut(Chunk) -> Result<bool, Status>,
     ) -> Result<(), StoreError> {
         let request = v1::ReadRequest { recording: id.to_vec().into(), ..request };
         let tried = self.tried(id);
@@ -85,12 +84,15 @@ impl StoreClient {
         let mut client = self.replica(tried)?;
         let mut stream =
             self.await_response(tried, client.read(request)).await.map_err(to_error)?.into_inner();
-        while let Some(reply) = stream.message().await.map_err(to_error)? {
-            let chunk = Chunk::parse(reply.chunk).map_err(|e| StoreError::Corrupt(e.to_string()))?;
-            if !take(chunk)? {
-                break;
+        let reading = async {
+            while let Some(reply) = stream.message().await? {
+                let chunk = Chunk::parse(reply.chunk).map_err(|e| Status::data_loss(e.to_string()))?;
+                if !take(chunk)? {
+                    break;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        self.await_stream(tried, reading).await.map_err(to_error)
     }
 }

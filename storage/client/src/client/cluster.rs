@@ -11,6 +11,8 @@ use std::time::Duration;
 
 /// The timeout of a status request. A replica that takes longer is reported as unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of status requests before a replica is replaced.
+const STATUS_ATTEMPTS: u32 = 3;
 
 /// The configuration that a new replica needs to join the cluster in place of a lost replica.
 pub struct Replaced {
@@ -131,7 +133,13 @@ impl StoreClient {
 
     /// Returns the status of the replica at `address`, or `None` if it does not respond.
     async fn status(&self, address: &str) -> Option<v1::ReplicasReply> {
-        self.try_status(address).await.ok().flatten()
+        // One lost packet must not make a running replica look dead.
+        for _ in 0..STATUS_ATTEMPTS {
+            if let Some(reply) = self.try_status(address).await.ok()? {
+                return Some(reply);
+            }
+        }
+        None
     }
 
     /// Like `status`, but returns a refusal or a certificate error instead of treating it as no response.
@@ -148,7 +156,7 @@ impl StoreClient {
     #[boxed]
     pub async fn place(&self, id: RecordingId) -> Result<u32, StoreError> {
         let place = |mut client: Client| async move {
-            client.place(v1::PlaceRequest { recording: id.to_vec().into() }).await
+            client.place(self.introduced(v1::PlaceRequest { recording: id.to_vec().into() })).await
         };
         Ok(self.call(Route::Shard(0), place).await?.shard)
     }
@@ -157,7 +165,9 @@ impl StoreClient {
     #[boxed]
     pub async fn drop_owner(&self, shard: u32, id: RecordingId) -> Result<(), StoreError> {
         let drop_owner = |mut client: Client| async move {
-            client.drop_owner(v1::DropOwnerRequest { shard, owner: id.to_vec().into() }).await
+            client
+                .drop_owner(self.introduced(v1::DropOwnerRequest { shard, owner: id.to_vec().into() }))
+                .await
         };
         self.call(Route::Shard(shard), drop_owner).await.map(drop)
     }
@@ -179,7 +189,7 @@ impl StoreClient {
     async fn forget_step(&self, id: RecordingId, route: Route, step: &str) -> Result<(), StoreError> {
         let request = v1::ForgetRequest { recording: id.to_vec().into(), step: step.into() };
         let forget = |mut client: Client| {
-            let request = request.clone();
+            let request = self.introduced(request.clone());
             async move { client.forget(request).await }
         };
         self.call(route, forget).await.map(drop)

@@ -1,38 +1,37 @@
 //! Chooses the replica for each request. The client caches leaders, follows redirects, and avoids
 //! unresponsive replicas.
 
-use super::{Client, FULL_PATIENCE, RETRY_DELAY, RETRY_TIMEOUT, Route, StoreClient, StoreError};
+use super::{Client, Route, StoreClient, StoreError};
+use crate::placement::placement;
 use crate::wire::LEADER_KEY;
-use heddle_link::channel::{answers, is_transient};
+use heddle_link::boxed;
+use heddle_link::channel::is_transient;
+use heddle_proto::v1;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
-/// How long to wait for a response before checking the replica's health, and also the timeout of that health
-/// check. The check is needed because connections to a frozen or partitioned replica stay open.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(450);
-// A client must fail over to another replica within one second.
-const _: () = assert!(2 * HEALTH_CHECK_TIMEOUT.as_millis() <= 1000);
 /// How long redirects to an unresponsive replica are ignored. The other replicas elect a new leader in this
 /// time.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
-/// The upper and lower limit of the timeout of one attempt. A client with a short retry timeout uses shorter
-/// attempts, so that it still has time to try another replica.
-const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
-const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// The number of attempts that should fit into the retry timeout.
-const ATTEMPTS: u32 = 3;
-const _: () = assert!(RETRY_TIMEOUT.as_millis() >= ATTEMPT_TIMEOUT_MAX.as_millis() * ATTEMPTS as u128);
 /// The maximum number of routes whose leader is cached.
 const LEADERS_MAX: usize = 16 << 10;
+
+/// The replica that is presumed to lead a shard.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Leader {
+    replica: usize,
+    /// Whether a status report has named it, and no request has failed since. Only then is it sent data.
+    is_confirmed: bool,
+}
 
 impl StoreClient {
     /// Returns the index of the replica that is presumed to be the leader. If a request to it fails, pass the
     /// index to [`StoreClient::redirect`].
     pub fn tried(&self, route: impl Into<Route>) -> usize {
         let leaders = self.leaders.lock();
-        leaders.get(&route.into()).copied().unwrap_or_else(|| self.first.load(Ordering::Relaxed))
+        leaders.get(&route.into()).map_or_else(|| self.first.load(Ordering::Relaxed), |leader| leader.replica)
     }
 
     /// Updates the cached leader after an attempt at replica `tried` failed with `status`. A late failure
@@ -56,7 +55,9 @@ impl StoreClient {
         if leaders.len() > LEADERS_MAX {
             leaders.clear();
         }
-        let leader = leaders.entry(route.into()).or_insert(tried);
+        let Leader { replica: leader, is_confirmed } =
+            leaders.entry(route.into()).or_insert(Leader { replica: tried, is_confirmed: false });
+        *is_confirmed = false;
         match index {
             Some(named) => *leader = named,
             None if *leader == tried => {
@@ -70,55 +71,81 @@ impl StoreClient {
         index.is_some_and(|named| named != tried)
     }
 
-    /// Returns the timeout of one attempt.
-    pub(super) fn attempt_timeout(&self) -> Duration {
-        (self.retry_timeout / ATTEMPTS).clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX)
-    }
-
-    /// Waits for a replica's response. Fails with `UNAVAILABLE` if the attempt times out or the replica fails
-    /// a health check, so that the caller tries another replica.
-    pub(super) async fn await_response<T>(
-        &self,
-        replica: usize,
-        answer: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let late = |_| Status::unavailable("the replica did not respond in time");
-        let attempt = self.attempt_timeout();
-        let deadline = Instant::now() + attempt;
-        let check_timeout = HEALTH_CHECK_TIMEOUT.min(attempt / 2);
-        tokio::pin!(answer);
-        if let Ok(answer) = tokio::time::timeout(check_timeout, &mut answer).await {
-            return answer;
-        }
-        let is_alive = async {
-            // Use a new connection, because the check could be queued behind large requests on the existing
-            // one.
-            let address = self.address(replica);
-            let Ok(channel) = self.connect(&address) else { return true };
-            let check = answers(channel, attempt - check_timeout);
-            self.within(&address, check_timeout, check).await.unwrap_or(false)
-        };
-        tokio::select! {
-            biased;
-            answer = &mut answer => return answer,
-            is_alive = is_alive => if !is_alive {
-                self.mark_unresponsive(replica);
-                let unsupported = self.tunnel.as_ref().and_then(|tunnel| tunnel.check_support().err());
-                let hint = unsupported.map(|error| format!(", and {error}")).unwrap_or_default();
-                return Err(Status::unavailable(format!("the replica is unresponsive{hint}")));
+    /// Caches the leaders of the data shards from a replica's status.
+    pub(super) fn learn_leaders(&self, reply: &v1::ReplicasReply) {
+        let addresses = self.addresses();
+        for shard in 1..=reply.shards {
+            let leader = leader_in(reply, shard);
+            let known =
+                leader.and_then(|leader| addresses.iter().position(|address| *address == leader.address));
+            if let Some(replica) = known.filter(|replica| !self.is_unresponsive(*replica)) {
+                self.leaders.lock().insert(Route::Shard(shard), Leader { replica, is_confirmed: true });
             }
         }
-        tokio::time::timeout_at(deadline, answer).await.map_err(late)?
+    }
+
+    /// Fails like a write would unless `replica` is the leader, without sending the write's data.
+    async fn confirm_leader(&self, route: Route, replica: usize, mut client: Client) -> Result<(), Status> {
+        let confirmed = Leader { replica, is_confirmed: true };
+        if self.leaders.lock().get(&route) == Some(&confirmed) {
+            return Ok(());
+        }
+        let reply = client.replicas(v1::ReplicasRequest {}).await?.into_inner();
+        let shard = match route {
+            Route::Shard(shard) => shard,
+            Route::Recording(id) => placement(id, reply.shards.max(1)),
+        };
+        let leader = leader_in(&reply, shard)
+            .ok_or_else(|| Status::unavailable(format!("shard {shard} has no leader")))?;
+        if reply.me.as_ref().is_some_and(|me| me.id == leader.id) {
+            let mut leaders = self.leaders.lock();
+            if leaders.len() > LEADERS_MAX {
+                leaders.clear();
+            }
+            leaders.insert(route, confirmed);
+            return Ok(());
+        }
+        let mut status = Status::unavailable("this replica is not the leader");
+        if let Ok(address) = leader.address.parse() {
+            status.metadata_mut().insert(LEADER_KEY, address);
+        }
+        Err(status)
+    }
+
+    /// Returns the index of the replica that leads for `route`.
+    #[boxed]
+    pub(super) async fn find_leader(&self, route: Route) -> Result<usize, StoreError> {
+        self.call_replica(route, |replica, client| async move {
+            self.confirm_leader(route, replica, client).await.map(|()| Response::new(replica))
+        })
+        .await
+    }
+
+    /// Like [`StoreClient::call`], for a large request, which is sent only to a confirmed leader.
+    pub(super) async fn call_with_data<T, Fut>(
+        &self,
+        route: Route,
+        request: impl Fn(Client) -> Fut,
+    ) -> Result<T, StoreError>
+    where
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let request = &request;
+        self.call_replica(route, |replica, client| async move {
+            self.confirm_leader(route, replica, client.clone()).await?;
+            request(client).await
+        })
+        .await
     }
 
     /// Marks a replica as unresponsive, so that requests for all shards try another replica first.
-    fn mark_unresponsive(&self, replica: usize) {
+    pub(super) fn mark_unresponsive(&self, replica: usize) {
         self.unresponsive.lock().insert(replica, Instant::now());
         let next = (replica + 1) % self.addresses().len();
         for chosen in [&self.first, &self.read_replica] {
             let _moved = chosen.compare_exchange(replica, next, Ordering::Relaxed, Ordering::Relaxed);
         }
-        self.leaders.lock().retain(|_, leader| *leader != replica);
+        self.leaders.lock().retain(|_, leader| leader.replica != replica);
     }
 
     /// Returns whether a replica was recently found to be unresponsive.
@@ -131,7 +158,7 @@ impl StoreClient {
     pub(super) async fn call<T, F, Fut>(&self, route: impl Into<Route>, request: F) -> Result<T, StoreError>
     where
         F: Fn(Client) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_replica(route, |_, client| request(client)).await
     }
@@ -144,11 +171,10 @@ impl StoreClient {
     ) -> Result<T, StoreError>
     where
         F: Fn(usize, Client) -> Fut,
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
+        Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let route = route.into();
-        let deadline = Instant::now() + self.retry_timeout;
-        let mut full_deadline = None;
+        let mut retries = self.retries();
         let mut redirects = 0;
         loop {
             let tried = self.tried(route);
@@ -156,39 +182,36 @@ impl StoreClient {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            if status.code() == Code::ResourceExhausted {
-                let now = Instant::now();
-                // Start the `FULL_PATIENCE` period at the first "disk full" error rather than at the start of
-                // the call, because earlier attempts may have taken a long time.
-                if now < *full_deadline.get_or_insert(now + self.retry_timeout.min(FULL_PATIENCE)) {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
-            }
-            if !is_transient(&status) && status.code() != Code::DeadlineExceeded {
+            // Update the cached leader even if the time is up, so that the next call does not start with an
+            // unresponsive replica.
+            let may_pass = is_transient(&status) || status.code() == Code::DeadlineExceeded;
+            if !may_pass && status.code() != Code::ResourceExhausted {
                 return Err(status.into());
             }
-            // Update the cached leader even if the deadline has passed, so that the next call does not start
-            // with an unresponsive replica.
-            let is_named = self.redirect(route, tried, &status);
-            if Instant::now() >= deadline {
-                return Err(status.into());
-            }
+            let is_named = may_pass && self.redirect(route, tried, &status);
             // Follow at most two redirects without a delay, because replicas may keep redirecting to each
             // other.
-            if is_named && redirects < 2 {
+            if is_named && redirects < 2 && !self.retry_timeout.is_zero() {
                 redirects += 1;
             } else {
                 redirects = 0;
-                tokio::time::sleep(RETRY_DELAY).await;
+                retries.wait(status.into()).await?;
             }
         }
     }
 }
 
+/// Returns the leader of a shard according to a replica's status.
+fn leader_in(reply: &v1::ReplicasReply, shard: u32) -> Option<&v1::ReplicaRow> {
+    let me = reply.me.as_ref()?;
+    let leader = me.shards.iter().find(|row| row.shard == shard)?.leader;
+    reply.peers.iter().chain([me]).find(|replica| replica.id == leader)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::retries::ATTEMPT_TIMEOUT_MAX;
     use heddle_proto::RecordingId;
     use std::net::TcpListener;
 
@@ -203,7 +226,7 @@ mod tests {
     async fn all_shards_avoid_an_unresponsive_replica() {
         let silent = [silent(), silent()];
         let store = StoreClient::new(silent.iter().map(|(_, address)| address.clone()).collect());
-        store.leaders.lock().insert(Route::Shard(1), 0);
+        store.leaders.lock().insert(Route::Shard(1), Leader { replica: 0, is_confirmed: true });
         store.with_retry_timeout(Duration::ZERO).shards().await.unwrap_err();
         assert_eq!([1, 2].map(|shard| store.tried(Route::Shard(shard))), [1, 1]);
         assert_eq!(store.read_replica.load(Ordering::Relaxed), 1);

@@ -2,10 +2,11 @@
 //! instead.
 
 use super::blocks::{Sent, batches};
-use super::{Client, RETRY_DELAY, Route, StoreClient, StoreError};
+use super::{Client, Route, StoreClient, StoreError};
 use crate::placement::block_shard;
 use crate::wire::{FIND_MAX, PIN_MAX, hint_every};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use heddle_link::boxed;
 use heddle_proto::slabs::Slabs;
 use heddle_proto::{Block, Hash, Pack, RecordingId, v1};
@@ -14,7 +15,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::time::Instant;
 use tonic::Code;
 
 /// The number of recently uploaded packs to remember. The client sends their hashes with its next block
@@ -119,7 +119,7 @@ impl StoreClient {
         let after = self.recent_packs.take(owner).into();
         let requested = hashes.len() / 32;
         let request = v1::FindRequest { owner: owner.to_vec().into(), hashes, after, hint_every };
-        let deadline = Instant::now() + self.retry_timeout;
+        let mut retries = self.retries();
         loop {
             let tried = self.read_replica.load(Ordering::Relaxed);
             let mut client = self.replica(tried)?;
@@ -133,12 +133,7 @@ impl StoreClient {
                     ));
                 }
                 Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-                Err(status) => match self.read_error(tried, status) {
-                    StoreError::Unavailable(_) if Instant::now() < deadline => {
-                        tokio::time::sleep(RETRY_DELAY).await
-                    }
-                    error => return Err(error),
-                },
+                Err(status) => retries.wait(self.read_error(tried, status)).await?,
             }
         }
     }
@@ -150,18 +145,17 @@ impl StoreClient {
         for (number, pack) in (1..).zip(names.as_chunks().0.iter().copied().map(Hash)) {
             by_shard.entry(block_shard(pack, shards)).or_default().push((number, pack));
         }
-        let mut gone = HashSet::new();
-        for (shard, packs) in by_shard {
+        let pinning = by_shard.into_iter().map(|(shard, packs)| async move {
+            let mut gone = vec![];
             for part in packs.chunks(PIN_MAX) {
-                let hashes: Vec<u8> = part.iter().flat_map(|(_, pack)| pack.0).collect();
-                let owner_bytes = owner.to_vec().into();
-                let hashes = hashes.into();
-                let request = v1::PinRequest { owner: owner_bytes, shard, hashes, packs: true };
-                let numbers = part.iter().map(|(number, _)| *number).zip(self.pin(request).await?);
-                gone.extend(numbers.filter(|(_, is_missing)| *is_missing).map(|(number, _)| number));
+                let hashes = part.iter().flat_map(|(_, pack)| pack.0).collect();
+                let request = v1::PinRequest { owner: owner.to_vec().into(), shard, hashes, packs: true };
+                let numbers = self.pin(request).await?.into_iter().zip(part);
+                gone.extend(numbers.filter(|(is_missing, _)| *is_missing).map(|(_, (number, _))| *number));
             }
-        }
-        Ok(gone)
+            Ok::<_, StoreError>(gone)
+        });
+        Ok(try_join_all(pinning).await?.into_iter().flatten().collect())
     }
 
     /// Uploads the blocks with these indices as one pack. Returns the number of blocks and bytes sent.
@@ -205,7 +199,7 @@ impl StoreClient {
             let request = request.clone();
             async move { client.put_pack(request).await }
         };
-        self.call(Route::Shard(shard), put).await?;
+        self.call_with_data(Route::Shard(shard), put).await?;
         self.recent_packs.add(owner, name);
         Ok(())
     }

@@ -90,7 +90,7 @@ impl StoreClient {
             let mut stamp = session.stamp(replica, client.clone()).await?;
             loop {
                 let generation = session.generation.load(Ordering::SeqCst);
-                let mut request = Request::new(message.clone());
+                let mut request = self.introduced(message.clone());
                 Attempt { client: session.id, generation, stamp }.attach(request.metadata_mut());
                 let mut in_flight = InFlight { session, generation, is_answered: false };
                 let answer = send(client.clone(), request).await;

@@ -1,0 +1,55 @@
+//! Tracks how many peers each replica cannot reach, so that leadership can move away from a broken link.
+//!
+//! Many requests involve several shards, so a replica can serve them only if it reaches every leader. If the link
+//! between two replicas breaks, each shard still has a majority, and Raft itself changes nothing. Both replicas
+//! therefore hand their shards to one that reaches more peers. A replica that is down counts for all others alike.
+
+use raft::eraftpb::{Message, MessageType};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+/// The number of ticks for which a failure counts. The transport reports a broken link more often than that.
+const FAILURE_TICKS: u64 = 160;
+
+/// The state of the links between replicas, as far as this replica knows it.
+#[derive(Default)]
+pub(crate) struct Links {
+    /// The tick of the latest failure to reach each peer, unless it has been reached since.
+    failed_at: BTreeMap<u64, u64>,
+    /// The number of broken links that each peer has reported. Releases before 0.8.0 report none.
+    reported: BTreeMap<u64, u64>,
+}
+
+impl Links {
+    pub(crate) fn record_failure(&mut self, peer: u64, now: u64) {
+        self.failed_at.insert(peer, now);
+        self.reported.remove(&peer);
+    }
+
+    pub(crate) fn record_connection(&mut self, peer: u64) {
+        self.failed_at.remove(&peer);
+    }
+
+    /// Forgets old failures, such as those of a peer that has been removed.
+    pub(crate) fn tick(&mut self, now: u64) {
+        self.failed_at.retain(|_, at| now < *at + FAILURE_TICKS);
+    }
+
+    /// Adds this replica's report to a heartbeat response, in a field that Raft uses only for appends.
+    pub(crate) fn write_report(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
+            message.reject_hint = 1 + self.failed_at.len() as u64;
+        }
+    }
+
+    pub(crate) fn read_report(&mut self, message: &Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject_hint > 0 {
+            self.reported.insert(message.from, message.reject_hint - 1);
+        }
+    }
+
+    /// Compares the number of replicas that `peer` reaches with the number that this replica reaches.
+    pub(crate) fn compare_reach(&self, peer: u64) -> Ordering {
+        self.reported.get(&peer).map_or(Ordering::Equal, |broken| (self.failed_at.len() as u64).cmp(broken))
+    }
+}
