@@ -457,7 +457,7 @@ impl Scheduler {
 
     /// Adds a single job in place of a failed job with the same id.
     pub fn resubmit(&mut self, job: Job) {
-        if self.jobs.get(&job.id).is_some_and(|old| old.state == JobState::Failed) {
+        if self.jobs.get(&job.id).is_some_and(|old| old.state != JobState::Running) {
             self.jobs.remove(&job.id);
             self.ended.retain(|id| *id != job.id);
         }

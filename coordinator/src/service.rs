@@ -338,8 +338,20 @@ impl Coordinator {
         self.stop.raised().await
     }
 
+    /// Truncates a recording, and cancels the verification that follows it. A match at this end would stand for the whole
+    /// recording once the recorder has resumed it.
+    async fn truncate(&self, id: RecordingId, row: &v1::RecordingRow) -> Result<()> {
+        let cancel = || {
+            self.dispatcher
+                .change(|scheduler| scheduler.cancel(|job| job.recording == id && job.is_following()))
+        };
+        cancel().await?;
+        recorders::truncate(&self.store, id, row).await?;
+        cancel().await?;
+        Ok(())
+    }
+
     async fn truncate_abandoned_recordings(self, is_store_full: Arc<AtomicBool>) {
-        let token: [u8; 16] = rand::random();
         let mut interval = tokio::time::interval(Duration::from_millis((self.jobs.lease_ms() / 2).max(100)));
         loop {
             interval.tick().await;
@@ -358,10 +370,10 @@ impl Coordinator {
             let unresponsive =
                 self.recorders.lock().await.poll_unresponsive(&open, self.jobs.now(), self.jobs.lease_ms());
             for id in unresponsive {
-                match recorders::truncate(&self.store, id, &token).await {
-                    Ok(epoch) => {
+                let Some(row) = rows.iter().find(|row| row.recording[..] == id.0) else { continue };
+                match self.truncate(id, row).await {
+                    Ok(()) => {
                         tracing::warn!(recording = %id, "the recorder sent no heartbeat; truncated the recording to its committed events");
-                        self.recorders.lock().await.fence(id, epoch);
                     }
                     Err(error) => tracing::warn!(recording = %id, %error, "cannot truncate the recording"),
                 }

@@ -34,11 +34,21 @@ impl Scheduler {
     /// Cancels the running jobs that match a predicate, and returns their number. Nodes learn of the
     /// cancellation from their next heartbeat.
     pub fn cancel(&mut self, is_selected: impl Fn(&Job) -> bool) -> u32 {
+        self.fail_running(is_selected, CANCELLED)
+    }
+
+    /// Fails the jobs that were planned for a recording before its recorder resumed it. `row` is its current row.
+    pub fn fail_outdated(&mut self, recording: heddle_proto::RecordingId, row: &v1::RecordingRow) {
+        let reason = "the recorder has resumed the recording; try again when it has ended";
+        self.fail_running(|job| job.recording == recording && job.is_outdated(row), reason);
+    }
+
+    fn fail_running(&mut self, is_selected: impl Fn(&Job) -> bool, reason: &str) -> u32 {
         let selected =
             self.jobs.values_mut().filter(|job| job.state == JobState::Running && is_selected(job));
         let mut cancelled = vec![];
         for job in selected {
-            job.result = JobResult::Failed { error: CANCELLED.into(), incompatible: false };
+            job.result = JobResult::Failed { error: reason.into(), incompatible: false };
             job.outcome = JobOutcome::Error.into();
             Self::end(job, JobState::Failed);
             cancelled.push(job.id.clone());

@@ -18,6 +18,7 @@ fn scheduler_for_build(build: &str, kind: JobKind, spans: u64) -> Scheduler {
     let mut scheduler = Scheduler::new(100);
     let span = |i| Span { from_icount: i * 10, to_icount: i * 10 + 10, instructions: 10, ..Span::default() };
     scheduler.submit(Job {
+        cut_at: None,
         batch: String::new(),
         user: String::new(),
         priority: 0,

@@ -156,6 +156,18 @@ impl Dispatcher {
         self.idle_nodes.wait(&builds, wait, lease).await.unwrap_or_default()
     }
 
+    /// Fails a job for a truncated recording if that has been resumed.
+    pub(super) async fn fail_if_outdated(self: &Arc<Self>, job: &str) -> Result<(), Status> {
+        let recording =
+            self.scheduler.lock().jobs().get(job).and_then(|job| job.cut_at.map(|_| job.recording));
+        let Some(id) = recording else { return Ok(()) };
+        match read_recording(&self.store, id).await {
+            Ok(now) => self.change(|scheduler| scheduler.fail_outdated(id, &now.row)).await,
+            Err(status) if status.code() == tonic::Code::Unavailable => Err(status),
+            Err(_) => Ok(()),
+        }
+    }
+
     pub(super) async fn expire_leases(self: Arc<Self>) {
         let mut interval = tokio::time::interval(Duration::from_millis((self.jobs.lease_ms() / 8).max(20)));
         while !self.stop.is_raised() {

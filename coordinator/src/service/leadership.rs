@@ -62,10 +62,12 @@ impl Leadership {
         is_store_full: Arc<AtomicBool>,
     ) -> Result<Leadership, StoreError> {
         let leader = Leader { address: address.into(), instance: Some(instance_id()), epoch, beat: 0 };
+        // The heartbeats have their own connections, so that they never wait for other requests.
+        let store = store.apart();
         let mut leadership =
-            Leadership { store: store.with_retry_timeout(HEARTBEAT_INTERVAL), leader, is_store_full };
+            Leadership { store: store.with_retry_timeout(LEADER_TIMEOUT), leader, is_store_full };
         leadership.beat().await?;
-        Ok(leadership)
+        Ok(Leadership { store: store.with_retry_timeout(HEARTBEAT_INTERVAL), ..leadership })
     }
 
     async fn beat(&mut self) -> Result<(), StoreError> {
@@ -167,7 +169,7 @@ pub(crate) async fn stand_by(
 
 /// Reports in `ready` whether the store answers. Never returns.
 pub(crate) async fn watch_store(store: StoreClient, ready: watch::Sender<Ready>) {
-    let store = store.with_retry_timeout(STORE_TIMEOUT);
+    let store = store.apart().with_retry_timeout(STORE_TIMEOUT);
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let _before =

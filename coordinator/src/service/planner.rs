@@ -57,7 +57,7 @@ impl Planner {
         let tasks = plan::tasks(&submission.spec, &row, &manifest, limits).map_err(invalid)?;
         self.ensure_offered(&manifest.build, &against).await?;
         let target = Target { recording, files: files_key(&manifest), build: manifest.build, against };
-        Ok(Job::new(id, submission, target, tasks, unix_ms()))
+        Ok(Job::new(id, submission, target, tasks, unix_ms()).planned_for(&row))
     }
 
     /// Creates the jobs for those entries of a batch that must be split into spans, skipping the entries in
@@ -79,17 +79,15 @@ impl Planner {
         read_recordings(&self.store, entries, |number, recording| {
             // If the recording is missing, plan a single task. That task then fails on a node, which reports
             // the error.
-            let tasks = recording.map(|Recording { row, manifest }| {
-                plan::tasks(
-                    batch.spec(),
-                    &row,
-                    &manifest,
-                    batch.limits().serial_if(serial.contains(&manifest.id)),
-                )
-            });
-            jobs.extend(
-                batch.start_entry(number, tasks.transpose().map_err(invalid)?).map(|job| (number, job)),
-            );
+            let job = match recording {
+                None => batch.start_entry(number, None),
+                Some(Recording { row, manifest }) => {
+                    let limits = batch.limits().serial_if(serial.contains(&manifest.id));
+                    let tasks = plan::tasks(batch.spec(), &row, &manifest, limits).map_err(invalid)?;
+                    batch.start_entry(number, Some(tasks)).map(|job| job.planned_for(&row))
+                }
+            };
+            jobs.extend(job.map(|job| (number, job)));
             Ok(())
         })
         .await?;

@@ -281,6 +281,9 @@ impl Service for Coordinator {
         let mut first = request.into_inner();
         let more = std::mem::take(&mut first.more);
         let taken = more.len() as u32 + 1;
+        for report in more.iter().chain([&first]) {
+            self.dispatcher.fail_if_outdated(&report.job).await?;
+        }
         let counted = self.dispatcher.change(|scheduler| {
             let counted = scheduler.handle_report(&first);
             for report in &more {
@@ -302,8 +305,8 @@ impl Service for Coordinator {
         let r = request.into_inner();
         let id =
             RecordingId::from_slice(&r.recording).map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let fenced = self.recorders.lock().await.handle_heartbeat(id, r.epoch, self.jobs.now());
-        Ok(Response::new(v1::RecordingReply { fenced, silence_ms: self.jobs.lease_ms() }))
+        self.recorders.lock().await.handle_heartbeat(id, self.jobs.now());
+        Ok(Response::new(v1::RecordingReply { fenced: false, silence_ms: self.jobs.lease_ms() }))
     }
 
     async fn info(&self, _: Request<v1::InfoRequest>) -> Result<Response<v1::InfoReply>, Status> {

@@ -137,10 +137,10 @@ impl Submitter {
         let Recording { row, manifest } = read_recording(&self.store, recording).await?;
         caller.may(&manifest.labels)?;
         let previous = self.jobs.job(&request.id).await?;
-        if previous.as_ref().is_some_and(|job| job.state != JobState::Failed) {
+        let instructions = (row.state != RecordingState::Recording).then_some(row.committed_icount);
+        if previous.as_ref().is_some_and(|job| job.state != JobState::Failed && !job.is_outdated(&row)) {
             return Ok(());
         }
-        let instructions = (row.state != RecordingState::Recording).then_some(row.committed_icount);
         if instructions.is_some() {
             ensure_replayable(&row)?;
         }
@@ -158,11 +158,17 @@ impl Submitter {
             ));
         }
         let target = Target { recording, files, against: build.clone(), build };
-        let mut job = Job::verification(target, instructions, &request.user, request.priority, unix_ms());
+        let mut job = Job::verification(target, instructions, &request.user, request.priority, unix_ms())
+            .planned_for(&row);
         // Continue the numbering of attempts, because a node may still be abandoning the previous job's lease.
         job.tasks[0].attempt = previous.and_then(|job| Some(job.tasks.first()?.attempt)).unwrap_or(0);
         self.remember_trace(&job.id);
-        self.dispatcher.change(|scheduler| scheduler.resubmit(job)).await
+        self.dispatcher
+            .change(|scheduler| {
+                scheduler.fail_outdated(recording, &row);
+                scheduler.resubmit(job)
+            })
+            .await
     }
 
     /// Validates and plans a new batch, starts it, and waits until it is stored. `only` is the submitter's

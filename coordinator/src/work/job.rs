@@ -74,6 +74,9 @@ pub struct Job {
     /// A key that identifies the guest's files, or 0 if they are unknown.
     #[serde(skip)]
     pub files: u64,
+    /// The number of events in the recording, if it was truncated when the job was planned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut_at: Option<u64>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -308,6 +311,7 @@ impl Job {
             ended_unix_ms: 0,
             rank: 0,
             files: target.files,
+            cut_at: None,
         }
     }
 

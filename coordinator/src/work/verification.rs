@@ -6,8 +6,9 @@ use crate::work::plan;
 use crate::work::spec::{JobSpec, Submission};
 use heddle_proto::report::Conclusion;
 use heddle_proto::run::Recorded;
+use heddle_proto::v1;
 use heddle_proto::verification::{self, FOLLOWER, VerificationNote, VerificationState};
-use heddle_proto::wire::JobOutcome;
+use heddle_proto::wire::{JobOutcome, RecordingState};
 
 impl Job {
     /// Creates the job that verifies `target.recording`. `instructions` is `None` if the recording is still open.
@@ -41,6 +42,16 @@ impl Job {
         self.build == FOLLOWER
     }
 
+    /// Remembers the end of a truncated recording, which its recorder may still resume.
+    pub fn planned_for(self, row: &v1::RecordingRow) -> Job {
+        Job { cut_at: cut_at(row), ..self }
+    }
+
+    /// Returns whether the recording has been resumed since the job was planned, so that a match would prove nothing.
+    pub fn is_outdated(&self, row: &v1::RecordingRow) -> bool {
+        self.cut_at.is_some() && self.cut_at != cut_at(row)
+    }
+
     /// Returns the QEMU build that a task has run in place of the recording's own, if any.
     pub fn substitute(&self) -> Option<&str> {
         self.tasks.iter().find_map(|task| task.verdict()?.substitute())
@@ -65,4 +76,8 @@ impl Job {
         };
         Some(VerificationNote { recording: self.recording, state, reason, at_unix_ms: self.ended_unix_ms })
     }
+}
+
+fn cut_at(row: &v1::RecordingRow) -> Option<u64> {
+    (row.state == RecordingState::Cut).then_some(row.committed_events)
 }

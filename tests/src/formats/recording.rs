@@ -340,6 +340,7 @@ pub(super) fn job_seeds() -> Vec<Vec<u8>> {
         priority: 0,
         rank: 0,
         files: 0,
+        cut_at: None,
         batch: String::new(),
         id: "j1".into(),
         kind: JobKind::Hunt,
