@@ -56,7 +56,7 @@ pub async fn run(cluster: &Cluster, command: Command, format: Format) -> Result<
         );
         return Err(coded(NOTHING, text));
     }
-    let is_erased = command.erase.is_empty() || swept.refusal.is_none();
+    let is_erased = command.erase.is_empty() || (swept.refusal.is_none() && swept.damage.is_empty());
     if is_erased && !swept.erased.is_empty() {
         let erased = counted(swept.erased.len(), "recording");
         eprintln!("erased {erased}, except for objects that also hold data of other recordings");
