@@ -5,9 +5,13 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use futures_util::future::{OptionFuture, try_join_all};
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use heddle_link::boxed;
 use heddle_proto::manifest::{Image, MachineSpec};
-use heddle_proto::{EmulatorSpec, Hash, Manifest, RecordingId, SnapshotPlace};
+use heddle_proto::{EmulatorSpec, Event, Hash, Manifest, RecordingId, SnapshotPlace};
+use heddle_qemu::shared_folder::StoredReply;
 use heddle_replay_engine::machine::loader::Images;
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::StoreClient;
@@ -15,6 +19,7 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::runtime::Handle;
+use tracing::Instrument;
 
 /// The size of an image's data blocks.
 pub(crate) const IMAGE_BLOCK_BYTES: usize = 64 << 10;
@@ -26,6 +31,10 @@ pub const IMAGE_BYTES_MAX: u64 = 4 << 30;
 pub const DISK_BYTES_MAX: u64 = 4 << 40;
 /// The number of blocks that [`put_missing`] looks up at a time.
 const CLAIM_BLOCKS: usize = 8192;
+/// The number of batches that [`put_missing`] reads and uploads at once.
+const BATCHES_IN_FLIGHT: usize = 2;
+/// The number of requests that [`read_ahead`] keeps in flight.
+const READS_IN_FLIGHT: usize = 4;
 /// The size limit of the block cache and, separately, of the image cache. A cache that exceeds the limit is
 /// cleared.
 const CACHE_BYTES_MAX: usize = 512 << 20;
@@ -70,7 +79,7 @@ pub(crate) fn file_blocks(bytes: &Bytes) -> (Hash, Vec<(Hash, Bytes)>) {
 }
 
 /// Makes the recording `owner` own the blocks `hashes`. Calls `read` for the blocks that the store lacks, with
-/// at most `batch` hashes at a time, and uploads each batch while it reads the next one.
+/// at most `batch` hashes at a time, and works on several batches at once.
 pub(crate) async fn put_missing<F: Future<Output = Result<Vec<Bytes>>>>(
     store: &StoreClient,
     owner: RecordingId,
@@ -79,16 +88,34 @@ pub(crate) async fn put_missing<F: Future<Output = Result<Vec<Bytes>>>>(
     mut read: impl FnMut(Vec<Hash>) -> F,
 ) -> Result<()> {
     for part in hashes.chunks(CLAIM_BLOCKS) {
-        let claim = store.claim_blocks(owner, part).await?;
-        let mut ready = vec![];
-        for missing in claim.missing().chunks(batch) {
-            let (blocks, uploaded) = tokio::join!(read(missing.to_vec()), store.put_claimed(&claim, ready));
-            uploaded?;
-            ready = missing.iter().copied().zip(blocks?).collect();
-        }
-        store.put_claimed(&claim, ready).await?;
+        let claim = &store.claim_blocks(owner, part).await?;
+        let batches = Vec::from_iter(claim.missing().chunks(batch).map(<[Hash]>::to_vec));
+        let uploads = stream::iter(batches).map(|missing| {
+            let reading = read(missing.clone());
+            async move {
+                let blocks = reading.await?;
+                anyhow::Ok(store.put_claimed(claim, missing.into_iter().zip(blocks).collect()).await?)
+            }
+        });
+        uploads.buffer_unordered(BATCHES_IN_FLIGHT).try_collect::<()>().await?;
     }
     Ok(())
+}
+
+/// Reads blocks with overlapping requests, and yields them in order, in batches.
+pub(crate) fn read_ahead(
+    store: &StoreClient,
+    hashes: &[Hash],
+    batch: usize,
+) -> BoxStream<'static, Result<Vec<Bytes>>> {
+    let store = store.clone();
+    let reads = stream::iter(Vec::from_iter(hashes.chunks(batch).map(<[Hash]>::to_vec))).map(move |part| {
+        let store = store.clone();
+        // A task keeps reading while the caller is busy. Unread data would block the connection for other requests.
+        let reading = tokio::spawn(async move { store.get_blocks(&part).await }.in_current_span());
+        async move { Ok(reading.await??) }
+    });
+    reads.buffered(READS_IN_FLIGHT).boxed()
 }
 
 fn hashes(bytes: &[u8]) -> Result<Vec<Hash>> {
@@ -265,8 +292,9 @@ impl BlockCache {
         let top = self.get(&[image.index]).await.with_context(|| format!("cannot fetch {}", image.name))?;
         let mut bytes = Vec::with_capacity(image.bytes as usize);
         for index in self.get(&hashes(&top[0])?).await? {
-            for part in hashes(&index)?.chunks(128) {
-                for block in self.store.get_blocks(part).await? {
+            let mut parts = read_ahead(&self.store, &hashes(&index)?, 64);
+            while let Some(part) = parts.try_next().await? {
+                for block in part {
                     // Enforce the size while reading, because a corrupt index could repeat one hash to
                     // exhaust memory.
                     let is_within = (bytes.len() + block.len()) as u64 <= image.bytes;
@@ -286,20 +314,24 @@ impl BlockCache {
         Ok(bytes)
     }
 
+    /// Fetches several files at once.
+    pub(crate) async fn each_image(&self, images: &[Image]) -> Result<Vec<Bytes>> {
+        try_join_all(Vec::from_iter(images.iter().map(|image| self.image(image)))).await
+    }
+
     /// Fetches the firmware, kernel, initrd, device tree and disks of a built-in machine.
     #[boxed]
     pub async fn images(&self, spec: &MachineSpec) -> Result<Images> {
-        let mut images = Images::default();
-        for (slot, image) in [
-            (&mut images.bios, &spec.bios),
-            (&mut images.kernel, &spec.kernel),
-            (&mut images.initrd, &spec.initrd),
-            (&mut images.dtb, &spec.dtb),
-        ] {
-            if let Some(image) = image {
-                *slot = Some(self.image(image).await?);
-            }
-        }
+        let [bios, kernel, initrd, dtb] = [&spec.bios, &spec.kernel, &spec.initrd, &spec.dtb]
+            .map(|image| OptionFuture::from(image.as_ref().map(|image| self.image(image))));
+        let (bios, kernel, initrd, dtb) = tokio::join!(bios, kernel, initrd, dtb);
+        let mut images = Images {
+            bios: bios.transpose()?,
+            kernel: kernel.transpose()?,
+            initrd: initrd.transpose()?,
+            dtb: dtb.transpose()?,
+            drives: vec![],
+        };
         for drive in &spec.drives {
             images.drives.push(self.disk(drive).await?.into());
         }
@@ -316,11 +348,28 @@ impl BlockSource for BlockCache {
 }
 
 /// Lists the blocks of the snapshot with the given root. Each emulator has such a function for its snapshot format.
-pub(crate) type ListBlocks = fn(Hash, &mut dyn BlockSource) -> Result<Vec<Hash>>;
+pub type ListBlocks = fn(Hash, &mut dyn BlockSource) -> Result<Vec<Hash>>;
 
 /// Lists the blocks of a snapshot of the built-in machine.
 pub(crate) fn builtin_snapshot_blocks(root: Hash, source: &mut dyn BlockSource) -> Result<Vec<Hash>> {
     heddle_replay_engine::snapshot_blocks(root, source).map_err(|error| anyhow!(error))
+}
+
+/// Returns the blocks that `events` refer to, with duplicates.
+pub(crate) fn blocks_in(events: &[Event]) -> impl Iterator<Item = Hash> {
+    let replies = events.iter().filter_map(|event| StoredReply::from_event(&event.body));
+    replies.flat_map(|reply| reply.blocks).map(|part| part.hash)
+}
+
+/// Returns the guest's files.
+pub(crate) fn images_of(manifest: &Manifest) -> Vec<&Image> {
+    match &manifest.emulator {
+        EmulatorSpec::Builtin { machine, .. } => {
+            let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
+            files.into_iter().flatten().chain(&machine.drives).collect()
+        }
+        EmulatorSpec::Qemu(spec) => spec.images().collect(),
+    }
 }
 
 /// Returns the hashes of all blocks that a recording's files and `snapshots` consist of, without duplicates.
@@ -330,17 +379,10 @@ pub(crate) fn referenced_blocks(
     list_blocks: ListBlocks,
     source: &mut dyn BlockSource,
 ) -> Result<Vec<Hash>> {
-    let images: Vec<&Image> = match &manifest.emulator {
-        EmulatorSpec::Builtin { machine, .. } => {
-            let files = [&machine.bios, &machine.kernel, &machine.initrd, &machine.dtb];
-            files.into_iter().flatten().chain(&machine.drives).collect()
-        }
-        EmulatorSpec::Qemu(spec) => spec.images().collect(),
-    };
     let mut seen = HashSet::new();
     let mut all = vec![];
     let mut add = |hashes: Vec<Hash>| all.extend(hashes.into_iter().filter(|hash| seen.insert(*hash)));
-    for image in images {
+    for image in images_of(manifest) {
         add(image_blocks(image, source)?);
     }
     for snapshot in snapshots {

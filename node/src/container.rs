@@ -20,7 +20,7 @@
 //! Before returning any data, the reader verifies every hash, the chunk chain, the totals in the summary, and
 //! that every referenced block is present.
 
-use crate::blocks::{ListBlocks, builtin_snapshot_blocks, image_blocks, referenced_blocks};
+use crate::blocks::{ListBlocks, blocks_in, builtin_snapshot_blocks, image_blocks, referenced_blocks};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use heddle_proto::compress::{compress, decompress};
@@ -247,7 +247,7 @@ impl Container {
                     let follows = chunk.check_follows(previous.as_ref(), summary.anchor);
                     follows.with_context(|| format!("invalid chunk at byte {at}"))?;
                     let events = chunk.events().with_context(|| format!("invalid chunk at byte {at}"))?;
-                    in_log.extend(crate::qemu::shared_folder::blocks_in(&events));
+                    in_log.extend(blocks_in(&events));
                     previous = Some(chunk.header);
                     chunks.push((at, bytes));
                 }
@@ -347,11 +347,7 @@ pub fn blocks_of(
     in_log: Vec<Hash>,
     source: &mut dyn BlockSource,
 ) -> Result<Vec<Hash>> {
-    let list_blocks: ListBlocks = match manifest.emulator {
-        EmulatorSpec::Builtin { .. } => builtin_snapshot_blocks,
-        EmulatorSpec::Qemu(_) => crate::qemu::snapshot::list_blocks,
-    };
-    let mut blocks = referenced_blocks(manifest, snapshots, list_blocks, source)?;
+    let mut blocks = referenced_blocks(manifest, snapshots, snapshot_lister(manifest), source)?;
     // Anyone can set a label, so a symbol file that is missing must not make the recording unusable.
     let may_have_block =
         |error: &StoreError| !matches!(error, StoreError::NotFound(_) | StoreError::Corrupt(_));
@@ -367,4 +363,12 @@ pub fn blocks_of(
         }
     }
     Ok(blocks)
+}
+
+/// Returns the function that lists the blocks of this recording's snapshots.
+pub(crate) fn snapshot_lister(manifest: &Manifest) -> ListBlocks {
+    match manifest.emulator {
+        EmulatorSpec::Builtin { .. } => builtin_snapshot_blocks,
+        EmulatorSpec::Qemu(_) => crate::qemu::snapshot::list_blocks,
+    }
 }

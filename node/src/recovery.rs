@@ -1,141 +1,202 @@
-//! Recovers the events of crashed recorders: uploads the outboxes and QEMU ring buffers that they left on
-//! disk.
+//! Uploads what recorders have left on disk after a crash or an outage: outboxes, QEMU's ring buffers, and postponed
+//! changes.
 
+use crate::blocks::builtin_snapshot_blocks;
+use crate::container::snapshot_lister;
+use crate::delivery::change::{self, Change};
 use crate::delivery::chunker::CHUNK_BYTES_MAX;
 use crate::delivery::heartbeat::Heartbeat;
-use crate::delivery::outbox::{AbandonedOutbox, lock_abandoned, read_abandoned, read_header};
-use crate::delivery::rewrite::{append, compact};
+use crate::delivery::is_outage;
+use crate::delivery::leftover::{Leftover, set_aside};
+use crate::delivery::outbox::{lock_abandoned, read_abandoned, read_header};
+use anyhow::Result;
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
-use heddle_proto::wire::RecordingState;
-use heddle_proto::{Chunk, ChunkBuilder, Hash, RecordingId, v1};
+use heddle_proto::{Chunk, ChunkBuilder, Hash, Manifest, RecordingId};
 use heddle_store::{StoreClient, StoreError};
+use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+/// The epoch of the writer that has created a recording.
+const FIRST_EPOCH: u64 = 1;
+const LOCK_POLL: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// The result for one file. It displays as a status message.
+#[derive(Debug)]
+pub enum Outcome {
+    /// The recording with this id has ended, as the text explains.
+    Uploaded(RecordingId, String),
+    /// The file is still on disk.
+    Failed(anyhow::Error),
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Outcome::Uploaded(_, message) => f.write_str(message),
+            Outcome::Failed(error) => write!(f, "{error:#}"),
+        }
+    }
+}
+
 /// The abandoned outboxes of one directory. Each stays locked by this process until it has been processed.
 pub struct Recovery {
-    outboxes: Vec<Outbox>,
+    dir: PathBuf,
+    coordinator: CoordinatorClient<Channel>,
+    outboxes: Vec<(PathBuf, File, Option<Heartbeat>)>,
 }
 
-struct Outbox {
-    path: PathBuf,
-    file: File,
-    /// The reopened recording, with a heartbeat that runs until this outbox has been processed, or the error
-    /// from reopening it.
-    opened: Result<(v1::OpenReply, Heartbeat), StoreError>,
-}
-
-/// Uploads the outboxes that crashed recorders left in `dir`, and seals their recordings as truncated.
+/// Uploads the abandoned outboxes in `dir`, seals their recordings, and makes the postponed changes.
 ///
-/// An outbox that the store rejects is renamed to `*.outbox.refused`. Returns one status message per outbox.
+/// An outbox that the store can never accept is renamed to `*.outbox.refused`.
 #[boxed]
 pub async fn recover(
     store: &StoreClient,
     coordinator: &CoordinatorClient<Channel>,
     dir: &Path,
-) -> Vec<String> {
-    Recovery::start(store, coordinator, dir).await.finish(store).await
+) -> Vec<Outcome> {
+    Recovery::start(coordinator, dir).finish(store).await
+}
+
+/// Like [`recover`], but also waits for other processes that are uploading the rest of an ended recording.
+pub async fn recover_all(
+    store: &StoreClient,
+    coordinator: &CoordinatorClient<Channel>,
+    dir: &Path,
+) -> Vec<Outcome> {
+    let mut outcomes = recover(store, coordinator, dir).await;
+    let is_locked = |end: &PathBuf| {
+        File::open(end.with_extension("outbox")).is_ok_and(|outbox| outbox.try_lock().is_err())
+    };
+    if outcomes.iter().all(|outcome| matches!(outcome, Outcome::Uploaded(..))) {
+        while files(dir, "end").iter().any(is_locked) {
+            tokio::time::sleep(LOCK_POLL).await;
+        }
+        outcomes.extend(recover(store, coordinator, dir).await);
+    }
+    outcomes
+}
+
+/// Returns the files in `dir` that belong to ended recordings and have not reached the store.
+pub fn undelivered(dir: &Path) -> Vec<PathBuf> {
+    ["end", "end.refused", change::EXTENSION].iter().flat_map(|extension| files(dir, extension)).collect()
+}
+
+/// Returns whether `dir` holds any file that [`recover`] looks at.
+pub fn has_work(dir: &Path) -> bool {
+    ["outbox", change::EXTENSION].iter().any(|extension| !files(dir, extension).is_empty())
+}
+
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let suffix = format!(".{extension}");
+    paths.filter(|path| path.to_string_lossy().ends_with(&suffix)).collect()
 }
 
 impl Recovery {
-    /// Reopens the recording of every abandoned outbox in `dir` and starts a heartbeat for each.
+    /// Locks every abandoned outbox in `dir` and starts a heartbeat for its recording.
     ///
     /// The heartbeats all start before the first upload, because an upload may take a long time. Without
     /// heartbeats, the coordinator would meanwhile truncate the recordings that are still waiting.
-    #[boxed]
-    pub async fn start(
-        store: &StoreClient,
-        coordinator: &CoordinatorClient<Channel>,
-        dir: &Path,
-    ) -> Recovery {
-        let mut outboxes = vec![];
-        for (path, file) in lock_abandoned(dir) {
-            let opened = match read_header(&path, &file) {
-                Ok((id, token)) => store.open(id, &token, &[], true).await.map(|opened| {
-                    let heartbeat = Heartbeat::spawn(coordinator, id, opened.epoch, || {});
-                    (opened, heartbeat)
-                }),
-                Err(error) => Err(StoreError::Corrupt(error.to_string())),
-            };
-            outboxes.push(Outbox { path, file, opened });
-        }
-        Recovery { outboxes }
+    pub fn start(coordinator: &CoordinatorClient<Channel>, dir: &Path) -> Recovery {
+        let outboxes = lock_abandoned(dir).into_iter().map(|(path, file)| {
+            let heartbeat =
+                read_header(&path, &file).ok().map(|(id, _)| Heartbeat::spawn(coordinator, id, FIRST_EPOCH));
+            (path, file, heartbeat)
+        });
+        Recovery { dir: dir.into(), coordinator: coordinator.clone(), outboxes: outboxes.collect() }
     }
 
-    /// Uploads all outboxes and seals their recordings. Returns one status message per outbox.
+    /// Processes all files, or stops at the first one for which the store is unreachable.
     #[boxed]
-    pub async fn finish(self, store: &StoreClient) -> Vec<String> {
-        let mut messages = vec![];
-        for Outbox { path, file, opened } in self.outboxes {
-            let contents = match read_abandoned(&path, &file) {
-                Ok(contents) => contents,
-                Err(error) => {
-                    messages.push(set_aside(&path, &format!("{error:#}")));
-                    continue;
-                }
-            };
-            let recording = contents.recording;
-            let ring = path.with_extension("ring");
-            let delivered = match &opened {
-                Ok((opened, _heartbeat)) => {
-                    deliver(store, opened, contents, &ring).await.map(|events| (events, opened.epoch))
-                }
-                Err(error) => Err(error.clone()),
-            };
-            match delivered {
-                Ok((events, epoch)) => {
-                    let _ = std::fs::remove_file(&path);
-                    let _ = std::fs::remove_file(&ring);
-                    compact(store, recording, epoch).await;
-                    messages.push(format!(
-                        "recording {} was sealed as truncated at event {events} because its recorder had died",
-                        recording.short()
-                    ));
-                }
-                // Rename the outbox, so that recovery ignores it, only if the error is permanent. Any other
-                // error may mean that the store is temporarily unavailable, or that the outbox belongs to
-                // another cluster.
-                Err(error @ (StoreError::Fenced(_) | StoreError::Sealed | StoreError::Conflict(_))) => {
-                    messages.push(set_aside(&path, &error.to_string()));
-                }
-                Err(error) => messages
-                    .push(format!("cannot recover {} now, so it is left for later: {error}", path.display())),
+    pub async fn finish(self, store: &StoreClient) -> Vec<Outcome> {
+        let mut outcomes = vec![];
+        let is_cut_off = |outcomes: &[Outcome]| matches!(outcomes.last(), Some(Outcome::Failed(error)) if is_outage(error));
+        for (path, file, _heartbeat) in self.outboxes {
+            if !is_cut_off(&outcomes) {
+                let uploaded = upload(store, &self.coordinator, &path, &file).await;
+                outcomes.push(uploaded.unwrap_or_else(|error| match error.downcast_ref() {
+                    Some(
+                        StoreError::Conflict(_)
+                        | StoreError::Gap(_)
+                        | StoreError::Fenced(_)
+                        | StoreError::Sealed,
+                    ) => refused(&path, error),
+                    Some(StoreError::NotFound(_)) => Outcome::Failed(error.context(format!("cannot recover {}; delete it and the other files of that name, unless they belong to another cluster", path.display()))),
+                    _ => left(&path, error),
+                }));
             }
         }
-        messages
+        for path in files(&self.dir, change::EXTENSION) {
+            if !is_cut_off(&outcomes)
+                && let Err(error) = Change::apply_postponed(store, &self.dir, &path).await
+            {
+                outcomes.push(left(&path, error));
+            }
+        }
+        outcomes
     }
 }
 
-/// Renames an outbox and its ring buffer so that recovery ignores them from now on. Returns a status message.
-fn set_aside(path: &Path, reason: &str) -> String {
-    let renamed = path.with_extension("outbox.refused");
-    let _ = std::fs::rename(path, &renamed);
-    let ring = path.with_extension("ring");
-    if ring.exists() {
-        let _ = std::fs::rename(&ring, path.with_extension("ring.refused"));
-    }
-    format!("cannot recover an outbox, so it is kept as {}: {reason}", renamed.display())
+fn left(path: &Path, error: anyhow::Error) -> Outcome {
+    Outcome::Failed(error.context(format!("cannot recover {} now, so it is left for later", path.display())))
 }
 
-/// Builds chunks from the events in QEMU's ring buffer that come after the last committed event.
-fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk> {
+fn refused(path: &Path, error: anyhow::Error) -> Outcome {
+    Outcome::Failed(
+        error.context(format!("cannot recover an outbox, so it is kept as {}", set_aside(path).display())),
+    )
+}
+
+/// Uploads an outbox and the files next to it.
+async fn upload(
+    store: &StoreClient,
+    coordinator: &CoordinatorClient<Channel>,
+    path: &Path,
+    file: &File,
+) -> Result<Outcome> {
+    let outbox = match read_abandoned(path, file) {
+        Ok(outbox) => outbox,
+        Err(error) => return Ok(refused(path, error)),
+    };
+    let original = outbox.recording;
+    let mut rest = Leftover::open(store, path, outbox).await?;
+    if rest.has_crashed && rest.is_cut() {
+        rest.chunks.extend(from_ring(&path.with_extension("ring"), original, rest.events()));
+    }
+    let list_blocks = Manifest::decode(&rest.row.manifest)
+        .map_or(builtin_snapshot_blocks as _, |manifest| snapshot_lister(&manifest));
+    let id = rest.deliver(store, coordinator, list_blocks).await?;
+    let mut message = match (rest.is_cut(), rest.has_crashed) {
+        (false, _) => format!("uploaded the rest of recording {}", id.short()),
+        (true, has_crashed) => {
+            let reason = if has_crashed { " because its recorder had died" } else { "" };
+            format!("recording {} was sealed as truncated at event {}{reason}", id.short(), rest.events())
+        }
+    };
+    if id != original {
+        message += &format!("; it is a new recording, because {} could not be resumed", original.short());
+    }
+    Ok(Outcome::Uploaded(id, message))
+}
+
+/// Builds chunks from the events in QEMU's ring buffer from the number `from` onwards. The upload links them.
+fn from_ring(ring: &Path, id: RecordingId, from: u64) -> Vec<Chunk> {
     if !ring.exists() {
         return vec![];
     }
-    let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
-    let events = crate::qemu::process::event_reader::recover_events(ring, row.committed_events)
-        .unwrap_or_else(|error| {
-            let renamed = ring.with_extension("ring.refused");
-            let _ = std::fs::rename(ring, &renamed);
-            tracing::warn!(
-                "cannot recover a QEMU ring buffer, so it is kept as {}: {error:#}",
-                renamed.display()
-            );
-            vec![]
-        });
-    let mut builder = ChunkBuilder::resume(id, row.committed_events, last);
+    let events = crate::qemu::process::event_reader::recover_events(ring, from).unwrap_or_else(|error| {
+        let renamed = ring.with_extension("ring.refused");
+        let _ = std::fs::rename(ring, &renamed);
+        tracing::warn!(
+            "cannot recover a QEMU ring buffer, so it is kept as {}: {error:#}",
+            renamed.display()
+        );
+        vec![]
+    });
+    let mut builder = ChunkBuilder::resume(id, from, Hash::ZERO);
     let mut chunks = vec![];
     for event in events {
         let is_async = event.body.is_async();
@@ -146,27 +207,4 @@ fn from_ring(ring: &Path, id: RecordingId, row: &v1::RecordingRow) -> Vec<Chunk>
     }
     chunks.extend(builder.take());
     chunks
-}
-
-/// Appends the uncommitted events of an outbox and its ring buffer, and seals the recording as truncated.
-/// Returns the total number of events.
-async fn deliver(
-    store: &StoreClient,
-    opened: &v1::OpenReply,
-    contents: AbandonedOutbox,
-    ring: &Path,
-) -> Result<u64, StoreError> {
-    let id = contents.recording;
-    if store.get(id).await?.state != RecordingState::Recording {
-        return Err(StoreError::Sealed);
-    }
-    let missing =
-        contents.chunks.into_iter().filter(|chunk| chunk.header.end_event() > opened.committed_events);
-    append(store, id, opened.epoch, missing.collect()).await?;
-    let row = store.get(id).await?;
-    append(store, id, opened.epoch, from_ring(ring, id, &row)).await?;
-    let row = store.get(id).await?;
-    let last = Hash::from_slice(&row.last_chunk).map_err(|e| StoreError::Corrupt(e.to_string()))?;
-    store.seal(id, opened.epoch, row.committed_events, last, true).await?;
-    Ok(row.committed_events)
 }

@@ -4,14 +4,15 @@
 
 pub mod sources;
 
-use crate::blocks::{BlockCache, put_missing};
+use crate::blocks::{BlockCache, image_blocks, images_of, put_missing, read_ahead};
 use crate::completeness;
-use crate::container::{Attachments, Container, Summary, Writer, blocks_of};
+use crate::container::{Attachments, Container, Summary, Writer, blocks_of, snapshot_lister};
 use crate::delivery::import::ImportWriter;
 use crate::delivery::rewrite::events_per_read;
 use crate::qemu::shared_folder::blocks_in_log;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use futures_util::TryStreamExt;
 use heddle_archive::format::is_incomplete;
 use heddle_link::boxed;
 use heddle_link::channel::Channel;
@@ -21,9 +22,12 @@ use heddle_proto::{Hash, Manifest, RecordingId, SnapshotPlace, v1};
 use heddle_replay_engine::page_tree::BlockSource;
 use heddle_store::{StoreClient, StoreError};
 use std::io::Write;
+use tokio::task::JoinSet;
 
 /// The number of blocks to read or write per request.
-const BLOCKS_PER_REQUEST: usize = 64;
+const BLOCKS_PER_REQUEST: usize = 512;
+/// The number of files and snapshots whose lists of blocks are fetched at once.
+const LISTINGS_IN_FLIGHT: usize = 32;
 
 /// The summary of an export or import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,11 +65,14 @@ pub async fn export(
     let store = &store.reading(id);
     let mut cache = BlockCache::new(store.clone());
     let entries = summary.snapshots.clone();
+    prefetch_listings(&manifest, &entries, &cache).await?;
     let in_log = blocks_in_log(store, &manifest, &row).await?;
     let hashes =
         tokio::task::spawn_blocking(move || blocks_of(&manifest, &entries, in_log, &mut cache)).await??;
+    let mut batches = read_ahead(store, &hashes, BLOCKS_PER_REQUEST);
     for part in hashes.chunks(BLOCKS_PER_REQUEST) {
-        for (hash, block) in part.iter().zip(store.get_blocks(part).await?) {
+        let blocks = batches.try_next().await?.context("the store sent too few blocks")?;
+        for (hash, block) in part.iter().zip(blocks) {
             writer.block(*hash, &block)?;
         }
     }
@@ -90,6 +97,35 @@ pub async fn export(
     );
     writer.finish()?;
     Ok(TransferSummary { events: end, blocks: hashes.len() as u64, already_stored: false })
+}
+
+/// Fills the cache with the blocks that list other blocks. Each level of each tree would otherwise cost a round trip.
+async fn prefetch_listings(
+    manifest: &Manifest,
+    snapshots: &[SnapshotPlace],
+    cache: &BlockCache,
+) -> Result<()> {
+    let mut running = JoinSet::new();
+    for image in images_of(manifest) {
+        let (image, mut cache) = (image.clone(), cache.clone());
+        running.spawn_blocking(move || image_blocks(&image, &mut cache).map(drop));
+    }
+    let list_blocks = snapshot_lister(manifest);
+    let mut roots = snapshots.iter();
+    loop {
+        while running.len() < LISTINGS_IN_FLIGHT
+            && let Some(&SnapshotPlace { root, .. }) = roots.next()
+        {
+            let mut cache = cache.clone();
+            running.spawn_blocking(move || list_blocks(root, &mut cache).map(drop));
+        }
+        let Some(listed) = running.join_next().await else { return Ok(()) };
+        if let Err(error) = listed? {
+            // A blocking task cannot be aborted, and must not outlive the runtime that it reads through.
+            running.shutdown().await;
+            return Err(error);
+        }
+    }
 }
 
 /// Imports a verified export file. The recording keeps its id.

@@ -18,6 +18,9 @@ pub const FANOUT: usize = 128;
 /// The maximum number of nodes that are copied into buffers and hashed in one batch.
 const HASH_BATCH: usize = 256;
 
+/// The number of pages that are fetched at once. Each batch may cost a round trip.
+pub(crate) const FETCH_BATCH: usize = 2048;
+
 /// A Merkle tree, stored level by level from the page hashes up to the root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageTree {
@@ -180,7 +183,7 @@ impl PageTree {
     ) -> Result<PageTree, String> {
         let tree = PageTree::nodes(pages, root, source)?;
         let wanted: Vec<u32> = (0..pages as u32).filter(|page| tree.page(*page) != Hash::ZERO).collect();
-        for batch in wanted.chunks(FANOUT) {
+        for batch in wanted.chunks(FETCH_BATCH) {
             let hashes: Vec<Hash> = batch.iter().map(|page| tree.page(*page)).collect();
             for (index, bytes) in batch.iter().zip(source.blocks(&hashes)?) {
                 page(*index, &bytes)?;

@@ -4,7 +4,7 @@
 //! pages, which would need 8 MiB for each GiB of the disk.
 
 use crate::page_hash::page_hash;
-use crate::page_tree::{BlockSource, FANOUT, parse_node};
+use crate::page_tree::{BlockSource, FANOUT, FETCH_BATCH, parse_node};
 use bytes::Bytes;
 use heddle_proto::Hash;
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,7 +123,7 @@ impl SparseTree {
         for level in (0..=top).rev() {
             let (numbers, hashes): (Vec<usize>, Vec<Hash>) =
                 tree.levels[level].hashes.iter().map(|(number, hash)| (*number, *hash)).unzip();
-            for (numbers, hashes) in numbers.chunks(FANOUT).zip(hashes.chunks(FANOUT)) {
+            for (numbers, hashes) in numbers.chunks(FETCH_BATCH).zip(hashes.chunks(FETCH_BATCH)) {
                 for (number, block) in numbers.iter().zip(source.blocks(hashes)?) {
                     let Some(below) = tree.levels[..level].last_mut() else {
                         page(*number as u32, &block)?;

@@ -96,7 +96,7 @@ pub struct Export {
 /// The arguments of `heddle import`.
 #[derive(ClapArgs, Debug, Clone)]
 pub struct Import {
-    /// Files written by `heddle export`, or directories that contain such files.
+    /// Files written by `heddle export`, directories that contain such files, or directories of outboxes.
     ///
     /// If one of several files is bad, Heddle imports the others and then fails.
     #[arg(id = "file", value_name = "FILE", required_unless_present = "qemu_log")]

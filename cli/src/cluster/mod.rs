@@ -210,7 +210,8 @@ impl Cluster {
         let mut coordinator = CoordinatorClient::new(connect(url).map_err(|e| coded(USAGE, e.to_string()))?);
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100))
             .with_timeout(TAKEOVER_TIMEOUT);
-        // A single address that never answered is probably wrong, so that error is reported at once.
+        // A single address that never answered is probably wrong, so it gets only a second attempt.
+        let mut is_first_attempt = true;
         let mut expects_leader = each(url).count() > 1;
         let info = loop {
             let status = match coordinator.info(v1::InfoRequest {}).await {
@@ -220,24 +221,11 @@ impl Cluster {
             // An error without a source is the reply of a standby. The standby then closes the connection so
             // that the next one may reach the leader, which can break the request that is in flight.
             expects_leader |= status.code() == Code::Unavailable && status.source().is_none();
-            if !expects_leader || !backoff.wait().await {
+            if !(std::mem::take(&mut is_first_attempt) || expects_leader) || !backoff.wait().await {
                 break Err(status);
             }
         };
-        // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error, so add a hint.
-        let hint =
-            if url.starts_with("http://") { "; if the cluster uses TLS, use an https:// URL" } else { "" };
-        let info = info.map_err(|status| {
-            let reason = status.message();
-            let text = if is_certificate_error(&status) {
-                reason.to_string()
-            } else if is_denied(&status) {
-                format!("the coordinator at {url} denies access: {reason}")
-            } else {
-                format!("no coordinator answers at {url}: {reason}{hint}")
-            };
-            coded(NO_QUORUM, text)
-        })?;
+        let info = info.map_err(|status| explain_failure(url, &status))?;
         let tunnel = Tunnel::new(url, mode)?;
         tunnel.learn(&info);
         crate::output::links::learn(info.metadata());
@@ -247,14 +235,43 @@ impl Cluster {
                 .map_err(|error| coded(NO_QUORUM, format!("{TUNNEL_VARIABLE}=always: {error}")))?;
         }
         let file = ClusterFile { replicas: info.into_inner().replicas, coordinator: url.into() };
-        // Each cluster has its own outbox, so that buffered events are never delivered to the wrong cluster.
-        let name = format!("outbox-{}", heddle_proto::Hash::of(url.as_bytes()).short());
-        let mut cluster = Cluster::new(file, data_dir()?.join(name), None)?;
+        let mut cluster = Cluster::new(file, outbox_dir_for(url)?, None)?;
         if mode != Mode::Never {
             cluster.store = cluster.store.with_tunnel(tunnel);
         }
         Ok(cluster)
     }
+}
+
+/// The error for a coordinator that does not answer.
+#[derive(Debug)]
+struct NoCoordinator(String);
+
+impl std::fmt::Display for NoCoordinator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "no coordinator answers at {}", self.0)
+    }
+}
+
+/// Returns whether an error means that the coordinator or the store cannot be reached.
+pub fn is_outage(error: &anyhow::Error) -> bool {
+    error.is::<NoCoordinator>() || heddle_node::delivery::is_outage(error)
+}
+
+/// Explains why the first call to the coordinator at `url` has failed.
+fn explain_failure(url: &str, status: &tonic::Status) -> anyhow::Error {
+    let reason = status.message();
+    if is_certificate_error(status) {
+        return coded(NO_QUORUM, reason);
+    }
+    if is_denied(status) {
+        return coded(NO_QUORUM, format!("the coordinator at {url} denies access: {reason}"));
+    }
+    // A plaintext client that connects to a TLS port gets only an obscure HTTP/2 error. A failure to connect, a
+    // timeout and a standby's answer have another code.
+    let may_be_tls = url.starts_with("http://") && status.code() != Code::Unavailable;
+    let hint = if may_be_tls { "; if the cluster uses TLS, use an https:// URL" } else { "" };
+    coded(NO_QUORUM, format!("{reason}{hint}")).context(NoCoordinator(url.into()))
 }
 
 /// Reads [`TUNNEL_VARIABLE`]. An empty value counts as unset.
@@ -287,6 +304,12 @@ fn explain_missing_scheme(dir: &Path) -> Option<String> {
         "the cluster {name} is neither a directory nor a URL; set --cluster or HEDDLE_CLUSTER to \
          https://{first}{port}, or to http://{first}{port} if the cluster does not use TLS"
     ))
+}
+
+/// Returns the directory for the outboxes of the cluster at `url`. Each cluster has its own, so that buffered events
+/// are never delivered to the wrong cluster.
+pub fn outbox_dir_for(url: &str) -> Result<PathBuf> {
+    Ok(data_dir()?.join(format!("outbox-{}", heddle_proto::Hash::of(url.as_bytes()).short())))
 }
 
 /// Returns Heddle's directory in the user's XDG data directory.

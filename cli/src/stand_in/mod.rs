@@ -15,6 +15,7 @@ pub mod daemon;
 pub mod front;
 mod link;
 mod naming;
+pub mod outage;
 mod pending_writes;
 mod pid_file;
 pub mod recorder;

@@ -5,24 +5,27 @@ use super::channel::Message;
 use super::daemon::Daemon;
 use super::link::Link;
 use super::naming;
+use super::outage;
 use super::pending_writes;
 use super::pid_file::PidFile;
 use super::report::{End, Reporter, State};
 use super::script::Script;
-use crate::catalog::run_ending;
-use crate::cluster::Cluster;
+use crate::catalog::run_ending::{self, Changes};
+use crate::cluster::{Cluster, is_outage};
 use crate::exit::OK;
 use crate::process::signals::Signals;
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::tls::Credentials;
 use heddle_node::console::{Console, GuestEnd, Watermarks};
-use heddle_node::delivery::Recorded;
+use heddle_node::delivery::change::{Action, Change};
+use heddle_node::delivery::{OutagePolicy, Recorded};
 use heddle_node::qemu::install::builds::UnknownMachine;
 use heddle_node::qemu::record::{self, Caller, MissingFile, Planned, QemuExit, QemuRequest, RejectedByQemu};
 use heddle_node::user_settings::close_inherited_files;
 use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_qemu::command::{Cpus, PlanMode, StdinUse};
+use heddle_store::StoreError;
 use parking_lot::Mutex;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
@@ -148,7 +151,8 @@ impl Recorder {
         if let Some(dir) = &self.script.settings.tls {
             Credentials::load(dir)?.adopt();
         }
-        let cluster = Cluster::open(self.script.settings.cluster.as_deref()).await?;
+        let run_dir = self.script.run_dir.as_deref().filter(|_| !self.script.settings.is_strict);
+        let cluster = outage::open(self.script.settings.cluster.as_deref(), run_dir).await?;
         private_dir(&cluster.outbox_dir, true)?;
         Ok(cluster)
     }
@@ -304,6 +308,11 @@ impl Recorder {
                 stderr: Some(OwnedFd::from(stderr).into()),
                 is_stderr_console: false,
                 has_fast_input: true,
+                on_outage: if self.script.settings.is_strict {
+                    OutagePolicy::Pause
+                } else {
+                    OutagePolicy::RunOn
+                },
                 signal: self.signal.clone(),
                 on_ready: Some(Box::new(on_ready)),
                 on_exit: Some(Box::new(on_exit)),
@@ -364,10 +373,9 @@ impl Recorder {
             None if was_interrupted || recorded.exit_code == 0 || original_code.is_some() => None,
             None => Some(format!("the guest's exit code is {}", recorded.exit_code)),
         };
-        if !recorded.is_truncated {
-            let options = RunOptions { original_code, was_interrupted, ..RunOptions::default() };
-            run_ending::store_options(&cluster.store, recorded.id, &options).await;
-        }
+        let options = RunOptions { original_code, was_interrupted, ..RunOptions::default() };
+        let mut labels =
+            Vec::from_iter(run_ending::options_labels(&options).filter(|_| !recorded.is_truncated));
         // Only `heddle exec` learns whether a signal came from a harness that was satisfied, or from a timeout.
         let is_terminated = self.signal.get().is_some_and(|signal| *signal != Signal::INT);
         let reason =
@@ -377,9 +385,9 @@ impl Recorder {
             None => (has_exited && original_code.is_none()).then_some(RunOutcome::Passed),
         };
         if self.script.run_dir.is_none() && (outcome.is_some() || reason.is_some()) {
-            run_ending::store_end(&cluster.store, recorded.id, outcome, reason.map(RunFailure::new).as_ref())
-                .await;
+            labels.push(run_ending::end_labels(outcome, reason.map(RunFailure::new).as_ref()));
         }
+        self.store_labels(cluster, recorded, labels).await;
         self.reporter.update(|report| {
             report.end = match recorded.guest_end {
                 _ if failure.is_some() => End::Failed,
@@ -388,16 +396,37 @@ impl Recorder {
                 _ => End::WithoutCode,
             };
             let guest = &mut report.guest;
-            guest.state = State::Recorded;
+            guest.state = if recorded.is_pending { State::Pending } else { State::Recorded };
+            report.is_lost = recorded.has_overflowed;
             guest.id = Some(recorded.id);
             report.token = recorded.token;
             guest.exit_code = Some(recorded.exit_code);
             guest.instructions = recorded.end.icount;
             guest.problems.extend(recorded.disk_writes.warnings.clone());
-            if recorded.is_truncated {
+            if recorded.has_overflowed {
+                guest
+                    .problems
+                    .push("the guest ran on when its outbox was full, so the recording is truncated".into());
+            } else if recorded.is_truncated {
                 guest.problems.push("QEMU did not exit cleanly, so the recording is truncated".into());
             }
         });
+    }
+
+    /// Labels the recording. Without `heddle exec`, also reports whatever still has to be uploaded.
+    async fn store_labels(&self, cluster: &Cluster, recorded: &Recorded, labels: Vec<Action>) {
+        let store = Some(&cluster.store).filter(|_| !recorded.is_pending);
+        let mut changes = Changes { store, outbox_dir: &cluster.outbox_dir };
+        for action in labels {
+            changes.make(Change { id: recorded.id, token: recorded.token, action }).await;
+        }
+        if changes.store.is_none() && self.script.run_dir.is_none() {
+            let advice = self.script.settings.upload_advice(&cluster.outbox_dir);
+            match self.script.settings.is_strict {
+                true => *self.exit.lock() = Some(QemuExit::Failed(advice)),
+                false => self.reporter.update(|report| report.guest.problems.push(advice)),
+            }
+        }
     }
 
     /// Lets the guest run on plain QEMU if it has not started yet. Otherwise ends the stand-in.
@@ -405,9 +434,12 @@ impl Recorder {
         let has_started = !self.link.give_up();
         let parts = [format!("{error:#}").trim_end_matches([':', ' ']).into(), self.finish_stderr()];
         let reason = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
+        self.script.run_dir.iter().filter(|_| is_outage(error)).for_each(|dir| outage::remember(dir));
+        let is_store_full = matches!(error.downcast_ref(), Some(StoreError::Full(_)));
         let report = |state| {
             self.reporter.update(|report| {
                 report.guest.state = state;
+                report.is_lost = has_started || is_outage(error) || is_store_full;
                 report.guest.notes.retain(|_| has_started);
                 if state != State::Invalid {
                     report.guest.recording = self.name();

@@ -30,6 +30,8 @@ pub enum State {
     Ending,
     /// The recording is sealed.
     Recorded,
+    /// The guest has ended, but a part of its recording is still on this machine.
+    Pending,
     /// The guest could not be recorded, and ran on plain QEMU.
     Unrecorded,
     /// The guest could not be recorded, and `--strict` kept it from running.
@@ -77,6 +79,8 @@ pub struct Report {
     pub end: End,
     /// The token that authorizes deleting the recording.
     pub token: [u8; 16],
+    /// Whether the guest, or the end of its run, is unrecorded although its command line can be recorded.
+    pub is_lost: bool,
 }
 
 /// The writing end of one guest's report.

@@ -50,6 +50,18 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the advice for a run that has left data in `outbox_dir`.
+    pub fn upload_advice(&self, outbox_dir: &Path) -> String {
+        let mut words = vec![outbox_dir.display().to_string()];
+        words.extend(self.cluster.iter().flat_map(|cluster| ["--cluster".into(), cluster.clone()]));
+        words.extend(self.tls.iter().flat_map(|dir| ["--tls".into(), dir.display().to_string()]));
+        let words = Vec::from_iter(words.iter().map(|word| heddle_proto::finding::shell_quote(word)));
+        format!(
+            "the cluster has not received everything; upload the rest with: heddle import {}",
+            words.join(" ")
+        )
+    }
+
     /// Returns the settings that a command line asks for, with paths that are valid in any working directory.
     pub fn new(options: &StandInOptions, cluster: Option<&str>, tls: Option<&Path>) -> Result<Settings> {
         let absolute = |path: &Path| {

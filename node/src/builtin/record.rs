@@ -1,12 +1,12 @@
 //! Records a guest on the built-in machine and streams the recording to the cluster.
 
-use crate::blocks::{IMAGE_BYTES_MAX, put_image};
+use crate::blocks::{IMAGE_BYTES_MAX, builtin_snapshot_blocks, put_image};
 use crate::builtin::execution;
 use crate::builtin::network::{Netdev, Network};
 use crate::console::{AbortOnDrop, Console, Cutoff, GuestEnd, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::{KeepLength, SeriesWriter};
-use crate::delivery::{Recorded, store_empty};
+use crate::delivery::{DeliveryOptions, OutagePolicy, Recorded, store_empty};
 use crate::disk_image::DiskImage;
 use crate::metrics::METRICS;
 use anyhow::{Result, anyhow, bail};
@@ -202,8 +202,14 @@ pub async fn record(
     let manifest = build_manifest(&request, id, spec);
     // Release the files, because the machine already holds the data it needs.
     (request.bios, request.kernel, request.initrd, request.dtb, request.drives) = Default::default();
-    let mut series =
-        Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
+    let options = DeliveryOptions {
+        outbox_dir: request.outbox_dir,
+        outbox_bytes: request.outbox_bytes,
+        on_outage: OutagePolicy::Wait,
+        coordinator,
+        list_blocks: builtin_snapshot_blocks,
+    };
+    let mut series = Series::open(store, &manifest, options, &watermarks).await?;
     if let Some(length) = request.keep_last {
         series.keep_last(length, 0);
     }
@@ -231,14 +237,6 @@ pub async fn record(
         let receiving = tokio::spawn(network.receive(queue.clone(), move || wake(&kick)));
         AbortOnDrop(receiving.abort_handle())
     });
-    if let Some(address) = coordinator {
-        let queue = queue.clone();
-        let kick = kick.clone();
-        series.start_heartbeat(address, move || {
-            queue.request_shutdown(1);
-            wake(&kick);
-        });
-    }
 
     watermarks.is_running.store(true, Ordering::Relaxed);
     let kick_slot = kick.clone();
@@ -273,7 +271,7 @@ pub async fn record(
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
     let machine = tokio::task::spawn_blocking(move || drop(recording.machine));
-    let SealedRecording { id, token, from } = series.seal(false, || {}).await?;
+    let SealedRecording { id, token, from, has_overflowed, is_pending } = series.seal(false, || {}).await?;
     machine.await?;
     let end = Position { event: end.event - from.event, ..end };
     Ok(Recorded {
@@ -287,6 +285,8 @@ pub async fn record(
         guest_end,
         cutoff,
         is_truncated: false,
+        has_overflowed,
+        is_pending,
         snapshots: 0,
         qemu_cpu_seconds: 0.0,
         disk_writes: Default::default(),

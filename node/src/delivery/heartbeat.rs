@@ -1,6 +1,7 @@
 //! Sends heartbeats for an open recording. The coordinator seals a recording as truncated if its heartbeats
 //! stop.
 
+use heddle_link::backoff::Backoff;
 use heddle_link::channel::{Channel, is_certificate_error, is_denied};
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{RecordingId, v1};
@@ -12,7 +13,7 @@ const HEARTBEATS_PER_TIMEOUT: u64 = 5;
 /// The lower and upper bounds of the interval between heartbeats.
 const INTERVAL_MS_MIN: u64 = 20;
 const INTERVAL_MS_MAX: u64 = 2000;
-/// The delay before the next heartbeat if the previous one failed, or if the coordinator's reply did not
+/// The first delay before the next heartbeat if the previous one failed, or if the coordinator's reply did not
 /// include its timeout.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -20,20 +21,14 @@ const RETRY: Duration = Duration::from_millis(100);
 pub struct Heartbeat(JoinHandle<()>);
 
 impl Heartbeat {
-    /// Starts sending heartbeats for the writer of recording `id` with the given epoch. Calls `fenced` if the
-    /// coordinator reports that the writer has been replaced.
-    pub fn spawn(
-        coordinator: &CoordinatorClient<Channel>,
-        id: RecordingId,
-        epoch: u64,
-        fenced: impl Fn() + Send + 'static,
-    ) -> Heartbeat {
+    /// Starts sending heartbeats for the writer of recording `id` with the given epoch.
+    pub fn spawn(coordinator: &CoordinatorClient<Channel>, id: RecordingId, epoch: u64) -> Heartbeat {
         let mut client = coordinator.clone();
         Heartbeat(tokio::spawn(async move {
             let mut has_warned = false;
+            let mut backoff = Backoff::new(RETRY, Duration::from_millis(INTERVAL_MS_MAX));
             loop {
                 let request = v1::RecordingRequest { recording: id.to_vec().into(), epoch, ended: false };
-                let mut pause = RETRY;
                 let reply = client.recording(request).await;
                 if let Err(status) = &reply
                     && (is_denied(status) || is_certificate_error(status))
@@ -42,18 +37,18 @@ impl Heartbeat {
                     let reason = status.message();
                     tracing::warn!(recording = %id, "heartbeats are refused, so the recording may be truncated: {reason}");
                 }
-                if let Ok(reply) = reply {
-                    let reply = reply.into_inner();
-                    if reply.fenced {
-                        fenced();
-                    }
-                    // Older coordinators do not report their timeout and leave this field zero.
-                    if reply.silence_ms > 0 {
-                        let pause_ms = (reply.silence_ms / HEARTBEATS_PER_TIMEOUT)
-                            .clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX);
-                        pause = Duration::from_millis(pause_ms);
-                    }
-                }
+                let Ok(reply) = reply else {
+                    backoff.wait().await;
+                    continue;
+                };
+                let pause = match reply.get_ref().silence_ms {
+                    // Older coordinators do not report their timeout.
+                    0 => RETRY,
+                    silence_ms => Duration::from_millis(
+                        (silence_ms / HEARTBEATS_PER_TIMEOUT).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX),
+                    ),
+                };
+                backoff = Backoff::new(RETRY, pause);
                 tokio::time::sleep(pause).await;
             }
         }))

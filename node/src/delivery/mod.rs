@@ -1,24 +1,59 @@
-//! Delivers a recording to the store: [`writer`] > [`chunker`] > [`outbox`] > [`upload`]. Snapshots go from
+//! Delivers a recording to the store: [`writer`] > [`chunker`] > [`outbox`] > `upload`. Snapshots go from
 //! the writer to [`snapshots`].
 //!
 //! [`live`] sets up this pipeline for either emulator. [`series`] rotates recordings for `--keep-last`.
 //! [`import`] stores an existing recording, and [`rewrite`] compacts the chunks of a sealed recording.
+//! [`leftover`] and [`change`] deliver what a crash or an outage has left on disk.
 
+pub mod change;
 pub mod chunker;
+mod destination;
+mod end_file;
 pub mod heartbeat;
 pub mod import;
+pub mod leftover;
 pub mod live;
 pub mod outbox;
 pub mod rewrite;
 pub mod series;
 pub mod snapshots;
-pub mod upload;
+mod upload;
 pub mod writer;
 
+pub use destination::{QUICK_TIMEOUT, is_outage, is_reachable};
+
+use crate::blocks::ListBlocks;
 use crate::console::{Cutoff, GuestEnd};
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::{StoreClient, StoreError};
+
+/// What a recorder does while the store is unreachable. The guest always runs until the outbox is full.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OutagePolicy {
+    /// Pause the guest at a full outbox. When the guest has ended, wait for the store.
+    #[default]
+    Wait,
+    /// Pause the guest at a full outbox. When the guest has ended, leave the rest of the recording on disk.
+    Pause,
+    /// Like `Pause`, but truncate the recording at a full outbox. No error of the store stops the guest.
+    RunOn,
+}
+
+/// The settings for delivering a guest's recordings.
+#[derive(Clone)]
+pub struct DeliveryOptions {
+    /// The directory of the outboxes.
+    pub outbox_dir: std::path::PathBuf,
+    /// The maximum size of each outbox.
+    pub outbox_bytes: u64,
+    /// What to do during an outage.
+    pub on_outage: OutagePolicy,
+    /// The address of the coordinator, which gets the heartbeats.
+    pub coordinator: Option<String>,
+    /// Lists the blocks of the emulator's snapshots.
+    pub list_blocks: ListBlocks,
+}
 
 /// The summary of a finished recording.
 #[derive(Clone, Debug)]
@@ -43,6 +78,10 @@ pub struct Recorded {
     pub cutoff: Option<Cutoff>,
     /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.
     pub is_truncated: bool,
+    /// Whether the recording lacks the end of the run, because the guest ran on when the outbox was full.
+    pub has_overflowed: bool,
+    /// Whether a part of the recording is still on disk, because the store is unreachable.
+    pub is_pending: bool,
     /// The number of snapshots that QEMU took. Always 0 for the built-in machine, which does not count them.
     pub snapshots: u64,
     /// The user and system CPU time of the QEMU process. Always 0 for the built-in machine.

@@ -9,8 +9,7 @@
 //!
 //! The outbox lets a recording continue while the store is unavailable, and preserves its events if the
 //! recorder crashes. Holes are punched over acknowledged chunks, so only unacknowledged chunks use disk
-//! space. If the outbox or the disk is full, new chunks wait in memory and the guest pauses, so no event is
-//! lost.
+//! space. If the outbox or the disk is full, new chunks wait in memory, and the recorder adds no more.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -46,10 +45,10 @@ struct Extent {
 /// - A chunk leaves the queue only through [`Outbox::acknowledge`]. A failed write leaves it in `waiting`, and the next
 ///   attempt overwrites the torn frame.
 /// - `pending_bytes` is the total size of `pending`. It exceeds `bytes_max` only if a single chunk is pending.
-/// - `waiting` has no limit of its own. The caller pauses the guest while [`Outbox::is_full`] returns true.
+/// - `waiting` has no limit of its own. The caller adds no events while [`Outbox::is_full`] returns true.
 /// - Holes cover only acknowledged chunks, and never the header.
 /// - The file has its header and is locked from the moment it gets its name. An unlocked outbox is therefore abandoned.
-/// - The file is never synced. It survives a crash of the recorder, but may lose chunks if the host crashes.
+/// - The file is not synced while the guest runs. It survives a crash of the recorder, but not always one of the host.
 #[derive(Debug)]
 pub struct Outbox {
     path: PathBuf,
@@ -219,6 +218,16 @@ impl Outbox {
         std::fs::remove_file(&self.path).with_context(|| format!("cannot remove {}", self.path.display()))
     }
 
+    /// Writes all chunks to the file as far as the disk allows, and returns the file, which is still locked.
+    pub fn into_file(mut self) -> (PathBuf, File) {
+        self.bytes_max = u64::MAX;
+        self.write_waiting();
+        if let Err(error) = self.file.sync_data() {
+            tracing::warn!(%error, path = %self.path.display(), "cannot sync the outbox");
+        }
+        (self.path, self.file)
+    }
+
     /// Returns the path of the outbox file.
     pub fn path(&self) -> &Path {
         &self.path
@@ -241,7 +250,8 @@ pub fn lock_abandoned(dir: &Path) -> Vec<(PathBuf, File)> {
         .filter_map(|path| {
             let file = File::open(&path).ok()?;
             flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
-            Some((path, file))
+            // Another process may have uploaded and deleted the file before this one got the lock.
+            path.exists().then_some((path, file))
         })
         .collect()
 }

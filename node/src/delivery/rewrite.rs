@@ -7,10 +7,9 @@
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_proto::{Chunk, ChunkBuilder, Event, Hash, RecordingId, v1};
-use heddle_store::{FULL_PATIENCE, StoreClient, StoreError};
+use heddle_store::{StoreClient, append_request};
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Status;
 
 /// The target size of a compacted chunk's payload, before compression. A payload of this size holds over half
 /// a million events that carry no data. It is far enough below the format's payload limit that one more event
@@ -23,12 +22,8 @@ const WINDOW_BYTES: u64 = 32 << 20;
 const ATTEMPTS: u32 = 3;
 /// The delay before compaction is retried, for example after a replica has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long an append keeps retrying while the store has no leader.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay between attempts to append.
-const APPEND_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The number of chunks per append batch. Each batch has its own timeout.
-const BATCH_CHUNKS: usize = 64;
+/// An attempt that fails after this long is not repeated, because the store is unreachable or the link is slow.
+const RETRIED_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout for all compaction attempts together. Saving space is not worth a longer wait.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -42,17 +37,14 @@ pub(crate) const FEW_CHUNKS: u64 = 8;
 pub async fn compact(store: &StoreClient, id: RecordingId, epoch: u64) {
     let tries = async {
         for left in (0..ATTEMPTS).rev() {
-            let tried = store.tried(id);
+            let started = Instant::now();
             match rewrite(store, id, epoch, LARGE_BYTES).await {
                 Ok(()) => return,
-                Err(error) if left > 0 => {
+                Err(error) if left > 0 && started.elapsed() < RETRIED_WITHIN => {
                     tracing::debug!("cannot compact recording {id}, will retry: {error:#}");
-                    if let Some(StoreError::Unavailable(reason)) = error.downcast_ref::<StoreError>() {
-                        store.redirect(id, tried, &Status::unavailable(reason.clone()));
-                    }
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                Err(error) => tracing::warn!("cannot compact recording {id}: {error:#}"),
+                Err(error) => return tracing::warn!("cannot compact recording {id}: {error:#}"),
             }
         }
     };
@@ -89,7 +81,10 @@ pub async fn rewrite(store: &StoreClient, id: RecordingId, epoch: u64, large_byt
             tokio::task::spawn_blocking(step).await.context("the compaction task failed")??;
         from = next;
         last = merged.last().map_or(last, Chunk::id);
-        try_append(store, id, epoch, true, merged).await.map_err(StoreError::from)?;
+        let requests = Vec::from_iter(
+            merged.iter().map(|chunk| v1::AppendRequest { rewrites: true, ..append_request(chunk, epoch) }),
+        );
+        store.append_stream(id, Box::pin(tokio_stream::iter(requests)), drop).await?;
     }
     store.adopt(id, epoch, old, last).await?;
     Ok(())
@@ -134,62 +129,4 @@ impl Compactor {
         self.events.clear();
         Ok(Some(chunk))
     }
-}
-
-/// Appends chunks in batches and waits until all are acknowledged.
-///
-/// Retries while the store has no leader. Retrying is safe, because the store acknowledges a duplicate chunk
-/// again.
-pub(crate) async fn append(
-    store: &StoreClient,
-    id: RecordingId,
-    epoch: u64,
-    chunks: Vec<Chunk>,
-) -> Result<(), StoreError> {
-    for part in chunks.chunks(BATCH_CHUNKS) {
-        let started = Instant::now();
-        let mut full_since = None;
-        loop {
-            let tried = store.tried(id);
-            let Err(status) = try_append(store, id, epoch, false, part.to_vec()).await else { break };
-            match StoreError::from(status.clone()) {
-                StoreError::Unavailable(_) if started.elapsed() < APPEND_TIMEOUT => {
-                    store.redirect(id, tried, &status);
-                }
-                // The leader's disk is full. Retry for a while, because the leader will hand over to a
-                // replica that has free space, if there is one.
-                StoreError::Full(_)
-                    if full_since.get_or_insert_with(Instant::now).elapsed() < FULL_PATIENCE => {}
-                error => return Err(error),
-            }
-            tokio::time::sleep(APPEND_RETRY_DELAY).await;
-        }
-    }
-    Ok(())
-}
-
-/// Makes one attempt to append chunks. `rewrites` is true if they are the compacted chunks of a sealed
-/// recording.
-async fn try_append(
-    store: &StoreClient,
-    id: RecordingId,
-    epoch: u64,
-    rewrites: bool,
-    chunks: impl IntoIterator<Item = Chunk>,
-) -> Result<(), Status> {
-    let recording = id.to_vec();
-    let request = |chunk: Chunk| v1::AppendRequest {
-        recording: recording.clone().into(),
-        epoch,
-        chunk: chunk.bytes,
-        rewrites,
-        more: vec![],
-    };
-    let requests: Vec<v1::AppendRequest> = chunks.into_iter().map(request).collect();
-    if !requests.is_empty() {
-        let mut leader = store.leader(id).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let mut replies = leader.append(tokio_stream::iter(requests)).await?.into_inner();
-        while replies.message().await?.is_some() {}
-    }
-    Ok(())
 }

@@ -2,31 +2,25 @@
 //! guest runs.
 
 use crate::console::Watermarks;
-use crate::delivery::live::LiveRecording;
+use crate::delivery::destination::Destination;
+use crate::delivery::live::{Delivered, LiveRecording};
 use crate::delivery::writer::{KeepLength, SeriesRequest, SeriesWriter, tail_manifest};
-use anyhow::{Context, Result};
+use crate::delivery::{DeliveryOptions, OutagePolicy};
+use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::{StoreClient, StoreError};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 
 /// The maximum number of attempts to seal a recording while appends are still in flight.
 const SEAL_ATTEMPTS: u32 = 10;
 
-/// The callback for when the recorder is fenced, which means that another writer has taken over its
-/// recording.
-type Fenced = Arc<dyn Fn() + Send + Sync>;
-
 /// The current recording of a guest, its successor, and the tasks that delete its predecessors.
 pub struct Series {
     store: StoreClient,
     manifest: Manifest,
-    outbox_dir: PathBuf,
-    outbox_bytes: u64,
-    heartbeat: Option<(String, Fenced)>,
+    options: DeliveryOptions,
     main: LiveRecording,
     next: Option<LiveRecording>,
     opening: Option<JoinHandle<Result<(LiveRecording, Manifest)>>>,
@@ -44,6 +38,10 @@ pub struct SealedRecording {
     /// The position in the guest's whole run at which this recording starts. The recording numbers its own
     /// events from zero, so the event number here is the offset between the two numberings.
     pub from: Position,
+    /// Whether the recording lacks the end of the run, because the guest ran on when the outbox was full.
+    pub has_overflowed: bool,
+    /// Whether a part of the recording is still on disk, because the store is unreachable.
+    pub is_pending: bool,
 }
 
 impl Series {
@@ -52,20 +50,17 @@ impl Series {
     pub async fn open(
         store: &StoreClient,
         manifest: &Manifest,
-        outbox_dir: &Path,
-        outbox_bytes: u64,
+        options: DeliveryOptions,
         watermarks: &Watermarks,
     ) -> Result<Series> {
-        let mut main = LiveRecording::open(store, manifest, outbox_dir, outbox_bytes, watermarks).await?;
+        let mut main = LiveRecording::open(store, manifest, &options, watermarks).await?;
         let out = SeriesWriter::new(
             main.take_writer(manifest).context("the recording's snapshot queue was already taken")?,
         );
         Ok(Series {
             store: store.clone(),
             manifest: manifest.clone(),
-            outbox_dir: outbox_dir.into(),
-            outbox_bytes,
-            heartbeat: None,
+            options,
             main,
             next: None,
             opening: None,
@@ -86,13 +81,6 @@ impl Series {
         self.requests = Some(self.out.keep_last(length, prologue_events));
     }
 
-    /// Starts sending heartbeats for this and all later recordings. Calls `fenced` if the writer has been
-    /// replaced.
-    pub fn start_heartbeat(&mut self, coordinator: String, fenced: impl Fn() + Send + Sync + 'static) {
-        self.heartbeat = Some((coordinator, Arc::new(fenced)));
-        self.main.start_heartbeat_if_configured(&self.heartbeat);
-    }
-
     /// Opens and deletes recordings as requested, until the upload of the current recording fails
     /// permanently. Returns the error message.
     #[boxed]
@@ -101,7 +89,7 @@ impl Series {
             let Series { main, next, opening, requests, .. } = self;
             let next_failure = async {
                 match next {
-                    Some(next) => next.wait_for_failure().await,
+                    Some(next) => next.upload_failure().await,
                     None => std::future::pending().await,
                 }
             };
@@ -120,8 +108,12 @@ impl Series {
             tokio::select! {
                 reason = main.wait_for_failure() => return reason,
                 reason = next_failure => {
-                    tracing::warn!("cannot write the next recording for --keep-last, will retry: {reason}");
+                    tracing::warn!("cannot write the next recording for --keep-last, will retry: {reason:#}");
                     self.out.clear_next();
+                    // Each successor would start from a snapshot that the current recording cannot store.
+                    if self.main.has_failed() {
+                        self.out.stop_rotating();
+                    }
                     let lost = self.next.take();
                     self.discard(lost);
                 }
@@ -145,11 +137,10 @@ impl Series {
             SeriesRequest::Open => {
                 let store = self.store.clone();
                 let manifest = tail_manifest(&self.manifest);
-                let dir = self.outbox_dir.clone();
-                let bytes = self.outbox_bytes;
+                let options = self.options.clone();
                 self.opening = Some(tokio::spawn(async move {
                     let live =
-                        LiveRecording::open(&store, &manifest, &dir, bytes, &Watermarks::default()).await?;
+                        LiveRecording::open(&store, &manifest, &options, &Watermarks::default()).await?;
                     Ok((live, manifest))
                 }));
             }
@@ -163,7 +154,6 @@ impl Series {
     }
 
     fn register_next(&mut self, mut live: LiveRecording, manifest: &Manifest) {
-        live.start_heartbeat_if_configured(&self.heartbeat);
         if let Some(way) = live.take_writer(manifest) {
             self.out.set_next(way);
         }
@@ -172,9 +162,12 @@ impl Series {
 
     fn discard(&mut self, live: Option<LiveRecording>) {
         let Some(live) = live else { return };
-        let store = self.store.clone();
         self.deletions.spawn(async move {
-            if let Err(error) = discard(&store, live).await {
+            let discarding = async {
+                let to = live.abandon().await?;
+                to.patiently(|| discard(&to)).await
+            };
+            if let Err(error) = discarding.await {
                 tracing::warn!("cannot delete a recording that --keep-last no longer needs: {error:#}");
             }
         });
@@ -197,17 +190,24 @@ impl Series {
         }
         let next = self.next.take();
         self.discard(next);
-        let id = self.main.id();
-        let token = self.main.token;
-        self.main.seal(is_cut, done).await?;
+        let (id, token) = (self.main.to.id, self.main.token);
+        let has_overflowed = self.out.has_overflowed();
+        let Delivered::Stored(id) = self.main.seal(is_cut || has_overflowed, done).await? else {
+            return Ok(SealedRecording { id, token, from, has_overflowed, is_pending: true });
+        };
         self.deletions.join_all().await;
-        Ok(SealedRecording { id, token, from })
+        ensure!(
+            !has_overflowed || self.options.on_outage == OutagePolicy::RunOn,
+            "recording {} is truncated, because the outbox filled up after the store had refused its events",
+            id.short()
+        );
+        Ok(SealedRecording { id, token, from, has_overflowed, is_pending: false })
     }
 }
 
 /// Seals and deletes a recording that this process is writing.
-async fn discard(store: &StoreClient, live: LiveRecording) -> Result<()> {
-    let (id, epoch, token) = live.abandon().await?;
+async fn discard(to: &Destination) -> Result<()> {
+    let (store, id, epoch) = (&to.store, to.id, to.epoch);
     for _ in 0..SEAL_ATTEMPTS {
         let row = store.get(id).await?;
         let last = Hash::from_slice(&row.last_chunk).unwrap_or(Hash::ZERO);
@@ -218,5 +218,5 @@ async fn discard(store: &StoreClient, live: LiveRecording) -> Result<()> {
             Ok(()) => break,
         }
     }
-    Ok(store.delete_as(id, &token).await?)
+    Ok(store.delete_as(id, &to.token).await?)
 }

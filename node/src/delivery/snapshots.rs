@@ -1,6 +1,7 @@
 //! Queues a recording's snapshots, and uploads them in order.
 
 use crate::blocks::{BlockCache, ListBlocks, builtin_snapshot_blocks, put_missing, referenced_blocks};
+use crate::delivery::destination::Destination;
 use anyhow::{Context, Result};
 use heddle_link::boxed;
 use heddle_proto::{Block, Hash, Manifest, Position, RecordingId, SnapshotPlace, v1};
@@ -112,6 +113,8 @@ pub struct SnapshotQueue {
 pub(crate) struct WaitingSnapshots {
     receiver: mpsc::UnboundedReceiver<NewSnapshot>,
     bytes: Arc<AtomicU64>,
+    /// The snapshot that [`upload_snapshots`] has taken from the queue, until it is stored.
+    uploading: Option<NewSnapshot>,
 }
 
 impl WaitingSnapshots {
@@ -121,6 +124,15 @@ impl WaitingSnapshots {
         let snapshot = self.receiver.recv().await?;
         let bytes = snapshot.bytes();
         Some((snapshot, bytes))
+    }
+
+    /// Removes the snapshots that are not stored yet.
+    pub(super) fn take_all(&mut self) -> Vec<NewSnapshot> {
+        self.uploading
+            .take()
+            .into_iter()
+            .chain(std::iter::from_fn(|| self.receiver.try_recv().ok()))
+            .collect()
     }
 
     /// Subtracts the size of an uploaded snapshot from the queue's total.
@@ -134,7 +146,7 @@ impl SnapshotQueue {
     pub(crate) fn new() -> (SnapshotQueue, WaitingSnapshots) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let waiting_bytes: Arc<AtomicU64> = Arc::default();
-        let waiting = WaitingSnapshots { receiver, bytes: waiting_bytes.clone() };
+        let waiting = WaitingSnapshots { receiver, bytes: waiting_bytes.clone(), uploading: None };
         (SnapshotQueue { sender, waiting_bytes }, waiting)
     }
 
@@ -153,29 +165,18 @@ impl SnapshotQueue {
 
 /// Stores snapshots in the order in which they were taken, because each snapshot omits the blocks of earlier
 /// ones.
-pub(super) async fn upload_snapshots(
-    store: StoreClient,
-    id: RecordingId,
-    epoch: u64,
-    mut snapshots: WaitingSnapshots,
-) -> Result<()> {
-    while let Some((mut snapshot, bytes)) = snapshots.next().await {
-        let beginning = snapshot.origin.take();
-        if let Some(beginning) = &beginning {
-            beginning
-                .copy_blocks(&store, id, &snapshot)
-                .await
-                .context("cannot store the recording's start snapshot")?;
+pub(super) async fn upload_snapshots(to: Destination, snapshots: &mut WaitingSnapshots) -> Result<()> {
+    while let Some((snapshot, bytes)) = snapshots.next().await {
+        let snapshot = &*snapshots.uploading.insert(snapshot);
+        if let Some(origin) = &snapshot.origin {
+            let copying = to.patiently(|| origin.copy_blocks(&to.store, to.id, snapshot));
+            copying.await.context("cannot store the recording's start snapshot")?;
         }
-        loop {
-            match snapshot.clone().store(&store, id, epoch).await {
-                Ok(()) => break,
-                Err(StoreError::Unavailable(_)) => {}
-                Err(error) => return Err(error).context("cannot store a snapshot"),
-            }
-        }
-        if let Some(beginning) = beginning {
-            beginning.is_stored.store(true, Ordering::Release);
+        let storing =
+            to.patiently(|| async { Ok(snapshot.clone().store(&to.store, to.id, to.epoch).await?) });
+        storing.await.context("cannot store a snapshot")?;
+        if let Some(origin) = snapshots.uploading.take().and_then(|snapshot| snapshot.origin) {
+            origin.is_stored.store(true, Ordering::Release);
         }
         snapshots.done(bytes);
     }

@@ -51,6 +51,8 @@ pub(crate) struct RecordingWriter {
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) chunker: Chunker,
     pub(crate) snapshots: SnapshotQueue,
+    /// Whether a full queue truncates the recording instead of pausing the guest.
+    pub(crate) may_overflow: Arc<AtomicBool>,
 }
 
 /// An open recording and the point in the guest's execution at which it starts.
@@ -120,6 +122,8 @@ struct State {
     tail: Option<Rotation>,
     events: u64,
     icount: u64,
+    /// Whether further events and snapshots are dropped.
+    has_overflowed: bool,
 }
 
 /// Receives a recorder's events and snapshots and forwards them to the open recordings. Clones share their
@@ -131,7 +135,13 @@ impl SeriesWriter {
     /// Creates a writer for a recording that starts at power-on.
     pub(crate) fn new(writer: RecordingWriter) -> SeriesWriter {
         let main = Track::new(writer, 0, 0, Arc::default());
-        SeriesWriter(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0 })))
+        SeriesWriter(Arc::new(Mutex::new(State {
+            main,
+            tail: None,
+            events: 0,
+            icount: 0,
+            has_overflowed: false,
+        })))
     }
 
     /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
@@ -157,10 +167,13 @@ impl SeriesWriter {
     pub fn events(&self, events: Vec<Event>) {
         let Some(last) = events.last() else { return };
         let mut state = self.lock();
-        let State { main, tail, events: count, icount } = &mut *state;
+        let State { main, tail, events: count, icount, has_overflowed } = &mut *state;
         *icount = last.icount;
         let before = *count;
         *count += events.len() as u64;
+        if *has_overflowed {
+            return;
+        }
         let Some(tail) = tail else { return main.writer.chunker.push(events) };
         let missing = tail.prologue_events.saturating_sub(tail.prologue.len());
         tail.prologue.extend(events.iter().take(missing).cloned());
@@ -186,7 +199,7 @@ impl SeriesWriter {
     /// recording numbers its events from zero.
     pub fn snapshot(&self, at: Position, make: &dyn Fn(u64) -> NewSnapshot) {
         let mut state = self.lock();
-        let State { main, tail, .. } = &mut *state;
+        let State { main, tail, has_overflowed: false, .. } = &mut *state else { return };
         main.add(make(at.event - main.event_offset));
         let Some(tail) = tail else { return };
         match std::mem::replace(&mut tail.next, Next::None) {
@@ -221,9 +234,10 @@ impl SeriesWriter {
         matches!(&self.lock().tail, Some(Rotation { next: Next::Open { .. }, .. }))
     }
 
-    /// Returns whether the guest must pause because an outbox or a snapshot queue is full.
+    /// Returns whether the guest must pause because an outbox or a snapshot queue is full. If the guest must
+    /// not wait for the store, truncates the recording instead.
     pub fn is_full(&self) -> bool {
-        let state = self.lock();
+        let mut state = self.lock();
         let is_full = |writer: &RecordingWriter| {
             writer.snapshots.is_full()
                 || writer.chunker.with_outbox(|outbox| outbox.is_full()).unwrap_or(false)
@@ -232,13 +246,31 @@ impl SeriesWriter {
             Some(Rotation { next: Next::Started(next), .. }) => Some(&next.writer),
             _ => None,
         };
-        is_full(&state.main.writer) || next.is_some_and(is_full)
+        let is_full = is_full(&state.main.writer) || next.is_some_and(is_full);
+        if is_full && state.main.writer.may_overflow.load(Ordering::Relaxed) {
+            state.overflow();
+        }
+        is_full && !state.has_overflowed
+    }
+
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.lock().has_overflowed
     }
 
     /// Returns the number of guest events that have been written to the outbox file, including those already
-    /// uploaded.
+    /// uploaded or dropped.
     pub(crate) fn written(&self) -> u64 {
-        let state = self.lock();
+        // A caller may be waiting for this number to grow, so an overflow must be noticed here too.
+        let mut state = self.lock();
+        let writer = &state.main.writer;
+        if writer.may_overflow.load(Ordering::Relaxed)
+            && writer.chunker.with_outbox(|outbox| outbox.is_full()) == Some(true)
+        {
+            state.overflow();
+        }
+        if state.has_overflowed {
+            return state.events;
+        }
         let written = state.main.writer.chunker.with_outbox(|outbox| outbox.written_events()).unwrap_or(0);
         state.main.event_offset + written
     }
@@ -260,6 +292,11 @@ impl SeriesWriter {
         }
     }
 
+    /// Keeps the current recording from now on.
+    pub(crate) fn stop_rotating(&self) {
+        self.lock().tail = None;
+    }
+
     /// Stops starting new recordings, and closes the snapshot queue. Returns the position in the guest's run
     /// at which the retained recording starts.
     pub(crate) fn end(&self) -> Position {
@@ -268,6 +305,18 @@ impl SeriesWriter {
         // Drop the queue's sender, because the snapshot uploader runs until all senders are gone.
         state.main.writer.snapshots = SnapshotQueue::new().0;
         Position { icount: state.main.icount, event: state.main.event_offset }
+    }
+}
+
+impl State {
+    fn overflow(&mut self) {
+        if !std::mem::replace(&mut self.has_overflowed, true) {
+            tracing::warn!(
+                "the outbox of {} is full, so its guest runs on unrecorded",
+                self.main.writer.manifest.name
+            );
+        }
+        self.tail = None;
     }
 }
 

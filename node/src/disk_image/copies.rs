@@ -5,8 +5,9 @@
 
 use super::description::{ZERO_BLOCK, ZERO_INDEX, block_bytes, is_zero};
 use super::{BATCH_BLOCKS, BLOCK, DiskImage, ImageFile, Source};
-use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, top_entries};
+use crate::blocks::{BlockCache, INDEX_HASHES, index_entries, read_ahead, top_entries};
 use anyhow::{Context, Result, ensure};
+use futures_util::TryStreamExt;
 use heddle_link::boxed;
 use heddle_link::temporary::Temporary;
 use heddle_proto::Hash;
@@ -152,10 +153,11 @@ async fn download(
     for (index, hash) in indexes.iter().enumerate().filter(|(_, hash)| **hash != *ZERO_INDEX) {
         let entries = index_entries(image, index, &store.get_blocks(&[*hash]).await?[0])?;
         let data = ((index * INDEX_HASHES) as u32..).zip(entries).filter(|(_, hash)| *hash != *ZERO_BLOCK);
-        let data: Vec<(u32, Hash)> = data.collect();
-        for batch in data.chunks(BATCH_BLOCKS) {
-            let (numbers, hashes): (Vec<u32>, Vec<Hash>) = batch.iter().copied().unzip();
-            let blocks: Vec<_> = numbers.into_iter().zip(store.get_blocks(&hashes).await?).collect();
+        let (numbers, hashes): (Vec<u32>, Vec<Hash>) = data.unzip();
+        let mut batches = read_ahead(store, &hashes, BATCH_BLOCKS);
+        for numbers in numbers.chunks(BATCH_BLOCKS) {
+            let batch = batches.try_next().await?.context("the store sent too few blocks")?;
+            let blocks = Vec::from_iter(numbers.iter().copied().zip(batch));
             for (number, block) in &blocks {
                 let found = block.len();
                 let expected = block_bytes(image.bytes, *number);

@@ -2,6 +2,7 @@
 
 use crate::console::Watermarks;
 use crate::delivery::live::LiveRecording;
+use crate::delivery::{DeliveryOptions, OutagePolicy};
 use crate::qemu::install::builds::dialect_for_version;
 use crate::qemu::process::option_value;
 use crate::qemu::record::{Planned, prepare};
@@ -57,8 +58,14 @@ pub async fn import(store: &StoreClient, import: LogImport, outbox_dir: &Path) -
     }
     let id = manifest.id;
     let name = manifest.name.clone();
-    let mut live =
-        LiveRecording::open(store, &manifest, outbox_dir, OUTBOX_BYTES, &Watermarks::default()).await?;
+    let options = DeliveryOptions {
+        outbox_dir: outbox_dir.into(),
+        outbox_bytes: OUTBOX_BYTES,
+        on_outage: OutagePolicy::Wait,
+        coordinator: None,
+        list_blocks: super::snapshot::list_blocks,
+    };
+    let mut live = LiveRecording::open(store, &manifest, &options, &Watermarks::default()).await?;
     drop(live.snapshots.take());
     let end = events.last().map_or(0, |event| event.icount);
     let end = Position { icount: end, event: events.len() as u64 };

@@ -32,9 +32,9 @@ pub use trap_loop::TrapLoopDetector;
 pub use write_back::{PendingWriteBack, WriteBack, WriteBackError};
 
 use crate::console::{AbortOnDrop, Console, Watermarks};
-use crate::delivery::Recorded;
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
+use crate::delivery::{DeliveryOptions, Recorded};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, NO_STOP};
 use crate::qemu::record::input::InputProgress;
@@ -109,17 +109,19 @@ pub async fn record(
     let chardevs = open_chardevs(&mut request).await?;
     let id = manifest.id;
     let name = manifest.name.clone();
-    let mut series =
-        Series::open(store, &manifest, &request.outbox_dir, request.outbox_bytes, &watermarks).await?;
+    let options = DeliveryOptions {
+        outbox_dir: request.outbox_dir.clone(),
+        outbox_bytes: request.outbox_bytes,
+        on_outage: request.caller.on_outage,
+        coordinator,
+        list_blocks: super::snapshot::list_blocks,
+    };
+    let mut series = Series::open(store, &manifest, options, &watermarks).await?;
     let _ = watermarks.recording.set(id);
     if let Some(length) = request.keep_last {
         series.keep_last(length, PROLOGUE_EVENTS as usize);
     }
     let stop = Arc::new(AtomicU16::new(NO_STOP));
-    if let Some(address) = coordinator {
-        let stop = stop.clone();
-        series.start_heartbeat(address, move || stop.store(1, Ordering::Relaxed));
-    }
     let Console { input, output, stop: stop_requests } = console;
     let (input, _input_task) = forward_requests(input, stop_requests, stop.clone());
     let has_shared_folders = has_shared_folders(&request.planned.plan.arguments);
@@ -180,7 +182,8 @@ pub async fn record(
         Err(error) => return Err(error),
     };
     let sealed = series.seal(done.is_truncated, || drop(std::fs::remove_file(&ring))).await;
-    let SealedRecording { id, token, from } = sealed.map_err(|error| disk_writes.add_to(error))?;
+    let SealedRecording { id, token, from, has_overflowed, is_pending } =
+        sealed.map_err(|error| disk_writes.add_to(error))?;
     Ok(Recorded {
         id,
         token,
@@ -190,6 +193,8 @@ pub async fn record(
         digest: done.digest,
         exit_code: done.exit_code,
         is_truncated: done.is_truncated,
+        has_overflowed,
+        is_pending,
         guest_end: done.guest_end,
         cutoff: done.cutoff,
         snapshots: done.snapshots,

@@ -1,12 +1,11 @@
 //! Reads the blocks in which a recording keeps the data of its 9p replies.
 
-use crate::blocks::BlockCache;
+use crate::blocks::{BlockCache, blocks_in};
 use crate::delivery::rewrite::events_per_read;
 use anyhow::{Context, Result, ensure};
-use heddle_proto::{Event, Hash, Manifest, v1};
+use heddle_proto::{Hash, Manifest, v1};
 use heddle_qemu::command::has_shared_folders;
 use heddle_qemu::feed::Piece;
-use heddle_qemu::shared_folder::StoredReply;
 use heddle_store::StoreClient;
 use std::collections::VecDeque;
 
@@ -40,12 +39,6 @@ pub(crate) fn join_next(pieces: &mut VecDeque<Piece>, source: &BlockCache) -> Re
         }
     }
     Ok(joined)
-}
-
-/// Returns the blocks that `events` refer to, with duplicates.
-pub(crate) fn blocks_in(events: &[Event]) -> impl Iterator<Item = Hash> {
-    let replies = events.iter().filter_map(|event| StoredReply::from_event(&event.body));
-    replies.flat_map(|reply| reply.blocks).map(|part| part.hash)
 }
 
 /// Returns the blocks that a stored recording's log refers to, with duplicates.

@@ -428,7 +428,7 @@ pub fn restore(
         let mut data: BTreeMap<Hash, Vec<u8>> = BTreeMap::new();
         let wanted: Vec<Hash> =
             entries.iter().map(|(_, hash)| *hash).filter(|hash| *hash != Hash::ZERO).collect();
-        for part in wanted.chunks(64) {
+        for part in wanted.chunks(256) {
             data.extend(part.iter().copied().zip(source.blocks(part).map_err(|e| anyhow!(e))?));
         }
         let cluster_count = disk.guest_bytes.div_ceil(CLUSTER as u64);

@@ -182,13 +182,10 @@ impl QemuSpan {
         let spec = manifest.qemu().context("the recording was not made with QEMU")?;
         allowlist::check(&spec.arguments)?;
         allowlist::check_icount(&spec.icount)?;
-        let mut contents = Contents::default();
-        for file in &spec.files {
-            contents.files.push(blocks.image(file).await?);
-        }
-        for file in &spec.firmware {
-            contents.firmware.push((file.name.clone(), blocks.image(file).await?));
-        }
+        let (files, firmware) =
+            tokio::try_join!(blocks.each_image(&spec.files), blocks.each_image(&spec.firmware))?;
+        let firmware = spec.firmware.iter().map(|file| file.name.clone()).zip(firmware).collect();
+        let mut contents = Contents { files, firmware, ..Contents::default() };
         if let Some(state) = &spec.state {
             contents.state = Some(blocks.image(state).await?);
         }

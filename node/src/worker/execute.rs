@@ -5,6 +5,7 @@ use super::task_build::TaskBuild;
 use super::{Worker, lease_key};
 use crate::backend::{Comparison, Recording, SpanRequest};
 use crate::control::Control;
+use crate::error::Inconclusive;
 use crate::query::console;
 use crate::{archive, guest};
 use anyhow::{Context, Result, ensure};
@@ -35,6 +36,16 @@ impl Worker {
                 let has_recorded_inputs = is_own_build && span.overrides.is_empty();
                 let is_last = span.bounds.to_event == 0;
                 let replayed = recording.backend().replay(&recording, span, control).await?;
+                // The coordinator cannot check this for a batch entry, because it plans most of those without their rows.
+                if recording.row.state == RecordingState::Cut {
+                    let now = self.context.store.get(id).await?;
+                    let is_same = now.state == RecordingState::Cut
+                        && now.committed_events == recording.row.committed_events;
+                    ensure!(
+                        is_same,
+                        Inconclusive("the recorder has resumed the recording during the replay".into())
+                    );
+                }
                 if has_recorded_inputs && replayed.handoff_snapshot.is_none() {
                     console::index(&self.console_index, &recording, &replayed, is_last).await;
                 }

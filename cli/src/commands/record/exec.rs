@@ -4,22 +4,25 @@ mod summary;
 mod verdict;
 
 use crate::args::{Exec, Format, KeepRecordings};
-use crate::catalog::run_ending;
-use crate::cluster::Cluster;
-use crate::exit::{INCOMPATIBLE, NOTHING, OK, USAGE, coded};
+use crate::catalog::run_ending::{self, Changes};
+use crate::cluster::{Cluster, is_outage, outbox_dir_for};
+use crate::exit::{INCOMPATIBLE, NO_QUORUM, NOTHING, OK, USAGE, coded};
 use crate::process::signals::shutdown_signal;
 use crate::process::signals::unless_ignored;
 use crate::stand_in::report::{self, Report, State};
 use crate::stand_in::script::{RUN_VARIABLE, Script, Settings};
-use crate::stand_in::{self, cover};
+use crate::stand_in::{self, cover, outage};
 use crate::work::series::{self, RunVerification};
 use anyhow::{Context, Result, ensure};
 use heddle_link::private::private_dir;
 use heddle_link::temporary::Temporary;
+use heddle_node::delivery::change::{Action, Change};
+use heddle_node::delivery::{is_reachable, leftover};
 use heddle_node::qemu::install::discovery::{installed_qemus, is_qemu};
 use heddle_node::xdg::{BaseDir, heddle_dir};
 use heddle_node::{recovery, user_settings};
 use heddle_proto::run::EXEC;
+use heddle_proto::wire::RecordingState;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt;
@@ -40,9 +43,7 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
     if command.stand_ins.smp && command.command[0].to_str().is_some_and(|word| word.parse::<u32>().is_ok()) {
         return Err(coded(USAGE, "--smp takes no number here; each guest gets the CPUs of its own -smp"));
     }
-    let run =
-        settings.labels.entry(EXEC.into()).or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
-    let selector = format!("{EXEC}={run}");
+    settings.labels.entry(EXEC.into()).or_insert_with(|| format!("run-{:08x}", rand::random::<u32>()));
     settings.labels.extend([verdict::pending().to_label()]);
     settings.environment = recorder_environment();
     let dir = Temporary::new("heddle-exec-").context("cannot create a directory for the stand-ins")?;
@@ -54,9 +55,18 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
     cover::prepare(&command.qemu, &mut settings, dir.path())?;
     settings.save(dir.path())?;
     let child = with_stand_ins(&command, dir.path())?;
-    let cluster = Cluster::open(settings.cluster.as_deref()).await?;
-    let ended = run_and_report(&cluster, &command, child, dir.path(), selector, format).await;
-    cluster.close().await;
+    let mut cluster = match Cluster::open(settings.cluster.as_deref()).await {
+        Err(error) if is_outage(&error) && !command.verify && !command.stand_ins.strict => {
+            eprintln!("heddle: warning: {error:#}; until it does, guests run unrecorded");
+            outage::remember(dir.path());
+            None
+        }
+        opened => Some(opened?),
+    };
+    let ended = run_and_report(&mut cluster, &command, &settings, child, dir.path(), format).await;
+    if let Some(cluster) = cluster {
+        cluster.close().await;
+    }
     drop(dir);
     let (status, own_code) = ended?;
     Ok(if status.success() { own_code } else { stand_in::exit_like(status) })
@@ -64,59 +74,103 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
 
 /// Runs the command and prints the summary. Returns the command's status, and the exit code to use if it has passed.
 async fn run_and_report(
-    cluster: &Cluster,
+    cluster: &mut Option<Cluster>,
     command: &Exec,
+    settings: &Settings,
     child: Command,
     dir: &Path,
-    selector: String,
     format: Format,
 ) -> Result<(ExitStatus, u8)> {
-    private_dir(&cluster.outbox_dir, true)?;
+    let outbox_dir = match cluster {
+        Some(cluster) => cluster.outbox_dir.clone(),
+        None => outbox_dir_for(settings.cluster.as_deref().unwrap_or_default())?,
+    };
+    private_dir(&outbox_dir, true)?;
     let (status, signal) = run_to_end(child).await?;
     let program = Path::new(&command.command[0]).file_name().unwrap_or_default();
     let verdict =
         Verdict { status, signal, is_qemu: program.as_encoded_bytes().starts_with(b"qemu-system-") };
-    let reports = collect_reports(dir).await;
-    for message in recovery::recover(&cluster.store, &cluster.coordinator, &cluster.outbox_dir).await {
-        eprintln!("heddle: {message}");
+    let mut reports = collect_reports(dir).await;
+    let has_recordings = reports.iter().any(|report| report.guest.id.is_some());
+    if cluster.is_none() && has_recordings {
+        *cluster = Cluster::open(settings.cluster.as_deref()).await.ok();
+    }
+    let mut changes = Changes { store: None, outbox_dir: &outbox_dir };
+    if let Some(cluster) = &*cluster
+        && upload_leftovers(cluster, &mut reports).await
+    {
+        changes.store = Some(&cluster.store);
     }
     let recorded = reports.iter().filter(|report| report.guest.state == State::Recorded);
     let recorded: Vec<_> = recorded.filter_map(|report| Some((report.guest.id?, report))).collect();
     let lacks_recording =
         reports.iter().any(|report| matches!(report.guest.state, State::Refused | State::Failed));
     let strict_code = (command.stand_ins.strict && lacks_recording).then_some(INCOMPATIBLE);
+    let needs_guest = command.verify || command.stand_ins.strict;
+    let has_pending = reports.iter().any(|report| report.guest.state == State::Pending);
+    let is_incomplete = has_pending || reports.iter().any(|report| report.is_lost);
+    let strict_code = strict_code.or((needs_guest && is_incomplete).then_some(NO_QUORUM));
     let is_kept = command.keep == KeepRecordings::All || !verdict.has_passed() || strict_code.is_some();
     for (report, failure) in reports.iter().zip(verdict.failures(&reports)) {
         // The command cannot have judged a guest that has outlived it.
-        let Some(id) = report.guest.id.filter(|_| report.guest.state == State::Recorded) else { continue };
-        if is_kept {
-            let outcome = verdict.outcome(report, failure.as_ref());
-            run_ending::store_end(&cluster.store, id, outcome, failure.as_ref()).await;
-        } else if let Err(error) = cluster.store.delete_as(id, &report.token).await {
-            eprintln!("heddle: cannot delete the recording {}: {error}", id.short());
-        }
+        let has_ended = matches!(report.guest.state, State::Recorded | State::Pending);
+        let Some(id) = report.guest.id.filter(|_| has_ended) else { continue };
+        let labels = run_ending::end_labels(verdict.outcome(report, failure.as_ref()), failure.as_ref());
+        changes
+            .make(Change { id, token: report.token, action: if is_kept { labels } else { Action::Delete } })
+            .await;
     }
+    let is_cut_off = has_recordings && changes.store.is_none();
     let mut summary = Summary {
-        selector,
+        selector: format!("{EXEC}={}", settings.labels[EXEC]),
+        upload_advice: (is_cut_off || has_pending).then(|| settings.upload_advice(&outbox_dir)),
         exit_code: status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or_default(),
         kept: is_kept,
         guests: reports.iter().map(|report| report.guest.clone()).collect(),
         verifications: vec![],
     };
     summary.print_text(&std::fs::read_to_string(dir.join(report::LOG)).unwrap_or_default(), format);
-    if command.verify && is_kept {
+    if let Some(cluster) = cluster.as_ref().filter(|_| command.verify && is_kept && !is_cut_off) {
         let runs = recorded.iter().map(|(id, report)| (report.guest.recording.clone(), *id));
         summary.verifications = series::verify(cluster, runs.collect(), format).await;
     }
     summary.print_result(format)?;
     let unverified = summary.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
-    let needs_guest = command.verify || command.stand_ins.strict;
     let empty_code = (needs_guest && reports.is_empty() && verdict.has_passed()).then(|| {
         eprintln!("heddle: the command passed, but --verify and --strict need a guest to check");
         NOTHING
     });
+    let outage_code = (needs_guest && is_cut_off).then_some(NO_QUORUM);
     let signal_code = verdict.signal.map(|signal| 128 + signal.as_raw() as u8);
-    Ok((status, signal_code.or(unverified).or(strict_code).or(empty_code).unwrap_or(OK)))
+    Ok((status, signal_code.or(unverified).or(strict_code).or(outage_code).or(empty_code).unwrap_or(OK)))
+}
+
+/// Uploads what recorders have left on disk, and updates their reports. Returns whether the store is reachable.
+async fn upload_leftovers(cluster: &Cluster, reports: &mut [Report]) -> bool {
+    let Cluster { store, coordinator, outbox_dir, .. } = cluster;
+    let pending = reports.iter_mut().filter(|report| report.guest.state == State::Pending);
+    let pending = Vec::from_iter(pending.filter_map(|report| Some((report.guest.id?, report))));
+    if let Some((id, _)) = pending.last()
+        && !is_reachable(store, *id).await
+    {
+        return false;
+    }
+    let outcomes = match pending.is_empty() {
+        true => recovery::recover(store, coordinator, outbox_dir).await,
+        false => recovery::recover_all(store, coordinator, outbox_dir).await,
+    };
+    for outcome in outcomes {
+        eprintln!("heddle: {outcome}");
+        if matches!(outcome, recovery::Outcome::Failed(error) if is_outage(&error)) {
+            return false;
+        }
+    }
+    for (id, report) in pending.into_iter().filter(|(id, _)| !leftover::exists(outbox_dir, *id)) {
+        let Ok(id) = leftover::final_id(store, id, &report.token).await else { return false };
+        report.is_lost |= !store.get(id).await.is_ok_and(|row| row.state == RecordingState::Sealed);
+        (report.guest.id, report.guest.state) = (Some(id), State::Recorded);
+    }
+    true
 }
 
 /// Returns the variables with which a recorder finds the same files and credentials as this process.

@@ -1,4 +1,4 @@
-//! `heddle import`: stores exported recordings, or a log of plain QEMU.
+//! `heddle import`: stores exported recordings, the outboxes of recorders, or a log of plain QEMU.
 
 use crate::args::{Format, Import};
 use crate::catalog::exposure;
@@ -11,6 +11,7 @@ use anyhow::Result;
 use heddle_node::input_file;
 use heddle_node::qemu::log_file::{self, LogImport};
 use heddle_node::qemu::record::plan;
+use heddle_node::recovery::{self, Outcome};
 use heddle_proto::RecordingId;
 use heddle_qemu::command::{Cpus, PlanMode};
 use std::path::{Path, PathBuf};
@@ -18,9 +19,20 @@ use std::path::{Path, PathBuf};
 /// Runs `heddle import`. A bad file does not stop the others, and the first one decides the exit code.
 pub async fn run(cluster: &Cluster, command: Import, format: Format) -> Result<u8> {
     let labels = parse_labels(&command.labels)?;
-    let files = command.files.iter().map(|path| files_at(path)).collect::<Result<Vec<_>>>()?.concat();
+    // Another command may have emptied the cluster's own directory already.
+    let (outbox_dirs, paths): (Vec<_>, Vec<_>) = command.files.iter().partition(|path| {
+        (recovery::has_work(path) || **path == cluster.outbox_dir) && files_at(path).is_err()
+    });
+    if !outbox_dirs.is_empty() && !labels.is_empty() {
+        return Err(coded(USAGE, "--label does not apply to outboxes; run `heddle label` after the upload"));
+    }
+    let files = paths.iter().map(|path| files_at(path)).collect::<Result<Vec<_>>>()?.concat();
     let mut ids = vec![];
     let mut code = OK;
+    for dir in outbox_dirs {
+        let own_code = upload_outboxes(cluster, dir, &mut ids).await?;
+        code = if code == OK { own_code } else { code };
+    }
     for file in &files {
         match import_file(cluster, file, &labels, command.trust_emulator).await {
             Ok(id) => ids.push(id),
@@ -40,6 +52,32 @@ pub async fn run(cluster: &Cluster, command: Import, format: Format) -> Result<u
     }
     exposure::warn_about_labels(cluster, &imported, None, false).await;
     recordings::print_for_programs(&imported, format).map(|()| code)
+}
+
+/// Uploads what recorders have left in `dir`, and adds the recordings to `ids`. Returns the exit code.
+async fn upload_outboxes(cluster: &Cluster, dir: &Path, ids: &mut Vec<RecordingId>) -> Result<u8> {
+    dir.read_dir().map_err(|error| coded(USAGE, format!("cannot read {}: {error}", dir.display())))?;
+    let outcomes = recovery::recover_all(&cluster.store, &cluster.coordinator, dir).await;
+    let mut code = None;
+    for outcome in outcomes {
+        output::eprint_line(format_args!("heddle: {outcome}"));
+        match outcome {
+            // A postponed change may have deleted the recording.
+            Outcome::Uploaded(id, _) => ids.extend(cluster.store.get(id).await.map(|_| id)),
+            Outcome::Failed(error) => code = code.or(Some(exit_code(&error))),
+        }
+    }
+    if let Some(code) = code {
+        return Ok(code);
+    }
+    if let Some(path) = recovery::undelivered(dir).first() {
+        anyhow::bail!(
+            "{} has not been uploaded; to give it up, delete the files with that id",
+            path.display()
+        );
+    }
+    output::eprint_line(format_args!("nothing is left to upload in {}", dir.display()));
+    Ok(OK)
 }
 
 /// Returns `path` itself, or the exported recordings in it if it is a directory.

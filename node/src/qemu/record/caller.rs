@@ -1,5 +1,6 @@
 //! Connects the QEMU process of a recording to the program that would otherwise have started QEMU itself.
 
+use crate::delivery::OutagePolicy;
 use rustix::process::Signal;
 use std::fs::File;
 use std::process::ExitStatus;
@@ -16,6 +17,8 @@ pub struct Caller {
     pub has_fast_input: bool,
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
+    /// How far the guest and the caller wait for an unreachable store.
+    pub on_outage: OutagePolicy,
     /// Called when QEMU has created the machine and its sockets.
     pub on_ready: Option<Box<dyn FnOnce() + Send + Sync>>,
     /// Called when QEMU has exited and all of its output has been passed on. The recording is not sealed yet.

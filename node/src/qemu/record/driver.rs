@@ -547,7 +547,7 @@ impl Driver {
         if is_held {
             qmp.restart_timeout();
         }
-        let is_full = is_held || self.out.is_full();
+        let is_full = self.out.is_full() || is_held;
         if is_full != session.is_paused {
             match is_full {
                 _ if self.has_shared_folders => {}

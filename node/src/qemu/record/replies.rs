@@ -5,6 +5,7 @@
 //! A reply that keeps its data is just as valid, so recovery and a failed upload simply leave the data in the log.
 
 use crate::blocks::put_missing;
+use crate::delivery::is_reachable;
 use crate::delivery::writer::SeriesWriter;
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -22,6 +23,10 @@ const BATCH_BYTES: usize = 8 << 20;
 /// The longest wait for a batch to fill. Recordings share a pack only if one batch needs half of it, so short batches
 /// would store the same files again.
 const BATCH_TIME: Duration = Duration::from_secs(5);
+/// The time after a failed upload for which replies keep their data, so that an outage does not hold up every batch.
+const RETRY_DELAY: Duration = Duration::from_secs(120);
+/// The interval between checks for an outage during an upload.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of a typical event in QEMU's log.
 const EVENT_BYTES: usize = 16;
 
@@ -66,8 +71,10 @@ impl Worker {
         let size = |events: &[Event]| {
             events.iter().map(|event| EVENT_BYTES + movable_bytes(&event.body)).sum::<usize>()
         };
+        let mut retry_at = Instant::now();
         while let Ok(mut batch) = receiver.recv() {
-            if batch.iter().any(|event| movable_bytes(&event.body) > 0) {
+            let is_stored = Instant::now() >= retry_at && !self.out.has_overflowed();
+            if is_stored && batch.iter().any(|event| movable_bytes(&event.body) > 0) {
                 let deadline = Instant::now() + BATCH_TIME;
                 let mut bytes = size(&batch);
                 while bytes < BATCH_BYTES
@@ -79,9 +86,12 @@ impl Worker {
                 }
                 match self.runtime.block_on(self.store_blocks(&batch)) {
                     Ok(stored) => stored.into_iter().for_each(|(at, body)| batch[at].body = body),
-                    Err(error) => tracing::warn!(
-                        "keeping shared files in the log, because storing them failed: {error:#}"
-                    ),
+                    Err(error) => {
+                        retry_at = Instant::now() + RETRY_DELAY;
+                        tracing::warn!(
+                            "keeping shared files in the log, because storing them failed: {error:#}"
+                        );
+                    }
                 }
             }
             self.out.events(batch);
@@ -108,7 +118,19 @@ impl Worker {
                 .map(|hash| Bytes::copy_from_slice(contents[hash]))
                 .collect()))
         };
-        put_missing(&self.store, self.id, &hashes, usize::MAX, read).await?;
-        Ok(stored)
+        // The guest may be waiting for room in the ring, so give up sooner than the upload would.
+        let outage = async {
+            let store = self.store.apart();
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if !is_reachable(&store, self.id).await {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            uploaded = put_missing(&self.store, self.id, &hashes, usize::MAX, read) => uploaded.map(|()| stored),
+            () = outage => anyhow::bail!("the store does not answer"),
+        }
     }
 }

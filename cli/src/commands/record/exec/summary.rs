@@ -19,6 +19,9 @@ pub struct Summary {
     pub kept: bool,
     pub guests: Vec<Guest>,
     pub verifications: Vec<RunVerification>,
+    /// How to upload the data that an outage has left on this machine.
+    #[serde(skip)]
+    pub upload_advice: Option<String>,
 }
 
 impl Summary {
@@ -38,7 +41,7 @@ impl Summary {
                 State::Unrecorded => "not recorded, and left to plain QEMU",
                 State::Refused => "not run, because of --strict",
                 State::Failed => "the recording failed",
-                State::Recorded | State::Invalid => "warning",
+                State::Recorded | State::Pending | State::Invalid => "warning",
             };
             guest
                 .problems
@@ -53,6 +56,9 @@ impl Summary {
         warnings.dedup();
         for warning in warnings {
             eprint_line(format_args!("heddle: {}", plain(warning.trim_start_matches("heddle: "))));
+        }
+        if let Some(advice) = &self.upload_advice {
+            eprint_line(format_args!("heddle: {}", plain(advice)));
         }
     }
 
@@ -69,7 +75,7 @@ impl Summary {
     }
 
     fn recorded(&self) -> impl Iterator<Item = &Guest> {
-        self.guests.iter().filter(|guest| guest.state == State::Recorded)
+        self.guests.iter().filter(|guest| matches!(guest.state, State::Recorded | State::Pending))
     }
 
     fn recordings(&self) -> String {
@@ -82,6 +88,10 @@ impl Summary {
         let headline = format!("heddle: recorded {count} of {}", counted(self.guests.len(), "guest"));
         if count == 0 {
             return headline;
+        }
+        if !self.kept && self.upload_advice.is_some() {
+            return headline
+                + "; the upload will delete the recordings, because the command passed (--keep fail)";
         }
         if !self.kept {
             return headline + ", and deleted the recordings because the command passed (--keep fail)";
