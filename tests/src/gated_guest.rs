@@ -1,7 +1,8 @@
-//! A guest for the built-in machine that runs until the test releases it, however fast or slow the host is.
+//! A RISC-V guest that runs until the test releases it, however fast or slow the host is.
 
 use crate::assembler::Assembler;
 use crate::{Child, CommandOutput};
+use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -59,9 +60,13 @@ impl GatedGuest {
 
     /// Adds this guest to a `heddle record builtin` command, and starts the command.
     pub fn record(&self, mut command: Command) -> GatedRecorder {
-        command.args(["--memory", "4M", "--bios"]).arg(&self.elf);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        GatedRecorder(Child::spawn(&mut command))
+        GatedRecorder::start(command.args(["--memory", "4M", "--bios"]).arg(&self.elf))
+    }
+
+    /// Adds a QEMU command line for this guest to `heddle exec`, and starts the command.
+    pub fn run_on_qemu(&self, mut command: Command, options: &[&str]) -> GatedRecorder {
+        let line = "-- qemu-system-riscv64 -M virt -m 16M -display none -serial mon:stdio -icount shift=6 -bios";
+        GatedRecorder::start(command.args(line.split(' ')).arg(&self.elf).args(options))
     }
 }
 
@@ -69,12 +74,35 @@ impl GatedGuest {
 pub struct GatedRecorder(Child);
 
 impl GatedRecorder {
+    fn start(command: &mut Command) -> GatedRecorder {
+        GatedRecorder(Child::spawn(
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()),
+        ))
+    }
+
+    /// Sends a signal to the recorder.
+    pub fn signal(&self, signal: Signal) {
+        self.0.signal(signal);
+    }
+
+    /// Panics with the recorder's messages if it has exited.
+    pub fn assert_running(&mut self) {
+        let status = self.exit_status();
+        assert!(status.is_none(), "{status:?}: {:?}", std::io::read_to_string(self.0.stderr()));
+    }
+
     /// Lets the guest power off, and waits for the recorder to exit.
     pub async fn release(mut self) -> CommandOutput {
         // The write fails if the recorder has already exited. Its output then shows why.
         let _ = self.0.write_input(b"x");
         self.0.ended().await;
         CommandOutput::new(self.0.wait_with_output())
+    }
+
+    /// Ends QEMU with Ctrl-A X, after which the recorder saves a final snapshot. Waits for the recorder to exit.
+    pub async fn quit(mut self) -> CommandOutput {
+        let _ = self.0.write_input(b"\x01");
+        self.release().await
     }
 
     /// Kills the recorder with SIGKILL, and waits for it to exit.

@@ -13,6 +13,10 @@
 //! discards them. This method works on kernels without `tc` actions. Unlike a blackhole route, it reports no
 //! error to the sender.
 
+mod wire;
+
+pub use wire::{Quality, Wire};
+
 use crate::{Child, CommandOutput, run, skip};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
@@ -20,6 +24,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
+use tun_tap::{Iface, Mode};
 
 /// The host number of the hub.
 const HUB: u64 = 100;
@@ -68,13 +73,33 @@ impl Network {
     fn add(&self, host: u64) {
         let namespace = self.namespace(host);
         ip(&["netns", "add", &namespace], "").expect(0);
+        self.set(HUB, &format!("link add port{host} type veth peer name eth0 netns {namespace}\n"));
+        self.configure(host);
+    }
+
+    /// Adds the next host, whose link to the hub can be made slow and lossy. Without TAP devices, reports the test as
+    /// skipped and returns `None`.
+    pub fn add_wired_host(&mut self, seed: u64) -> Option<Wire> {
+        self.hosts += 1;
+        let host = self.hosts;
+        ip(&["netns", "add", &self.namespace(host)], "").expect(0);
+        let tap = |host, name: &str| {
+            let created = self.inside(host, || Iface::without_packet_info(name, Mode::Tap));
+            created.map_err(|error| skip(format_args!("cannot create a TAP device ({error})"))).ok()
+        };
+        let wire = Wire::new(tap(host, "eth0")?, tap(HUB, &format!("port{host}"))?, seed);
+        self.configure(host);
+        self.heal();
+        Some(wire)
+    }
+
+    fn configure(&self, host: u64) {
         let address = address(host);
         let mac = mac(host);
         self.set(
             HUB,
             &format!(
-                "link add port{host} type veth peer name eth0 address {mac} netns {namespace}\n\
-                 link set port{host} master br0\n\
+                "link set port{host} master br0\n\
                  neighbour add {address} lladdr {mac} dev br0 nud permanent\n"
             ),
         );
@@ -83,7 +108,7 @@ impl Network {
             &format!(
                 "link set lo up\n\
                  address add {address}/24 dev eth0\n\
-                 link set eth0 up\n{}",
+                 link set eth0 address {mac} up\n{}",
                 neighbour(HUB, HUB)
             ),
         );
@@ -105,13 +130,18 @@ impl Network {
     /// Runs `work` on a thread in the hub's namespace, from which it and the processes that it spawns can
     /// reach the hosts.
     pub fn block_on<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> T {
+        // Use a single-threaded runtime, because a socket belongs to the namespace of the thread that creates it.
+        self.inside(HUB, || {
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work())
+        })
+    }
+
+    /// Runs `work` on a thread in a host's namespace.
+    fn inside<T: Send>(&self, host: u64, work: impl FnOnce() -> T + Send) -> T {
         let enter_and_run = || {
-            let namespace = File::open(Path::new("/var/run/netns").join(self.namespace(HUB))).unwrap();
+            let namespace = File::open(Path::new("/var/run/netns").join(self.namespace(host))).unwrap();
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            // Use a single-threaded runtime, because a socket belongs to the namespace of the thread that
-            // creates it.
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(work())
+            work()
         };
         let ended = std::thread::scope(|scope| scope.spawn(enter_and_run).join());
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -79,10 +79,11 @@ async fn committed_prefix_replays_after_recorder_is_killed() {
         assert_eq!(replay["events"], truncated.committed_events);
         assert_eq!(replay["instructions"], truncated.committed_icount);
     }
-    // The recording is already sealed, so the store rejects the dead recorder's outbox. The file is renamed and kept.
+    // The next recorder adds whatever the dead one has left in its outbox.
     let more = p.heddle(&["record", "builtin", "--name", "second", "-o", "json"]).await.expect(0);
-    assert!(more.err.contains("is kept as") && more.err.contains(".refused"), "{}", more.err);
-    assert_eq!(p.row(NAME).await.unwrap().committed_events, truncated.committed_events);
+    let row = p.row(NAME).await.unwrap();
+    assert!(more.err.contains(&format!("truncated at event {} ", row.committed_events)), "{}", more.err);
+    assert!(row.state == "cut" && row.committed_events >= truncated.committed_events);
     p.cluster.stop().await;
 }
 

@@ -17,7 +17,7 @@ async fn recording_with_heartbeats_is_not_truncated() {
     };
     let state = async |id| store.get(id).await.unwrap().state;
     let (id, epoch) = open().await;
-    let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, epoch, || {});
+    let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, epoch);
     // Wait for two heartbeat timeouts. To measure each, open another recording that gets no heartbeats, and
     // wait until it is truncated.
     for _ in 0..2 {
@@ -51,7 +51,7 @@ async fn recording_awaiting_recovery_is_not_truncated() {
         store.open(id, &token, b"{}", false).await.unwrap();
         left.push(id);
     }
-    let recovery = Recovery::start(store, coordinator, dir.path()).await;
+    let recovery = Recovery::start(coordinator, dir.path());
     for _ in 0..2 {
         let silent = new_id();
         store.open(silent, b"silent", b"{}", false).await.unwrap();
@@ -105,7 +105,7 @@ async fn interrupted_import_can_be_restarted() {
             store.open(id, b"broken off", &whole.manifest, false).await.ok()
         })
         .await;
-        let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, opened.epoch, || {});
+        let heartbeat = Heartbeat::spawn(&p.client.coordinator, id, opened.epoch);
         append(store, opened.epoch, stored).await.unwrap();
         drop(heartbeat);
         until("the recording to be truncated", async || {

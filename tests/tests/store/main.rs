@@ -2,13 +2,16 @@
 #![allow(clippy::unwrap_used)]
 
 mod api;
+mod bad_network;
 mod disk;
 mod formats;
 mod import_export;
 mod members;
+mod outages;
 mod packs;
 mod partition;
 mod power;
 mod replicas;
 mod resource_use;
 mod sim;
+mod slow_link;
