@@ -66,6 +66,8 @@ pub struct Outbox {
     waiting: VecDeque<Chunk>,
     /// Whether the outbox has been full, and has not drained to half its limit since.
     is_draining: bool,
+    /// Whether the last write has failed. The waiting chunks are then uploaded from memory.
+    is_unwritable: bool,
 }
 
 /// The contents of an outbox that a crashed recorder left behind.
@@ -109,6 +111,7 @@ impl Outbox {
             bytes_max,
             waiting: VecDeque::new(),
             is_draining: false,
+            is_unwritable: false,
         })
     }
 
@@ -131,9 +134,12 @@ impl Outbox {
             frame.extend_from_slice(&checksum(&chunk.bytes).to_le_bytes());
             frame.extend_from_slice(&chunk.bytes);
             if let Err(error) = self.file.write_all_at(&frame, self.end) {
-                tracing::warn!(%error, path = %self.path.display(), "cannot write to the outbox, will retry");
+                if !std::mem::replace(&mut self.is_unwritable, true) {
+                    tracing::warn!(%error, path = %self.path.display(), "cannot write to the outbox, will retry");
+                }
                 return;
             }
+            self.is_unwritable = false;
             let end_event = chunk.header.end_event();
             let at = self.end + FRAME_BYTES;
             self.pending.push_back(Extent { at, bytes: bytes as u32, end_event });
@@ -175,7 +181,9 @@ impl Outbox {
     /// Reads the unacknowledged chunk at index `n`, where 0 is the oldest.
     pub fn pending(&mut self, n: usize) -> Result<Option<Chunk>> {
         self.write_waiting();
-        let Some(extent) = self.pending.get(n) else { return Ok(None) };
+        let Some(extent) = self.pending.get(n) else {
+            return Ok(self.waiting.get(n - self.pending.len()).filter(|_| self.is_unwritable).cloned());
+        };
         let mut bytes = vec![0; extent.bytes as usize];
         self.file
             .read_exact_at(&mut bytes, extent.at)
@@ -194,6 +202,11 @@ impl Outbox {
             self.pending_bytes -= u64::from(extent.bytes);
             free_to = extent.at + u64::from(extent.bytes);
             self.pending.pop_front();
+            count += 1;
+        }
+        while let Some(chunk) = self.waiting.pop_front_if(|chunk| chunk.header.end_event() <= committed) {
+            self.written_events = chunk.header.end_event();
+            bytes += chunk.bytes.len() as u64;
             count += 1;
         }
         let len = (free_to - self.punched) / PUNCH_BYTES * PUNCH_BYTES;

@@ -81,3 +81,18 @@ fn frees_and_skips_acknowledged_chunks() {
     let found = read_abandoned(&path, &file).unwrap().chunks;
     assert!(found.ends_with(&all[acknowledged..]), "{} chunks", found.len());
 }
+
+#[test]
+fn chunks_reach_the_store_although_the_disk_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let id = RecordingId([1; 16]);
+    let mut outbox = Outbox::create(dir.path(), id, [2; 16], 1 << 20).unwrap();
+    outbox.file = File::create("/dev/full").unwrap();
+    let mut builder = ChunkBuilder::new(id);
+    builder.push(&Event { icount: 1, role: Role::Vcpu, body: Body::End });
+    let chunk = builder.take().unwrap();
+    outbox.push(chunk.clone());
+    assert!(outbox.is_full() && outbox.pending(0).unwrap() == Some(chunk));
+    assert_eq!((outbox.acknowledge(1).0, outbox.written_events()), (1, 1));
+    assert!(outbox.is_empty() && !outbox.is_full());
+}

@@ -206,6 +206,15 @@ mod tests {
     use heddle_qemu::log::{Dialect, encode_body};
 
     #[test]
+    fn recording_ring_needs_no_further_disk_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ring");
+        let _ring = Ring::create(&path, TapMode::Record, Dialect::ALL[0]).unwrap();
+        let file = path.metadata().unwrap();
+        assert!(std::os::unix::fs::MetadataExt::blocks(&file) * 512 >= file.len());
+    }
+
+    #[test]
     fn backlog_is_decoded_in_bounded_batches() {
         let dir = tempfile::tempdir().unwrap();
         let dialect = Dialect::ALL[0];

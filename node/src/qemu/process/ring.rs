@@ -17,6 +17,8 @@ use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_qemu::roles::Thread;
 use layout::{Header, MAGIC, PROGRAM_BYTES, REPORT_BYTES, REPORT_END, VERSION};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::mem::offset_of;
@@ -119,7 +121,15 @@ impl Ring {
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).open(path).with_context(context)?;
         let bytes = if mode == TapMode::Replay { 0 } else { BYTES };
-        file.set_len(PAGE + bytes + MARKS * 8).with_context(context)?;
+        let length = PAGE + bytes + MARKS * 8;
+        file.set_len(length).with_context(context)?;
+        // QEMU maps the file, and would die of SIGBUS if the disk filled up before it first wrote to a page.
+        if mode == TapMode::Record
+            && let Err(error @ (Errno::NOSPC | Errno::DQUOT)) =
+                fallocate(&file, FallocateFlags::empty(), 0, length)
+        {
+            return Err(error).with_context(context);
+        }
         let mut head = [0; offset_of!(Header, node_pid) + 8];
         head[..4].copy_from_slice(&MAGIC);
         head[offset_of!(Header, version)..][..4].copy_from_slice(&VERSION.to_ne_bytes());
