@@ -24,8 +24,10 @@ use heddle_store::{StoreClient, StoreError};
 use std::io::Write;
 use tokio::task::JoinSet;
 
-/// The number of blocks to read or write per request.
+/// The number of blocks to read per request.
 const BLOCKS_PER_REQUEST: usize = 512;
+/// The number of blocks to upload at a time. That many pages make enough packs for all concurrent uploads.
+const BLOCKS_PER_UPLOAD: usize = 1024;
 /// The number of files and snapshots whose lists of blocks are fetched at once.
 const LISTINGS_IN_FLIGHT: usize = 32;
 
@@ -197,7 +199,7 @@ async fn put_blocks(store: &StoreClient, container: &mut Container, hashes: &[Ha
         let blocks = container.blocks(&part).map_err(|error| anyhow::anyhow!(error));
         std::future::ready(blocks.map(|blocks| blocks.into_iter().map(Bytes::from).collect::<Vec<_>>()))
     };
-    put_missing(store, id, hashes, BLOCKS_PER_REQUEST, read).await?;
+    put_missing(store, id, hashes, BLOCKS_PER_UPLOAD, read).await?;
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Each round executes about a million instructions and then sleeps for 5 ms. The sleep leaves the host's cores to other
+/// Each round executes about a million instructions and then sleeps. A sleep of 5 ms leaves the host's cores to other
 /// tests, and limits the guest to 200M instructions per second, which also limits the rate of its snapshots.
 const CODE: &str = "
     li s0, 0x10000000           # UART
@@ -31,8 +31,8 @@ round:
     bnez t0, 2b
     li t0, 10                   # Print a newline.
     sb t0, 0(s0)
-    ld t0, 0(s2)                # Sleep for 5 ms.
-    li t1, 50000
+    ld t0, 0(s2)                # Sleep.
+    li t1, SLEEP_MS * 10000
     add t0, t0, t1
     sd t0, 0(s3)
     wfi
@@ -54,8 +54,14 @@ pub struct GatedGuest {
 impl GatedGuest {
     /// Builds the guest. If the cross compiler is not installed, reports the test as skipped and returns `None`.
     pub fn new() -> Option<GatedGuest> {
+        GatedGuest::with_sleep(5)
+    }
+
+    /// Like [`GatedGuest::new`], with this many milliseconds of sleep in each round.
+    pub fn with_sleep(milliseconds: u32) -> Option<GatedGuest> {
+        let code = CODE.replace("SLEEP_MS", &milliseconds.to_string());
         let assembler = Assembler::new()?;
-        Some(GatedGuest { elf: assembler.elf("gated", 0x8000_0000, CODE), _assembler: assembler })
+        Some(GatedGuest { elf: assembler.elf("gated", 0x8000_0000, &code), _assembler: assembler })
     }
 
     /// Adds this guest to a `heddle record builtin` command, and starts the command.
@@ -65,7 +71,8 @@ impl GatedGuest {
 
     /// Adds a QEMU command line for this guest to `heddle exec`, and starts the command.
     pub fn run_on_qemu(&self, mut command: Command, options: &[&str]) -> GatedRecorder {
-        let line = "-- qemu-system-riscv64 -M virt -m 16M -display none -serial mon:stdio -icount shift=6 -bios";
+        let line =
+            "-- qemu-system-riscv64 -M virt -m 16M -display none -serial mon:stdio -icount shift=6 -bios";
         GatedRecorder::start(command.args(line.split(' ')).arg(&self.elf).args(options))
     }
 }

@@ -172,6 +172,7 @@ impl Recorder {
         self.reporter.update(|report| {
             report.guest.recording = self.name();
             report.guest.state = State::Failed;
+            report.is_lost = true;
             let problem = format!(
                 "signal {} arrived while Heddle was still storing the guest's files",
                 signal.as_raw()
@@ -435,11 +436,10 @@ impl Recorder {
         let parts = [format!("{error:#}").trim_end_matches([':', ' ']).into(), self.finish_stderr()];
         let reason = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
         self.script.run_dir.iter().filter(|_| is_outage(error)).for_each(|dir| outage::remember(dir));
-        let is_store_full = matches!(error.downcast_ref(), Some(StoreError::Full(_)));
         let report = |state| {
             self.reporter.update(|report| {
                 report.guest.state = state;
-                report.is_lost = has_started || is_outage(error) || is_store_full;
+                report.is_lost = has_started || is_outage(error) || error.is::<StoreError>();
                 report.guest.notes.retain(|_| has_started);
                 if state != State::Invalid {
                     report.guest.recording = self.name();

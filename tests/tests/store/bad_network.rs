@@ -59,7 +59,7 @@ fn outage(random: &mut StdRng) -> Vec<Fault> {
 
 #[test]
 fn guests_and_recordings_survive_a_bad_network() {
-    let (Some(guest), Some(mut network)) = (GatedGuest::new(), Network::new(NODE)) else { return };
+    let (Some(guest), Some(mut network)) = (GatedGuest::with_sleep(100), Network::new(NODE)) else { return };
     let seed = seed();
     let Some(wire) = network.add_wired_host(seed) else { return };
     network.block_on(async || Site::new(&network).run(&guest, &wire, StdRng::seed_from_u64(seed)).await);
@@ -188,7 +188,7 @@ impl Site<'_> {
             random.fill_bytes(&mut disk);
             std::fs::write(self.dir.path().join(name), disk).unwrap();
         }
-        let record = format!("record builtin --label round={round} --snapshot-every 500M --drive a.img");
+        let record = format!("record builtin --label round={round} --snapshot-every 50M --drive a.img");
         let exec = self.command(RECORDERS, &format!("exec --label round={round}"));
         let disk = ["-drive", "file=b.img,format=raw,if=virtio"];
         [guest.record(self.command(RECORDERS, &record)), guest.run_on_qemu(exec, &disk)]

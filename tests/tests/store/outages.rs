@@ -98,7 +98,7 @@ async fn run_becomes_a_new_recording_if_its_own_cannot_be_resumed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_ends_during_an_outage_and_leaves_the_rest_for_import() {
-    let Some(guest) = GatedGuest::new() else { return };
+    let Some(guest) = GatedGuest::with_sleep(100) else { return };
     let mut p = Processes::start(1, 3000).await;
     let cases = [
         ("plain", "--keep=all", 0),
@@ -126,7 +126,7 @@ async fn exec_ends_during_an_outage_and_leaves_the_rest_for_import() {
         Vec::from_iter(running.into_iter().map(|(one, code)| (tokio::spawn(one.quit()), code)))
     {
         let output = ending.await.unwrap().expect(code);
-        assert_eq!(output.json()["guests"][0]["state"], "pending");
+        assert!(output.out.contains(r#""state": "pending""#), "{}", output.out);
         line = output.err.split_once("upload the rest with: heddle ").unwrap().1.trim().into();
     }
     replicas.iter().for_each(|replica| p.cluster.start_component(replica).unwrap());
@@ -152,6 +152,13 @@ fn only_plain_exec_starts_without_a_cluster() {
         let output = Embedded::default().heddle(&["--cluster", &url, "exec", option, "sh", "-c", "exit 42"]);
         assert!(output.expect(code).err.contains("no coordinator answers"));
     }
+}
+
+#[test]
+fn verify_fails_if_no_guest_was_recorded() {
+    let script = "echo quit | qemu-system-x86_64 -display none -monitor stdio -incoming defer";
+    let output = Embedded::default().heddle(&["exec", "--verify", "sh", "-c", script]).expect(4);
+    assert!(output.err.contains("recorded 0 of 1 guest"), "{}", output.err);
 }
 
 /// The test's runtime has one thread, so nothing is uploaded until the recording is sealed.

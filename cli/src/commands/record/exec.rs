@@ -136,11 +136,15 @@ async fn run_and_report(
     }
     summary.print_result(format)?;
     let unverified = summary.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
-    let empty_code = (needs_guest && reports.is_empty() && verdict.has_passed()).then(|| {
-        eprintln!("heddle: the command passed, but --verify and --strict need a guest to check");
-        NOTHING
-    });
+    let empty_code = (needs_guest && recorded.is_empty() && strict_code.is_none() && verdict.has_passed())
+        .then(|| {
+            eprintln!("heddle: the command passed, but --verify and --strict need a guest to check");
+            NOTHING
+        });
     let outage_code = (needs_guest && is_cut_off).then_some(NO_QUORUM);
+    if strict_code.or(outage_code) == Some(NO_QUORUM) {
+        eprintln!("heddle: --verify and --strict fail, because the cluster lacks a part of the run");
+    }
     let signal_code = verdict.signal.map(|signal| 128 + signal.as_raw() as u8);
     Ok((status, signal_code.or(unverified).or(strict_code).or(outage_code).or(empty_code).unwrap_or(OK)))
 }
@@ -154,6 +158,9 @@ async fn upload_leftovers(cluster: &Cluster, reports: &mut [Report]) -> bool {
         && !is_reachable(store, *id).await
     {
         return false;
+    }
+    if !recovery::undelivered(outbox_dir).is_empty() {
+        eprintln!("heddle: uploading what an outage has left in {}", outbox_dir.display());
     }
     let outcomes = match pending.is_empty() {
         true => recovery::recover(store, coordinator, outbox_dir).await,

@@ -19,18 +19,16 @@ use std::path::{Path, PathBuf};
 /// Runs `heddle import`. A bad file does not stop the others, and the first one decides the exit code.
 pub async fn run(cluster: &Cluster, command: Import, format: Format) -> Result<u8> {
     let labels = parse_labels(&command.labels)?;
-    // Another command may have emptied the cluster's own directory already.
-    let (outbox_dirs, paths): (Vec<_>, Vec<_>) = command.files.iter().partition(|path| {
-        (recovery::has_work(path) || **path == cluster.outbox_dir) && files_at(path).is_err()
-    });
+    let outbox_dirs = Vec::from_iter(command.files.iter().filter_map(|path| outbox_dir_at(cluster, path)));
+    let paths = command.files.iter().filter(|path| outbox_dir_at(cluster, path).is_none());
     if !outbox_dirs.is_empty() && !labels.is_empty() {
         return Err(coded(USAGE, "--label does not apply to outboxes; run `heddle label` after the upload"));
     }
-    let files = paths.iter().map(|path| files_at(path)).collect::<Result<Vec<_>>>()?.concat();
+    let files = paths.map(|path| files_at(path)).collect::<Result<Vec<_>>>()?.concat();
     let mut ids = vec![];
     let mut code = OK;
     for dir in outbox_dirs {
-        let own_code = upload_outboxes(cluster, dir, &mut ids).await?;
+        let own_code = upload_outboxes(cluster, &dir, &mut ids).await?;
         code = if code == OK { own_code } else { code };
     }
     for file in &files {
@@ -52,6 +50,21 @@ pub async fn run(cluster: &Cluster, command: Import, format: Format) -> Result<u
     }
     exposure::warn_about_labels(cluster, &imported, None, false).await;
     recordings::print_for_programs(&imported, format).map(|()| code)
+}
+
+/// Returns the directory of outboxes that `path` stands for: itself, that of an outbox, or that in a data directory.
+fn outbox_dir_at(cluster: &Cluster, path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    if path.is_file() && path.extension() == Some("outbox".as_ref()) {
+        return path.parent().map(PathBuf::from);
+    }
+    let own = &cluster.outbox_dir;
+    match files_at(&path) {
+        // Another command may have emptied the cluster's own directory already.
+        Err(_) if recovery::has_work(&path) || path == *own => Some(path),
+        Err(_) if own.parent() == Some(&path) && recovery::has_work(own) => Some(own.clone()),
+        _ => None,
+    }
 }
 
 /// Uploads what recorders have left in `dir`, and adds the recordings to `ids`. Returns the exit code.

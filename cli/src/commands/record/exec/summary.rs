@@ -52,8 +52,8 @@ impl Summary {
         // A line of the log starts with its time, which would make every line different.
         let mut warnings: Vec<&str> =
             log.lines().map(|line| line.split_once(" WARN ").map_or(line, |(_, text)| text)).collect();
-        warnings.sort_unstable();
-        warnings.dedup();
+        let mut seen = std::collections::HashSet::new();
+        warnings.retain(|warning| seen.insert(*warning));
         for warning in warnings {
             eprint_line(format_args!("heddle: {}", plain(warning.trim_start_matches("heddle: "))));
         }
