@@ -270,7 +270,7 @@ impl Command {
     /// know the command does not know this version either, so it rejects the entry.
     fn version(&self) -> u8 {
         let level = match self {
-            Command::Level { level } if *level >= levels::RESUME => *level,
+            Command::Level { level } if *level >= levels::RESUME => levels::LEVEL.min(*level),
             // Release 0.5.0 introduced levels 1 and 2 together.
             Command::Level { .. } => 1,
             _ => self.level(),
