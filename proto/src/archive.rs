@@ -157,3 +157,9 @@ impl Extent {
             && (!other.is_truncated || self.events < other.events || self.snapshots < other.snapshots)
     }
 }
+
+/// Returns whether a recorder has resumed its recording between two reads of its row.
+pub fn was_resumed(before: &v1::RecordingRow, now: &v1::RecordingRow) -> bool {
+    before.state == RecordingState::Cut
+        && (now.state != before.state || now.committed_events != before.committed_events)
+}

@@ -27,6 +27,8 @@ pub mod notes {
     /// The key prefix under which a backup stores the row of a finished job or batch. The rest of the key is
     /// the row's key.
     pub const ENDED: &str = "ended/";
+    /// The prefixes of the notes that judge a recording's log, and so no longer hold if the log grows.
+    pub const VERDICTS: [&str; 3] = [VERIFIED, LAST_MATCH, LAST_REPLAY];
     /// The prefixes of the notes that archives and backups store together with the recordings.
     pub const BACKED_UP: [&str; 5] = [FINDINGS, ACCEPTED, LAST_REPLAY, LAST_MATCH, VERIFIED];
 

@@ -8,7 +8,7 @@ use heddle_archive::backup::{Backup, BackupResult};
 use heddle_archive::sweep::{GRACE_PERIOD, KeepDeleted, Options, SweepReport};
 use heddle_archive::{Archive, Catalog, Warn, ended, results};
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::LAST_BACKUP_NOTE;
+use heddle_proto::archive::{LAST_BACKUP_NOTE, was_resumed};
 use heddle_proto::finding::escape_controls;
 use heddle_proto::view::BackupView;
 use heddle_proto::wire::RecordingState;
@@ -88,7 +88,7 @@ impl BackupRun<'_> {
         notes.extend(ended.into_iter().map(|row| (format!("{ENDED}{}", row.key), row.value.to_vec())));
         self.store_emulators(find_qemu).await?;
         let mut totals = self.add_all(&mut backup, progress).await?;
-        results::save(catalog, archive, &notes).await?;
+        results::save(catalog, archive, notes).await?;
 
         let removes_unreferenced = self.removes_unreferenced;
         let options = Options { grace_period: GRACE_PERIOD, removes_unreferenced, is_dry_run: false };
@@ -194,6 +194,8 @@ impl BackupRun<'_> {
                 Err(error) => match store.get(id).await {
                     // The recording was deleted in the meantime.
                     Err(StoreError::NotFound(_)) => {}
+                    // Like any recording that had not ended when this backup began, it is left to the next one.
+                    Ok(now) if was_resumed(row, &now) => {}
                     Err(outage @ StoreError::Unavailable(_)) => return Err(outage.into()),
                     _ => {
                         backup.ensure_usable().await?;

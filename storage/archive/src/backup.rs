@@ -16,6 +16,7 @@ use crate::write::{build_entry, own_entry, to_pack_part};
 use crate::{entries, holds};
 use anyhow::{Result, ensure};
 use heddle_link::clock::unix_ms;
+use heddle_proto::archive::was_resumed;
 use heddle_proto::{Hash, RecordingId, v1};
 use std::collections::{HashMap, HashSet};
 
@@ -184,7 +185,9 @@ impl<'a> Backup<'a> {
             return Ok(BackupResult::default());
         }
         let read_unix_ms = unix_ms();
+        let listed = row;
         let row = &store.get(id).await?;
+        ensure!(!was_resumed(listed, row), "its recorder has resumed it");
         let source = Source { store, id, copies: &[] };
         let bucket = &self.archive.bucket;
         let mut bytes = 0;

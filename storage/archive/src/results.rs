@@ -4,10 +4,23 @@
 use crate::notes::{self, Note};
 use crate::{Archive, Bucket, Catalog, Warn};
 use anyhow::Result;
+use heddle_proto::RecordingId;
 use heddle_proto::finding::escape_controls;
 use heddle_proto::policy;
-use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
-use std::collections::HashSet;
+use heddle_proto::wire::RecordingState;
+use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED, VERDICTS};
+use heddle_store::StoreError;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::{HashMap, HashSet};
+
+/// The fields that limit the copy of a verdict to a truncated recording, which its recorder may still resume.
+#[derive(Deserialize)]
+struct PartialVerdict {
+    recording: RecordingId,
+    /// The number of events that the verdict covers.
+    cut_at: u64,
+}
 
 /// Returns the metadata key under which the cluster remembers the sequence number of the last notes object
 /// that it wrote to `archive`.
@@ -17,6 +30,46 @@ fn last_written_key(archive: &Archive) -> String {
 
 /// Returns the cluster's results, accepted findings and policies.
 pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
+    // List the recordings first. If one is resumed in between, its verdict is then dropped and not extended.
+    let mut cuts = HashMap::new();
+    for row in catalog.store.list_with_trash().await?.iter().filter(|row| row.state != RecordingState::Sealed)
+    {
+        let id = RecordingId::from_slice(&row.recording)?;
+        cuts.extend(VERDICTS.map(|prefix| (format!("{prefix}{id}"), row.committed_events)));
+    }
+    let mut all = stored_notes(catalog).await?;
+    for (key, value) in &mut all {
+        if let Some(events) = cuts.get(key)
+            && let Ok(Value::Object(mut fields)) = serde_json::from_slice(value)
+        {
+            fields.entry("cut_at").or_insert((*events).into());
+            *value = serde_json::to_vec(&fields)?;
+        }
+    }
+    Ok(all)
+}
+
+/// Drops the verdicts about truncated recordings that have been resumed since.
+async fn without_outdated(catalog: &Catalog, notes: Vec<Note>) -> Result<Vec<Note>> {
+    let mut current = vec![];
+    for (key, value) in notes {
+        if VERDICTS.iter().any(|prefix| key.starts_with(prefix))
+            && let Ok(PartialVerdict { recording, cut_at }) = serde_json::from_slice(&value)
+        {
+            match catalog.store.get(recording).await {
+                Ok(row) if row.state == RecordingState::Recording || row.committed_events != cut_at => {
+                    continue;
+                }
+                Ok(_) | Err(StoreError::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        current.push((key, value));
+    }
+    Ok(current)
+}
+
+async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
     let mut all = vec![];
     for prefix in BACKED_UP {
         all.extend(catalog.notes(prefix).await?.into_iter().map(|note| (note.key, note.value.to_vec())));
@@ -32,7 +85,8 @@ pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
 /// The coordinator stores an imported policy as paused.
 pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
-    let known: HashSet<String> = read_from_cluster(catalog).await?.into_iter().map(|(key, _)| key).collect();
+    let notes = without_outdated(catalog, notes).await?;
+    let known: HashSet<String> = stored_notes(catalog).await?.into_iter().map(|(key, _)| key).collect();
     let mut policies = vec![];
     for (key, value) in notes.into_iter().filter(|(key, _)| !known.contains(key)) {
         if let Some(name) = key.strip_prefix(policy::KEY).map(escape_controls) {
@@ -78,10 +132,11 @@ pub async fn start_tracking(catalog: &Catalog, archive: &Archive) -> Result<()> 
 }
 
 /// Replaces the notes in an archive or a backup.
-pub async fn save(catalog: &Catalog, archive: &Archive, all: &[Note]) -> Result<()> {
+pub async fn save(catalog: &Catalog, archive: &Archive, all: Vec<Note>) -> Result<()> {
+    let all = without_outdated(catalog, all).await?;
     let number = notes::next_number(archive).await?;
     catalog.set_note(&last_written_key(archive), &number).await?;
-    notes::write(archive, number, all).await
+    notes::write(archive, number, &all).await
 }
 
 /// Imports any notes in the archive that the cluster has not seen, and then writes the cluster's notes to the
@@ -92,5 +147,5 @@ pub async fn update_archive(catalog: &Catalog, archive: &Archive, warn: Warn) ->
         Some((_, owner)) if owner != archive.settings.owner => import(catalog, &archive.bucket, warn).await?,
         _ => import_forgotten(catalog, archive, warn).await.map(|()| true)?,
     };
-    save(catalog, archive, &read_from_cluster(catalog).await?).await.map(|()| is_complete)
+    save(catalog, archive, read_from_cluster(catalog).await?).await.map(|()| is_complete)
 }

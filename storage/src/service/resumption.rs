@@ -8,7 +8,7 @@ use crate::state::levels::RESUME;
 use crate::state::schema::Key;
 use bytes::Bytes;
 use heddle_proto::trash::is_in_trash;
-use heddle_proto::wire::notes::{LAST_MATCH, LAST_REPLAY, VERIFIED};
+use heddle_proto::wire::notes::VERDICTS;
 use heddle_proto::{RecordingId, v1};
 use heddle_store::wire::Attempt;
 use tonic::Status;
@@ -46,7 +46,7 @@ impl StoreService {
     async fn forget_verdicts(&self, recording: RecordingId) -> Result<(), Status> {
         self.shards.read_index(0).await?;
         let epoch = self.catalog.get::<u64>(&Key::epoch()).map_err(internal)?.unwrap_or(0);
-        let keys = [VERIFIED, LAST_MATCH, LAST_REPLAY].map(|prefix| format!("note/{prefix}{recording}"));
+        let keys = VERDICTS.map(|prefix| format!("note/{prefix}{recording}"));
         let deleted = self.peers.meta_write(epoch, vec![], keys.into()).await;
         deleted
             .map_err(|error| Status::unavailable(format!("cannot delete the recording's verdicts: {error}")))

@@ -20,7 +20,7 @@ use heddle_archive::cost::Cost;
 use heddle_archive::holds::DeletionCheck;
 use heddle_archive::retention::ArchiveRule;
 use heddle_archive::sweep::{GRACE_PERIOD, Options};
-use heddle_proto::archive::ArchiveStep;
+use heddle_proto::archive::{ArchiveStep, was_resumed};
 use heddle_proto::policy::expiry::{Expiry, Retention};
 use heddle_proto::policy::{MAX_DELETE_PERCENT, Policy, PolicySpec};
 use heddle_proto::trash::TrashMark;
@@ -165,6 +165,11 @@ async fn move_to_trash(cluster: &Cluster, recordings: &[Recording], expiry: &Exp
     let now = cluster.store.unix_ms().await?;
     for recording in recordings {
         let id = recording.id();
+        let row = cluster.store.get(id).await?;
+        if row.manifest != recording.row.manifest || was_resumed(&recording.row, &row) {
+            warn(&format!("{} is not deleted, because it has changed meanwhile", name_and_id(recording)));
+            continue;
+        }
         let grace_seconds = expiry.deleted[&recording.id()];
         cluster.store.move_to_trash(id, &TrashMark::new(RULE, now, grace_seconds)).await?;
         let mut text = format!("deleted {}", name_and_id(recording));

@@ -13,7 +13,7 @@ use crate::service::stored_notes::{archive_settings, row_key};
 use heddle_archive::settings::BACKUP_NOTES;
 use heddle_coordinator_client::Recording;
 use heddle_link::clock::unix_ms;
-use heddle_proto::archive::Maintenance;
+use heddle_proto::archive::{Maintenance, was_resumed};
 use heddle_proto::policy::expiry::{Expiry, Retention};
 use heddle_proto::policy::{RunResult, Step, StepReport};
 use heddle_proto::trash::TrashMark;
@@ -65,7 +65,7 @@ impl Policies {
                 ));
             }
             let mark = TrashMark::new(&active.policy.name, unix_ms(), expiry.deleted[&recording.id()]);
-            match self.delete_unless_relabelled(&recording, &mark).await {
+            match self.delete_unless_changed(&recording, &mark).await {
                 Ok(false) | Err(StoreError::NotFound(_)) => {}
                 Ok(true) => {
                     let policy = &active.policy.name;
@@ -112,13 +112,14 @@ impl Policies {
         Ok(Some(decision))
     }
 
-    /// Deletes a recording unless its labels have changed since it was selected. Returns whether it was deleted.
-    async fn delete_unless_relabelled(
+    /// Deletes a recording unless it was relabelled or resumed since its selection. Returns whether it was deleted.
+    async fn delete_unless_changed(
         &self,
         recording: &Recording,
         mark: &TrashMark,
     ) -> Result<bool, StoreError> {
-        if self.store.get(recording.id()).await?.manifest != recording.row.manifest {
+        let now = self.store.get(recording.id()).await?;
+        if now.manifest != recording.row.manifest || was_resumed(&recording.row, &now) {
             return Ok(false);
         }
         self.store.move_to_trash(recording.id(), mark).await.map(|()| true)
