@@ -40,6 +40,15 @@ const MORE_BYTES_MAX: usize = 1 << 20;
 const READ_AHEAD: usize = 4;
 /// The longest interval between checks for new chunks when a client follows a live recording.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without progress after which an append stream fails. A replica whose disk hangs still answers pings, so its
+/// clients would otherwise wait forever.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Fails with `UNAVAILABLE` if one step of an append takes too long.
+async fn unless_stalled<T>(step: impl Future<Output = T>) -> Result<T, Status> {
+    let stalled = |_| Status::unavailable("the replica commits nothing; check its disk");
+    tokio::time::timeout(STALL_TIMEOUT, step).await.map_err(stalled)
+}
 
 /// An append in flight.
 struct Pending {
@@ -91,7 +100,7 @@ impl Streams {
             let share = Arc::new(Semaphore::new(CREDIT_BYTES as usize));
             let mut writer = Writer { caller, share, last_target: None };
             while let Some(request) = requests.next().await {
-                let step = async { streams.append_one(request?, &mut writer).await };
+                let step = async { unless_stalled(streams.append_one(request?, &mut writer)).await? };
                 match step.await {
                     Ok(pending) => {
                         if sender.send(pending).await.is_err() {
@@ -168,7 +177,10 @@ impl Streams {
                 None => proposed.recv().await,
             };
             let Some(Pending { answer, permits, started }) = pending else { return };
-            let mut answer = answer.await.unwrap_or(Err(RequestError::Stopped));
+            let mut answer = match unless_stalled(answer).await {
+                Ok(answer) => answer.unwrap_or(Err(RequestError::Stopped)),
+                Err(status) => return drop(replies.try_send(Err(status))),
+            };
             METRICS.appended(started);
             drop(permits);
             while answer.as_ref().is_ok_and(|outcome| !matches!(outcome, CommandOutcome::Refused(_))) {

@@ -113,21 +113,26 @@ impl StoreClient {
             self.connections(&address).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let bytes_before = connections.data.traffic().bytes;
         let reason = tokio::select! {
-                    biased;
-                    done = work => return done,
-                    () = self.silence(&address, &connections, wait, bytes_before) => {
-                        self.mark_unresponsive(replica);
-                        self.reconnect_if_silent(&address);
-                        let unsupported = self.tunnel.as_ref().and_then(|tunnel| tunnel.check_support().err());
-                        let hint = unsupported.map(|error| format!(", and {error}")).unwrap_or_default();
-                        format!("the replica is unresponsive{hint}")
-                    }
-                    () = self.lateness(&connections.data, bytes_before), if wait == Wait::Response => {
-                        if connections.data.traffic().backlog().is_zero() { self.reconnect_if_silent(&address); }
-                        "the replica did not respond in time".into()
-                    }
-        () = death(&connections.data) => { self.reconnect_if_silent(&address); "the connection is silent".into() }
-                };
+            biased;
+            done = work => return done,
+            () = self.silence(&address, &connections, wait, bytes_before) => {
+                self.mark_unresponsive(replica);
+                self.reconnect_if_silent(&address);
+                let unsupported = self.tunnel.as_ref().and_then(|tunnel| tunnel.check_support().err());
+                let hint = unsupported.map(|error| format!(", and {error}")).unwrap_or_default();
+                format!("the replica is unresponsive{hint}")
+            }
+            () = self.lateness(&connections.data, bytes_before), if wait == Wait::Response => {
+                if connections.data.traffic().backlog().is_zero() {
+                    self.reconnect_if_silent(&address);
+                }
+                "the replica did not respond in time".into()
+            }
+            () = death(&connections.data) => {
+                self.reconnect_if_silent(&address);
+                "the connection is silent".into()
+            }
+        };
         Err(Status::unavailable(reason))
     }
 
