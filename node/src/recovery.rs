@@ -15,6 +15,7 @@ use heddle_link::channel::Channel;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
 use heddle_proto::{Chunk, ChunkBuilder, Hash, Manifest, RecordingId};
 use heddle_store::{StoreClient, StoreError};
+use std::collections::HashSet;
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -70,13 +71,19 @@ pub async fn recover_all(
     let is_locked = |end: &PathBuf| {
         File::open(end.with_extension("outbox")).is_ok_and(|outbox| outbox.try_lock().is_err())
     };
-    if outcomes.iter().all(|outcome| matches!(outcome, Outcome::Uploaded(..))) {
+    if !is_cut_off(&outcomes) {
         while files(dir, "end").iter().any(is_locked) {
             tokio::time::sleep(LOCK_POLL).await;
         }
-        outcomes.extend(recover(store, coordinator, dir).await);
+        let reported: HashSet<String> = outcomes.iter().map(Outcome::to_string).collect();
+        let later = recover(store, coordinator, dir).await;
+        outcomes.extend(later.into_iter().filter(|outcome| !reported.contains(&outcome.to_string())));
     }
     outcomes
+}
+
+fn is_cut_off(outcomes: &[Outcome]) -> bool {
+    matches!(outcomes.last(), Some(Outcome::Failed(error)) if is_outage(error))
 }
 
 /// Returns the files in `dir` that belong to ended recordings and have not reached the store.
@@ -113,7 +120,6 @@ impl Recovery {
     #[boxed]
     pub async fn finish(self, store: &StoreClient) -> Vec<Outcome> {
         let mut outcomes = vec![];
-        let is_cut_off = |outcomes: &[Outcome]| matches!(outcomes.last(), Some(Outcome::Failed(error)) if is_outage(error));
         for (path, file, _heartbeat) in self.outboxes {
             if !is_cut_off(&outcomes) {
                 let uploaded = upload(store, &self.coordinator, &path, &file).await;
@@ -124,7 +130,11 @@ impl Recovery {
                         | StoreError::Fenced(_)
                         | StoreError::Sealed,
                     ) => refused(&path, error),
-                    Some(StoreError::NotFound(_)) => Outcome::Failed(error.context(format!("cannot recover {}; delete it and the other files of that name, unless they belong to another cluster", path.display()))),
+                    Some(StoreError::NotFound(_)) => Outcome::Failed(error.context(format!(
+                        "cannot recover {}; delete it and the other files of that name, unless they belong to \
+                         another cluster",
+                        path.display()
+                    ))),
                     _ => left(&path, error),
                 }));
             }

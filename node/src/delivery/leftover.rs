@@ -140,7 +140,12 @@ impl Leftover {
         let listing = tokio::task::spawn_blocking(move || {
             referenced_blocks(&manifest, &places, list_blocks, &mut source)
         });
-        self.copy_blocks(store, id, &listing.await??).await?;
+        let listed = listing.await?;
+        if listed.is_err() {
+            // The listing reports errors only as text, but the caller must recognize an outage.
+            store.get(self.id).await?;
+        }
+        self.copy_blocks(store, id, &listed?).await?;
         self.copy_blocks(store, id, &blocks_of_replies(&self.chunks)?).await?;
 
         let mut writer = ImportWriter::open(store, coordinator, id, &self.token, &encoded).await?;
