@@ -5,6 +5,7 @@ use anyhow::Result;
 use heddle_node::delivery::is_reachable;
 use heddle_proto::RecordingId;
 use heddle_store::StoreError;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,6 +18,23 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub fn remember(run_dir: &Path) {
     // Without the file, the next guest only waits longer.
     let _ = std::fs::write(run_dir.join(MARKER), "");
+}
+
+/// Notes when an outage has ended. A distant cluster takes longer to answer than a guest waits for it.
+pub async fn watch(cluster: Option<&str>, run_dir: &Path) -> Infallible {
+    let marker = run_dir.join(MARKER);
+    loop {
+        tokio::time::sleep(TIMEOUT).await;
+        if cluster.is_some()
+            && marker.exists()
+            && let Ok(cluster) = Cluster::open(cluster).await
+        {
+            if !matches!(cluster.store.get(RecordingId::default()).await, Err(StoreError::Unavailable(_))) {
+                let _ = std::fs::remove_file(&marker);
+            }
+            cluster.close().await;
+        }
+    }
 }
 
 /// Like [`Cluster::open`], but fails quickly if a known outage continues.

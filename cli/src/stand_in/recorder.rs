@@ -27,6 +27,7 @@ use heddle_proto::run::{RunFailure, RunOptions, RunOutcome};
 use heddle_qemu::command::{Cpus, PlanMode, StdinUse};
 use heddle_store::StoreError;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use std::fs::File;
@@ -115,7 +116,11 @@ pub async fn run() -> Result<u8> {
             planned = recorder.plan(&texts) => planned?,
             signal = signals.next() => return recorder.abort(signal),
         };
-        let cluster = cluster.insert(recorder.connect().await?);
+        let connected = recorder.connect().await;
+        if connected.is_err() {
+            recorder.reporter.update(|report| report.is_lost = true);
+        }
+        let cluster = cluster.insert(connected?);
         recorder.record(cluster, planned, &texts, &mut signals).await
     };
     match recorded.await {
@@ -439,7 +444,7 @@ impl Recorder {
         let report = |state| {
             self.reporter.update(|report| {
                 report.guest.state = state;
-                report.is_lost = has_started || is_outage(error) || error.is::<StoreError>();
+                report.is_lost |= has_started || error.is::<StoreError>() || lacks_resources(error);
                 report.guest.notes.retain(|_| has_started);
                 if state != State::Invalid {
                     report.guest.recording = self.name();
@@ -462,6 +467,16 @@ impl Recorder {
         report(if is_invalid { State::Invalid } else { State::Unrecorded });
         self.link.send(Message::RunPlain);
     }
+}
+
+/// Returns whether an error means that the host has run out of disk space, memory or file descriptors.
+fn lacks_resources(error: &anyhow::Error) -> bool {
+    let mut codes = error.chain().filter_map(|cause| {
+        cause.downcast_ref().copied().or_else(|| Errno::from_io_error(cause.downcast_ref()?))
+    });
+    codes.any(|code| {
+        [Errno::NOSPC, Errno::DQUOT, Errno::FBIG, Errno::NOMEM, Errno::MFILE, Errno::NFILE].contains(&code)
+    })
 }
 
 /// Returns whether plain QEMU is certain to reject the command line too. Harnesses provoke such errors on purpose, and

@@ -1,14 +1,17 @@
 //! Tests what becomes of a guest and its recording when the recorder is cut off from the cluster.
 
+use heddle_archive::backup::Backup;
+use heddle_archive::backup::destination::{self, BackupMode};
+use heddle_archive::{Bucket, Catalog};
 use heddle_node::console::Watermarks;
 use heddle_node::delivery::series::Series;
 use heddle_node::delivery::{DeliveryOptions, OutagePolicy};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role};
-use heddle_store::StoreError;
+use heddle_store::{StoreClient, StoreError};
 use heddle_tests::gated_guest::{GatedGuest, GatedRecorder};
-use heddle_tests::stores::free_port;
-use heddle_tests::{Embedded, Processes, new_id, until};
+use heddle_tests::stores::{Store, free_port};
+use heddle_tests::{Embedded, Processes, chunks, is_installed, new_id, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -49,10 +52,17 @@ async fn resumed_recording_is_whole_and_keeps_no_verdict_of_its_prefix() {
     p.heddle(&["replay", "plain"]).await.expect(0);
     assert_eq!(verified().await, "plain\n");
     assert_eq!(p.client.store.resume(id, b"another writer").await, Err(StoreError::Sealed));
+    let bucket = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", bucket.path().display());
+    p.heddle(&["backup", &url]).await.expect(0);
+    let other = Embedded::default();
+    other.heddle(&["restore", &url]).expect(0);
+    assert_eq!(other.heddle(&["get", "recordings", "-l", "verified=yes", "-o", "name"]).out, "plain\n");
 
     let recorded = finish(plain, 0).await.json();
     assert_eq!(recorded["id"], id.to_string());
     assert_eq!(finish(verifying, 0).await.json()["id"], verified_id.to_string());
+    p.heddle(&["restore", &url]).await.expect(0);
     assert_eq!(verified().await, "verifying\n");
     assert_whole(&p, &recorded).await;
 
@@ -62,7 +72,15 @@ async fn resumed_recording_is_whole_and_keeps_no_verdict_of_its_prefix() {
     store.seal(id, epoch, 0, Hash::ZERO, true).await.unwrap();
     assert_eq!(store.seal(id, epoch, 0, Hash::ZERO, false).await, Err(StoreError::Sealed));
     store.list().await.unwrap();
+    let catalog = Catalog::new(store.clone(), p.client.coordinator.clone());
+    let copy = destination::open(&catalog, Bucket::open(&url).unwrap(), &url, BackupMode::Attended, |_| {})
+        .await
+        .unwrap();
+    let mut backup = Backup::open(&catalog, &copy, false).await.unwrap();
+    let listed = store.get(id).await.unwrap();
     store.resume(id, b"writer").await.unwrap();
+    // A restore would take the copy of an open recording for a complete one.
+    assert_eq!(backup.add(&listed).await.err().unwrap().to_string(), "its recorder has resumed it");
     until("a second truncation", async || store.get(id).await.ok().filter(|row| row.state == "cut")).await;
     p.cluster.stop().await;
 }
@@ -159,6 +177,47 @@ fn verify_fails_if_no_guest_was_recorded() {
     let script = "echo quit | qemu-system-x86_64 -display none -monitor stdio -incoming defer";
     let output = Embedded::default().heddle(&["exec", "--verify", "sh", "-c", script]).expect(4);
     assert!(output.err.contains("recorded 0 of 1 guest"), "{}", output.err);
+}
+
+#[test]
+fn verify_fails_if_one_guest_loses_its_recording() {
+    let qemu = "qemu-system-x86_64 -m 16 -display none -monitor stdio";
+    let faults = [
+        format!("trap '' XFSZ; ulimit -f 64; echo quit | {qemu}"),
+        format!("cd $0; mkfifo in out; {qemu} <>in >out & {{ read -r banner; pkill -9 -P $!; wait; }} <out"),
+    ];
+    for fault in faults {
+        let dir = tempfile::tempdir().unwrap();
+        let script = format!("echo quit | {qemu}; {fault}");
+        let output = Embedded::default()
+            .heddle(&["exec", "--verify", "sh", "-c", &script, dir.path().to_str().unwrap()])
+            .expect(7);
+        assert!(output.err.contains("recorded 1 of 2 guests"), "{}", output.err);
+    }
+}
+
+#[tokio::test]
+async fn append_fails_if_the_disk_of_a_live_leader_hangs() {
+    if !is_installed("strace") {
+        return;
+    }
+    let (dir, port, id) = (tempfile::tempdir().unwrap(), free_port(), new_id());
+    let hang =
+        "strace -D -f --seccomp-bpf -o /dev/null -e fdatasync -e inject=fdatasync:delay_enter=20s:when=100";
+    let _replica = Store::start(dir.path(), 1, &[port], &Vec::from_iter(hang.split(' ')), &[]);
+    let store = StoreClient::new(vec![format!("http://127.0.0.1:{port}")]);
+    let epoch = store.open(id, b"writer", b"{}", false).await.unwrap().epoch;
+    let check = |icount| Event { icount, role: Role::Vcpu, body: Body::Check { value: 0, output: 0 } };
+    for chunk in chunks(id, &Vec::from_iter((0..200).map(check)), 1) {
+        let request = Box::pin(tokio_stream::once(heddle_store::append_request(&chunk, epoch)));
+        if let Err(error) = store.append_stream(id, request, drop).await {
+            return assert!(
+                matches!(&error, StoreError::Unavailable(why) if why.contains("check its disk")),
+                "{error}"
+            );
+        }
+    }
+    panic!("the append waited for the disk");
 }
 
 /// The test's runtime has one thread, so nothing is uploaded until the recording is sealed.

@@ -86,7 +86,10 @@ async fn run_and_report(
         None => outbox_dir_for(settings.cluster.as_deref().unwrap_or_default())?,
     };
     private_dir(&outbox_dir, true)?;
-    let (status, signal) = run_to_end(child).await?;
+    let (status, signal) = tokio::select! {
+        ended = run_to_end(child) => ended?,
+        never = outage::watch(settings.cluster.as_deref(), dir) => match never {},
+    };
     let program = Path::new(&command.command[0]).file_name().unwrap_or_default();
     let verdict =
         Verdict { status, signal, is_qemu: program.as_encoded_bytes().starts_with(b"qemu-system-") };
@@ -275,6 +278,7 @@ async fn collect_reports(run_dir: &Path) -> Vec<Report> {
         let (mut report, is_alive) = report::read(&path);
         if !is_alive && matches!(report.guest.state, State::Running | State::Ending) {
             report.guest.state = State::Failed;
+            report.is_lost = true;
             report.guest.problems.push("its recorder was killed, so its disk writes may be lost".into());
         }
         report
