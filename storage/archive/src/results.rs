@@ -69,6 +69,28 @@ async fn without_outdated(catalog: &Catalog, notes: Vec<Note>) -> Result<Vec<Not
     Ok(current)
 }
 
+/// Deletes the verdicts that do not cover a log of `events` events, before that log is restored. `replaced` is the number
+/// of events in the copy that it replaces.
+pub async fn forget_partial(
+    catalog: &Catalog,
+    id: RecordingId,
+    events: u64,
+    replaced: Option<u64>,
+) -> Result<()> {
+    let forget = |prefix| async move {
+        for note in catalog.notes(&format!("{prefix}{id}")).await? {
+            let cut_at =
+                serde_json::from_slice(&note.value).ok().map(|verdict: PartialVerdict| verdict.cut_at);
+            if cut_at.or(replaced).is_some_and(|covered| covered != events) {
+                catalog.delete_note(&note.key).await?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let [verified, matched, replayed] = VERDICTS.map(forget);
+    tokio::try_join!(verified, matched, replayed).map(drop)
+}
+
 async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
     let mut all = vec![];
     for prefix in BACKED_UP {

@@ -25,6 +25,7 @@ use heddle_proto::policy::expiry::{Expiry, Retention};
 use heddle_proto::policy::{MAX_DELETE_PERCENT, Policy, PolicySpec};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::view::RetentionPlanView;
+use heddle_store::StoreError;
 
 /// The name of this command's rule in the trash. No policy can have it, because of its space.
 const RULE: &str = "archive apply";
@@ -165,7 +166,10 @@ async fn move_to_trash(cluster: &Cluster, recordings: &[Recording], expiry: &Exp
     let now = cluster.store.unix_ms().await?;
     for recording in recordings {
         let id = recording.id();
-        let row = cluster.store.get(id).await?;
+        let row = match cluster.store.get(id).await {
+            Err(StoreError::NotFound(_)) => continue,
+            row => row?,
+        };
         if row.manifest != recording.row.manifest || was_resumed(&recording.row, &row) {
             warn(&format!("{} is not deleted, because it has changed meanwhile", name_and_id(recording)));
             continue;
