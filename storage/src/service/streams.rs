@@ -176,10 +176,14 @@ impl Streams {
                 Some(pending) => Some(pending),
                 None => proposed.recv().await,
             };
-            let Some(Pending { answer, permits, started }) = pending else { return };
-            let mut answer = match unless_stalled(answer).await {
+            let Some(Pending { mut answer, permits, started }) = pending else { return };
+            let mut answer = match unless_stalled(&mut answer).await {
                 Ok(answer) => answer.unwrap_or(Err(RequestError::Stopped)),
-                Err(status) => return drop(replies.try_send(Err(status))),
+                Err(status) => {
+                    let _ = replies.try_send(Err(status));
+                    // Keep the permits while the replica still holds the data, so that retries cannot exhaust its memory.
+                    return drop(answer.await);
+                }
             };
             METRICS.appended(started);
             drop(permits);
