@@ -135,15 +135,18 @@ impl Leftover {
         let encoded = manifest.encode();
         let snapshots: Vec<SnapshotPlace> =
             self.row.snapshots.iter().map(SnapshotPlace::try_from).collect::<Result<_, _>>()?;
-        let places = snapshots.clone();
-        let mut source = BlockCache::new(store.reading(self.id));
-        let listing = tokio::task::spawn_blocking(move || {
-            referenced_blocks(&manifest, &places, list_blocks, &mut source)
-        });
-        let listed = listing.await?;
+        let list = || {
+            let (manifest, places) = (manifest.clone(), snapshots.clone());
+            let mut source = BlockCache::new(store.reading(self.id));
+            tokio::task::spawn_blocking(move || {
+                referenced_blocks(&manifest, &places, list_blocks, &mut source)
+            })
+        };
+        let mut listed = list().await?;
         if listed.is_err() {
             // The listing reports errors only as text, but the caller must recognize an outage.
             store.get(self.id).await?;
+            listed = list().await?;
         }
         self.copy_blocks(store, id, &listed?).await?;
         self.copy_blocks(store, id, &blocks_of_replies(&self.chunks)?).await?;
