@@ -41,7 +41,8 @@ pub struct Exec {
     /// Replay the kept recordings after the command has ended. Exits with 3 if the command passed but a recording
     /// cannot be replayed.
     ///
-    /// The exit code is 6 or 8 if a replay is inconclusive, 7 if a recording is incomplete, and 4 if there is none.
+    /// The exit code is 6 or 8 if a replay is inconclusive, 7 if a recording is incomplete, and 4 if the command
+    /// started no guest through a stand-in.
     #[arg(long)]
     pub verify: bool,
     /// Also record the guests that the command starts with this QEMU program by its path (repeatable).

@@ -83,8 +83,14 @@ pub struct Report {
     pub is_lost: bool,
 }
 
+/// The file in the directory of a run that a stand-in deletes if it cannot write its report. Deleting needs no disk space.
+pub const ALL_WRITTEN: &str = "all-written";
+
 /// The writing end of one guest's report.
-pub struct Reporter(Mutex<(Option<File>, Report)>);
+pub struct Reporter {
+    run_dir: Option<PathBuf>,
+    state: Mutex<(Option<File>, Report)>,
+}
 
 impl Reporter {
     /// Starts the report in the directory of a run. Without a run, problems go to the log instead.
@@ -96,24 +102,27 @@ impl Reporter {
                     .ok()?;
             flock(&file, FlockOperation::LockExclusive).ok().map(|()| file)
         });
-        let reporter = Reporter(Mutex::new((file, Report::default())));
+        let reporter =
+            Reporter { run_dir: run_dir.map(Into::into), state: Mutex::new((file, Report::default())) };
         reporter.update(|report| report.guest.recording = name);
         reporter
     }
 
     /// Changes the report, and publishes it.
     pub fn update(&self, change: impl FnOnce(&mut Report)) {
-        let (file, report) = &mut *self.0.lock();
+        let (file, report) = &mut *self.state.lock();
         let known = report.guest.problems.len();
         change(report);
-        match (file, serde_json::to_string(report)) {
-            // If the write fails, `heddle exec` reports the guest in its previous state.
-            (Some(file), Ok(json)) => drop(file.write_all((json + "\n").as_bytes())),
-            _ => {
-                for problem in report.guest.problems.iter().skip(known) {
-                    tracing::warn!("{}: {problem}", report.guest.recording);
-                }
-            }
+        if let (Some(file), Ok(json)) = (file, serde_json::to_string(report))
+            && file.write_all((json + "\n").as_bytes()).is_ok()
+        {
+            return;
+        }
+        if let Some(dir) = &self.run_dir {
+            let _ = std::fs::remove_file(dir.join(ALL_WRITTEN));
+        }
+        for problem in report.guest.problems.iter().skip(known) {
+            tracing::warn!("{}: {problem}", report.guest.recording);
         }
     }
 }

@@ -64,6 +64,13 @@ async fn resumed_recording_is_whole_and_keeps_no_verdict_of_its_prefix() {
     assert_eq!(finish(verifying, 0).await.json()["id"], verified_id.to_string());
     p.heddle(&["restore", &url]).await.expect(0);
     assert_eq!(verified().await, "verifying\n");
+    p.heddle(&["backup", &url]).await.expect(0);
+    other.heddle(&["restore", &url]).expect(0);
+    assert_eq!(
+        other.heddle(&["get", "recording", "plain", "-o", "json"]).expect(0).json()["state"],
+        "sealed"
+    );
+    assert!(!other.heddle(&["get", "recordings", "-l", "verified=yes", "-o", "name"]).out.contains("plain"));
     assert_whole(&p, &recorded).await;
 
     // A writer must not take a truncated recording for one that it has sealed.
@@ -173,17 +180,11 @@ fn only_plain_exec_starts_without_a_cluster() {
 }
 
 #[test]
-fn verify_fails_if_no_guest_was_recorded() {
-    let script = "echo quit | qemu-system-x86_64 -display none -monitor stdio -incoming defer";
-    let output = Embedded::default().heddle(&["exec", "--verify", "sh", "-c", script]).expect(4);
-    assert!(output.err.contains("recorded 0 of 1 guest"), "{}", output.err);
-}
-
-#[test]
 fn verify_fails_if_one_guest_loses_its_recording() {
     let qemu = "qemu-system-x86_64 -m 16 -display none -monitor stdio";
     let faults = [
         format!("trap '' XFSZ; ulimit -f 64; echo quit | {qemu}"),
+        format!("trap '' XFSZ; ulimit -f 0; echo quit | {qemu}"),
         format!("cd $0; mkfifo in out; {qemu} <>in >out & {{ read -r banner; pkill -9 -P $!; wait; }} <out"),
     ];
     for fault in faults {

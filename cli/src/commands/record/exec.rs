@@ -54,6 +54,8 @@ pub async fn run(command: Exec, mut settings: Settings, format: Format) -> Resul
     );
     cover::prepare(&command.qemu, &mut settings, dir.path())?;
     settings.save(dir.path())?;
+    std::fs::write(dir.path().join(report::ALL_WRITTEN), "")
+        .with_context(|| format!("cannot write to {}", dir.path().display()))?;
     let child = with_stand_ins(&command, dir.path())?;
     let mut cluster = match Cluster::open(settings.cluster.as_deref()).await {
         Err(error) if is_outage(&error) && !command.verify && !command.stand_ins.strict => {
@@ -111,7 +113,14 @@ async fn run_and_report(
     let strict_code = (command.stand_ins.strict && lacks_recording).then_some(INCOMPATIBLE);
     let needs_guest = command.verify || command.stand_ins.strict;
     let has_pending = reports.iter().any(|report| report.guest.state == State::Pending);
-    let is_incomplete = has_pending || reports.iter().any(|report| report.is_lost);
+    let lacks_report = !dir.join(report::ALL_WRITTEN).exists();
+    if lacks_report {
+        eprintln!(
+            "heddle: warning: the summary is incomplete, because {} was full or removed",
+            dir.display()
+        );
+    }
+    let is_incomplete = has_pending || lacks_report || reports.iter().any(|report| report.is_lost);
     let strict_code = strict_code.or((needs_guest && is_incomplete).then_some(NO_QUORUM));
     let is_kept = command.keep == KeepRecordings::All || !verdict.has_passed() || strict_code.is_some();
     for (report, failure) in reports.iter().zip(verdict.failures(&reports)) {
@@ -139,7 +148,7 @@ async fn run_and_report(
     }
     summary.print_result(format)?;
     let unverified = summary.verifications.iter().map(RunVerification::exit_code).find(|code| *code != OK);
-    let empty_code = (needs_guest && recorded.is_empty() && strict_code.is_none() && verdict.has_passed())
+    let empty_code = (needs_guest && reports.is_empty() && strict_code.is_none() && verdict.has_passed())
         .then(|| {
             eprintln!("heddle: the command passed, but --verify and --strict need a guest to check");
             NOTHING
