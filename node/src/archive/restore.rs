@@ -12,7 +12,7 @@ use heddle_archive::history::History;
 use heddle_archive::objects::Objects;
 use heddle_archive::push::push;
 use heddle_archive::verify::verify_and_supersede;
-use heddle_archive::{Archive, Catalog, holds, results};
+use heddle_archive::{Archive, Catalog, holds, verdicts};
 use heddle_link::boxed;
 use heddle_proto::archive::{HoldRelease, RELEASED_NOTES};
 use heddle_proto::manifest::HOLD;
@@ -69,12 +69,12 @@ async fn store_entry(
             // check that the archived copy is intact before deleting it.
             objects.check(entry).await?;
             manifest = with_added_labels(&manifest, &row)?;
-            results::forget_partial(catalog, id, entry.events, Some(row.committed_events)).await?;
+            verdicts::forget_partial(catalog, id, entry.events, Some(row.committed_events)).await?;
             discard(catalog, id, &token).await.context("cannot delete the incomplete copy in the cluster")?;
         }
         Ok(row) if row.state != RecordingState::Recording => return Ok(false),
         Ok(_) | Err(StoreError::NotFound(_)) => {
-            results::forget_partial(catalog, id, entry.events, None).await?
+            verdicts::forget_partial(catalog, id, entry.events, None).await?
         }
         Err(error) => return Err(error.into()),
     }

@@ -48,6 +48,7 @@ mod similar;
 mod source;
 pub mod sweep;
 mod upload;
+pub mod verdicts;
 pub mod verify;
 mod write;
 

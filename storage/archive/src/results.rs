@@ -2,25 +2,12 @@
 //! and an archive or a backup.
 
 use crate::notes::{self, Note};
-use crate::{Archive, Bucket, Catalog, Warn};
+use crate::{Archive, Bucket, Catalog, Warn, verdicts};
 use anyhow::Result;
-use heddle_proto::RecordingId;
 use heddle_proto::finding::escape_controls;
 use heddle_proto::policy;
-use heddle_proto::wire::RecordingState;
-use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED, VERDICTS};
-use heddle_store::StoreError;
-use serde::Deserialize;
-use serde_json::Value;
-use std::collections::{HashMap, HashSet};
-
-/// The fields that limit the copy of a verdict to a truncated recording, which its recorder may still resume.
-#[derive(Deserialize)]
-struct PartialVerdict {
-    recording: RecordingId,
-    /// The number of events that the verdict covers.
-    cut_at: u64,
-}
+use heddle_proto::wire::notes::{ARCHIVE, BACKED_UP, ENDED};
+use std::collections::HashMap;
 
 /// Returns the metadata key under which the cluster remembers the sequence number of the last notes object
 /// that it wrote to `archive`.
@@ -31,64 +18,14 @@ fn last_written_key(archive: &Archive) -> String {
 /// Returns the cluster's results, accepted findings and policies.
 pub async fn read_from_cluster(catalog: &Catalog) -> Result<Vec<Note>> {
     // List the recordings first. If one is resumed in between, its verdict is then dropped and not extended.
-    let mut cuts = HashMap::new();
-    for row in catalog.store.list_with_trash().await?.iter().filter(|row| row.state != RecordingState::Sealed)
-    {
-        let id = RecordingId::from_slice(&row.recording)?;
-        cuts.extend(VERDICTS.map(|prefix| (format!("{prefix}{id}"), row.committed_events)));
-    }
+    let unfinished = verdicts::unfinished(catalog).await?;
     let mut all = stored_notes(catalog).await?;
     for (key, value) in &mut all {
-        if let Some(events) = cuts.get(key)
-            && let Ok(Value::Object(mut fields)) = serde_json::from_slice(value)
-        {
-            fields.entry("cut_at").or_insert((*events).into());
-            *value = serde_json::to_vec(&fields)?;
+        if let Some(events) = verdicts::recording_of(key).and_then(|id| unfinished.get(&id)) {
+            verdicts::mark(value, Some(*events));
         }
     }
     Ok(all)
-}
-
-/// Drops the verdicts about truncated recordings that have been resumed since.
-async fn without_outdated(catalog: &Catalog, notes: Vec<Note>) -> Result<Vec<Note>> {
-    let mut current = vec![];
-    for (key, value) in notes {
-        if VERDICTS.iter().any(|prefix| key.starts_with(prefix))
-            && let Ok(PartialVerdict { recording, cut_at }) = serde_json::from_slice(&value)
-        {
-            match catalog.store.get(recording).await {
-                Ok(row) if row.state == RecordingState::Recording || row.committed_events != cut_at => {
-                    continue;
-                }
-                Ok(_) | Err(StoreError::NotFound(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        current.push((key, value));
-    }
-    Ok(current)
-}
-
-/// Deletes the verdicts that do not cover a log of `events` events, before that log is restored. `replaced` is the number
-/// of events in the copy that it replaces.
-pub async fn forget_partial(
-    catalog: &Catalog,
-    id: RecordingId,
-    events: u64,
-    replaced: Option<u64>,
-) -> Result<()> {
-    let forget = |prefix| async move {
-        for note in catalog.notes(&format!("{prefix}{id}")).await? {
-            let cut_at =
-                serde_json::from_slice(&note.value).ok().map(|verdict: PartialVerdict| verdict.cut_at);
-            if cut_at.or(replaced).is_some_and(|covered| covered != events) {
-                catalog.delete_note(&note.key).await?;
-            }
-        }
-        anyhow::Ok(())
-    };
-    let [verified, matched, replayed] = VERDICTS.map(forget);
-    tokio::try_join!(verified, matched, replayed).map(drop)
 }
 
 async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
@@ -107,10 +44,19 @@ async fn stored_notes(catalog: &Catalog) -> Result<Vec<Note>> {
 /// The coordinator stores an imported policy as paused.
 pub async fn import(catalog: &Catalog, bucket: &Bucket, warn: Warn) -> Result<bool> {
     let (notes, damage) = notes::read(bucket).await?;
-    let notes = without_outdated(catalog, notes).await?;
-    let known: HashSet<String> = stored_notes(catalog).await?.into_iter().map(|(key, _)| key).collect();
+    let known: HashMap<_, _> = stored_notes(catalog).await?.into_iter().collect();
+    let unfinished = verdicts::unfinished(catalog).await?;
     let mut policies = vec![];
-    for (key, value) in notes.into_iter().filter(|(key, _)| !known.contains(key)) {
+    for (key, mut value) in verdicts::without_outdated(catalog, notes).await? {
+        let judged = verdicts::recording_of(&key);
+        // After an interrupted restore, the cluster's own copy of a verdict needs the mark too.
+        let needs_mark = judged.is_some_and(|id| unfinished.contains_key(&id));
+        if known.get(&key).is_some_and(|own| !needs_mark || *own != value) {
+            continue;
+        }
+        if judged.is_some() {
+            verdicts::mark(&mut value, None);
+        }
         if let Some(name) = key.strip_prefix(policy::KEY).map(escape_controls) {
             match catalog.set_raw_note(key, value).await {
                 Ok(()) => policies.push(name),
@@ -155,7 +101,7 @@ pub async fn start_tracking(catalog: &Catalog, archive: &Archive) -> Result<()> 
 
 /// Replaces the notes in an archive or a backup.
 pub async fn save(catalog: &Catalog, archive: &Archive, all: Vec<Note>) -> Result<()> {
-    let all = without_outdated(catalog, all).await?;
+    let all = verdicts::without_outdated(catalog, all).await?;
     let number = notes::next_number(archive).await?;
     catalog.set_note(&last_written_key(archive), &number).await?;
     notes::write(archive, number, &all).await
