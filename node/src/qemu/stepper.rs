@@ -10,7 +10,7 @@ use crate::qemu::registers::{find_pc, split_cpus};
 use crate::qemu::replay::{console, explain};
 use crate::qemu::snapshot::{Captured, Tracker, capture, capture_for_comparison, discard};
 use crate::qemu::span::{QemuSpan, RunOptions, RunningReplay};
-use crate::qemu::stall::StallTimeout;
+use crate::qemu::stall::{StallDetector, StallTimeout};
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_link::socket_path::SocketPath;
@@ -25,8 +25,6 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The time to wait for QEMU's gdb server before checking on QEMU and the user.
 const GDB_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest time for which a replay may stay at one icount, in QEMU's own time.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most traps to step through at one icount. Only a trap loop has more, and its further rounds change nothing.
 const TRAPS_MAX: usize = 64;
 
@@ -98,7 +96,7 @@ impl Stepper {
             last_traps: traps.filter(|_| build.is_tapped).collect(),
             turns: span.turns(),
             selected: None,
-            stall_timeout: StallTimeout::for_span(span, build, STALL_TIMEOUT),
+            stall_timeout: StallTimeout::for_span(span, build),
             started,
             qmp,
             gdb: None,
@@ -181,8 +179,7 @@ impl Stepper {
             self.qmp.command("replay-break", json!({ "icount": icount }))?;
             self.qmp.command("cont", json!({}))?;
         }
-        let mut last = (self.icount, 0);
-        let mut last_progress = self.started.process.stopwatch();
+        let mut stall = self.stall_detector();
         loop {
             if self.qmp.wait_for("STOP", POLL_INTERVAL)? {
                 self.icount = self.qmp.icount()?;
@@ -197,13 +194,7 @@ impl Stepper {
                 return Ok(Reached::Exited(format!("{} ({status})", self.started.process.read_stderr())));
             }
             let at = self.qmp.icount()?;
-            // An idle guest can have many events at one icount.
-            let now = (at, self.started.process.ring.offset()?);
-            let waited = last_progress.elapsed()?;
-            let has_stalled = now == last && waited > self.stall_timeout.at(Some(at));
-            if now != std::mem::replace(&mut last, now) {
-                last_progress.restart();
-            }
+            let has_stalled = stall.check(at, self.started.process.ring.offset()?)?;
             if has_stalled || interrupts(at)? {
                 self.has_stalled |= has_stalled;
                 let _ = self.qmp.command("replay-delete-break", json!({}));
@@ -212,6 +203,10 @@ impl Stepper {
                 return Ok(Reached::Stuck(self.icount));
             }
         }
+    }
+
+    fn stall_detector(&self) -> StallDetector {
+        StallDetector::new(self.stall_timeout.clone(), self.started.process.stopwatch())
     }
 
     /// Asks QEMU for the icount, after something other than this type may have moved the guest.
@@ -283,11 +278,10 @@ impl Stepper {
     /// Waits for the next packet of QEMU's gdb server. Interrupts the guest once `interrupts` returns true.
     /// Fails with [`Stalled`] if the guest neither stops nor makes progress.
     pub(crate) fn gdb_reply(&mut self, interrupts: Interrupts) -> Result<Vec<u8>> {
-        let mut last = None;
-        let mut last_progress = self.started.process.stopwatch();
+        let mut stall = self.stall_detector();
         let mut checked_at = Instant::now();
         loop {
-            let icount = last.map_or(self.icount, |(icount, _)| icount);
+            let icount = stall.icount().unwrap_or(self.icount);
             let gdb = self.gdb_link()?;
             match gdb.receive(GDB_POLL_INTERVAL)? {
                 Some(Message::Packet(reply)) => return Ok(reply),
@@ -298,10 +292,7 @@ impl Stepper {
             self.ensure_running()?;
             if checked_at.elapsed() >= POLL_INTERVAL {
                 let icount = self.qmp.icount()?;
-                let now = (icount, self.started.process.ring.offset()?);
-                if last.replace(now) != Some(now) {
-                    last_progress.restart();
-                } else if last_progress.elapsed()? > self.stall_timeout.at(Some(icount)) {
+                if stall.check(icount, self.started.process.ring.offset()?)? {
                     bail!(Stalled(icount));
                 }
                 checked_at = Instant::now();

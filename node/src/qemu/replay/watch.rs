@@ -1,6 +1,6 @@
 //! Watches a replaying QEMU until it finishes, stalls, exits, or handles an event on the wrong thread.
 //!
-//! All timeouts here are measured in QEMU's own time (see [`Stopwatch`]).
+//! All timeouts here are measured in QEMU's own time (see `process/stopwatch.rs`).
 
 use crate::control::Control;
 use crate::qemu::install::builds::QemuBuild;
@@ -8,10 +8,9 @@ use crate::qemu::probe::link::Link;
 use crate::qemu::process::Process;
 use crate::qemu::process::qmp::Qmp;
 use crate::qemu::process::ring::Stage;
-use crate::qemu::process::stopwatch::Stopwatch;
 use crate::qemu::replay::tracer::Tracer;
 use crate::qemu::span::QemuSpan;
-use crate::qemu::stall::StallTimeout;
+use crate::qemu::stall::{StallDetector, StallTimeout};
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::Divergence;
 use std::sync::Arc;
@@ -19,8 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// By default, a replay counts as stalled if it makes no progress for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// If the log offset does not advance for this long, QEMU is asked for its icount. A compute-bound guest can run
 /// for a long time without reading the log.
 const ICOUNT_QUERY_DELAY: Duration = Duration::from_millis(700);
@@ -55,17 +52,12 @@ pub(crate) enum End {
 /// The state of watching one replay.
 pub(crate) struct Watch {
     is_tapped: bool,
-    stall_timeout: StallTimeout,
+    stall: StallDetector,
     /// The start of the replay, unless its log is growing and must be fed promptly.
     started_at: Option<Instant>,
     progress: Arc<AtomicU64>,
-    /// Measures the time since the last progress.
-    idle: Stopwatch,
-    offset: u64,
     /// The connection to a probe, which holds the guest at each hit.
     link: Option<Arc<Link>>,
-    /// The icount that QEMU last reported.
-    icount: Option<u64>,
     /// The idle time at which QEMU was last asked for its icount, or `None` if it has made progress since.
     queried_at: Option<Duration>,
     /// The pending query, which owns the connection. It runs on another thread, because the monitor does not
@@ -84,18 +76,15 @@ impl Watch {
     ) -> Watch {
         process.set_cancel_flag(control.cancel.clone());
         let stall_timeout = match (control.stall_timeout, span) {
-            (None, Some(span)) => StallTimeout::for_span(span, build, STALL_TIMEOUT),
-            (timeout, _) => StallTimeout::fixed(timeout.unwrap_or(STALL_TIMEOUT)),
+            (None, Some(span)) => StallTimeout::for_span(span, build),
+            (timeout, _) => StallTimeout::fixed(timeout),
         };
         Watch {
             is_tapped: build.is_tapped,
-            stall_timeout,
+            stall: StallDetector::new(stall_timeout, process.stopwatch()),
             started_at: span.map(|_| Instant::now()),
             progress: control.progress.clone(),
-            idle: process.stopwatch(),
-            offset: 0,
             link: span.and_then(|span| span.plugin.as_ref()?.link.clone()),
-            icount: None,
             queried_at: None,
             query: None,
             qmp: None,
@@ -120,15 +109,14 @@ impl Watch {
         if self.started_at.is_none() && tracer.output.has_wrong_line() {
             return Ok(tracer.output.divergence().map(End::Diverged));
         }
-        if offset != self.offset
+        if self.stall.note_offset(offset)
             || tracer.is_waiting(offset)
             || self.link.as_deref().is_some_and(Link::take_activity)
         {
-            self.offset = offset;
             self.note_progress(tracer.icount);
         }
-        let idle = self.idle.elapsed()?;
-        let timeout = self.stall_timeout.at(None);
+        let idle = self.stall.idle()?;
+        let timeout = self.stall.timeout(None);
         if idle >= WAKE_DELAY.min(timeout / 2) {
             process.ring.wake_main_loop(offset)?;
         }
@@ -162,15 +150,14 @@ impl Watch {
     }
 
     fn note_progress(&mut self, icount: u64) {
-        self.idle.restart();
+        self.stall.restart();
         self.queried_at = None;
         self.progress.store(icount, Ordering::Relaxed);
     }
 
     /// Decides whether the replay has ended, given the icount that QEMU has just reported, if it answered.
     fn judge(&mut self, answer: Option<u64>, idle: Duration, tracer: &mut Tracer) -> Option<End> {
-        if let Some(icount) = answer.filter(|icount| Some(*icount) != self.icount) {
-            self.icount = Some(icount);
+        if let Some(icount) = answer.filter(|icount| self.stall.note_icount(*icount)) {
             self.note_progress(icount);
             if !self.is_tapped {
                 tracer.advance_to_icount(icount);
@@ -178,14 +165,14 @@ impl Watch {
         }
         // An answer shows only that QEMU had made no progress when it was asked.
         let still = self.queried_at.map(|queried_at| if answer.is_some() { queried_at } else { idle })?;
-        if !self.is_tapped && self.icount == Some(tracer.to.icount) {
+        if !self.is_tapped && self.stall.icount() == Some(tracer.to.icount) {
             return (still >= END_DELAY).then(|| {
                 tracer.advance_to_icount(u64::MAX);
                 End::Parked
             });
         }
-        (still >= self.stall_timeout.at(answer))
-            .then(|| End::Stuck(self.icount.unwrap_or(0).max(tracer.icount)))
+        (still >= self.stall.timeout(answer))
+            .then(|| End::Stuck(self.stall.icount().unwrap_or(0).max(tracer.icount)))
     }
 
     fn start_query(&mut self, process: &Process) -> Result<()> {
