@@ -237,6 +237,8 @@ pub struct BenchSoak {
     #[arg(long, value_name = "DIR", default_value = "target/guests")]
     pub guests: PathBuf,
     /// Directory with further `qemu-system-*` programs for the census, which always uses those on the PATH (repeatable).
+    ///
+    /// The census leaves out the boards whose program a directory lacks.
     #[arg(long, value_name = "DIR")]
     pub qemu: Vec<PathBuf>,
     /// Directory to which boots that do not match are exported.

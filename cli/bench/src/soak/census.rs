@@ -45,7 +45,7 @@ struct Outcome {
 
 /// Records and replays one guest, prints the result, and exports the recording unless it has matched.
 async fn run_case(setup: Arc<Setup>, command: BenchSoak, seed: u64) -> Result<Outcome> {
-    let case = Case::from_seed(seed, setup.installations());
+    let case = Case::from_seed(seed, &setup.boards, setup.installations());
     let trial = Trial::new(&setup, &case).context("cannot prepare a guest's directory")?;
     let started_at = Instant::now();
     let mut counts = Counts::default();

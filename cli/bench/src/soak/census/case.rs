@@ -1,6 +1,6 @@
 //! Chooses a guest of the census from a seed, and builds its command line.
 
-use super::boards::{BOARDS, Board, Family};
+use super::boards::{Board, Family};
 use crate::soak::variant::Snapshots;
 use heddle_cli::exit::{INTERRUPTED, OK};
 use rand::rngs::StdRng;
@@ -74,11 +74,11 @@ pub struct Case {
 
 impl Case {
     /// Chooses the settings. Consecutive seeds go through every board on every installation.
-    pub fn from_seed(seed: u64, installations: usize) -> Case {
+    pub fn from_seed(seed: u64, boards: &[&'static Board], installations: usize) -> Case {
         use Activity::*;
         use Ending::*;
         let mut random = StdRng::seed_from_u64(seed);
-        let board = &BOARDS[seed as usize % BOARDS.len()];
+        let board = boards[seed as usize % boards.len()];
         let mut endings = vec![PowerOff, Exit, Reboot, Until, Terminate, Interrupt, Quit];
         let mut activities = vec![Idle, FastTimer, Input, Clocks, Resets, Chaos, Jitter, Pauses];
         if matches!(board.family, Family::Pc | Family::Virt) {
@@ -100,7 +100,7 @@ impl Case {
         Case {
             seed,
             board,
-            installation: seed as usize / BOARDS.len() % installations,
+            installation: seed as usize / boards.len() % installations,
             shift: SHIFTS[random.gen_range(0..SHIFTS.len())],
             snapshots: [Snapshots::None, Snapshots::Last, Snapshots::Periodic][random.gen_range(0..3)],
             activities,

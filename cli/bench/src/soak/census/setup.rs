@@ -1,9 +1,9 @@
 //! Compiles the guests of the census, and finds its QEMU programs.
 
-use super::boards::BOARDS;
+use super::boards::{BOARDS, Board};
 use super::case::{Activity, Case};
 use crate::soak::driver::succeed;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_proto::finding::shell_quote;
 use std::collections::BTreeMap;
@@ -30,6 +30,8 @@ const BARE_METAL: &str = "-O1 -ffreestanding -fno-pie -fno-stack-protector -fno-
 /// The files that all runs share.
 pub struct Setup {
     dir: TempDir,
+    /// The boards for which every installation has a program.
+    pub boards: Vec<&'static Board>,
     /// The programs of each installation, by name and by whether they have jitter.
     emulators: Vec<BTreeMap<(&'static str, bool), Emulator>>,
 }
@@ -47,12 +49,15 @@ impl Setup {
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         SOURCES.iter().try_for_each(|(name, text)| fs::write(dir.path().join(name), text))?;
         compile(dir.path(), "cc -O2 -shared -fPIC jitter.c -o jitter.so").await?;
-        for board in &BOARDS {
+        let is_installed = |board: &&Board| directories.iter().all(|dir| dir.join(board.program).exists());
+        let boards = Vec::from_iter(BOARDS.iter().filter(is_installed));
+        ensure!(!boards.is_empty(), "the directories of --qemu have no qemu-system-* program in common");
+        for board in &boards {
             let line =
                 format!("{} {BARE_METAL} -DSETTINGS={} -o {}", board.compiler, board.settings, board.name);
             compile(dir.path(), &line).await?;
         }
-        let mut setup = Setup { dir, emulators: vec![] };
+        let mut setup = Setup { dir, boards, emulators: vec![] };
         for directory in [PathBuf::new()].iter().chain(directories) {
             setup.add_installation(directory)?;
         }
@@ -73,7 +78,7 @@ impl Setup {
 
     fn add_installation(&mut self, directory: &Path) -> Result<()> {
         let mut emulators = BTreeMap::new();
-        for board in &BOARDS {
+        for board in &self.boards {
             let build = QemuBuild::probe(&directory.join(board.program))?;
             for has_jitter in [false, true] {
                 let dir =
