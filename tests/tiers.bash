@@ -1,6 +1,6 @@
 # Functions that read tests/first-tier. Source this file at the top of the source tree.
 
-# Succeeds if a command starts a release of QEMU that `Dialect::from_version` knows.
+# Succeeds if a command starts a release of QEMU that the table of quirks knows.
 is_supported_qemu() { "$@" --version 2>/dev/null | grep -qE 'version (7\.2|(8|9|10)\.[0-9]|11\.[01])\.[1-4]?[0-9]\b'; }
 
 # Succeeds if the host has a file or a program. Some tests start the distribution's QEMU and others the first one on

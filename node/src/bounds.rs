@@ -1,5 +1,6 @@
 //! Computes the positions at which a replay starts and ends.
 
+use crate::error::{BrokenSnapshot, QueryError};
 use anyhow::{Context, Result};
 use heddle_proto::{Manifest, v1};
 
@@ -28,6 +29,28 @@ pub fn bounds_from(snapshot: Option<&v1::SnapshotRow>) -> v1::SpanBounds {
         from_event: snapshot.event,
         ..Default::default()
     })
+}
+
+/// Calls `run` with `bounds`. If the snapshot at their start may be why that fails, calls it again with bounds that have the
+/// same end but start at power-on. Only QEMU has faulty snapshots, because it omits the state of some devices.
+pub(crate) async fn or_from_power_on<T, F: Future<Output = Result<T>>>(
+    manifest: &Manifest,
+    bounds: &v1::SpanBounds,
+    run: impl Fn(v1::SpanBounds) -> F,
+) -> Result<T> {
+    let may_be_snapshot = |error: &anyhow::Error| {
+        let has_failed =
+            error.is::<BrokenSnapshot>() || matches!(error.downcast_ref(), Some(QueryError::Diverged(_)));
+        has_failed && manifest.qemu().is_some() && !bounds.snapshot_root.is_empty()
+    };
+    match run(bounds.clone()).await {
+        Err(error) if may_be_snapshot(&error) => {
+            tracing::debug!("cannot replay from a snapshot; replaying from power-on: {error:#}");
+        }
+        result => return result,
+    }
+    run(v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds.clone() })
+        .await
 }
 
 /// Makes `bounds` end at `snapshot`.

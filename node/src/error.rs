@@ -27,3 +27,9 @@ pub struct Inconclusive(pub String);
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unsupported(pub String);
+
+/// The error for a QEMU that crashed or exited after it was started from a snapshot. Some devices fail an assertion
+/// when they load their own state, so a replay from power-on may still succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct BrokenSnapshot(pub(crate) String);

@@ -15,6 +15,7 @@ use heddle_cli::local::LocalCluster;
 use heddle_node::delivery::rewrite::LARGE_BYTES;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_proto::{ChunkBuilder, RecordingId};
+use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::log::encode;
 use heddle_store::log;
 use serde_json::Value;
@@ -203,9 +204,9 @@ pub async fn qemu(command: BenchQemu, format: Format) -> Result<u8> {
     if is_wanted("boot") {
         boot(&mut bench).await?;
     }
-    if is_wanted("smp") && build.version.starts_with("7.") {
+    if is_wanted("smp") && build.capabilities().has(Quirk::StarvesCpus) {
         eprintln!(
-            "skipping the part smp: plain QEMU 7 does not finish that boot; put a later one on the PATH"
+            "skipping the part smp: this QEMU does not finish that boot without Heddle; put a later one on the PATH"
         );
     } else if is_wanted("smp") {
         two_cpus(&mut bench).await?;

@@ -349,8 +349,8 @@ pub enum Command {
     Symbols(Symbols),
     /// Check that the installed QEMUs can record and replay.
     ///
-    /// Runs a small guest on each QEMU to test recording, replay, and saving and restoring snapshots. Exits with 6 if
-    /// a test fails. Without arguments, also reports whether the built-in machine can use its JIT.
+    /// Runs small guests on each QEMU to test recording, replay, snapshots, input, disks and optional features. Exits
+    /// with 6 if a required test fails. Without arguments, also reports whether the built-in machine can use its JIT.
     Doctor(Doctor),
     /// Draw a chart of a recording's progress and events.
     ///

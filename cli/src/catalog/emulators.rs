@@ -4,11 +4,12 @@ use crate::catalog::recordings::parse_labels;
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded};
 use anyhow::{Context, Result, ensure};
+use heddle_node::qemu::doctor::first_use::admit;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::discovery;
 use heddle_node::qemu::install::uploaded::pack;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use tokio::task::spawn_blocking;
 
 /// Returns the emulator version that the value of `--against` refers to. A value that contains `/` is the
@@ -24,8 +25,11 @@ pub async fn resolve(
     let labels: BTreeMap<String, String> = parse_labels(labels)?;
     let shown = path.display().to_string();
     let unusable = |error: anyhow::Error| coded(USAGE, format!("--against {shown}: {error:#}"));
+    let program = path.clone();
+    let build = spawn_blocking(move || QemuBuild::probe(&program)).await?.map_err(unusable)?;
+    let build = spawn_blocking(move || admit(&build).map(|()| build)).await??;
     if cluster.is_embedded() {
-        return Ok(Some(spawn_blocking(move || local_name(&path)).await?.map_err(unusable)?));
+        return Ok(Some(spawn_blocking(move || local_name(build)).await?.map_err(unusable)?));
     }
     let packed = spawn_blocking(move || pack(&path)).await?.map_err(unusable)?;
     let name = packed.name();
@@ -33,9 +37,8 @@ pub async fn resolve(
     Ok(Some(name))
 }
 
-/// Returns the name under which a node on this host finds a program. It finds every program that has been probed.
-fn local_name(program: &Path) -> Result<String> {
-    let build = QemuBuild::probe(program)?;
+/// Returns the name under which a node on this host finds a build. It finds every program that has been probed.
+fn local_name(build: QemuBuild) -> Result<String> {
     let found = discovery::named(&build.name).context("cannot find the program again")?;
     // The name depends only on the executable, so it does not tell two ways to start that executable apart.
     ensure!(

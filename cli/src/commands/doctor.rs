@@ -7,9 +7,11 @@ use crate::local::serve::find_qemu_builds;
 use crate::output;
 use anyhow::Result;
 use heddle_node::builtin::execution::is_jit_disabled;
-use heddle_node::qemu::doctor::{DEVICES, SEVERAL_CPUS, has_guest, run_checks, save_results};
+use heddle_node::qemu::doctor::results::save_results;
+use heddle_node::qemu::doctor::{has_guest, run_checks};
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::process::sandbox;
+use heddle_qemu::capabilities::SANDBOX;
 use heddle_replay_engine::Build;
 use heddle_replay_engine::machine::Execution;
 use serde::Serialize;
@@ -21,7 +23,7 @@ struct CheckView {
     /// The name of the check, or `all` if the build could not be tested.
     check: String,
     state: State,
-    /// The duration of a check that passed, or the reason why it did not pass.
+    /// The duration of a check that passed, or the reason why it did not pass and a remedy.
     text: String,
 }
 
@@ -101,10 +103,10 @@ async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
         Err(reason) if check.is_inconclusive => {
             view(check.name.to_string(), State::Untested, reason.to_string())
         }
-        Err(reason) if DEVICES.contains(&check.name) || check.name == SEVERAL_CPUS => {
-            view(check.name.to_string(), State::Missing, reason.to_string())
+        Err(reason) => {
+            let state = if check.is_optional { State::Missing } else { State::Off };
+            view(check.name.to_string(), state, format!("{}; {}", reason.replace('\n', " "), check.remedy))
         }
-        Err(reason) => view(check.name.to_string(), State::Off, reason.to_string()),
     });
     Ok(views.collect())
 }
@@ -124,6 +126,10 @@ fn print_build(build: &QemuBuild, checks: &[CheckView], sandbox_gaps: &str) -> R
     checks.iter().try_for_each(print_check)?;
     // A missing sandbox does not count as a failed check, because replays also run without it.
     output::line(match sandbox_gaps {
+        "" if !build.capabilities().has_option(SANDBOX) => {
+            "  sandbox   ok   replays cannot access this machine's files or network; QEMU adds its own filter if it is \
+             configured with --enable-seccomp".into()
+        }
         "" => "  sandbox   ok   replays cannot access this machine's files or network".into(),
         gaps => format!("  sandbox   missing this kernel cannot isolate replays: {gaps}"),
     })

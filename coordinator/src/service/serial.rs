@@ -1,9 +1,9 @@
 //! Decides whether work on a QEMU recording must not be split, because its snapshots do not replay.
 
 use super::stored_notes::serial_recordings;
-use heddle_proto::qemu::BUILD_PREFIX;
 use heddle_proto::v1::RecordingRow;
 use heddle_proto::{Body, CheckpointKind, Event, Manifest, RecordingId};
+use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_store::StoreClient;
 use std::ops::Range;
 use tonic::Status;
@@ -17,16 +17,16 @@ pub(super) async fn is_serial(
     row: &RecordingRow,
     manifest: &Manifest,
 ) -> Result<bool, Status> {
-    let Some(spec) = manifest.qemu().filter(|_| !row.snapshots.is_empty()) else { return Ok(false) };
-    // QEMU aborts when it loads a Stellaris board.
-    if spec.machine_type.starts_with("lm3s") {
+    let Some(qemu) = Capabilities::of_recording(manifest).filter(|_| !row.snapshots.is_empty()) else {
+        return Ok(false);
+    };
+    if qemu.has(Quirk::AbortsWhenLoading) {
         return Ok(true);
     }
     let mut events = Vec::from_iter(row.snapshots.iter().map(|snapshot| snapshot.event));
     events.sort_unstable();
     let end = events.get(1).copied().unwrap_or(row.committed_events).min(events[0] + TIMER_EVENTS);
-    let is_riscv = manifest.build.strip_prefix(BUILD_PREFIX).is_some_and(|name| name.starts_with("riscv"));
-    if is_riscv && spec.omits_riscv_timer() && has_timer(store, manifest.id, events[0]..end).await {
+    if qemu.has(Quirk::OmitsTimer) && has_timer(store, manifest.id, events[0]..end).await {
         return Ok(true);
     }
     Ok(serial_recordings(store, &[manifest.id]).await?.contains(&manifest.id))

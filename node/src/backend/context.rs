@@ -5,7 +5,7 @@ use crate::blocks::BlockCache;
 use crate::cache::Cache;
 use crate::error::Unsupported;
 use crate::guest_symbols::SymbolCache;
-use crate::qemu::doctor::ensure_supported;
+use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
@@ -184,7 +184,7 @@ impl TaskContext {
     /// Another node then gets the task. For a local command, this always succeeds.
     pub(crate) fn require_check(&self, build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
         match *self.emulators {
-            Emulators::Node { .. } => ensure_supported(&build.name, check),
+            Emulators::Node { .. } => ensure_supported(build, check),
             Emulators::Local { .. } => Ok(()),
         }
     }

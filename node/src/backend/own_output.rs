@@ -11,6 +11,7 @@ use crate::qemu::span::QemuSpan;
 use crate::qemu::span::ending::{Ending, Produced};
 use anyhow::Result;
 use heddle_proto::verdict::TaskResult;
+use heddle_qemu::capabilities::Version;
 
 impl Recording {
     /// Replays `span` on the recording's own emulator. Returns `None` if the recording holds its output, or if that emulator
@@ -30,7 +31,8 @@ impl Recording {
             Err(error) if !error.is::<Unsupported>() => return Err(error),
             _ => return Ok(None),
         };
-        let is_same_series = build.version.split('.').take(2).eq(candidate.version.split('.').take(2));
+        let is_same_series =
+            Version::parse(&build.version).is_same_series(Version::parse(&candidate.version));
         let mut span = span.clone();
         span.include_any_ending();
         let control = control.for_side_replay();

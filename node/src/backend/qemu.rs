@@ -5,9 +5,11 @@
 
 use super::{Backend, Comparison, Recording, Rerun, SpanRequest, TaskContext, rerun};
 use crate::bounds::bounds_before;
+use crate::bounds::or_from_power_on;
 use crate::console::{Console, Watermarks};
 use crate::control::{Control, Replayed};
 use crate::delivery::Recorded;
+use crate::error::BrokenSnapshot;
 use crate::error::{QueryError, Unsupported};
 use crate::gdb_server::{DebugOptions, GdbServer};
 use crate::guest_symbols::GuestSymbols;
@@ -15,12 +17,14 @@ use crate::observe::{Job, Moment, Observed};
 use crate::probe::Probe;
 use crate::qemu::compare::{self, Side};
 use crate::qemu::doctor::SEVERAL_CPUS;
+use crate::qemu::doctor::first_use;
 use crate::qemu::install::builds::{QemuBuild, UnknownMachine};
 use crate::qemu::install::firmware::MachineError;
 use crate::qemu::paused::{self, Paused};
 use crate::qemu::plugin::Plugin;
 use crate::qemu::snapshot::read_root;
-use crate::qemu::span::{BrokenSnapshot, Overlay, QemuSpan, or_from_power_on};
+use crate::qemu::span::{Overlay, QemuSpan};
+use crate::qemu::target::has_quirk;
 use crate::qemu::target::target;
 use crate::qemu::{debug, index, observe, record, replay, stop, timeline};
 use anyhow::{Context, Result, bail, ensure};
@@ -30,6 +34,7 @@ use heddle_proto::qemu::{MISSING_BUILD_REMEDY, QemuSpec};
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Hash, RecordingId, Verdict};
+use heddle_qemu::capabilities::Quirk;
 use heddle_store::log::LogReader;
 use heddle_symbols::{Backtrace, Kallsyms};
 use std::fs::File;
@@ -100,7 +105,7 @@ impl Backend for QemuBackend {
             }
             let span = span.with_overrides(&recording.context.store, &request.overrides).await?;
             // A replay checks its final state, so it may try a QEMU that is newer than those known to stall.
-            if is_own && span.spec()?.omits_riscv_timer() {
+            if is_own && has_quirk(&recording.manifest, Quirk::OmitsTimer) {
                 span.ensure_restorable(&build)?;
             }
             let own_control = control.clone();
@@ -117,7 +122,7 @@ impl Backend for QemuBackend {
             }
             replayed
         };
-        in_slot(control.clone(), or_from_power_on(&request.bounds, run)).await
+        in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
     }
 
     async fn index(
@@ -179,7 +184,7 @@ impl Backend for QemuBackend {
                     .await??;
             Ok(Comparison { finding, replayed_instructions })
         };
-        in_slot(control.clone(), or_from_power_on(&request.bounds, run)).await
+        in_slot(control.clone(), or_from_power_on(&recording.manifest, &request.bounds, run)).await
     }
 
     async fn debug(&self, recording: &Recording, icount: u64, options: DebugOptions) -> Result<GdbServer> {
@@ -286,7 +291,11 @@ pub(crate) async fn with_paused_qemu<T: Send + 'static>(
         };
         spawn_blocking(run).await?
     };
-    in_slot(control.clone(), or_from_power_on(&bounds_before(&recording.row, icount), run)).await
+    in_slot(
+        control.clone(),
+        or_from_power_on(&recording.manifest, &bounds_before(&recording.row, icount), run),
+    )
+    .await
 }
 
 /// Replays a span with the plugin that the recording `stored` holds. Returns the verdict and the plugin's output.
@@ -333,6 +342,10 @@ async fn requested_build(
 /// Checks that `build` can run a span, and fetches the span's files and events.
 async fn fetch(recording: &Recording, build: &QemuBuild, bounds: SpanBounds) -> Result<QemuSpan> {
     let context = &recording.context;
+    if !build.has_name(&recording.manifest.build) {
+        let build = build.clone();
+        spawn_blocking(move || first_use::admit(&build)).await??;
+    }
     context.require_check(build, "replay")?;
     if recording.manifest.cpus() > 1 {
         context.require_check(build, SEVERAL_CPUS)?;

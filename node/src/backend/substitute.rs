@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow, bail};
 use heddle_proto::qemu::MISSING_BUILD_REMEDY;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::{TaskResult, substitute_remark};
-use heddle_qemu::log::Dialect;
+use heddle_qemu::capabilities::Capabilities;
 use heddle_store::StoreError;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -50,7 +50,7 @@ impl Recording {
         };
         let build = self.context.closest_qemu(&self.manifest.build).await.ok_or(missing)?;
         // QEMU does not always notice a log of another format, and a trial would then wait for a stall.
-        let recorded = self.manifest.qemu().and_then(|spec| Dialect::from_version(&spec.version));
+        let recorded = Capabilities::of_recording(&self.manifest).and_then(|qemu| qemu.dialect());
         if build.dialect().ok() != recorded {
             return Err(self.needs_own_build(&build, "it has another log format"));
         }

@@ -107,6 +107,22 @@ pub struct FunctionAt {
 }
 
 impl Job {
+    /// Returns the job that collects the data of `goal` within `window`, for a guest without symbols.
+    pub fn new(goal: Goal, window: Window) -> Job {
+        Job {
+            goal,
+            window,
+            functions: Vec::new(),
+            doubts: Vec::new(),
+            summarized: None,
+            is_profiled: false,
+            copies: Vec::new(),
+            has_processes: false,
+            programs: CodePages::default(),
+            handover: Handover::default(),
+        }
+    }
+
     /// Returns the function that contains `pc`.
     pub fn function_at(&self, pc: u64) -> FunctionAt {
         match self.functions.get(self.functions.partition_point(|[_, end]| *end <= pc)) {

@@ -14,9 +14,10 @@ use crate::qemu::registers::parse_pc;
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::{Reached, Stalled, Stepper};
 use crate::qemu::stop;
-use crate::qemu::target::BIG_ENDIAN;
+use crate::qemu::target::{BIG_ENDIAN, has_quirk};
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::{Manifest, v1};
+use heddle_qemu::capabilities::Quirk;
 use session::{Farewell, Session};
 use std::cell::Cell;
 use std::io::ErrorKind;
@@ -81,12 +82,11 @@ pub(crate) async fn serve(
     listener.set_nonblocking(true)?;
     let manifest = Manifest::decode(&row.manifest)?;
     let stop = Arc::new(AtomicBool::new(false));
-    // Loading a snapshot resets RISC-V's `mtime`, and makes a Stellaris board abort.
-    let board = manifest.qemu().map_or("", |spec| &spec.machine_type);
-    let can_reload = !build.arch.starts_with("riscv") && !board.starts_with("lm3s");
+    let can_reload =
+        ![Quirk::InexactTimer, Quirk::AbortsWhenLoading].iter().any(|quirk| has_quirk(&manifest, *quirk));
     let replays = Replays {
         can_reload: Cell::new(can_reload),
-        can_save: Cell::new(manifest.qemu().is_some_and(near_snapshot::is_reliable)),
+        can_save: Cell::new(near_snapshot::is_reliable(&manifest)),
         first_icount: manifest.first_icount(&row.snapshots),
         blocks: blocks.clone(),
         row: row.clone(),
@@ -223,7 +223,6 @@ impl Replays {
 
     fn describe(&self, replay: &mut Replay, socket: &Path) -> Result<GdbTarget> {
         let arch = self.build.arch.as_str();
-        let board = self.manifest.qemu().map_or("", |spec| &spec.machine_type);
         let registers = replay.stepper.registers()?;
         Ok(GdbTarget {
             icount: replay.stepper.icount,
@@ -233,23 +232,22 @@ impl Replays {
             early_end: replay.early_end.clone(),
             address: socket.display().to_string(),
             program: if arch == std::env::consts::ARCH { "gdb" } else { "gdb-multiarch" },
-            commands: commands(arch, board, replay.stepper.turns.cpus, &registers, socket),
+            commands: commands(arch, &self.manifest, replay.stepper.turns.cpus, &registers, socket),
             features: "reverse-stepi and reverse-continue",
         })
     }
 }
 
 /// Returns the commands that connect gdb to a guest, given QEMU's dump of its registers.
-fn commands(arch: &str, board: &str, cpus: u32, registers: &str, socket: &Path) -> Vec<String> {
+fn commands(arch: &str, manifest: &Manifest, cpus: u32, registers: &str, socket: &Path) -> Vec<String> {
     let mut commands = Vec::from_iter(gdb_settings(arch, registers).into_iter().map(String::from));
     commands.push(format!("target remote {}", socket.display()));
     // A step would otherwise end in another CPU that runs the same code.
     if cpus > 1 {
         commands.push("set scheduler-locking step".into());
     }
-    // QEMU saves a snapshot when gdb connects. The powernv board cannot resume from that snapshot, so a
-    // reverse step would hang.
-    if board.starts_with("powernv") {
+    // QEMU saves a snapshot when gdb connects. If the board cannot resume from it, a reverse step hangs.
+    if has_quirk(manifest, Quirk::FaultyDebuggerSnapshot) {
         commands.push("monitor delvm start_debugging".into());
     }
     commands

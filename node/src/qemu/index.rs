@@ -2,13 +2,14 @@
 
 use crate::control::Control;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::snapshot::{Captured, has_lazy_float_flags, read_root};
+use crate::qemu::snapshot::{Captured, read_root};
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper;
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::qemu::EVENT_COST;
 use heddle_proto::{Body, Event, Hash, QemuEvent};
+use heddle_qemu::capabilities::Quirk;
 use heddle_store::StoreClient;
 use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
@@ -42,7 +43,7 @@ pub async fn index(
                 read_root(Hash::from_slice(&first.root)?, &mut span.blocks().clone())?.has_float_flags
             }
             // Earlier releases must still be able to replay their own recordings.
-            None => has_lazy_float_flags(&build.arch) && span.has_output(),
+            None => build.capabilities().has(Quirk::LazyFloatFlags) && span.has_output(),
         };
         stepper::index(&span, &build, &wanted, has_float_flags, &is_cancelled, |captured: Captured| {
             let icount = captured.root.position.icount;

@@ -1,13 +1,14 @@
 //! Finds and identifies QEMU programs: those installed on this host and those that users upload.
 
 pub mod builds;
-mod cache;
+pub(super) mod cache;
 pub mod discovery;
 pub mod firmware;
 mod former_names;
 mod modules;
 pub mod offer;
 mod probe;
+mod questions;
 mod search;
 pub mod stand_in;
 pub(crate) mod topology;

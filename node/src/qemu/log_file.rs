@@ -3,7 +3,7 @@
 use crate::console::Watermarks;
 use crate::delivery::live::LiveRecording;
 use crate::delivery::{DeliveryOptions, OutagePolicy};
-use crate::qemu::install::builds::dialect_for_version;
+use crate::qemu::install::builds::recorded_dialect;
 use crate::qemu::process::option_value;
 use crate::qemu::record::{Planned, prepare};
 use anyhow::{Context, Result, ensure};
@@ -132,7 +132,7 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
             && events.iter().all(|event| TapRecord::from_event(&event.body).is_none()),
         "the recording has a shared folder, NVMe or a monitor command, which plain QEMU cannot replay; run `heddle export` without --qemu-log"
     );
-    let dialect = dialect_for_version(&spec.version)?;
+    let dialect = recorded_dialect(spec)?;
     let mut log = header(dialect).to_vec();
     let mut icount = 0;
     encode(&mut log, &mut icount, events).context("cannot encode the events as a QEMU log")?;

@@ -9,7 +9,7 @@ use crate::observe::summary::Summary;
 use crate::observe::{Job, Observed};
 use crate::probe::Probe;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::plugin::{Plugin, api_version};
+use crate::qemu::plugin::Plugin;
 use crate::qemu::probe::link::{Closing, Link};
 use crate::qemu::probe::serve;
 use crate::qemu::registers::parse_pc;
@@ -19,6 +19,7 @@ use crate::qemu::target::{BIG_ENDIAN, can_translate, instruction_set, is_cortex_
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, Event, QemuEvent, Verdict};
+use heddle_qemu::capabilities::Quirk;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,12 +79,12 @@ fn run_job(
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
     };
     let job = job.encode(&SpanFacts {
-        api_version: api_version(&build.version),
+        api_version: build.capabilities().plugin_api(),
         is_cortex_m: is_cortex_m(spec),
         has_riscv_cpu: build.arch.starts_with("riscv"),
         is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
         can_translate: can_translate(&span.manifest),
-        is_qemu_7: build.version.starts_with("7.2."),
+        is_qemu_7: build.capabilities().has(Quirk::KnownInternals),
         from: span.from.icount,
         to: span.to.icount,
         traps,

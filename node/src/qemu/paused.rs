@@ -16,6 +16,7 @@ use crate::qemu::stepper::{Reached, Stepper};
 use crate::qemu::stopped::Target;
 use anyhow::{Result, anyhow, bail, ensure};
 use heddle_proto::QemuSpec;
+use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_replay_engine::page_tree::{BlockSource, PageTree};
 use heddle_symbols::{Architecture, Backtrace, CortexM, Cpu, Kallsyms, PhysicalMemory, Symbols};
 use std::collections::HashMap;
@@ -280,8 +281,9 @@ pub(crate) fn kernel_symbols(
     };
     PageTree::restore((*bytes as usize).div_ceil(PAGE), *tree, source, store)
         .map_err(|error| anyhow!(error))?;
+    let is_q35 = Capabilities::new(&spec.version, "x86_64").on_board(&spec.machine_type).has(Quirk::Q35);
     // A PC with much RAM leaves a hole for devices below 4 GiB.
-    let low_bytes = match (architecture, spec.machine_type.contains("q35")) {
+    let low_bytes = match (architecture, is_q35) {
         (Architecture::X86_64, true) if ram.len() >= 0xb000_0000 => 2 << 30,
         (Architecture::X86_64, false) if ram.len() >= 0xe000_0000 => 3 << 30,
         _ => ram.len(),

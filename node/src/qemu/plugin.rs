@@ -68,17 +68,7 @@ pub(crate) fn add_chaos(launch: &mut Launch, build: &QemuBuild, seed: u64) -> Re
     if build.is_tapped && !build.is_uploaded && std::fs::read(&build.binary).is_ok_and(has_plugins) {
         std::fs::write(launch.scratch.join("plugin.so"), OBSERVER).context("cannot write the plugin")?;
         launch.arguments.extend(["-plugin".into(), "./plugin.so".into()]);
-        launch.environment.push(("HEDDLE_PLUGIN_API", api_version(&build.version).to_string()));
+        launch.environment.push(("HEDDLE_PLUGIN_API", build.capabilities().plugin_api().to_string()));
     }
     Ok(())
-}
-
-/// Returns a version of the plugin API that this version of QEMU accepts.
-pub(super) fn api_version(version: &str) -> u64 {
-    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-    match numbers[..] {
-        [..9, ..] => 1,
-        [9 | 10, ..] | [11, 0, ..] => 2,
-        _ => 7,
-    }
 }

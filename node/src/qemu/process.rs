@@ -24,6 +24,7 @@ use crate::qemu::process::stopwatch::{Stopwatch, read_stat};
 use crate::qemu::snapshot::VM_STATE;
 use crate::user_settings;
 use anyhow::{Context, Result, bail, ensure};
+use heddle_qemu::capabilities::SANDBOX;
 use heddle_qemu::command::{chardevs_to_register, has_virtio_serial, hide_own_drives};
 use heddle_qemu::feed::Pin;
 use heddle_qemu::log::{Dialect, HEADER_BYTES};
@@ -93,6 +94,10 @@ pub struct Launch<'a> {
     pub ring: PathBuf,
     /// The log format of this QEMU version.
     pub dialect: Dialect,
+    /// Whether QEMU can confine itself with `-sandbox`.
+    pub has_sandbox_option: bool,
+    /// Whether `program` is a wrapper, which may choose an accelerator.
+    pub is_wrapped: bool,
     /// The size of guest RAM in bytes.
     pub memory_bytes: u64,
     /// QEMU's standard input, which feeds the guest's console.
@@ -200,6 +205,7 @@ impl Process {
         let captured = File::create(&stderr).context("cannot create the file for QEMU's standard error")?;
         let stderr = File::open(stderr).context("cannot open the file for QEMU's standard error")?;
         let spawn = if host_access::may_run_commands(&launch) { "allow" } else { "deny" };
+        let sandbox = format!("on,obsolete=deny,elevateprivileges=deny,spawn={spawn},resourcecontrol=deny");
         ring.create_pins(launch.mode, launch.pins)?;
         host_access::configure(&launch, &ring, &mut command)?;
         device_log::configure(&launch, &ring)?;
@@ -231,10 +237,9 @@ impl Process {
             .arg("-chardev")
             .arg(format!("socket,id=heddle-qmp,path={},server=on,wait=off", socket_value(&qmp_path)))
             .args(["-qmp", "chardev:heddle-qmp"])
-            .args([
-                "-sandbox",
-                &format!("on,obsolete=deny,elevateprivileges=deny,spawn={spawn},resourcecontrol=deny"),
-            ])
+            .args(launch.has_sandbox_option.then_some([SANDBOX, &sandbox]).into_iter().flatten())
+            // Some builds, such as `qemu-kvm`, prefer KVM.
+            .args((!launch.is_wrapped).then_some(["-accel", "tcg"]).into_iter().flatten())
             .args(launch.is_stopped.then_some("-S"))
             .args(launch.loads_vm_state.then_some(["-loadvm", VM_STATE]).into_iter().flatten())
             .stdin(launch.stdin)

@@ -47,6 +47,7 @@ use crate::qemu::span::PROLOGUE_EVENTS;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_link::boxed;
 use heddle_proto::Position;
+use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::command::has_shared_folders;
 use heddle_store::StoreClient;
 use parking_lot::Mutex;
@@ -138,7 +139,7 @@ pub async fn record(
         last_snapshot: request.last_snapshot,
         keeps_last: request.keep_last.is_some(),
         has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
-        has_lazy_float_flags: super::snapshot::has_lazy_float_flags(&request.planned.build.arch),
+        has_lazy_float_flags: request.planned.build.capabilities().has(Quirk::LazyFloatFlags),
         roles: request.planned.build.roles(),
         input_progress: InputProgress::new(request.caller.has_fast_input),
         trap_loop: Mutex::default(),

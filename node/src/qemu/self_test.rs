@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heddle_replay_engine::guest::{TICK_ARM_ELF, TICK_ARM64_ELF, TICK_ELF, TICK_RISCV_ELF};
 
 /// A self-test guest.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct SelfTest {
     /// The contents of the guest's image file.
     pub image: Bytes,
@@ -14,9 +14,16 @@ pub struct SelfTest {
     pub arguments: Vec<String>,
     /// The icounts after which the test saves snapshots: one in the middle of the run and one near its end.
     pub snapshot_icounts: [u64; 2],
-    /// Whether the guest prints a character when it has done its work. The snapshots wait for that.
-    pub ends_with_output: bool,
+    /// The number of characters that the guest has printed when it has done its work. The snapshots wait for them.
+    pub outputs: usize,
+    /// Whether the guest waits for [`TYPED`] after its first character.
+    pub waits_for_input: bool,
+    /// The physical address and the value of a word that the guest stores once.
+    pub store: Option<(u64, u64)>,
 }
+
+/// The character that a guest expects as input.
+pub const TYPED: u8 = b'x';
 
 const MIPS: &str = "24420001 1000fffe 00000000";
 /// The Alpha and HPPA boards accept only ELF firmware. In the hex strings for these boards, the last line is
@@ -105,7 +112,13 @@ impl SelfTest {
         let image = hex::decode(code.replace(' ', "")).expect("the guest images are valid hex").into();
         let line = format!("{board} -smp 2 -m 16 -icount shift=5 -display none -serial stdio");
         let arguments = line.split(' ').map(String::from).collect();
-        Some(SelfTest { image, arguments, snapshot_icounts: [2_000_000, 30_000_000], ends_with_output: true })
+        Some(SelfTest {
+            image,
+            arguments,
+            snapshot_icounts: [2_000_000, 30_000_000],
+            outputs: 1,
+            ..SelfTest::default()
+        })
     }
 
     /// Returns the guest for `arch`, if there is one. The x86, Arm and riscv64 guests also handle timer
@@ -124,6 +137,6 @@ impl SelfTest {
             }
         };
         let arguments = line.split(' ').chain(["-nographic"]).map(String::from).collect();
-        Some(SelfTest { image, arguments, snapshot_icounts: places, ends_with_output: false })
+        Some(SelfTest { image, arguments, snapshot_icounts: places, ..SelfTest::default() })
     }
 }

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use heddle_proto::qemu::QemuSpec;
 use heddle_proto::{Hash, Position, SnapshotPlace};
-use heddle_qemu::log::Dialect;
+use heddle_qemu::capabilities::{Capabilities, Quirk};
 use heddle_qemu::saved_state;
 use heddle_qemu::vmstate::{self, PAGE, VmState, WithoutRam};
 use heddle_replay_engine::page_hash::{page_hash, page_hashes};
@@ -143,11 +143,6 @@ fn put_blob(blocks: &mut Vec<(Hash, Bytes)>, bytes: &[u8]) -> Blob {
         hash
     });
     Blob { bytes: bytes.len() as u64, blocks: hashes.collect() }
-}
-
-/// Returns whether a snapshot of a guest of architecture `arch` needs `Qmp::store_float_flags`.
-pub(crate) fn has_lazy_float_flags(arch: &str) -> bool {
-    matches!(arch, "x86_64" | "i386")
 }
 
 /// Reads snapshot `name` from QEMU's VM state file and disk overlays, and splits it into blocks.
@@ -401,14 +396,16 @@ pub fn restore(
         root.disks.len() == spec.disks.len(),
         "the snapshot and the recording have different numbers of disks"
     );
+    // The state itself shows the architecture.
+    let qemu = Capabilities::new(&spec.version, "");
     let mut parts = WithoutRam {
         head: root.head.clone(),
         ram_header: root.ram_header.clone(),
         rest: get_blob(&root.rest, source)?,
         description: get_blob(&root.description, source)?,
     }
-    .for_loading(&spec.version)?;
-    if Dialect::from_version(&spec.version) >= Some(Dialect::Qemu11) {
+    .for_loading(qemu)?;
+    if qemu.has(Quirk::RunsTimersWhenLoading) {
         saved_state::hold_timers(&mut parts.rest).context("the snapshot has no clock")?;
     }
     let ram = (0..root.ram.len()).map(|block| pages(root, block, source)).collect::<Result<Vec<_>>>()?;

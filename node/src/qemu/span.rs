@@ -5,7 +5,8 @@ mod holds;
 
 use crate::blocks::BlockCache;
 use crate::bounds::with_start_snapshot;
-use crate::qemu::install::builds::{QemuBuild, dialect_for_version};
+use crate::error::BrokenSnapshot;
+use crate::qemu::install::builds::{QemuBuild, recorded_dialect};
 use crate::qemu::plugin::Plugin;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::host_access::check_semihosting;
@@ -25,6 +26,7 @@ use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::verdict::Overrides;
 use heddle_proto::{Body, CheckpointKind, Event, Hash, Manifest, Position, QemuEvent, RecordingId, v1};
 use heddle_qemu::allowlist;
+use heddle_qemu::capabilities::{Quirk, SANDBOX};
 use heddle_qemu::feed::{
     Feed, FeedBounds, feed, header, is_output, saving_reads, stray_reads, with_second_reset,
 };
@@ -49,27 +51,6 @@ pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 const SAVING_READS_MAX: u64 = 32;
 /// The maximum number of differences that a divergence lists.
 pub(crate) const DIFFERENCES_SHOWN: usize = 8;
-
-/// The error for a QEMU that crashed or exited after it was started from a snapshot. Some devices fail an assertion
-/// when they load their own state, so a replay from power-on may still succeed.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct BrokenSnapshot(pub(crate) String);
-
-/// Calls `run` with `bounds`. If that fails with [`BrokenSnapshot`], calls it again with bounds that have the same end
-/// but start at power-on.
-pub(crate) async fn or_from_power_on<T, F: Future<Output = Result<T>>>(
-    bounds: &v1::SpanBounds,
-    run: impl Fn(v1::SpanBounds) -> F,
-) -> Result<T> {
-    match run(bounds.clone()).await {
-        Err(error) if error.is::<BrokenSnapshot>() && !bounds.snapshot_root.is_empty() => {
-            tracing::debug!("cannot replay from a snapshot; replaying from power-on: {error:#}");
-        }
-        result => return result,
-    }
-    run(v1::SpanBounds { snapshot_root: Bytes::new(), from_icount: 0, from_event: 0, ..bounds.clone() }).await
-}
 
 /// A span of a QEMU recording, with the data needed to replay it.
 #[derive(Clone)]
@@ -371,7 +352,8 @@ impl QemuSpan {
         let is_timer = |event: &Event| event.body == Body::Checkpoint(CheckpointKind::ClockVirtual);
         // A recording without its start has no other snapshot to try.
         let has_power_on = self.start.is_some() && !self.manifest.is_tail;
-        let stalls = has_power_on && build.arch.starts_with("riscv") && self.events.iter().any(is_timer);
+        let stalls =
+            has_power_on && build.capabilities().has(Quirk::InexactTimer) && self.events.iter().any(is_timer);
         if stalls {
             Err(BrokenSnapshot("QEMU does not restore the RISC-V timer".into()).into())
         } else {
@@ -396,7 +378,7 @@ impl QemuSpan {
     fn write_log(&self, path: &Path, feed: &Feed) -> Result<()> {
         let context = || format!("cannot write {}", path.display());
         let file = File::create(path).with_context(context)?;
-        let dialect = dialect_for_version(&self.spec()?.version)?;
+        let dialect = recorded_dialect(self.spec()?)?;
         file.write_all_at(&header(dialect), 0).with_context(context)?;
         let before = feed.offset().saturating_sub(HEADER_BYTES).min(self.prologue.len() as u64);
         file.write_all_at(&self.prologue[..before as usize], HEADER_BYTES).with_context(context)?;
@@ -464,6 +446,8 @@ impl QemuSpan {
             scratch: scratch.path(),
             ring: scratch.path().join("ring"),
             dialect: build.dialect()?,
+            has_sandbox_option: build.capabilities().has_option(SANDBOX),
+            is_wrapped: build.is_wrapped(),
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::piped(),
             stdout: Stdio::from(console.try_clone().context("cannot open the console's file")?),

@@ -9,6 +9,7 @@
 use super::observation::{job, observe};
 use super::raw_hits::HitFile;
 use crate::backend::Recording;
+use crate::bounds::or_from_power_on;
 use crate::bounds::{bounds_before, ending_at, usable_snapshots};
 use crate::control::Control;
 use crate::guest_symbols::GuestSymbols;
@@ -204,15 +205,12 @@ impl History<'_> {
         }
         let window = Window { from: 0, before: icount + 1, limit: EVENTS_MAX, keeps_last: true };
         let job = job(Goal::Handlers, window, &self.symbols);
-        let replay = |bounds| observe(self.recording, bounds, job.clone(), self.control.clone());
-        let mut observed = replay(bounds.clone()).await;
-        // QEMU does not restore the state of every device from a snapshot.
-        if observed.is_err() && manifest.qemu().is_some() && bounds.from_icount > 0 {
-            bounds =
-                v1::SpanBounds { snapshot_root: Default::default(), from_icount: 0, from_event: 0, ..bounds };
-            observed = replay(bounds.clone()).await;
-        }
-        let file = HitFile::new(observed?.hits)?;
+        let replay = |bounds: v1::SpanBounds| async {
+            let start = bounds.from_icount;
+            Ok((observe(self.recording, bounds, job.clone(), self.control.clone()).await?, start))
+        };
+        let (observed, start) = or_from_power_on(manifest, &bounds, replay).await?;
+        let file = HitFile::new(observed.hits)?;
         let mut events = vec![];
         for done in (0..file.count).step_by(HITS_PER_ANSWER) {
             events.extend(file.read(done, false)?);
@@ -226,7 +224,7 @@ impl History<'_> {
         };
         events.retain(|event| u32::from(event.cpu) == self.cpu && is_past(event));
         self.events.splice(..0, events);
-        self.start = Some(bounds.from_icount);
+        self.start = Some(start);
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use super::cached::cached;
 use super::search::{self, Answers};
 use super::span_question::SpanQuestion;
 use crate::backend::Recording;
+use crate::bounds::or_from_power_on;
 use crate::bounds::{growing_spans, shortest_spans};
 use crate::control::Control;
 use crate::error::QueryError;
@@ -114,20 +115,7 @@ async fn find_call(recording: &Recording, name: &str, control: &Control) -> Resu
         }
     }
     for bounds in growing_spans(&recording.row, recording.first_icount()) {
-        let may_fall_back = recording.manifest.qemu().is_some() && !bounds.snapshot_root.is_empty();
-        let answers = match ask(bounds.clone()).await {
-            // QEMU does not restore the state of every device from a snapshot.
-            Err(error) if may_fall_back && matches!(error.downcast_ref(), Some(QueryError::Diverged(_))) => {
-                ask(v1::SpanBounds {
-                    snapshot_root: Default::default(),
-                    from_icount: 0,
-                    from_event: 0,
-                    ..bounds
-                })
-                .await?
-            }
-            answers => answers?,
-        };
+        let answers = or_from_power_on(&recording.manifest, &bounds, ask).await?;
         if let Some(icount) = first_hit(answers)? {
             return Ok(icount);
         }

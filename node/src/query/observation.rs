@@ -2,6 +2,7 @@
 
 use crate::backend::Recording;
 use crate::control::Control;
+use crate::error::BrokenSnapshot;
 use crate::error::QueryError;
 use crate::guest_symbols::GuestSymbols;
 use crate::observe::hits::Window;
@@ -9,7 +10,6 @@ use crate::observe::job::{Goal, Variables};
 use crate::observe::ranges::{PAGE, Ranges, WORD};
 use crate::observe::{Job, Observed};
 use crate::probe::Probe;
-use crate::qemu::span::BrokenSnapshot;
 use anyhow::{Result, bail};
 use heddle_proto::v1;
 use std::ops::Range;
@@ -28,16 +28,10 @@ pub(super) fn job(goal: Goal, window: Window, symbols: &GuestSymbols) -> Job {
         Goal::Calls(_) | Goal::Loads | Goal::Races => functions(symbols),
     };
     Job {
-        goal,
-        window,
         functions,
-        doubts: vec![],
-        summarized: None,
-        is_profiled: false,
-        copies: vec![],
-        handover: Default::default(),
         has_processes: symbols.table.has_running_linux(),
         programs: symbols.table.programs.pages.clone(),
+        ..Job::new(goal, window)
     }
 }
 

@@ -7,11 +7,13 @@ use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Goal;
 use crate::observe::shadow::SHADOW_BYTES_MAX;
 use crate::probe::plan::Plan;
+use crate::qemu::target::has_quirk;
 use crate::qemu::target::{architecture, can_translate, has_trustzone, instruction_set, is_cortex_m};
 use anyhow::{Result, bail};
 use heddle_proto::Manifest;
 use heddle_proto::query::values::ValueRequest;
 use heddle_proto::query::{Frame, MemoryBase, QueryOptions, Subject, split_line};
+use heddle_qemu::capabilities::Quirk;
 use std::sync::Arc;
 
 /// The physical addresses at which RISC-V boards have their RAM.
@@ -107,11 +109,7 @@ fn goal(
                     "a program that uses {memory} may have its own copy; add that program with --symbols"
                 ));
             }
-            let qemu = manifest.qemu();
-            if qemu.is_some_and(|spec| {
-                ["7.", "8.", "9.0", "9.1"].iter().any(|old| spec.version.starts_with(old))
-            }) && value.is_some()
-            {
+            if has_quirk(manifest, Quirk::HidesDeviceValues) && value.is_some() {
                 notes.push(
                     "this QEMU does not show the values of device registers, so --value matches only memory"
                         .into(),
@@ -151,7 +149,7 @@ fn add_plan(
             .notes
             .push("on this board, Heddle cannot read most RAM, so values in memory are <unmapped>".into());
     }
-    if line(subject).is_some() && manifest.qemu().is_some_and(|spec| spec.version.starts_with("8.")) {
+    if line(subject).is_some() && has_quirk(manifest, Quirk::HidesRegisters) {
         resolved.notes.push("QEMU 8 shows no registers at most lines, so local variables are <unavailable>; record with QEMU 7.2 or 9.2 and later".into());
     }
     Ok(())

@@ -6,12 +6,14 @@ use crate::control::Control;
 use crate::error::QueryError;
 use crate::guest_symbols::{GuestSymbols, UsedFile};
 use crate::qemu::target::architecture;
+use crate::qemu::target::target;
 use crate::symbol_files::{self, LocalSymbolFile};
 use anyhow::Result;
 use heddle_link::boxed;
 use heddle_proto::query::{MemoryBase, MemoryRef, SymbolFile, split_file};
 use heddle_proto::run::slots;
 use heddle_proto::{Body, CheckpointKind, Hash};
+use heddle_qemu::capabilities::UNKNOWN_ARCH;
 use heddle_store::StoreError;
 use heddle_symbols::{
     Architecture, ElfError, ElfFile, Expression, Globals, Kallsyms, LookupError, Scope, SymbolKind, Symbols,
@@ -71,7 +73,7 @@ async fn read(recording: &Recording, control: &Control) -> Result<Arc<GuestSymbo
     let parsed = tokio::task::spawn_blocking(move || Vec::from_iter(files.into_iter().map(parse))).await?;
 
     for (elf, file, _) in parsed.iter().filter(|(_, _, role)| role.is_none()) {
-        if is_for_another_cpu(&file.bytes, manifest.qemu().map_or("riscv64", |spec| &spec.program)) {
+        if is_for_another_cpu(&file.bytes, target(manifest)) {
             notes.push(format!("{} is for another CPU architecture than the guest has", file.name));
         }
         let images = parsed.iter().filter(|(_, _, role)| role.is_some()).map(|(_, image, _)| image);
@@ -187,8 +189,8 @@ fn may_have_moved(counts: &[u32], arguments: &[String]) -> bool {
     resets.is_some_and(|resets| *resets > 0) && !is_fixed
 }
 
-/// Returns whether an ELF file evidently cannot run on the emulator with this name.
-fn is_for_another_cpu(file: &[u8], emulator: &str) -> bool {
+/// Returns whether an ELF file evidently cannot run on the architecture that QEMU calls `target`.
+fn is_for_another_cpu(file: &[u8], target: &str) -> bool {
     let file = elf::ElfBytes::<elf::endian::AnyEndian>::minimal_parse(file);
     let names: &[&str] = match file.ok().map(|file| file.ehdr.e_machine) {
         Some(elf::abi::EM_RISCV) => &["riscv"],
@@ -199,7 +201,7 @@ fn is_for_another_cpu(file: &[u8], emulator: &str) -> bool {
         Some(elf::abi::EM_S390) => &["s390"],
         _ => return false,
     };
-    !names.iter().any(|name| emulator.contains(name))
+    target != UNKNOWN_ARCH && !names.iter().any(|name| target.contains(name))
 }
 
 /// Returns the text of an error that would occur again. Passes on any other error, so that it is not cached.

@@ -38,10 +38,8 @@ pub use plan::{Disk, FlashFile, HostArgument, LiveDisks, Plan, StateSource, Writ
 pub use shared_folders::has_shared_folders;
 pub use tested_devices::{TESTED_DEVICES, TestedDevices};
 
-use super::log::Dialect;
-use super::options::{
-    DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, REMOVED_IN_10, is_builtin_firmware,
-};
+use super::capabilities::{Capabilities, Quirk, REMOVED_FLAGS};
+use super::options::{DRIVE_LETTERS, DROPPED, FILES, FLAGS, HOST_ONLY, PLAIN, REFUSED, is_builtin_firmware};
 use allowlist::refusals;
 use machine::memory;
 use std::fmt;
@@ -85,8 +83,10 @@ pub(super) fn refuse<T>(option: impl Into<String>, reason: impl Into<String>) ->
 pub struct Target<'a> {
     /// The guest architecture, such as `x86_64` or `riscv64`.
     pub arch: &'a str,
-    /// The log format of this QEMU version.
-    pub dialect: Dialect,
+    /// QEMU's version, such as `7.2.22`.
+    pub version: &'a str,
+    /// The options that this build of QEMU lacks.
+    pub missing_options: &'a [String],
     /// How to handle options that cannot be recorded as given.
     pub mode: PlanMode,
     /// The number of CPUs with which to record.
@@ -109,7 +109,12 @@ pub enum PlanMode {
     ExistingLog,
 }
 
-impl Target<'_> {
+impl<'a> Target<'a> {
+    /// Describes a QEMU that has all options, for a guest with one CPU in adaptive mode.
+    pub const fn new(version: &'a str, arch: &'a str) -> Target<'a> {
+        Target { arch, version, missing_options: &[], mode: PlanMode::Adaptive, cpus: Cpus::One }
+    }
+
     fn is_x86(&self) -> bool {
         matches!(self.arch, "x86_64" | "i386")
     }
@@ -186,15 +191,11 @@ pub fn plan(arguments: &[String], target: Target) -> Result<Plan, Refusals> {
             refused.extend(planner.drive(&format!("file={},index=0", argument.replace(',', ",,"))).err());
             continue;
         };
-        if target.dialect.is_10_or_later()
-            && let Some((_, replacement)) = REMOVED_IN_10.iter().find(|(removed, _)| *removed == name)
+        if let Some((flag, replacement)) = REMOVED_FLAGS.iter().find(|(flag, _)| flag[1..] == *name)
+            && !planner.qemu().has_option(flag)
         {
             refused.extend(
-                refuse::<()>(
-                    format!("-{name}"),
-                    format!("the option was removed in QEMU 10; use {replacement}"),
-                )
-                .err(),
+                refuse::<()>(*flag, format!("this QEMU has no such option; use {replacement}")).err(),
             );
             continue;
         }
@@ -331,6 +332,12 @@ impl<'a> Planner<'a> {
             cards: vec![],
             virtio_disks: vec![],
         }
+    }
+
+    /// Returns what QEMU can do with the selected board.
+    fn qemu(&self) -> Capabilities<'_> {
+        let Target { version, arch, missing_options, .. } = self.target;
+        Capabilities::new(version, arch).without(missing_options).on_board(&self.plan.machine)
     }
 
     /// Returns whether the emulated machine must not be changed, because it has to match an existing log or
@@ -509,16 +516,16 @@ impl<'a> Planner<'a> {
     }
 
     fn finish(mut self) -> Result<Plan, Refused> {
-        if self.target.arch.starts_with("mips") && self.target.dialect == Dialect::Qemu7 {
+        if self.qemu().has(Quirk::HangingTimer) {
             self.plan.notes.push(MIPS_TIMER.into());
         }
-        if self.target.is_x86() && self.target.mode != PlanMode::ExistingLog {
+        if self.qemu().has(Quirk::FaultyVapic) && self.target.mode != PlanMode::ExistingLog {
             self.push("global", "apic-common.vapic=off");
             self.plan
                 .notes
                 .push("added vapic=off, because the vAPIC can deadlock QEMU's replay from a snapshot".into());
-            self.disable_default_hpet();
         }
+        self.disable_default_hpet();
         self.mark_machine()?;
         self.disable_default_usb();
         self.adapt_virtio_rng();

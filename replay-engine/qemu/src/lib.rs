@@ -1,7 +1,8 @@
-//! QEMU's replay log format, VM state format and command line.
+//! QEMU's replay log format, VM state format, command line and quirks.
 //!
 //! This crate does no I/O. The node crate manages QEMU's processes and files.
 
+pub mod capabilities;
 pub mod command;
 pub mod feed;
 pub mod log;

@@ -51,44 +51,29 @@ const CHECKPOINTS: [CheckpointKind; 9] = [
     CheckpointKind::Reset,
 ];
 
-/// A variant of the log format, which differs between QEMU releases.
-///
-/// | QEMU | version | | tested with |
-/// |---|---|---|---|
-/// | 7.0 to 8.0 | 00E0200C | [`Dialect::Qemu7`] | 7.2 |
-/// | 8.1 to 10.x | 00E0200C | [`Dialect::Qemu10`]: adds multi-touch input | 10.0 |
-/// | 11.0 | 00E0200D | [`Dialect::Qemu11`]: audio input has no position field | |
-/// | 11.1 | 00E0200E | [`Dialect::Qemu11Linux`]: key events use Linux key codes | |
+/// A variant of the log format. The [table of quirks](crate::capabilities) says which releases of QEMU write it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dialect {
-    /// The format of QEMU 7.0 to 8.0. Debian 12 ships 7.2.
+    /// The oldest format.
     Qemu7,
-    /// The format of QEMU 8.1 to 10.x. Debian 13 ships 10.0.
+    /// Adds multi-touch input, but has the same header.
     Qemu10,
-    /// The format of QEMU 11.0.
+    /// Audio input has no position field.
     Qemu11,
-    /// The format of QEMU 11.1.
+    /// Key events use Linux key codes.
     Qemu11Linux,
+    /// A later format, with this number in its header. It is decoded like the one before.
+    Later(u32),
 }
 
 impl Dialect {
-    /// All dialects, oldest first.
+    /// All known dialects, oldest first.
     pub const ALL: [Dialect; 4] = [Dialect::Qemu7, Dialect::Qemu10, Dialect::Qemu11, Dialect::Qemu11Linux];
 
-    /// Returns the dialect of a QEMU version such as "7.2.22", or `None` if the version is not supported.
-    pub fn from_version(version: &str) -> Option<Dialect> {
-        let numbers: Vec<u32> = version.split('.').map(str::parse).collect::<Result<_, _>>().ok()?;
-        let is_release = numbers.get(2).is_none_or(|micro| *micro < FIRST_DEVELOPMENT_MICRO);
-        match (numbers.first()?, numbers.get(1)?) {
-            // Reject development builds of QEMU, which may use the next release's log format or a format that
-            // is never released.
-            _ if !is_release => None,
-            (7, _) | (8, 0) => Some(Dialect::Qemu7),
-            (8..=10, _) => Some(Dialect::Qemu10),
-            (11, 0) => Some(Dialect::Qemu11),
-            (11, 1) => Some(Dialect::Qemu11Linux),
-            _ => None,
-        }
+    /// Returns the newest dialect with this number in its header, or `None` if the number is older than all of them.
+    pub fn from_header(number: u32) -> Option<Dialect> {
+        let known = Dialect::ALL.into_iter().rfind(|dialect| dialect.version() == number);
+        known.or((number > Dialect::Qemu11Linux.version()).then_some(Dialect::Later(number)))
     }
 
     /// Returns the version number in the log's header.
@@ -97,19 +82,15 @@ impl Dialect {
             Dialect::Qemu7 | Dialect::Qemu10 => 0x00E0_200C,
             Dialect::Qemu11 => 0x00E0_200D,
             Dialect::Qemu11Linux => 0x00E0_200E,
+            Dialect::Later(number) => number,
         }
-    }
-
-    /// Returns whether this is the dialect of QEMU 10 or a later dialect.
-    pub fn is_10_or_later(self) -> bool {
-        self >= Dialect::Qemu10
     }
 
     /// Returns the length of an input event after its kind byte. Returns `None` if more bytes are needed, and
     /// `Some(None)` if the input kind is unknown.
     fn input_bytes(self, bytes: &[u8]) -> Option<Option<usize>> {
         Some(match u32_at(bytes, 1)? {
-            0 if self == Dialect::Qemu11Linux => Some(9),
+            0 if self >= Dialect::Qemu11Linux => Some(9),
             0 => match u32_at(bytes, 5)? {
                 0 => Some(17),
                 1 => Some(13),
@@ -117,15 +98,11 @@ impl Dialect {
             },
             1 => Some(9),
             2 | 3 => Some(16),
-            4 if self.is_10_or_later() => Some(36),
+            4 if self >= Dialect::Qemu10 => Some(36),
             _ => None,
         })
     }
 }
-
-/// The lowest micro version of QEMU's development builds. For example, `10.2.50` is a development build of
-/// 11.0, and `10.2.90` is its first release candidate.
-const FIRST_DEVELOPMENT_MICRO: u32 = 50;
 
 /// A decoded event and its byte range in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]

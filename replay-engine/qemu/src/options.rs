@@ -15,9 +15,6 @@ pub(super) const FLAGS: [&str; 12] = [
     "usb",
     "nodefconfig",
 ];
-/// Flags that QEMU 10 no longer accepts, each with its replacement.
-pub(super) const REMOVED_IN_10: [(&str, &str); 3] =
-    [("no-hpet", "-machine hpet=off"), ("no-acpi", "-machine acpi=off"), ("nodefconfig", "-no-user-config")];
 /// Options whose value is recorded unchanged.
 pub(super) const PLAIN: [&str; 16] = [
     "cpu",

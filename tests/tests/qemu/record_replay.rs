@@ -401,7 +401,7 @@ async fn index_debug_plot_and_doctor_work_on_qemu() {
     let output = tokio::task::spawn_blocking(move || run(&mut doctor, b"")).await.unwrap().expect(0).json();
     let states: Vec<&str> =
         output.as_array().unwrap().iter().map(|row| row["state"].as_str().unwrap()).collect();
-    assert_eq!(states, ["ok"; 6], "{output}");
+    assert_eq!(states, ["ok"; 12], "{output}");
     surface::assert_keys_kept("json-doctor.txt", &surface::keys("doctor", &output));
 
     // Check `--keep-if fail`, the error of `--strict`, and deletion.

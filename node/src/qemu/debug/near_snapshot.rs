@@ -4,9 +4,11 @@
 
 use crate::qemu::span::QemuSpan;
 use crate::qemu::stepper::Stepper;
+use crate::qemu::target::has_quirk;
 use anyhow::{Result, ensure};
 use heddle_proto::qemu::EVENT_COST;
-use heddle_proto::{Body, Event, QemuEvent, QemuSpec};
+use heddle_proto::{Body, Event, Manifest, QemuEvent};
+use heddle_qemu::capabilities::Quirk;
 
 /// The cost of the replay from a new snapshot to the current position, in instructions.
 const NEAR_COST: u64 = 300_000;
@@ -14,13 +16,11 @@ const NEAR_COST: u64 = 300_000;
 const FAR_COST: u64 = 10 * NEAR_COST;
 /// The number of icounts to try. QEMU refuses to save while async events are queued.
 const CANDIDATES: usize = 6;
-/// The families of boards that QEMU is known to restore in full at any icount.
-const BOARDS: [&str; 4] = ["pc", "q35", "virt", "mps2"];
 
 /// Returns whether such a snapshot is reliable, given that QEMU can reload the board. Saving changes an e1000.
-pub(super) fn is_reliable(spec: &QemuSpec) -> bool {
-    let family = spec.machine_type.split('-').next().unwrap_or_default();
-    BOARDS.contains(&family) && !spec.arguments.iter().any(|argument| argument.contains("e1000"))
+pub(super) fn is_reliable(manifest: &Manifest) -> bool {
+    let mut arguments = manifest.qemu().into_iter().flat_map(|spec| &spec.arguments);
+    has_quirk(manifest, Quirk::RestoresAnywhere) && !arguments.any(|argument| argument.contains("e1000"))
 }
 
 /// Returns the icounts at which to try saving, in ascending order, for backward steps from `here`. Returns none if the

@@ -1,6 +1,7 @@
 //! Identifies QEMU builds. Each build is named after its architecture, its version and the hash of its
 //! executable.
 
+use crate::error::Unsupported;
 use crate::qemu::process::Launch;
 use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::TapMode;
@@ -8,6 +9,8 @@ use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
 use heddle_proto::Hash;
 use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
+use heddle_qemu::capabilities::{Capabilities, Quirk, SANDBOX, UNKNOWN_ARCH, Version, arch_of_build};
+use heddle_qemu::command::Target;
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,13 +20,16 @@ use std::process::Stdio;
 pub use super::search::{PROBE_VARIABLE, STAND_IN_ANSWER};
 pub use heddle_proto::qemu::BUILD_PREFIX as PREFIX;
 
+/// The end of the stored version of an emulator that lacks [`SANDBOX`].
+const WITHOUT_SANDBOX: &str = "+no-sandbox";
+
 /// A QEMU build that can run on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QemuBuild {
     /// The name, `qemu-ARCH-VERSION-HASH`, which is the same on every host with this executable. It does not
     /// depend on the firmware, because recordings include their firmware.
     pub name: String,
-    /// The names that recordings made by release 0.4.0 may use for this build. Computing them reads
+    /// The names that recordings of earlier releases may use for this build. Computing them reads
     /// all firmware, so the list is empty until a command needs it.
     pub former_names: Vec<String>,
     /// The hash of the executable.
@@ -44,6 +50,11 @@ pub struct QemuBuild {
     pub arch: String,
     /// The QEMU version, such as `7.2.22`.
     pub version: String,
+    /// The number in the header of this build's logs, unless the version is a known release that has this number.
+    pub log_version: Option<u32>,
+    /// The options that this build lacks; see [`Capabilities::has_option`].
+    #[serde(default)]
+    pub(super) missing_options: Vec<String>,
     /// Whether this QEMU loads the tap, the preloaded library that observes which thread handles each event.
     /// A static, musl or set-uid build does not, so the threads must be inferred from the log.
     pub is_tapped: bool,
@@ -55,7 +66,6 @@ pub struct QemuBuild {
 impl QemuBuild {
     /// Describes an uploaded build, which is started by the launch script `program`.
     pub(crate) fn from_upload(name: &str, spec: &QemuSpec, program: PathBuf) -> Result<QemuBuild> {
-        let arch = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
         let binary = PathBuf::from(&spec.program);
         Ok(QemuBuild {
             name: name.into(),
@@ -67,8 +77,10 @@ impl QemuBuild {
             program,
             binary_name: binary.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             binary,
-            arch: arch.with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
-            version: spec.version.clone(),
+            arch: arch_of_build(name).with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
+            version: spec.version.split('+').next().unwrap_or_default().into(),
+            log_version: Version::parse(&spec.version).log(),
+            missing_options: Vec::from_iter(spec.version.ends_with(WITHOUT_SANDBOX).then(|| SANDBOX.into())),
             is_tapped: spec.roles == RoleSource::Tap,
             is_uploaded: true,
         })
@@ -93,6 +105,8 @@ impl QemuBuild {
             scratch: scratch.path(),
             ring: scratch.path().join("ring"),
             dialect: self.dialect()?,
+            has_sandbox_option: self.capabilities().has_option(SANDBOX),
+            is_wrapped: self.is_wrapped(),
             memory_bytes: spec.memory_bytes,
             stdin: Stdio::null(),
             stdout: Stdio::null(),
@@ -111,12 +125,12 @@ impl QemuBuild {
     }
 
     /// Returns whether `program` is a wrapper that starts another executable.
-    pub(super) fn is_wrapped(&self) -> bool {
+    pub(crate) fn is_wrapped(&self) -> bool {
         self.program != self.binary
     }
 
-    pub(super) fn name_with_hash(&self, hash: Hash) -> String {
-        format!("{PREFIX}{}-{}-{}", self.arch, self.version, &hash.to_string()[..12])
+    pub(super) fn name_with(&self, arch: &str, hash: Hash) -> String {
+        format!("{PREFIX}{arch}-{}-{}", self.version, &hash.to_string()[..12])
     }
 
     /// Returns whether `name` is the current name or a former name of this build.
@@ -130,9 +144,39 @@ impl QemuBuild {
         if self.is_tapped { RoleSource::Tap } else { RoleSource::ByRule }
     }
 
-    /// Returns the format of this build's logs.
+    /// Returns what this build can do with its default board.
+    pub fn capabilities(&self) -> Capabilities<'_> {
+        Capabilities::new(&self.recorded_version(), &self.arch).without(&self.missing_options)
+    }
+
+    /// Returns the default settings with which to plan a command line for this build.
+    pub(crate) fn target(&self) -> Target<'_> {
+        Target { missing_options: &self.missing_options, ..Target::new(&self.version, &self.arch) }
+    }
+
+    /// Returns the version to store with a recording, which always tells the format of its log.
+    pub(crate) fn recorded_version(&self) -> String {
+        self.log_version
+            .map_or_else(|| self.version.clone(), |number| Version::with_log(&self.version, number))
+    }
+
+    /// Returns the version to store with this emulator itself. A node does not probe an uploaded program.
+    pub(super) fn uploaded_version(&self) -> String {
+        self.recorded_version() + if self.capabilities().has_option(SANDBOX) { "" } else { WITHOUT_SANDBOX }
+    }
+
+    /// Returns the format of this build's logs, or the reason why Heddle cannot read them.
     pub fn dialect(&self) -> Result<Dialect> {
-        dialect_for_version(&self.version)
+        let qemu = self.capabilities();
+        let reason = match (qemu.dialect(), self.log_version) {
+            _ if qemu.has(Quirk::OldLog) => {
+                "its log numbers the events differently; use QEMU 7.2 or later".into()
+            }
+            (Some(dialect), _) => return Ok(dialect),
+            (None, Some(number)) => format!("its log has the unknown format {number:#x}"),
+            (None, None) => "it wrote no log when it was started with -icount rr=record".into(),
+        };
+        Err(Unsupported(format!("QEMU {} is not supported, because {reason}", self.version)).into())
     }
 
     /// Resolves a machine type alias to its versioned name. An empty `name` selects the default machine type.
@@ -169,12 +213,13 @@ pub(crate) fn closest(name: &str, mut builds: Vec<QemuBuild>) -> Option<QemuBuil
     builds.iter().find(|build| build.name == closest).cloned()
 }
 
-/// Returns the log format of a QEMU version.
-pub(crate) fn dialect_for_version(version: &str) -> Result<Dialect> {
-    Dialect::from_version(version).with_context(|| {
-        format!(
-            "the log format of QEMU {version} is not supported; use a version from 7.0 to 11.1 (7.2 and \
-             10.0 are tested)"
-        )
-    })
+/// Returns the format of a recording's log.
+pub(crate) fn recorded_dialect(spec: &QemuSpec) -> Result<Dialect> {
+    let dialect = Capabilities::new(&spec.version, UNKNOWN_ARCH).dialect();
+    dialect.with_context(|| format!("the log format of QEMU {} is unknown; upgrade Heddle", spec.version))
+}
+
+/// Returns the architecture that releases before 0.8.0 took from the file name of an executable.
+pub(super) fn arch_in_name(binary_name: &str) -> &str {
+    binary_name.strip_prefix("qemu-system-").unwrap_or(UNKNOWN_ARCH)
 }

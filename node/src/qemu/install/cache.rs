@@ -65,7 +65,7 @@ pub(super) fn remembered() -> Vec<QemuBuild> {
 }
 
 /// Waits until no other process probes a program with this file name. Returns the lock, if one can be taken.
-pub(super) fn lock(program: &Path) -> Option<File> {
+pub(crate) fn lock(program: &Path) -> Option<File> {
     let dir = directory("qemu-locks")?;
     std::fs::create_dir_all(&dir).ok()?;
     let file = File::create(dir.join(program.file_name()?)).ok()?;
@@ -90,17 +90,17 @@ pub(super) fn stamps(build: &QemuBuild) -> Vec<String> {
 }
 
 /// Returns the path of a subdirectory of Heddle's cache directory.
-pub(super) fn directory(name: &str) -> Option<PathBuf> {
+pub(crate) fn directory(name: &str) -> Option<PathBuf> {
     Some(heddle_dir(BaseDir::Cache)?.join(name))
 }
 
 /// Reads a cache file. Returns `None` if it is missing or invalid.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
 /// Replaces a cache file atomically.
-pub(super) fn write(path: &Path, value: &impl Serialize) -> std::io::Result<()> {
+pub(crate) fn write(path: &Path, value: &impl Serialize) -> std::io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     std::fs::create_dir_all(dir)?;
     let mut new = tempfile::NamedTempFile::new_in(dir)?;

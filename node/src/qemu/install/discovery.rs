@@ -1,11 +1,12 @@
 //! Finds the QEMU builds on this host: those on the `PATH`, and those that an earlier command was given by
 //! path.
 
-use crate::qemu::install::builds::{self, PREFIX, QemuBuild};
+use crate::qemu::install::builds::{self, PREFIX, QemuBuild, arch_in_name};
 use crate::qemu::install::former_names::with_former_names;
 use crate::qemu::install::search::{self, file_name, is_elf, is_stand_in_answer, probe_command};
 use crate::qemu::install::{cache, probe};
 use anyhow::Result;
+use heddle_qemu::capabilities::arch_of_build;
 use std::collections::BTreeSet;
 use std::iter::once_with;
 use std::path::{Path, PathBuf};
@@ -51,7 +52,7 @@ pub fn named(name: &str) -> Option<QemuBuild> {
     let usual_name = usual_program_name(name)?;
     let remembered = once_with(|| {
         let mut builds = cache::remembered();
-        builds.retain(|build| name.starts_with(&format!("{PREFIX}{}-", build.arch)));
+        builds.retain(|build| may_have_name(build, name));
         builds.sort_by_key(|build| (!build.has_name(name), build.is_wrapped()));
         builds.into_iter().map(|build| build.program)
     });
@@ -78,16 +79,23 @@ pub fn closest(name: &str) -> Option<QemuBuild> {
 
 /// Returns the file name that a program of the build `name` normally has.
 fn usual_program_name(name: &str) -> Option<String> {
-    let arch = name.strip_prefix(PREFIX)?.split('-').next().filter(|arch| !arch.contains('/'))?;
+    let arch = arch_of_build(name).filter(|arch| !arch.contains('/'))?;
     Some(format!("{PROGRAM}{arch}"))
 }
 
-/// Returns `build` if `name` is one of its names. A former name differs from the current one only in its hash.
+/// Returns whether `name` has the current or the former architecture of `build`.
+fn may_have_name(build: &QemuBuild, name: &str) -> bool {
+    [&build.arch, arch_in_name(&build.binary_name)]
+        .iter()
+        .any(|arch| name.starts_with(&format!("{PREFIX}{arch}-")))
+}
+
+/// Returns `build` if `name` is one of its names.
 fn with_name(build: QemuBuild, name: &str) -> Option<QemuBuild> {
     if build.has_name(name) {
         return Some(build);
     }
-    if build.name.rsplit_once('-')?.0 != name.rsplit_once('-')?.0 {
+    if !may_have_name(&build, name) || !name.contains(&format!("-{}-", build.version)) {
         return None;
     }
     with_former_names(build).ok().filter(|build| build.has_name(name))

@@ -1,6 +1,6 @@
-//! Reconstructs the names that release 0.4.0 gave to QEMU builds, which its recordings still use.
+//! Reconstructs the names that earlier releases gave to QEMU builds, which their recordings still use.
 
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{QemuBuild, arch_in_name};
 use crate::qemu::install::{cache, firmware};
 use anyhow::{Context, Result};
 use heddle_proto::Hash;
@@ -13,7 +13,7 @@ const FIRMWARE: [&str; 4] = ["bin", "rom", "elf", "img"];
 /// The size of the largest file that release 0.4.0 treated as firmware.
 const FIRMWARE_BYTES_MAX: u64 = 4 << 20;
 
-/// Fills in the names that release 0.4.0 may have used for this build.
+/// Fills in the names that earlier releases may have used for this build.
 pub(super) fn with_former_names(mut build: QemuBuild) -> Result<QemuBuild> {
     if build.former_names.is_empty() {
         let stamps = cache::stamps(&build);
@@ -25,9 +25,9 @@ pub(super) fn with_former_names(mut build: QemuBuild) -> Result<QemuBuild> {
     Ok(build)
 }
 
-/// Returns all names that release 0.4.0 may have given this build.
+/// Returns all names that earlier releases may have given this build.
 ///
-/// That release included every installed firmware file in the hash, so the name changed whenever a file was
+/// They took the architecture from the executable's file name. Release 0.4.0 included every installed firmware file in the hash, so the name changed whenever a file was
 /// added. This function reconstructs each past set of files from their change times, and returns one name for
 /// each set.
 fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
@@ -51,10 +51,12 @@ fn former_names(build: &QemuBuild) -> Result<Vec<String>> {
     // `i64::MIN` represents the time before any firmware was installed.
     let times: BTreeSet<(i64, i64)> =
         files.iter().map(|(changed_at, _)| *changed_at).chain([(i64::MIN, 0)]).collect();
+    let arch = arch_in_name(&build.binary_name);
     let name = |time: &(i64, i64)| {
         let present = files.iter().filter(|(changed_at, _)| changed_at <= time);
         let hashes: Vec<u8> = present.flat_map(|(_, hash)| hash.iter().copied()).collect();
-        build.name_with_hash(Hash::of(&[build.hash.0, Hash::of(&hashes).0].concat()))
+        build.name_with(arch, Hash::of(&[build.hash.0, Hash::of(&hashes).0].concat()))
     };
-    Ok(times.iter().map(name).collect())
+    let renamed = (arch != build.arch).then(|| build.name_with(arch, build.hash));
+    Ok(times.iter().map(name).chain(renamed).collect())
 }

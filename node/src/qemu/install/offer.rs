@@ -29,7 +29,7 @@ impl QemuOffer {
         self.builds.borrow().iter().map(|build| build.name.clone()).collect()
     }
 
-    /// Returns the names that release 0.4.0 may have given to the builds that have been found.
+    /// Returns the names that earlier releases may have given to the builds that have been found.
     pub(crate) fn former_names(&self) -> Vec<String> {
         self.builds.borrow().iter().flat_map(|build| build.former_names.clone()).collect()
     }

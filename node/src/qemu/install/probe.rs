@@ -1,12 +1,13 @@
-//! Runs a QEMU program to learn its version, its executable, its firmware directories and its machine types.
+//! Runs a QEMU program to learn its version, its executable, its firmware, its machine types and its options.
 
-use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::builds::{QemuBuild, arch_in_name};
 use crate::qemu::install::search::{self, is_elf, is_stand_in_answer, probe_command};
-use crate::qemu::install::{cache, firmware};
+use crate::qemu::install::{cache, firmware, questions};
 use crate::qemu::process::ring::{Ring, TapMode, write_tap};
 use crate::xdg;
 use anyhow::{Context, Result, bail, ensure};
 use heddle_proto::Hash;
+use heddle_qemu::capabilities::{Capabilities, UNKNOWN_ARCH};
 use heddle_qemu::log::Dialect;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -76,7 +77,14 @@ fn run(program: &Path) -> Result<QemuBuild> {
     let binary_name = binary.file_name().unwrap_or_default().to_string_lossy().into_owned();
     std::thread::scope(|scope| {
         let machines = scope.spawn(|| probe_command(program).args(["-machine", "help"]).output());
+        let missing_options = scope.spawn(|| questions::missing_options(program));
         let firmware = firmware::directories(program, &[])?;
+        // A wrapper may add options that need a machine, and the executable may not start without its wrapper.
+        let recorded = questions::record_nothing(&binary)
+            .or_else(|| questions::record_nothing(Some(program).filter(|program| *program != binary)?));
+        // Without its modules, the executable of QEMU 7 cannot record. It can still be packed with them.
+        let arch = recorded.as_ref().map_or_else(|| arch_in_name(&binary_name), |recorded| &recorded.arch);
+        let known = Capabilities::new(version, arch).dialect().map(Dialect::version);
         let mut build = QemuBuild {
             name: String::new(),
             former_names: vec![],
@@ -85,10 +93,14 @@ fn run(program: &Path) -> Result<QemuBuild> {
             readable: readable(program, &binary, &firmware),
             firmware,
             program: program.into(),
-            binary,
-            // Take the architecture from the real executable's name, because a wrapper can have any name.
-            arch: binary_name.strip_prefix("qemu-system-").unwrap_or("unknown").into(),
-            binary_name,
+            binary: binary.clone(),
+            arch: arch.into(),
+            log_version: recorded
+                .as_ref()
+                .and_then(|recorded| recorded.log_version)
+                .filter(|own| Some(*own) != known),
+            missing_options: missing_options.join().expect("running a command does not panic")?,
+            binary_name: binary_name.clone(),
             version: version.into(),
             is_tapped,
             is_uploaded: false,
@@ -97,7 +109,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
         let bytes = std::fs::read(&build.binary)
             .with_context(|| format!("cannot read {}", build.binary.display()))?;
         build.hash = Hash::of(&bytes);
-        build.name = build.name_with_hash(build.hash);
+        build.name = build.name_with(arch, build.hash);
         let machines = machines.join().expect("running a command does not panic");
         let machines = machines.with_context(|| format!("cannot start {}", program.display()))?;
         ensure!(
@@ -107,8 +119,11 @@ fn run(program: &Path) -> Result<QemuBuild> {
             machines.status
         );
         build.machine_types = parse_machine_types(&String::from_utf8_lossy(&machines.stdout));
+        // The empty recording may have failed only because of the host.
+        let is_identified =
+            recorded.is_some() || (known.is_some() && arch != UNKNOWN_ARCH && !arch.contains('-'));
         // A dynamically linked QEMU may have failed to load the tap only because of this process's `TMPDIR`.
-        if is_tapped || libraries(&build.binary).is_empty() {
+        if (is_tapped || libraries(&build.binary).is_empty()) && is_identified {
             cache::put(&build, stamps);
         }
         Ok(build)
@@ -176,7 +191,10 @@ fn nearby_directories(program: &Path, binary: &Path, home: Option<&Path>) -> Vec
     let local = home.map(|home| home.join(".local")).map(|local| local.canonicalize().unwrap_or(local));
     let narrow = |dir: &Path| match local.as_deref() == Some(dir) {
         true => vec![dir.join("lib"), dir.join("lib64")],
-        false => vec![dir.into()],
+        // A link leads out of the directory, and the sandbox would not follow it to the modules.
+        false => {
+            [dir.into()].into_iter().chain(Some(dir.join("lib")).filter(|lib| lib.is_symlink())).collect()
+        }
     };
     [program.parent(), binary.parent(), prefix]
         .into_iter()

@@ -2,12 +2,12 @@
 
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::cache;
+use crate::qemu::install::questions::ask_monitor;
 use crate::qemu::install::search::probe_command;
 use anyhow::{Context, Result, ensure};
 use heddle_proto::Hash;
 use heddle_qemu::command::Plan;
-use serde_json::Value;
-use std::io::Write;
+use serde_json::json;
 use std::path::PathBuf;
 
 /// QEMU checks the CPU topology just before it chooses an accelerator. An unknown one makes it exit at that point,
@@ -50,23 +50,17 @@ pub(crate) fn is_allowed(build: &QemuBuild, machine: &str, values: &[&str]) -> R
 
 /// Returns the number of CPUs that the board of `plan` has without `-smp`, or `None` if QEMU does not tell. The answer is cached.
 pub(crate) fn default_cpus(build: &QemuBuild, plan: &Plan) -> Option<u32> {
-    const COMMANDS: &[u8] = br#"{"execute": "qmp_capabilities"}
-        {"execute": "qom-get", "arguments": {"path": "/machine", "property": "smp"}} {"execute": "quit"}"#;
     let mut machine = build.machine_type(&plan.machine).ok()?;
     let topology = plan.machine_properties().filter(|(key, _)| key.starts_with("smp."));
     machine.extend(topology.map(|(key, value)| format!(",{key}={value}")));
     // With `-preconfig`, QEMU answers before it creates the machine.
-    let arguments = ["-preconfig", "-nodefaults", "-display", "none", "-qmp", "stdio", "-machine", &machine];
+    let arguments = ["-preconfig", "-machine", &machine];
     let path = cache_path(build, &arguments);
     if let Some(count) = path.as_deref().and_then(cache::read) {
         return Some(count);
     }
-    // The pipe stays open, because QEMU drops the waiting commands of a closed monitor.
-    let (stdin, mut commands) = std::io::pipe().ok()?;
-    commands.write_all(COMMANDS).ok()?;
-    let output = probe_command(&build.program).args(arguments).stdin(stdin).output().ok()?;
-    let mut answers = output.stdout.split(|byte| *byte == b'\n').flat_map(serde_json::from_slice::<Value>);
-    let count = answers.find_map(|answer| answer["return"]["cpus"].as_u64()?.try_into().ok())?;
+    let question = json!({ "execute": "qom-get", "arguments": { "path": "/machine", "property": "smp" } });
+    let count = ask_monitor(&build.program, &arguments, question)?["cpus"].as_u64()?.try_into().ok()?;
     if let Some(path) = path {
         let _ = cache::write(&path, &count);
     }

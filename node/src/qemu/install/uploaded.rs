@@ -143,7 +143,7 @@ impl Packed {
 
     fn spec(&self, files: Vec<Image>) -> QemuSpec {
         QemuSpec {
-            version: self.build.version.clone(),
+            version: self.build.uploaded_version(),
             program: self.build.binary.display().to_string(),
             machine_type: String::new(),
             arguments: self.modules.iter().map(|module| module.display().to_string()).collect(),
@@ -167,7 +167,10 @@ pub async fn ensure_stored(
     name: &str,
 ) -> Result<Vec<RecordingId>> {
     let build = builds.iter().find(|build| build.has_name(name));
-    let label = format!("{BROUGHT}{}", build.map_or(name, |build| &build.name));
+    // A node looks for the recording's name, but accepts only one that ends with the hash of the executable.
+    let has_other_hash = |build: &&QemuBuild| build.name.rsplit('-').next() != name.rsplit('-').next();
+    let stored_name = build.filter(has_other_hash).map_or(name, |build| &build.name);
+    let label = format!("{BROUGHT}{stored_name}");
     let mut copies = without_redundant(stored_copies(store, &label).await?);
     if let Some(build) = build {
         // List the modules through `program`, because it may be a wrapper script that tells QEMU where its
@@ -178,8 +181,9 @@ pub async fn ensure_stored(
             // Nodes run the executable without its wrapper script, so probe the executable to check that it
             // works alone.
             let binary = build.binary.clone();
-            let packed =
+            let mut packed =
                 tokio::task::spawn_blocking(move || pack_with(QemuBuild::probe(&binary)?, modules)).await??;
+            packed.build.name = stored_name.into();
             // Give the new copy the labels of the oldest copy. Labels decide which copies a node may run, so
             // every node that may run the oldest copy can then also use the new copy's modules.
             let labels = copies.first().map(|copy| copy.labels.clone()).unwrap_or_default();

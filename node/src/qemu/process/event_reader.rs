@@ -157,6 +157,11 @@ impl EventReader {
         Position { icount: self.icount, event: self.events }
     }
 
+    /// Returns whether the log has a record that cannot be decoded.
+    pub(crate) fn is_raw(&self) -> bool {
+        self.decoder.is_raw()
+    }
+
     /// Returns the number of events before log offset `offset`. The result is exact only if [`Self::release`]
     /// has not yet dropped the event at that offset.
     pub(crate) fn event_at(&self, offset: u64) -> u64 {

@@ -6,6 +6,7 @@ use crate::qemu::process::pause_race::Requests;
 use crate::qemu::process::stopwatch::Stopwatch;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_link::socket_path::SocketPath;
+use heddle_qemu::capabilities::{Capabilities, Quirk};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
@@ -217,10 +218,11 @@ impl Qmp {
     /// Returns the reasons why QEMU cannot save this machine's state. The list is empty if saving is
     /// possible.
     pub fn blocked_reasons(&mut self) -> Result<Vec<String>> {
-        const LARGE_PAGES: [&str; 6] = ["alpha", "cris", "loongarch64", "or1k", "sparc64", "tricore"];
         let target = self.command("query-target", json!({}))?;
-        if LARGE_PAGES.iter().any(|arch| target["arch"] == *arch)
-            && self.command("query-version", json!({}))?["qemu"]["major"] == 7
+        let qemu = &self.command("query-version", json!({}))?["qemu"];
+        let version = format!("{}.{}.{}", qemu["major"], qemu["minor"], qemu["micro"]);
+        if Capabilities::new(&version, target["arch"].as_str().unwrap_or_default())
+            .has(Quirk::CrashesWhenSaving)
         {
             return Ok(vec!["QEMU 7 crashes when it saves pages of more than 4 KiB".into()]);
         }

@@ -37,7 +37,7 @@ const BYTES: u64 = 32 << 20;
 const MARKS: u64 = 1 << 20;
 /// The size of the largest record of a guest's output.
 const RECORD_BYTES_MAX: usize = 2 << 20;
-/// The number that identifies each log format in the header, in the order of [`Dialect::ALL`].
+/// The number that identifies each log format in the header, in the order of [`Dialect::ALL`]. A later format has its own.
 const DIALECTS: [u64; 4] = [7, 10, 110, 111];
 
 /// Returns the offset in the file of a field of the [`Header`].
@@ -139,7 +139,10 @@ impl Ring {
         head[offset_of!(Header, node_pid)..][..8]
             .copy_from_slice(&u64::from(std::process::id()).to_ne_bytes());
         file.write_all_at(&head, 0).with_context(context)?;
-        let number = DIALECTS[dialect as usize];
+        let number = Dialect::ALL
+            .iter()
+            .position(|known| *known == dialect)
+            .map_or(dialect.version().into(), |at| DIALECTS[at]);
         file.write_all_at(&number.to_ne_bytes(), at!(dialect)).with_context(context)?;
         Ok(Ring::at_start(file, path))
     }
@@ -498,7 +501,7 @@ impl Ring {
         let number = self.read_u64(at!(dialect))?;
         let at = DIALECTS.iter().position(|known| *known == number);
         // Ring files left by release 0.4.0 do not specify a log format, so default to the oldest format.
-        Ok(Dialect::ALL[at.unwrap_or(0)])
+        Ok(Dialect::from_header(number as u32).unwrap_or(Dialect::ALL[at.unwrap_or(0)]))
     }
 
     /// Consumes the new marks. Each mark is a log offset and the thread that accesses the log from that

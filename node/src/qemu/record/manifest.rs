@@ -78,7 +78,7 @@ pub(crate) async fn prepare(
         false => with_mark_for(&build.binary, &plan.icount),
     };
     let mut spec = QemuSpec {
-        version: build.version.clone(),
+        version: build.recorded_version(),
         program: build.binary_name.clone(),
         machine_type: build.machine_type(&plan.machine)?,
         arguments: plan.arguments.clone(),

@@ -2,7 +2,9 @@
 
 use crate::error::Unsupported;
 use crate::input_file;
-use crate::qemu::doctor::{SEVERAL_CPUS, ensure_supported};
+use crate::qemu::doctor::SEVERAL_CPUS;
+use crate::qemu::doctor::first_use::{admit, ensure_works};
+use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::install::topology;
@@ -58,20 +60,22 @@ pub struct RejectedByQemu;
 pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cpus) -> Result<Planned> {
     let (program, arguments) = command.split_first().context("the command line is empty")?;
     let build = QemuBuild::probe(Path::new(program))?;
-    ensure_supported(&build.name, "record")?;
+    ensure_supported(&build, "record")?;
     ensure!(
         build.is_tapped || infer_roles,
         "{} does not load Heddle's tap library, so its thread roles cannot be observed; for a static, \
          musl or set-uid QEMU, pass --roles infer to infer them from the log",
         build.program.display()
     );
+    admit(&build)?;
     let mut plan = plan_with_cpus(&build, arguments, plan_mode, cpus)?;
     plan.choose_identifiers(rand::random);
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
         ensure!(build.is_tapped && exports_functions(&build.binary), cannot_drive(device));
-        ensure_supported(&build.name, device)?;
+        ensure_works(&build, device)?;
     }
+    warn_about_failed_checks(&build, &mut plan);
     for dir in plan.shared_directories() {
         if let Err(reason) = std::fs::read_dir(&dir) {
             return Err(MissingFile { path: dir.into(), reason }.into());
@@ -123,9 +127,24 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     Ok(Planned { build, plan, temp_dir: made, locks, early_sockets })
 }
 
+/// Warns if the guest needs a feature that fails on a release with which Heddle has not been tried. The recorder has its own
+/// warnings for a QEMU whose functions the tap cannot call.
+fn warn_about_failed_checks(build: &QemuBuild, plan: &mut Plan) {
+    if build.capabilities().is_tested() || !build.is_tapped || !exports_functions(&build.binary) {
+        return;
+    }
+    let has_network = plan.arguments.iter().any(|argument| argument == "-netdev");
+    let needed = [("input", true), ("disk", !plan.disks.is_empty()), ("network", has_network)];
+    for (check, _) in needed.into_iter().filter(|(_, is_needed)| *is_needed) {
+        if let Err(reason) = ensure_works(build, check) {
+            plan.warnings.push(format!("the recording may not replay, because {reason}"));
+        }
+    }
+}
+
 /// Plans a command line. Falls back to one CPU if the build cannot record more.
 fn plan_with_cpus(build: &QemuBuild, arguments: &[String], mode: PlanMode, cpus: Cpus) -> Result<Plan> {
-    let target = Target { arch: &build.arch, dialect: build.dialect()?, mode, cpus };
+    let target = Target { mode, cpus, ..build.target() };
     let mut plan = command::plan(arguments, target)?;
     let count = cpu_count(&plan.arguments);
     if count > 1
@@ -180,7 +199,7 @@ fn ensure_several_cpus(build: &QemuBuild) -> Result<(), Unsupported> {
     if !build.is_tapped || !exports_functions(&build.binary) {
         return Err(Unsupported(NO_FUNCTIONS.into()));
     }
-    ensure_supported(&build.name, SEVERAL_CPUS)
+    ensure_works(build, SEVERAL_CPUS)
 }
 
 /// Fails if plain QEMU would reject an option that the recording QEMU does not get. The planner has already checked

@@ -11,12 +11,13 @@ use crate::qemu::process::ring::Stage;
 use crate::qemu::process::{CLOSING_TIMEOUT, exit_code};
 use crate::qemu::registers::parse_pc;
 use crate::qemu::snapshot::difference::abridge;
-use crate::qemu::snapshot::{Tracker, capture, has_lazy_float_flags};
+use crate::qemu::snapshot::{Tracker, capture};
 use crate::qemu::span::ending::{Cause, Produced};
 use crate::qemu::span::{DIFFERENCES_SHOWN, QemuSpan, RunningReplay};
 use anyhow::{Context, Result, anyhow};
 use heddle_proto::verdict::{Proof, Side};
 use heddle_proto::{Divergence, DivergenceKind, Hash, Outcome, Position, Verdict};
+use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::vmstate::COVERAGE;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -55,7 +56,9 @@ pub(super) fn judge(
     let mut gaps = BTreeSet::from_iter(gaps::of_devices(span));
     gaps.insert(Gap::FinalState);
     gaps.extend(span.has_exit_code(tracer.has_shut_down).then_some(Gap::ExitCode));
-    gaps.extend((has_lazy_float_flags(&build.arch) || is_riscv(build)).then_some(Gap::FloatFlags));
+    gaps.extend(
+        (build.capabilities().has(Quirk::LazyFloatFlags) || is_riscv(build)).then_some(Gap::FloatFlags),
+    );
     gaps.extend((!build.is_tapped).then_some(Gap::Output));
     gaps.extend((!build.is_tapped || !tracer.has_observed_roles).then_some(Gap::Roles));
     let mut judge = Judge { span, build, started, tracer, watch, digest: None, exit_code: None, gaps };
@@ -167,7 +170,7 @@ impl Judge<'_, '_> {
             return Ok(Some(self.tracer.divergence(DivergenceKind::WrongIcount, found, 0)));
         }
         let Some(digest) = span.digest else { return Ok(None) };
-        if has_lazy_float_flags(&self.build.arch) && span.ends_with_float_flags()? {
+        if self.build.capabilities().has(Quirk::LazyFloatFlags) && span.ends_with_float_flags()? {
             qmp.store_float_flags()?;
             self.gaps.remove(&Gap::FloatFlags);
         }

@@ -2,13 +2,14 @@
 
 use super::{QemuSpan, read_events};
 use crate::qemu::snapshot::read_root;
+use crate::qemu::target::has_quirk;
 use crate::qemu::target::is_cortex_m;
 use anyhow::{Context, Result};
 use heddle_proto::event::output::Output;
 use heddle_proto::qemu::{QemuSpec, RoleSource};
 use heddle_proto::{Body, Event, Manifest, Position, QemuEvent, Role, v1};
+use heddle_qemu::capabilities::Quirk;
 use heddle_qemu::feed::{Feed, is_closing, is_output};
-use heddle_qemu::log::Dialect;
 use heddle_qemu::semihosting::{self, HostCall};
 use heddle_store::StoreClient;
 use std::collections::BTreeMap;
@@ -190,8 +191,7 @@ impl QemuSpan {
     /// has its request for a shutdown.
     pub(crate) fn has_exit_code(&self, has_shut_down: bool) -> bool {
         let Some(ending) = &self.ending else { return false };
-        let dialect = self.manifest.qemu().and_then(|spec| Dialect::from_version(&spec.version));
-        let shutdown_has_code = dialect.is_some_and(Dialect::is_10_or_later);
+        let shutdown_has_code = has_quirk(&self.manifest, Quirk::ShutdownHasCode);
         ending.is_abrupt()
             || (ending.cause == Cause::Unknown && self.digest.is_none())
             || (shutdown_has_code && (has_shut_down || ending.exit_code.is_some()))

@@ -131,11 +131,10 @@ pub(super) fn is_stored_topology(properties: &[(String, String)]) -> bool {
 mod tests {
     use super::Cpus::{self, AsGiven, Exactly, One};
     use crate::command::{Plan, PlanMode, Refusals, Target, allowlist, plan};
-    use crate::log::Dialect;
 
     fn planned(line: &str, cpus: Cpus, mode: PlanMode) -> Result<Plan, Refusals> {
         let words = Vec::from_iter(line.split_whitespace().map(String::from));
-        plan(&words, Target { arch: "riscv64", dialect: Dialect::Qemu7, mode, cpus })
+        plan(&words, Target { mode, cpus, ..Target::new("7.2.0", "riscv64") })
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use super::boolean::is_on;
 use super::{PlanMode, Planner, Refused, join, pairs, refuse, take};
+use crate::capabilities::Quirk;
 use crate::options::{is_cpu_device, refused_device, unreplayable_device};
 
 /// The directories in which `memory-backend-file` creates an empty, private file.
@@ -202,7 +203,7 @@ impl Planner<'_> {
                 has_usb = is_on(&usb);
             }
         }
-        if has_usb && self.plan.machine.contains("q35") {
+        if has_usb && self.qemu().has(Quirk::Q35) {
             self.check_replayable("ich9-usb-ehci1", "-usb on q35 (an EHCI controller)".into())?;
         }
         Ok(())

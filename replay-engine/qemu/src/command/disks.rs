@@ -10,6 +10,7 @@ pub(super) use writes::WriteSettings;
 use super::boolean::is_on;
 use super::plan::{Drives, find_drives};
 use super::{Disk, FlashFile, HostArgument, PlanMode, Planner, Refused, join, options, pairs, refuse, take};
+use crate::capabilities::Quirk;
 use std::path::PathBuf;
 
 /// Drive properties that are dropped, because they affect only the host or are determined by the drive's
@@ -173,7 +174,7 @@ impl Planner<'_> {
     fn take_attachment(&self, properties: &mut Vec<(String, String)>) -> Attachment {
         let read_only = ["readonly", "read-only", "file.read-only"].map(|key| take(properties, key));
         Attachment {
-            interface: take(properties, "if").unwrap_or_else(|| self.default_interface().into()),
+            interface: take(properties, "if").unwrap_or_else(|| self.qemu().default_drive_interface().into()),
             index: take(properties, "index").and_then(|index| index.parse().ok()),
             bus: take(properties, "bus"),
             unit: take(properties, "unit"),
@@ -202,7 +203,7 @@ impl Planner<'_> {
         let serial = serial.map(|serial| serial.replace(',', ",,"));
         match interface.as_str() {
             "virtio" => {
-                let device = self.virtio_block();
+                let device = format!("virtio-blk-{}", self.qemu().virtio_transport());
                 let location = options(&[("serial", serial)]);
                 self.virtio_disks.extend(["-device".into(), format!("{device},drive={id}{location}")]);
             }
@@ -279,7 +280,7 @@ impl Planner<'_> {
         unit: Option<String>,
     ) -> (Option<String>, Option<String>) {
         // A drive index counts units across all buses. An IDE bus has two units, and an AHCI bus has one.
-        let units = if self.plan.machine.contains("q35") { 1 } else { 2 };
+        let units = if self.qemu().has(Quirk::Q35) { 1 } else { 2 };
         let number = |text: &Option<String>| text.as_deref().map_or(Ok(0), str::parse::<u8>).map(u32::from);
         let (Ok(bus_number), Ok(unit_number)) = (number(&bus), number(&unit)) else { return (bus, unit) };
         let mut free = bus_number * units + unit_number;
@@ -320,31 +321,6 @@ impl Planner<'_> {
             "-drive driver=blkreplay: not needed, because heddle adds this layer to every drive".into(),
         );
         Ok(())
-    }
-
-    /// Returns the board's default interface for a drive without an `if=` property.
-    fn default_interface(&self) -> &'static str {
-        let machine = self.plan.machine.as_str();
-        match self.target.arch {
-            "x86_64" | "i386" if machine == "microvm" => "virtio",
-            "aarch64" | "arm" if machine.starts_with("virt") || machine.starts_with("sbsa") => "virtio",
-            "aarch64" | "arm" if machine.starts_with("versatile") || machine.starts_with("realview-eb") => {
-                "scsi"
-            }
-            "aarch64" | "arm" => "sd",
-            "riscv64" | "riscv32" | "s390x" | "loongarch64" => "virtio",
-            "ppc64" | "ppc64le" if machine.is_empty() || machine.starts_with("pseries") => "scsi",
-            "sparc" | "m68k" | "hppa" => "scsi",
-            _ => "ide",
-        }
-    }
-
-    fn virtio_block(&self) -> &'static str {
-        match self.target.arch {
-            "s390x" => "virtio-blk-ccw",
-            _ if self.plan.machine == "microvm" => "virtio-blk-device",
-            _ => "virtio-blk-pci",
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::boolean::is_on;
 use super::{HostArgument, Plan, PlanMode, Planner, Refused, TCG, join, pairs, refuse, take};
+use crate::capabilities::Quirk;
 use crate::options::MACHINE_FILES;
 
 /// The redundant option that marks a recording in which the tap fixes the seed of Arm's memory tags. A recording of an earlier
@@ -165,12 +166,12 @@ impl Planner<'_> {
             );
         }
         let is_date = base.is_some_and(|base| base != "utc");
-        if self.target.dialect.is_10_or_later() && is_date != is_vm {
+        if self.qemu().has(Quirk::FaultyRtcBase) && is_date != is_vm {
             let clock = if is_date { "vm" } else { "host" };
             self.report_changed(
                 format!("-rtc {value}"),
                 format!(
-                    "QEMU 10 cannot replay if only one of base=DATE and clock=vm is set, so recordings use clock={clock}"
+                    "this QEMU cannot replay if only one of base=DATE and clock=vm is set, so recordings use clock={clock}"
                 ),
             )?;
             take(&mut properties, "clock");
@@ -183,10 +184,7 @@ impl Planner<'_> {
     /// Turns off the default USB controller of a pseries machine unless the user needs it. With a display,
     /// pseries adds a keyboard and mouse on an xHCI controller, whose state QEMU does not restore exactly.
     pub(super) fn disable_default_usb(&mut self) {
-        let machine = self.plan.machine.as_str();
         let arguments = &self.plan.arguments;
-        let is_pseries =
-            self.target.arch.starts_with("ppc64") && (machine.is_empty() || machine.starts_with("pseries"));
         let has_no_display = arguments.iter().any(|argument| argument == "-nodefaults")
             || arguments.windows(2).any(|pair| pair == ["-vga", "none"]);
         let is_wanted = arguments.iter().any(|argument| argument.starts_with("-usb"))
@@ -196,7 +194,11 @@ impl Planner<'_> {
                 .live
                 .iter()
                 .any(|live| matches!(live, HostArgument::Append(option, _) if option == "vnc"));
-        if is_pseries && !has_no_display && !is_wanted && !self.is_machine_fixed() {
+        if self.qemu().has(Quirk::FaultyDefaultUsb)
+            && !has_no_display
+            && !is_wanted
+            && !self.is_machine_fixed()
+        {
             self.push("machine", "usb=off");
             self.plan
                 .notes
@@ -206,11 +208,8 @@ impl Planner<'_> {
 
     /// Removes a PC's HPET where it would keep snapshots from replaying, unless the user needs it.
     pub(super) fn disable_default_hpet(&mut self) {
-        let machine = self.plan.machine.as_str();
-        // microvm does not even accept the property.
-        let has_hpet = machine.is_empty() || machine.starts_with("pc") || machine.contains("q35");
-        let setting = self.plan.machine_switch("hpet");
-        if !has_hpet || setting == Some(false) || !self.target.dialect.is_10_or_later() {
+        let is_off = self.plan.machine_switch("hpet") == Some(false);
+        if is_off || !self.qemu().has(Quirk::FaultyHpet) || self.target.mode == PlanMode::ExistingLog {
             return;
         }
         self.plan.has_faulty_hpet = true;
@@ -221,7 +220,7 @@ impl Planner<'_> {
 
     /// Adds the marks for the workarounds that the machine needs.
     pub(super) fn mark_machine(&mut self) -> Result<(), Refused> {
-        if self.plan.machine == "sifive_u" && !self.target.dialect.is_10_or_later() {
+        if self.qemu().has(Quirk::FusesFromDrive) {
             if self.plan.arguments.iter().any(|argument| argument.starts_with("driver=blkreplay,if=none,")) {
                 return refuse(
                     "-drive if=none",

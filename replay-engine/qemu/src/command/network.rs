@@ -2,16 +2,13 @@
 //! incoming packets. Connections to the host exist only while recording.
 
 use super::{PlanMode, Planner, Refused, absolute, join, options, pairs, refuse, take};
-use crate::log::Dialect;
+use crate::capabilities::{Quirk, USER_NETWORK};
 
 /// The properties of `-netdev user` that give access to the host.
 const HOST_PROPERTIES: [&str; 7] =
     ["hostfwd", "guestfwd", "smb", "smbserver", "tftp", "bootfile", "ipv6-hostfwd"];
 /// The properties of `-netdev user` whose values are host directories.
 const DIRECTORIES: [&str; 2] = ["smb", "tftp"];
-/// The name prefixes of common boards that always have a network card. QEMU prints a warning if that card has no
-/// network, which a test harness would see.
-const BOARDS_WITH_CARD: [&str; 3] = ["lm3s6965evb", "mps2-", "mps3-"];
 
 impl Planner<'_> {
     pub(super) fn netdev(&mut self, value: &str) -> Result<(), Refused> {
@@ -27,6 +24,12 @@ impl Planner<'_> {
             return refuse(
                 format!("-netdev {value}"),
                 "only -netdev user can be replayed on another host; use its hostfwd= property to reach the guest",
+            );
+        }
+        if !self.qemu().has_option(USER_NETWORK) {
+            return refuse(
+                format!("-netdev {value}"),
+                "this QEMU has no user network; pass -nic none, or configure QEMU with --enable-slirp",
             );
         }
         if id.contains(',') {
@@ -121,12 +124,16 @@ impl Planner<'_> {
 
     /// Adds the default network for a command line that configures none.
     pub(super) fn default_network(&mut self) -> Result<(), Refused> {
-        let has_card = BOARDS_WITH_CARD.iter().any(|board| self.plan.machine.starts_with(board));
-        if self.target.is_x86()
-            || self.is_machine_fixed()
-            || (has_card && self.target.mode == PlanMode::StandIn)
-        {
+        let is_stand_in = self.target.mode == PlanMode::StandIn;
+        // A test harness would see QEMU's warning about a card without a network.
+        let has_card = self.target.is_x86() || (is_stand_in && self.qemu().has(Quirk::BuiltInCard));
+        let has_network = self.qemu().has_option(USER_NETWORK);
+        if has_network && (has_card || self.is_machine_fixed()) {
             return self.nic("nic", "user");
+        }
+        // Without libslirp, QEMU's default card is not connected to the host.
+        if self.is_machine_fixed() || (has_card && is_stand_in) {
+            return Ok(());
         }
         self.push("nic", "none");
         self.note_once("added -nic none, because the command line configures no network".into());
@@ -136,9 +143,8 @@ impl Planner<'_> {
     /// Adds the network card for a `-nic` or `-net nic` option.
     fn card(&mut self, netdev: &str, model: Option<String>, mac: Option<String>) -> Result<(), Refused> {
         self.has_net = true;
-        let is_virt = self.plan.machine.starts_with("virt");
-        if !self.target.is_x86() && (self.is_machine_fixed() || !is_virt) {
-            let has_virtio = is_virt || self.target.arch == "s390x";
+        if !self.target.is_x86() && (self.is_machine_fixed() || !self.qemu().has(Quirk::PluggedCard)) {
+            let has_virtio = self.qemu().has(Quirk::VirtioCard);
             if model.as_ref().map_or(has_virtio, |model| model.starts_with("virtio")) && self.wants_tx_timer()
             {
                 self.push("global", "virtio-net-device.tx=timer");
@@ -163,15 +169,14 @@ impl Planner<'_> {
     /// Returns the default network card model. QEMU's defaults for PCs, e1000 and e1000e, can stall a replay
     /// from a snapshot, so new recordings use an rtl8139.
     fn default_card(&mut self) -> &'static str {
-        match (self.target.is_x86(), self.is_machine_fixed(), self.plan.machine.contains("q35")) {
-            (true, false, _) => {
+        match self.qemu().faulty_default_card() {
+            Some(model) if self.is_machine_fixed() => model,
+            Some(_) => {
                 let note = "using an rtl8139 network card, because QEMU's default network card can stall a replay from a snapshot";
                 self.note_once(note.into());
                 "rtl8139"
             }
-            (true, true, true) => "e1000e",
-            (true, true, false) => "e1000",
-            _ => "virtio-net-pci",
+            None => "virtio-net-pci",
         }
     }
 
@@ -183,15 +188,14 @@ impl Planner<'_> {
         if lacks_tx && self.wants_tx_timer() {
             properties.push(("tx".into(), "timer".into()));
         }
-        // In earlier versions, the tap can cancel the announcement.
-        if lacks_announce && self.target.dialect >= Dialect::Qemu11 && !self.is_machine_fixed() {
+        if lacks_announce && self.qemu().has(Quirk::AnnouncesAfterLoading) && !self.is_machine_fixed() {
             properties.push(("guest_announce".into(), "off".into()));
-            let note = "added guest_announce=off to virtio-net, because QEMU 11 would interrupt the guest after loading a snapshot";
+            let note = "added guest_announce=off to virtio-net, because this QEMU would interrupt the guest after loading a snapshot";
             self.note_once(note.into());
         }
     }
 
-    /// Makes virtio-net's `tx=timer` fire at once in QEMU 7. The device restarts that timer when the guest resumes, so with
+    /// Makes virtio-net's `tx=timer` fire at once where it is needed. The device restarts that timer when the guest resumes, so with
     /// a delay, a pause would move the moment at which a packet leaves.
     pub(super) fn shorten_tx_timer(&mut self) {
         let has = |text: &str| {
@@ -204,14 +208,16 @@ impl Planner<'_> {
 
     /// Returns whether this is a new recording on a QEMU whose virtio-net replays only with `tx=timer`.
     fn needs_tx_timer(&self) -> bool {
-        self.target.dialect == Dialect::Qemu7 && self.target.mode != PlanMode::ExistingLog
+        self.qemu().has(Quirk::UnloggedTransmit) && self.target.mode != PlanMode::ExistingLog
     }
 
     /// Returns whether virtio-net devices should default to `tx=timer`, and adds a note for the user if so.
     fn wants_tx_timer(&mut self) -> bool {
         let wants = self.needs_tx_timer();
         if wants {
-            self.note_once("added tx=timer to virtio-net, because QEMU 7's replay hangs with tx=bh".into());
+            self.note_once(
+                "added tx=timer to virtio-net, because this QEMU's replay hangs with tx=bh".into(),
+            );
         }
         wants
     }

@@ -98,16 +98,10 @@ impl Plan {
 mod tests {
     use super::super::{Target, plan};
     use super::*;
-    use crate::log::Dialect;
 
     fn planned(line: &str) -> Result<Plan, String> {
         let words: Vec<String> = line.split(' ').map(String::from).collect();
-        let target = Target {
-            arch: "x86_64",
-            dialect: Dialect::Qemu7,
-            mode: PlanMode::StandIn,
-            cpus: Default::default(),
-        };
+        let target = Target { mode: PlanMode::StandIn, ..Target::new("7.2.0", "x86_64") };
         plan(&words, target).map_err(|refusals| refusals.to_string())
     }
 

@@ -4,13 +4,8 @@
 //! is not enough, because most faults lie in the work that QEMU does for the guest's requests. The manual's table is generated from this list.
 
 use super::{Plan, PlanMode, Planner, pairs, take};
+use crate::capabilities::{Capabilities, Quirk};
 use crate::options::unreplayable_device;
-
-/// The starts of the names of boards on which a replay from a snapshot is known to fail, always or at times.
-const BOARDS_FROM_POWER_ON: [&str; 9] =
-    ["lm3s", "vexpress-a9", "powernv", "ppce500", "g3beige", "mac99", "s390", "malta", "clipper"];
-/// The architectures whose default board is one of those.
-const DEFAULTS_FROM_POWER_ON: [&str; 7] = ["ppc", "s390x", "mips", "mipsel", "mips64", "mips64el", "alpha"];
 
 /// The tested devices of one type. Spaces separate their names.
 pub struct TestedDevices {
@@ -85,17 +80,17 @@ impl Planner<'_> {
 
 impl Plan {
     /// Prepares for `--keep-last`, after which no replay can start from power-on. Warns about hardware that needs such a start.
-    pub fn rely_on_snapshots(&mut self, arch: &str) {
+    pub fn rely_on_snapshots(&mut self, qemu: Capabilities) {
         self.remove_default_hpet();
+        let qemu = qemu.on_board(&self.machine);
         let faulty = Vec::from_iter(
             TESTED_DEVICES.iter().flat_map(|devices| devices.from_power_on.split_whitespace()),
         );
         let devices = self.arguments.windows(2).filter_map(|pair| device_of(&pair[0], &pair[1]));
         let mut names = Vec::from_iter(devices.filter(|name| faulty.contains(&name.as_str())));
         names.extend(self.has_faulty_hpet.then(|| "the HPET".into()));
-        names.extend(arch.starts_with("riscv").then(|| "RISC-V's timer".into()));
-        let is_listed = BOARDS_FROM_POWER_ON.iter().any(|start| self.machine.starts_with(start))
-            || (self.machine.is_empty() && DEFAULTS_FROM_POWER_ON.contains(&arch));
+        names.extend(qemu.has(Quirk::InexactTimer).then(|| "RISC-V's timer".into()));
+        let is_listed = qemu.has(Quirk::UnreliableSnapshots);
         // Only the secure world of `vexpress-a9` has the fault.
         let is_cured = self.machine_properties().any(|(name, value)| name == "secure" && value == "off");
         names.extend((is_listed && !is_cured).then(|| "all of this board".into()));
@@ -127,8 +122,8 @@ fn is_tested(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::{Cpus, PlanMode, Target, plan};
-    use crate::log::Dialect;
+    use crate::capabilities::Capabilities;
+    use crate::command::{PlanMode, Target, plan};
 
     #[test]
     fn keep_last_removes_or_names_what_snapshots_lack() {
@@ -140,10 +135,10 @@ mod tests {
             ("alpha", "-m 64", false, Some("this board")),
         ] {
             let words = Vec::from_iter(line.split(' ').map(String::from));
-            let target = Target { arch, dialect: Dialect::Qemu10, mode: PlanMode::Strict, cpus: Cpus::One };
+            let target = Target { mode: PlanMode::Strict, ..Target::new("10.0.0", arch) };
             let mut planned = plan(&words, target).unwrap();
             assert!(!planned.arguments.concat().contains("hpet=off"), "{line}");
-            planned.rely_on_snapshots(target.arch);
+            planned.rely_on_snapshots(Capabilities::new(target.version, arch));
             assert_eq!(planned.arguments.concat().contains("hpet=off"), is_removed, "{line}");
             assert_eq!(
                 planned.warnings.first().map(|text| text.contains(named.unwrap())),
@@ -164,7 +159,7 @@ mod tests {
         ] {
             for mode in [PlanMode::Adaptive, PlanMode::Strict, PlanMode::StandIn] {
                 let words = Vec::from_iter(line.split(' ').map(String::from));
-                let planned = plan(&words, Target { arch, dialect: Dialect::Qemu7, mode, cpus: Cpus::One });
+                let planned = plan(&words, Target { mode, ..Target::new("7.2.0", arch) });
                 let warnings = planned.unwrap().warnings;
                 assert_eq!(warnings.len(), named.iter().count(), "{line}: {warnings:?}");
                 assert!(

@@ -5,8 +5,7 @@ use crate::command::allowlist::check;
 use crate::recorded::{arguments, isolated};
 use heddle_proto::QemuSpec;
 
-const X86: Target<'static> =
-    Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive, cpus: Cpus::One };
+const X86: Target<'static> = Target::new("7.2.0", "x86_64");
 
 fn plan_x86(line: &str) -> Result<Plan, Refusals> {
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), X86)
@@ -94,15 +93,15 @@ fn reports_all_rejected_options_at_once() {
 
 #[test]
 fn turns_announcements_off_only_for_a_new_machine_on_qemu_11() {
-    let is_off = |options: &str, dialect| {
+    let is_off = |options: &str, version| {
         let line = format!("-nic user,model=virtio -drive file=d,if=virtio {options}");
         let words: Vec<String> = line.split_whitespace().map(String::from).collect();
-        let planned = plan(&words, Target { dialect, ..X86 }).unwrap();
+        let planned = plan(&words, Target { version, ..X86 }).unwrap();
         planned.arguments.iter().any(|word| word.contains("guest_announce=off"))
     };
-    assert!(is_off("", Dialect::Qemu11Linux));
-    assert!(!is_off("", Dialect::Qemu10));
-    assert!(!is_off("-loadvm booted", Dialect::Qemu11Linux));
+    assert!(is_off("", "11.1.0"));
+    assert!(!is_off("", "10.0.0"));
+    assert!(!is_off("-loadvm booted", "11.1.0"));
 }
 
 #[test]
@@ -256,10 +255,10 @@ fn preserves_guest_visible_drive_properties() {
 
 #[test]
 fn warns_about_mips_timer_hang() {
-    let has_warning = |dialect| {
-        plan(&[], Target { arch: "mips64el", dialect, ..X86 }).unwrap().notes.contains(&MIPS_TIMER.into())
+    let has_warning = |version| {
+        plan(&[], Target { arch: "mips64el", version, ..X86 }).unwrap().notes.contains(&MIPS_TIMER.into())
     };
-    assert!(has_warning(Dialect::Qemu7) && !has_warning(Dialect::Qemu10));
+    assert!(has_warning("7.2.0") && !has_warning("10.0.0"));
 }
 
 #[test]
@@ -412,4 +411,19 @@ fn pseries_has_usb_only_on_request() {
     ] {
         assert!(!is_off(line, PlanMode::Adaptive), "{line}");
     }
+}
+
+#[test]
+fn options_that_a_build_lacks_are_refused_and_never_added() {
+    let missing_options = &["-netdev user".to_string(), "-no-hpet".into()];
+    let plan_in = |mode, line: &str| {
+        let words = Vec::from_iter(line.split_whitespace().map(String::from));
+        let planned = plan(&words, Target { missing_options, mode, ..X86 });
+        planned.map(|plan| plan.arguments.join(" ")).map_err(|refusals| refusals.to_string())
+    };
+    assert!(plan_in(PlanMode::Adaptive, "").unwrap().contains("-nic none"));
+    let kept = plan_in(PlanMode::StandIn, "-no-acpi").unwrap();
+    assert!(kept.contains("-no-acpi") && !kept.contains("-nic") && !kept.contains("-netdev"), "{kept}");
+    assert!(plan_in(PlanMode::Adaptive, "-nic user").unwrap_err().contains("--enable-slirp"));
+    assert!(plan_in(PlanMode::Adaptive, "-no-hpet").unwrap_err().contains("use -machine hpet=off"));
 }

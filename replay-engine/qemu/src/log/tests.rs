@@ -119,22 +119,3 @@ fn decodes_qemu_11_audio_and_key_layouts() {
         assert_eq!(encode_all(&located), *log);
     }
 }
-
-#[test]
-fn maps_release_versions_to_dialects() {
-    for (version, dialect) in [
-        ("7.2.22", Some(Dialect::Qemu7)),
-        ("8.0.0", Some(Dialect::Qemu7)),
-        ("8.1.0", Some(Dialect::Qemu10)),
-        ("10.0.13", Some(Dialect::Qemu10)),
-        ("10.2.50", None),
-        ("10.2.91", None),
-        ("11.0.0", Some(Dialect::Qemu11)),
-        ("11.1.2", Some(Dialect::Qemu11Linux)),
-        ("11.2.0", None),
-        ("6.2.0", None),
-        ("eleven", None),
-    ] {
-        assert_eq!(Dialect::from_version(version), dialect, "{version}");
-    }
-}

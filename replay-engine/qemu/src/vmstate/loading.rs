@@ -2,13 +2,12 @@
 //! equals the saved one.
 
 use super::{VmState, VmStateError, WithoutRam, assemble};
+use crate::capabilities::{Capabilities, Quirk};
 use memchr::memmem::find;
 
 /// The bits of the PowerPC MSR that enable machine checks and indicate hypervisor state.
 const MACHINE_CHECK: u64 = 1 << 12;
 const HYPERVISOR: u64 = 1 << 60;
-/// The first major version of QEMU in which only a hypervisor can change the MSR's `MACHINE_CHECK` bit.
-const GUARDS_MACHINE_CHECK: u32 = 9;
 const MSR: &str = "cpu.0#env.msr";
 /// The prefix of the segment lookaside buffer (SLB) fields, which only 64-bit PowerPC server CPUs have.
 const SEGMENTS: &str = "cpu.0#slb/";
@@ -17,8 +16,8 @@ const KEYS: &str = "s390-skeys.0#data";
 const NO_KEYS: u64 = 1;
 
 impl WithoutRam {
-    /// Returns the sections adjusted for loading into the given QEMU version.
-    pub fn for_loading(mut self, version: &str) -> Result<WithoutRam, VmStateError> {
+    /// Returns the sections adjusted for loading into `qemu`.
+    pub fn for_loading(mut self, qemu: Capabilities) -> Result<WithoutRam, VmStateError> {
         // Only PowerPC and s390x states need adjusting, so avoid parsing the others.
         if ["env.msr\"", "s390-skeys"].iter().all(|name| find(&self.description, name.as_bytes()).is_none()) {
             return Ok(self);
@@ -34,8 +33,7 @@ impl WithoutRam {
         // writes the saved value, but changes only the bits that the guest may change. The machine check bit
         // would therefore stay inverted. Invert that bit in the saved state, so that the two inversions
         // cancel out.
-        let major = version.split('.').next().and_then(|major| major.parse().ok());
-        if major >= Some(GUARDS_MACHINE_CHECK)
+        if qemu.has(Quirk::InvertsMachineCheck)
             && let Some(msr) = state.number(MSR).filter(|msr| msr & HYPERVISOR == 0)
             && let Some(range) = state.fields.get(MSR).filter(|range| range.len() == 8).cloned()
             && state.fields.keys().any(|path| path.starts_with(SEGMENTS))

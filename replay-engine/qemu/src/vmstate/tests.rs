@@ -2,6 +2,7 @@
 
 use super::assemble::put_name;
 use super::*;
+use crate::capabilities::Capabilities;
 use proptest::prelude::*;
 
 /// Builds a state with two RAM blocks and one device, in QEMU's format.
@@ -300,12 +301,15 @@ fn state_with_devices(devices: &[(&str, &[(&str, u64)])]) -> WithoutRam {
 #[test]
 fn compensates_for_changes_made_by_loading() {
     let server = |msr| state_with_devices(&[("cpu", &[("env.msr", msr), ("slb/env.slb", 0)])]);
-    assert_eq!(server(0x3000).for_loading("10.0.2"), Ok(server(0x2000)));
-    assert_eq!(server(0x2000).for_loading("10.0.2"), Ok(server(0x3000)));
+    assert_eq!(server(0x3000).for_loading(Capabilities::new("10.0.2", "ppc64")), Ok(server(0x2000)));
+    assert_eq!(server(0x2000).for_loading(Capabilities::new("10.0.2", "ppc64")), Ok(server(0x3000)));
     let cpu = ("cpu", &[("env.msr", 0x3000)][..]);
     let keys = |data| state_with_devices(&[cpu, ("s390-skeys", &[("data", data)])]);
-    assert_eq!(keys(1).for_loading("10.0.2").unwrap().rest, state_with_devices(&[cpu]).rest);
+    assert_eq!(
+        keys(1).for_loading(Capabilities::new("10.0.2", "ppc64")).unwrap().rest,
+        state_with_devices(&[cpu]).rest
+    );
     for (same, version) in [(server(0x3000), "7.2.0"), (server(1 << 60), "10.0.2"), (keys(2), "10.0.2")] {
-        assert_eq!(same.clone().for_loading(version), Ok(same));
+        assert_eq!(same.clone().for_loading(Capabilities::new(version, "ppc64")), Ok(same));
     }
 }

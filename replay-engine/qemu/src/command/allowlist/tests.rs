@@ -1,8 +1,7 @@
 //! Tests that the allowlist accepts exactly the command lines that `plan` produces.
 
 use super::*;
-use crate::command::{PlanMode, Target, plan};
-use crate::log::Dialect;
+use crate::command::{Target, plan};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -177,7 +176,7 @@ proptest! {
         if check(&line).is_err() {
             return Ok(());
         }
-        let target = Target { arch: "riscv64", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive, cpus: Default::default() };
+        let target = Target::new("7.2.0", "riscv64");
         let plan = plan(&user_arguments(name, &value), target);
         let plan = plan.unwrap_or_else(|refused| panic!("-{name} {value}: plan failed: {refused}"));
         let is_written = plan.arguments.windows(2).any(|pair| {

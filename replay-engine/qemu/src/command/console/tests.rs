@@ -3,14 +3,13 @@
 use super::*;
 use crate::command::allowlist::check;
 use crate::command::{Address, Plan, Refusals, Target, plan};
-use crate::log::Dialect;
 
 fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(String::from).collect()
 }
 
 fn plan_in(mode: PlanMode, line: &str) -> Result<Plan, Refusals> {
-    plan(&words(line), Target { arch: "riscv64", dialect: Dialect::Qemu7, mode, cpus: Default::default() })
+    plan(&words(line), Target { mode, ..Target::new("7.2.0", "riscv64") })
 }
 
 fn stand_in(line: &str) -> Plan {

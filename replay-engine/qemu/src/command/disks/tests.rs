@@ -2,11 +2,9 @@
 
 use crate::command::allowlist::check;
 use crate::command::{Plan, PlanMode, Refusals, Target, plan};
-use crate::log::Dialect;
 
 fn stand_in(line: &str) -> Result<Plan, Refusals> {
-    let target =
-        Target { arch: "x86_64", dialect: Dialect::Qemu7, mode: PlanMode::StandIn, cpus: Default::default() };
+    let target = Target { mode: PlanMode::StandIn, ..Target::new("7.2.0", "x86_64") };
     plan(&line.split_whitespace().map(String::from).collect::<Vec<_>>(), target)
 }
 

@@ -2,7 +2,6 @@
 
 use crate::command::allowlist::check;
 use crate::command::{Plan, PlanMode, Refusals, Target, plan};
-use crate::log::Dialect;
 use std::path::PathBuf;
 
 /// Splits a command line at spaces. A `+` stands for a space within an argument.
@@ -12,8 +11,7 @@ fn words(line: &str) -> Vec<String> {
 
 fn plan_arm(line: &str, mode: PlanMode) -> Result<Plan, Refusals> {
     let line = words(&format!("-nodefaults -nographic {line}"));
-    let mut plan =
-        plan(&line, Target { arch: "arm", dialect: Dialect::Qemu7, mode, cpus: Default::default() })?;
+    let mut plan = plan(&line, Target { mode, ..Target::new("7.2.0", "arm") })?;
     plan.arguments.drain(..2);
     Ok(plan)
 }
@@ -66,8 +64,7 @@ fn substitutes_get_one_note() {
         assert_eq!((plan.arguments, plan.notes.len()), (words(recorded), 1), "{line}");
         assert!(plan_arm(line, PlanMode::Strict).is_err(), "{line}");
     }
-    let target =
-        Target { arch: "arm", dialect: Dialect::Qemu10, mode: PlanMode::Adaptive, cpus: Default::default() };
+    let target = Target::new("10.0.0", "arm");
     for (given, recorded) in [("clock=vm", "clock=host"), ("base=2020-01-01", "base=2020-01-01,clock=vm")] {
         let plan = plan(&words(&format!("-nodefaults -rtc {given}")), target).unwrap();
         assert_eq!((plan.arguments[2].as_str(), plan.notes.len()), (recorded, 1));
@@ -85,8 +82,7 @@ fn semihosting_keeps_the_command_line_of_plain_qemu() {
         let arguments = plan_arm(line, PlanMode::Strict).unwrap().arguments;
         assert_eq!(arguments.last(), Some(&format!("enable=on,target=native{rest}")), "{line}");
     }
-    let m68k =
-        Target { arch: "m68k", dialect: Dialect::Qemu7, mode: PlanMode::Adaptive, cpus: Default::default() };
+    let m68k = Target::new("7.2.0", "m68k");
     assert!(plan(&words("-semihosting"), m68k).is_err());
     assert!(plan_arm("-semihosting", PlanMode::ExistingLog).is_err());
     assert!(plan_arm("-semihosting-config target=gdb", PlanMode::Adaptive).is_err());
@@ -94,8 +90,7 @@ fn semihosting_keeps_the_command_line_of_plain_qemu() {
 
 #[test]
 fn stand_in_connects_the_built_in_network_card() {
-    let target =
-        Target { arch: "arm", dialect: Dialect::Qemu7, mode: PlanMode::StandIn, cpus: Default::default() };
+    let target = Target { mode: PlanMode::StandIn, ..Target::new("7.2.0", "arm") };
     for (board, is_connected) in [("lm3s6965evb", true), ("microbit", false)] {
         let plan = plan(&words(&format!("-M {board}")), target).unwrap();
         assert_eq!(plan.arguments.contains(&"-netdev".into()), is_connected, "{board}");

@@ -2,7 +2,6 @@
 
 use super::{omitted_paths, omitted_topology};
 use crate::command::{Plan, PlanMode, Refusals, Target, plan};
-use crate::log::Dialect;
 use std::path::PathBuf;
 
 fn words(line: &str) -> Vec<String> {
@@ -10,7 +9,7 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn plan_in(mode: PlanMode, line: &str) -> Result<Plan, Refusals> {
-    plan(&words(line), Target { arch: "x86_64", dialect: Dialect::Qemu10, mode, cpus: Default::default() })
+    plan(&words(line), Target { mode, ..Target::new("10.0.0", "x86_64") })
 }
 
 #[test]

@@ -1,0 +1,55 @@
+//! Stores the failures that `heddle doctor` has found, for later commands and for this user's nodes on this host.
+
+use super::{Check, first_use};
+use crate::error::Unsupported;
+use crate::qemu::install::builds::QemuBuild;
+use crate::xdg::{BaseDir, heddle_dir};
+use anyhow::{Context, Result};
+use heddle_qemu::capabilities::Quirk;
+use std::path::PathBuf;
+
+/// Returns the file that stores a build's results.
+fn results_path(build: &str) -> PathBuf {
+    let dir = heddle_dir(BaseDir::State).unwrap_or_else(|| std::env::temp_dir().join("heddle"));
+    dir.join("doctor").join(build)
+}
+
+/// Saves the results of a self-test. Each feature that failed stays disabled for this build until it passes a
+/// later test. An inconclusive self-test leaves the earlier results in place.
+pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
+    if checks.iter().any(|check| check.is_inconclusive) {
+        return Ok(());
+    }
+    first_use::forget(build);
+    let path = results_path(build);
+    let failed: Vec<String> = checks
+        .iter()
+        .filter_map(|check| {
+            Some(format!("{} {}", check.name, check.result.as_ref().err()?.replace('\n', " ")))
+        })
+        .collect();
+    let dir = path.parent().context("the results file has no parent directory")?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    std::fs::write(&path, failed.join("\n")).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Returns an error if `check` failed in this build's self-test, or if the build is untested and known to
+/// fail it.
+pub fn ensure_supported(build: &QemuBuild, check: &str) -> Result<(), Unsupported> {
+    let name = &build.name;
+    let Ok(failed) = std::fs::read_to_string(results_path(name)) else {
+        return match check == "restore" && build.capabilities().has(Quirk::UnprovenRestore) {
+            true => Err(Unsupported(format!(
+                "{check} is disabled for {name} until it passes `heddle doctor`: QEMU may not restore this guest's timer"
+            ))),
+            false => Ok(()),
+        };
+    };
+    let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
+    match found {
+        Some(reason) => Err(Unsupported(format!(
+            "{check} is disabled for {name} because it failed in `heddle doctor`: {reason}"
+        ))),
+        None => Ok(()),
+    }
+}
