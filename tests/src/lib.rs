@@ -23,6 +23,7 @@ pub mod lan;
 pub mod linearizability;
 pub mod network;
 pub mod objects;
+pub mod qemu_copy;
 pub mod recording_model;
 pub mod sim;
 pub mod stores;

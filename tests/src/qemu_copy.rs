@@ -1,0 +1,122 @@
+//! Makes copies of a distribution's QEMU that look like builds without modules, which export only the plugin API.
+//!
+//! A copy cannot load modules. QEMU 7.2 for x86 has a part of TCG in one, so use another target or QEMU 10.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+/// The types of ELF sections.
+const SHT_SYMTAB: usize = 2;
+const SHT_RELA: usize = 4;
+const SHT_DYNSYM: usize = 11;
+const SHT_GNU_VERSYM: usize = 0x6fff_ffff;
+/// The size of `Elf64_Shdr`, and that of both `Elf64_Sym` and `Elf64_Rela`.
+const SECTION_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 24;
+/// The offsets of `e_shoff` and `e_shnum`.
+const SECTIONS_AT: usize = 40;
+const SECTION_COUNT_AT: usize = 60;
+
+/// Copies a QEMU into the new directory `prefix`, as a stripped build without modules. Returns the program to start.
+///
+/// `installed` is an executable, or a wrapper such as `target/qemu10/qemu-system-x86_64`.
+pub fn stripped(installed: impl AsRef<Path>, prefix: impl AsRef<Path>) -> PathBuf {
+    copy(installed.as_ref(), prefix.as_ref(), |elf| hide_exports(elf))
+}
+
+/// Like [`stripped`], but the copy has a symbol table with the symbols that it no longer exports.
+pub fn unstripped_without_modules(installed: impl AsRef<Path>, prefix: impl AsRef<Path>) -> PathBuf {
+    copy(installed.as_ref(), prefix.as_ref(), |elf| {
+        add_symbol_table(elf);
+        hide_exports(elf);
+    })
+}
+
+fn copy(installed: &Path, prefix: &Path, change: fn(&mut Vec<u8>)) -> PathBuf {
+    let name = installed.file_name().unwrap();
+    let wrapped = installed.with_file_name("root/usr/bin").join(name);
+    let original = if wrapped.exists() { &wrapped } else { installed };
+    let mut elf = std::fs::read(original).unwrap();
+    change(&mut elf);
+    let executable = prefix.join("bin").join(name);
+    std::fs::create_dir_all(prefix.join("bin")).unwrap();
+    write_program(&executable, &elf);
+    // QEMU looks for its firmware relative to its executable.
+    symlink(original.ancestors().nth(2).unwrap().join("share"), prefix.join("share")).unwrap();
+    if !wrapped.exists() {
+        return executable;
+    }
+    let script = std::fs::read_to_string(installed).unwrap();
+    let (_, command) = script.split_once("exec \"").unwrap();
+    let (_, arguments) = command.split_once('"').unwrap();
+    let wrapper = prefix.join(name);
+    write_program(&wrapper, format!("#!/bin/sh\nexec \"{}\"{arguments}", executable.display()).as_bytes());
+    wrapper
+}
+
+fn write_program(path: &Path, bytes: &[u8]) {
+    std::fs::write(path, bytes).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Removes the names of QEMU's own dynamic symbols, except those that plugins or the loader need.
+fn hide_exports(elf: &mut [u8]) {
+    let symbols = section(elf, SHT_DYNSYM);
+    let names = contents(elf, sections(elf).nth(number::<4>(elf, symbols + 40)).unwrap()).start;
+    let versions = contents(elf, section(elf, SHT_GNU_VERSYM)).start;
+    let relocated: BTreeSet<usize> = sections(elf)
+        .filter(|header| number::<4>(elf, header + 4) == SHT_RELA)
+        .flat_map(|header| contents(elf, header).step_by(ENTRY_BYTES))
+        .map(|relocation| number::<4>(elf, relocation + 12))
+        .collect();
+    for (index, symbol) in contents(elf, symbols).step_by(ENTRY_BYTES).enumerate() {
+        let name = &elf[names + number::<4>(elf, symbol)..];
+        let is_own = number::<2>(elf, symbol + 6) != 0 && number::<2>(elf, versions + 2 * index) < 2;
+        let is_needed =
+            relocated.contains(&index) || name.starts_with(b"qemu_plugin_") || name.starts_with(b"_IO_");
+        if is_own && !is_needed {
+            elf[symbol..symbol + 4].fill(0);
+        }
+    }
+}
+
+/// Appends a copy of the dynamic symbols, and a list of sections in which that copy is the symbol table.
+fn add_symbol_table(elf: &mut Vec<u8>) {
+    let symbols = section(elf, SHT_DYNSYM);
+    let count = sections(elf).count();
+    let headers = number::<8>(elf, SECTIONS_AT);
+    elf.resize(elf.len().next_multiple_of(8), 0);
+    let table = elf.len() as u64;
+    elf.extend_from_within(contents(elf, symbols));
+    let new_headers = elf.len() as u64;
+    elf.extend_from_within(headers..headers + count * SECTION_BYTES);
+    let header = elf.len();
+    elf.extend_from_within(symbols..symbols + SECTION_BYTES);
+    elf[header + 4..header + 8].copy_from_slice(&(SHT_SYMTAB as u32).to_le_bytes());
+    // The table is not loaded, so it has no flags and no address.
+    elf[header + 8..header + 24].fill(0);
+    elf[header + 24..header + 32].copy_from_slice(&table.to_le_bytes());
+    elf[SECTIONS_AT..SECTIONS_AT + 8].copy_from_slice(&new_headers.to_le_bytes());
+    elf[SECTION_COUNT_AT..SECTION_COUNT_AT + 2].copy_from_slice(&(count as u16 + 1).to_le_bytes());
+}
+
+/// Returns the offset of each section's header.
+fn sections(elf: &[u8]) -> impl Iterator<Item = usize> {
+    (number::<8>(elf, SECTIONS_AT)..).step_by(SECTION_BYTES).take(number::<2>(elf, SECTION_COUNT_AT))
+}
+
+/// Returns the offset of the header of the first section of a type.
+fn section(elf: &[u8], kind: usize) -> usize {
+    sections(elf).find(|header| number::<4>(elf, header + 4) == kind).unwrap()
+}
+
+fn contents(elf: &[u8], header: usize) -> Range<usize> {
+    let start = number::<8>(elf, header + 24);
+    start..start + number::<8>(elf, header + 32)
+}
+
+fn number<const BYTES: usize>(elf: &[u8], at: usize) -> usize {
+    elf[at..at + BYTES].iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte))
+}
