@@ -3,7 +3,7 @@
 //! At that moment, the device serves every buffer in its queue, even one that the guest has yet to announce. A recording and its
 //! replays pause at different instructions, so they would make different requests.
 
-use super::exported::{any_symbol, around_stop_and_start, is_static};
+use super::exported::{around_stop_and_start, is_static, symbol};
 use super::has_device;
 use super::internals::{Opaque, REQUEST_ENTROPY};
 use super::layout::ENTROPY;
@@ -28,13 +28,12 @@ pub fn ignore_resumes() -> Option<()> {
     has_device(ENTROPY).then_some(())?;
     // SAFETY: these are the types that QEMU declares.
     unsafe {
-        let class: extern "C" fn(*const c_char) -> Option<&'static Class> =
-            any_symbol(c"object_class_by_name")?;
+        let class: extern "C" fn(*const c_char) -> Option<&'static Class> = symbol(c"object_class_by_name")?;
         let request = &class(c"rng-builtin".as_ptr())?[REQUEST_ENTROPY];
         let method = request.load(Ordering::Relaxed);
         let inherited = class(c"rng-backend".as_ptr())?[REQUEST_ENTROPY].load(Ordering::Relaxed);
         (inherited.is_null() && is_static(method)).then_some(())?;
-        QEMU.set(Qemu { request, icount: any_symbol(c"replay_get_current_icount")? })?;
+        QEMU.set(Qemu { request, icount: symbol(c"replay_get_current_icount")? })?;
         around_stop_and_start(set_method, [null_mut(), method])
     }
 }

@@ -1,7 +1,8 @@
-//! Looks up QEMU's own functions. A QEMU built with module support exports them, and distributions build it
-//! that way.
+//! Looks up QEMU's own functions and variables. A QEMU built with module support exports them, and distributions build it
+//! that way. In any other QEMU, they are in the symbol table, unless it is stripped.
 
-use super::{dlsym, symbol_table};
+use super::dlsym;
+use super::symbol_table::{self, Library, dl_iterate_phdr};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute_copy;
 use core::ops::Range;
@@ -14,18 +15,7 @@ unsafe extern "C" {
         extra: *mut *const [usize; 3],
         flags: c_int,
     ) -> c_int;
-    fn dl_iterate_phdr(
-        visit: unsafe extern "C" fn(&Library, usize, &mut *mut c_void) -> c_int,
-        result: &mut *mut c_void,
-    ) -> c_int;
     fn dlopen(path: *const c_char, flags: c_int) -> *mut c_void;
-}
-
-/// The start of `struct dl_phdr_info`.
-#[repr(C)]
-struct Library {
-    address: usize,
-    path: *const c_char,
 }
 
 /// `RTLD_LAZY | RTLD_NOLOAD`.
@@ -38,34 +28,42 @@ const RTLD_DL_SYMENT: c_int = 1;
 /// run state.
 pub type Handler = extern "C" fn(*mut c_void, bool, c_int);
 
-/// Returns the address of an exported symbol. The caller must pass the symbol's pointer type as `T`.
+/// Returns the address of QEMU's function or variable `name`. The caller must pass the symbol's pointer type as `T`.
 pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
-    // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
+    let found = exported(name).or_else(|| symbol_table::find(name))?;
+    // SAFETY: the caller guarantees the type.
+    Some(unsafe { transmute_copy(&found) })
+}
+
+/// Provides [`symbol`] to Heddle's plugin. Returns null if QEMU has no such symbol.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn heddle_tap_symbol(name: *const c_char) -> *mut c_void {
+    // SAFETY: the caller passes a NUL-terminated name.
+    unsafe { symbol(CStr::from_ptr(name)).unwrap_or(null_mut()) }
+}
+
+fn exported(name: &CStr) -> Option<usize> {
+    // SAFETY: `name` is NUL-terminated.
     unsafe {
         let mut found = dlsym(null_mut(), name.as_ptr());
-        let mut module = null_mut();
-        if found.is_null() && dl_iterate_phdr(open_accelerator, &mut module) != 0 {
+        let mut module: *mut c_void = null_mut();
+        if found.is_null() && dl_iterate_phdr(open_accelerator, (&raw mut module).cast()) != 0 {
             found = dlsym(module, name.as_ptr());
         }
-        (!found.is_null()).then(|| transmute_copy(&found))
+        (!found.is_null()).then_some(found as usize)
     }
 }
 
 /// Opens `library` if it is the module in which QEMU 7.2 has a part of TCG for x86 guests. Returns 1 if it is.
-unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: &mut *mut c_void) -> c_int {
-    // SAFETY: the path is NUL-terminated.
+unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: *mut c_void) -> c_int {
+    // SAFETY: the path is NUL-terminated, and `module` points to a pointer.
     unsafe {
+        let module = &mut *module.cast::<*mut c_void>();
         if CStr::from_ptr(library.path).to_bytes().windows(11).any(|part| part == b"/accel-tcg-") {
             *module = dlopen(library.path, IF_LOADED);
         }
+        (!module.is_null()).into()
     }
-    (!module.is_null()).into()
-}
-
-/// Like [`symbol`], but also finds the symbol in a QEMU that exports nothing, unless that QEMU is stripped.
-pub unsafe fn any_symbol<T>(name: &CStr) -> Option<T> {
-    // SAFETY: the caller guarantees the type.
-    unsafe { symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name)?))) }
 }
 
 /// Returns the addresses that the code of an exported function occupies.
@@ -100,7 +98,7 @@ pub unsafe fn find_word(
 pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void =
-        unsafe { any_symbol(c"qemu_add_vm_change_state_handler")? };
+        unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
     add(handler, null_mut());
     Some(())
 }
@@ -110,7 +108,7 @@ pub fn at_stop_and_start(handler: Handler) -> Option<()> {
 pub fn around_stop_and_start(handler: Handler, arguments: [*mut c_void; 2]) -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void, c_int) -> *mut c_void =
-        unsafe { any_symbol(c"qemu_add_vm_change_state_handler_prio")? };
+        unsafe { symbol(c"qemu_add_vm_change_state_handler_prio")? };
     add(handler, arguments[0], c_int::MIN);
     add(handler, arguments[1], c_int::MAX);
     Some(())

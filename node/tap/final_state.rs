@@ -3,7 +3,7 @@
 //! Semihosting, and the exit devices of older versions, call `exit` on the vCPU thread, so the node gets no chance to save a
 //! snapshot. `node/src/qemu/replay/final_state.rs` compares the text.
 
-use super::exported::any_symbol;
+use super::exported::symbol;
 use super::internals::{CPU_STATE_WORDS, DUMP_ALL_REGISTERS, Opaque};
 use super::output::{self, Kind, mix};
 use super::runtime::SetOnce;
@@ -63,13 +63,13 @@ unsafe fn write_ram(file: *mut File) -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     unsafe {
         BLOCKS.set(Blocks {
-            name: any_symbol(c"qemu_ram_get_idstr")?,
-            start: any_symbol(c"qemu_ram_get_host_addr")?,
-            bytes: any_symbol(c"qemu_ram_get_used_length")?,
-            is_migratable: any_symbol(c"qemu_ram_is_migratable")?,
+            name: symbol(c"qemu_ram_get_idstr")?,
+            start: symbol(c"qemu_ram_get_host_addr")?,
+            bytes: symbol(c"qemu_ram_get_used_length")?,
+            is_migratable: symbol(c"qemu_ram_is_migratable")?,
         });
         let for_each: extern "C" fn(unsafe extern "C" fn(Opaque, *mut File) -> c_int, *mut File) -> c_int =
-            any_symbol(c"qemu_ram_foreach_block")?;
+            symbol(c"qemu_ram_foreach_block")?;
         for_each(write_block, file);
     }
     Some(())
@@ -103,9 +103,9 @@ fn hash(words: &[u64]) -> u64 {
 unsafe fn write_registers(file: *mut File) -> Option<()> {
     // SAFETY: these are the types that QEMU declares, and no CPU is running.
     unsafe {
-        let get_cpu: extern "C" fn(c_int) -> Opaque = any_symbol(c"qemu_get_cpu")?;
-        let dump: extern "C" fn(Opaque, *mut File, c_int) = any_symbol(c"cpu_dump_state")?;
-        let riscv_flags: Option<extern "C" fn(usize) -> u32> = any_symbol(c"riscv_cpu_get_fflags");
+        let get_cpu: extern "C" fn(c_int) -> Opaque = symbol(c"qemu_get_cpu")?;
+        let dump: extern "C" fn(Opaque, *mut File, c_int) = symbol(c"cpu_dump_state")?;
+        let riscv_flags: Option<extern "C" fn(usize) -> u32> = symbol(c"riscv_cpu_get_fflags");
         for (number, cpu) in
             (0..).map(|number| (number, get_cpu(number))).take_while(|(_, cpu)| !cpu.is_null())
         {

@@ -1,6 +1,6 @@
 //! Replaces the function through which QEMU takes its main lock.
 
-use super::exported::any_symbol;
+use super::exported::symbol;
 use super::internals::{LOCK_HOOKS, Lock, Opaque};
 use super::runtime::SetOnce;
 use core::ffi::c_void;
@@ -20,11 +20,11 @@ pub static MAIN_LOCK: SetOnce<MainLock> = SetOnce::new();
 pub fn replace(lock: Lock) -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     unsafe {
-        let hook: &AtomicPtr<c_void> = LOCK_HOOKS.iter().find_map(|name| any_symbol(name))?;
+        let hook: &AtomicPtr<c_void> = LOCK_HOOKS.iter().find_map(|name| symbol(name))?;
         MAIN_LOCK.set(MainLock {
             take: transmute::<Opaque, Lock>(hook.load(Ordering::Relaxed)),
-            has_replay_lock: any_symbol(c"replay_mutex_locked")?,
-            is_running: any_symbol(c"runstate_is_running")?,
+            has_replay_lock: symbol(c"replay_mutex_locked")?,
+            is_running: symbol(c"runstate_is_running")?,
         })?;
         hook.store(lock as Opaque, Ordering::Release);
     }

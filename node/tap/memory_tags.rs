@@ -3,7 +3,7 @@
 //! If the guest has set no seed, the instruction `irg` asks `qemu_guest_getrandom` for one. QEMU cannot log that in the middle of a
 //! block, and exits with "Bad icount read". A replay calls no library on the way there, so the tap redirects the function itself.
 
-use super::exported::{any_symbol, is_static};
+use super::exported::{is_static, symbol};
 use super::internals::Opaque;
 use super::layout::{MEMORY_TAGS, PAGE};
 use super::runtime::SetOnce;
@@ -34,7 +34,7 @@ pub fn fix_seed() -> Option<()> {
     jump[2..10].copy_from_slice(&(get_random as GetRandom as usize).to_ne_bytes());
     // SAFETY: the function is longer than the jump, and QEMU has no other thread that could call it yet.
     unsafe {
-        let at: usize = any_symbol(c"qemu_guest_getrandom")?;
+        let at: usize = symbol(c"qemu_guest_getrandom")?;
         (mprotect(at - at % PAGE, at % PAGE + jump.len(), PROT_READ_WRITE | PROT_EXEC) == 0).then_some(())?;
         ORIGINAL.set((at, (at as *mut Code).replace(jump)))
     }

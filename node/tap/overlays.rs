@@ -7,7 +7,7 @@
 //! Call these functions with QEMU's global lock, or after the log has been closed. They return `None` if this QEMU has no
 //! symbols for the functions needed.
 
-use super::exported::any_symbol;
+use super::exported::symbol;
 use super::internals::Opaque;
 use super::usleep;
 use core::ffi::{CStr, c_char, c_int, c_void};
@@ -22,7 +22,7 @@ const POLLS_MAX: u32 = 5000;
 /// Flushes every qcow2 image.
 pub fn flush() -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
-    let flush: extern "C" fn(Node) -> c_int = unsafe { any_symbol(c"bdrv_flush")? };
+    let flush: extern "C" fn(Node) -> c_int = unsafe { symbol(c"bdrv_flush")? };
     for image in lock_images(&[c"qcow2"])? {
         flush(image);
     }
@@ -34,10 +34,10 @@ pub fn flush() -> Option<()> {
 pub fn finish_requests() -> Option<()> {
     // SAFETY: these are the types that QEMU declares, except as noted below.
     unsafe {
-        let is_busy: extern "C" fn(Node, usize, usize, usize) -> bool = any_symbol(c"bdrv_drain_poll")?;
-        let context: extern "C" fn() -> Opaque = any_symbol(c"qemu_get_aio_context")?;
-        let poll: extern "C" fn(Opaque, bool) -> bool = any_symbol(c"aio_poll")?;
-        let has_drive: extern "C" fn(Node) -> bool = any_symbol(c"bdrv_has_blk")?;
+        let is_busy: extern "C" fn(Node, usize, usize, usize) -> bool = symbol(c"bdrv_drain_poll")?;
+        let context: extern "C" fn() -> Opaque = symbol(c"qemu_get_aio_context")?;
+        let poll: extern "C" fn(Opaque, bool) -> bool = symbol(c"aio_poll")?;
+        let has_drive: extern "C" fn(Node) -> bool = symbol(c"bdrv_has_blk")?;
         // QEMU aborts if it is asked about the top node of a drive, but a request also keeps a node below that one busy.
         let images = lock_images(&[c"qcow2", c"file"])?.filter(|image| !has_drive(*image));
         let mut polls = 0..POLLS_MAX;
@@ -60,11 +60,11 @@ fn lock_images(formats: &[&CStr]) -> Option<impl Iterator<Item = Node> + Clone> 
     // name is a NUL-terminated string or null.
     unsafe {
         let is_locked: extern "C" fn() -> bool =
-            any_symbol(c"bql_locked").or_else(|| any_symbol(c"qemu_mutex_iothread_locked"))?;
+            symbol(c"bql_locked").or_else(|| symbol(c"qemu_mutex_iothread_locked"))?;
         let lock: extern "C" fn(*const c_char, c_int) =
-            any_symbol(c"bql_lock_impl").or_else(|| any_symbol(c"qemu_mutex_lock_iothread_impl"))?;
-        let next: extern "C" fn(Node) -> Node = any_symbol(c"bdrv_next_all_states")?;
-        let format: extern "C" fn(Node) -> *const c_char = any_symbol(c"bdrv_get_format_name")?;
+            symbol(c"bql_lock_impl").or_else(|| symbol(c"qemu_mutex_lock_iothread_impl"))?;
+        let next: extern "C" fn(Node) -> Node = symbol(c"bdrv_next_all_states")?;
+        let format: extern "C" fn(Node) -> *const c_char = symbol(c"bdrv_get_format_name")?;
         if !is_locked() {
             lock(c"overlays.rs".as_ptr(), 0);
         }

@@ -15,7 +15,7 @@
 //!
 //! QEMU's main thread makes all calls, while the vCPU is paused.
 
-use super::exported::{any_symbol, around_stop_and_start};
+use super::exported::{around_stop_and_start, symbol};
 use super::internals::{
     CARD, IoVec, NetClient, NetQueue, Opaque, PACKET_BYTES_MAX, Packet, RECEIVE_DISABLED,
 };
@@ -62,10 +62,10 @@ pub fn keep() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     QEMU.set(unsafe {
         Qemu {
-            find_clients: any_symbol(c"qemu_find_net_clients_except")?,
-            append: any_symbol(c"qemu_net_queue_append_iov")?,
-            purge: any_symbol(c"qemu_net_queue_purge")?,
-            icount: any_symbol(c"replay_get_current_icount")?,
+            find_clients: symbol(c"qemu_find_net_clients_except")?,
+            append: symbol(c"qemu_net_queue_append_iov")?,
+            purge: symbol(c"qemu_net_queue_purge")?,
+            icount: symbol(c"replay_get_current_icount")?,
         }
     })?;
     around_stop_and_start(toggle_hiding, [null_mut(); 2])?;

@@ -7,7 +7,7 @@
 //! reads the kind of the next event ahead, and the tap sets that copy for each thread that takes the locks. The node lists
 //! each checkpoint's thread in the ring file's table of *pins*.
 
-use super::exported::any_symbol;
+use super::exported::symbol;
 use super::internals::{Opaque, REPLAY_STATE, REPLAY_STATE_WORDS};
 use super::layout::{PAGE, PINNED_TO_IOTHREAD, UNPINNED};
 use super::main_lock::{self, MAIN_LOCK};
@@ -40,7 +40,7 @@ pub fn log_moved() {
 /// Returns `None` if this QEMU lacks a symbol.
 fn start() -> Option<()> {
     // SAFETY: QEMU's structure has at least this many words.
-    let state: &[AtomicI32; REPLAY_STATE_WORDS] = unsafe { any_symbol(REPLAY_STATE)? };
+    let state: &[AtomicI32; REPLAY_STATE_WORDS] = unsafe { symbol(REPLAY_STATE)? };
     let mut unset = state.iter().filter(|word| word.load(Ordering::Relaxed) == -1);
     let next_kind = unset.next().filter(|_| unset.next().is_none())?;
     main_lock::replace(lock)?;

@@ -1,6 +1,6 @@
 //! Keeps QEMU's queue of asynchronous events from spoiling a recording at a pause, a shutdown or an exit.
 
-use super::exported::{any_symbol, at_stop_and_start};
+use super::exported::{at_stop_and_start, symbol};
 use super::internals::{Opaque, RECORD_MODE, REPLAY_MODE};
 use super::main_lock::{self, MAIN_LOCK};
 use super::runtime::SetOnce;
@@ -25,9 +25,9 @@ pub fn start() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     unsafe {
         QEMU.set(Qemu {
-            shutdown_request: any_symbol(c"qemu_shutdown_requested_get")?,
-            reset_request: any_symbol(c"qemu_reset_requested_get")?,
-            run_events: any_symbol(c"replay_async_events")?,
+            shutdown_request: symbol(c"qemu_shutdown_requested_get")?,
+            reset_request: symbol(c"qemu_reset_requested_get")?,
+            run_events: symbol(c"replay_async_events")?,
         })?;
     }
     main_lock::replace(lock)?;
@@ -78,7 +78,7 @@ unsafe extern "C" fn lock(mutex: Opaque, file: *const c_char, line: c_int) {
 /// needs a random number.
 pub fn log_closed() {
     // SAFETY: this is the variable's type.
-    if let Some(mode) = unsafe { any_symbol::<&AtomicI32>(REPLAY_MODE) } {
+    if let Some(mode) = unsafe { symbol::<&AtomicI32>(REPLAY_MODE) } {
         mode.store(RECORD_MODE, Ordering::Relaxed);
     }
 }

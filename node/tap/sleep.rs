@@ -9,7 +9,7 @@
 //! the recording did. It also makes the vCPU thread sleep briefly instead of spinning while the main loop has
 //! its turn.
 
-use super::exported::any_symbol;
+use super::exported::symbol;
 use super::libc::{self, close, lseek64, open64};
 use super::runtime::thread_state;
 use super::wake::{FUTEX_WAIT_PRIVATE, SLEEPER, SYS_FUTEX, WAKE_AT};
@@ -147,7 +147,7 @@ fn hold(is_strict: bool) {
 pub fn hold_at_start() {
     static HAS_STARTED: AtomicBool = AtomicBool::new(false);
     // SAFETY: this is the type of both functions.
-    let find = |name| unsafe { any_symbol::<extern "C" fn()>(name) };
+    let find = |name| unsafe { symbol::<extern "C" fn()>(name) };
     if !HAS_STARTED.swap(true, Ordering::Relaxed)
         && let Some((unlock, lock)) = find(c"replay_mutex_unlock").zip(find(c"replay_mutex_lock"))
     {

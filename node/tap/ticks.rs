@@ -4,8 +4,9 @@
 //! would start at a different time. This module makes the counter read as zero on QEMU's main thread, which
 //! does the adjustment. The time base then depends only on the guest's own clock.
 
+use super::exported::symbol;
 use super::runtime::thread_state;
-use super::{Timespec, dlsym, getauxval, prctl, syscall};
+use super::{Timespec, getauxval, prctl, syscall};
 use core::ffi::{c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +49,7 @@ static IS_FROZEN: AtomicBool = AtomicBool::new(false);
 pub fn freeze() {
     // SAFETY: the name is NUL-terminated, and the handler has the signature that `SA_SIGINFO` requires.
     unsafe {
-        if dlsym(null_mut(), c"cpu_ppc_tb_init".as_ptr()).is_null() {
+        if symbol::<usize>(c"cpu_ppc_tb_init").is_none() {
             return;
         }
         let action = Action {
