@@ -50,7 +50,7 @@ pub struct Accesses {
 }
 
 pub fn start(accesses: &'static mut Accesses) {
-    (accesses.qemu.on_run_state)(run_state_changed, null_mut());
+    accesses.qemu.on_run_state(run_state_changed);
     // SAFETY: QEMU calls the plugin on one thread at a time.
     unsafe { STATE = accesses };
 }
@@ -85,7 +85,7 @@ impl Accesses {
         let has_doubtful_run =
             self.qemu.has_doubtful_end(&instructions).then(|| &*Box::leak(Box::new(Cell::new(false))));
         let certain = instructions.len() - usize::from(has_doubtful_run.is_some());
-        let origin = Origin::of(&instructions, &self.job);
+        let origin = Origin::of(&instructions, &self.job, &self.qemu);
         let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
             pc: instruction.pc,
             left: (certain - index) as u64,
@@ -107,7 +107,7 @@ impl Accesses {
                 qemu::qemu_plugin_register_vcpu_mem_cb(
                     instruction.handle,
                     accessed,
-                    NO_REGISTERS,
+                    self.qemu.callback_flags(),
                     kinds,
                     ptr::from_mut(site).cast(),
                 );
@@ -169,7 +169,7 @@ impl Accesses {
             return;
         }
         let kind = if self.filter.is_write { Kind::Write } else { Kind::Read };
-        let end = self.qemu.icount_after_block();
+        let end = self.qemu.icount_after_block(site.left.saturating_sub(1));
         // The next comparison finds the frame. A store to a device can raise an interrupt too.
         if self.qemu.instruction_set == InstructionSet::X86
             && self.changes.is_entering_trap(&self.qemu, end)
@@ -218,8 +218,9 @@ fn flush(pending: &mut Vec<(RawHit, &'static Cell<bool>)>, hits: &mut Hits) {
 /// Copies the memory before the first event of the span, and compares it after the last.
 extern "C" fn run_state_changed(_: *mut c_void, is_running: bool, _: c_int) {
     let Some(accesses) = state() else { return };
+    let Some(internals) = accesses.qemu.internals() else { return };
     if accesses.has_started {
-        accesses.compare(accesses.qemu.paused_icount());
+        accesses.compare(internals.paused_icount());
     } else if is_running {
         accesses.has_started = true;
         accesses.changes.start(&accesses.qemu);
@@ -232,7 +233,7 @@ extern "C" fn stepping(_: c_uint, site: *mut c_void) {
     let site: &Site = unsafe { &*site.cast() };
     if accesses.changes.is_due(&accesses.qemu) {
         let left = site.left + u64::from(site.has_doubtful_run.is_some_and(Cell::get));
-        accesses.compare(accesses.qemu.icount_after_block().saturating_sub(left));
+        accesses.compare(accesses.qemu.icount_after_block(left).saturating_sub(left));
     }
     accesses.changes.begin(site.step, site.origin, &accesses.qemu);
 }

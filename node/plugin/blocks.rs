@@ -5,6 +5,7 @@
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
 use crate::cpus::running;
+use crate::internals::Internals;
 use crate::observe::call_tree::CallTree;
 use crate::observe::code_pages::PAGE;
 use crate::observe::counts::{Executed, SpanCounts};
@@ -16,7 +17,7 @@ use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
 use crate::processes::{Origin, shift_of_next, with_shift};
-use crate::qemu::{self, Handle, NO_REGISTERS, Qemu, READS_REGISTERS};
+use crate::qemu::{self, Handle, Qemu, READS_REGISTERS};
 use crate::runtime::GrowingFile;
 use crate::segment::Segment;
 use crate::{HitWriter, Hits, probe};
@@ -153,7 +154,7 @@ impl Blocks {
         let (mut rest, last) = all.split_at(all.len() - usize::from(self.qemu.has_doubtful_end(&all)));
         let exit =
             all.last().map_or(Exit::Jump, |last| self.qemu.instruction_set.exit(&self.qemu.encoding(last)));
-        let origin = Origin::of(&all, &self.job);
+        let origin = Origin::of(&all, &self.job, &self.qemu);
         let code = |pc: u64| pc.wrapping_add(origin.shift);
         let function = last.first().map(|first| self.job.function_at(code(first.pc)).function);
         let doubtful = function.map(|function| {
@@ -169,7 +170,7 @@ impl Blocks {
             parts.push((first, Segment { exit, left: rest.len() as u64, doubtful, ..part }.leak()));
             rest = &rest[count..];
         }
-        let flags = if probe::state().is_some() { READS_REGISTERS } else { NO_REGISTERS };
+        let flags = if probe::state().is_some() { READS_REGISTERS } else { self.qemu.callback_flags() };
         for (first, segment) in parts {
             segment.is_point.set(self.job.is_point(code(first.pc)));
             segment.is_inner.set(first.handle != all[0].handle);
@@ -204,7 +205,9 @@ impl Blocks {
             counts.handover.pc_shift = shift;
             return counts;
         }
-        self.count_time(self.span.to, self.qemu.paused_clock());
+        if let Some(internals) = self.qemu.internals() {
+            self.count_time(self.span.to, internals.paused_clock(), internals);
+        }
         let whole =
             self.segments.iter().map(|s| (s.code_before(s.end.get()), s.count.get(), s.first_icount.get()));
         let partial = self.partial.iter().map(|(&code, &(count, first))| (code, count, first));
@@ -224,7 +227,8 @@ impl Blocks {
 
     /// Ends the turn of the running CPU, whose next instruction is at `pc`.
     pub fn end_turn(&mut self, pc: u64) {
-        self.leave_at(self.qemu.paused_icount(), pc, self.traps_of_turn());
+        let Some(internals) = self.qemu.internals() else { return };
+        self.leave_at(internals.paused_icount(), pc, self.traps_of_turn());
         let (shift, function) = self.locate_next(pc);
         self.arrive(pc, shift, function);
         self.waiting.insert(running(), Waiting { cursor: self.cursor, lists_call: self.lists_call });
@@ -408,7 +412,7 @@ impl Blocks {
     #[inline(never)]
     fn synchronize(&mut self, next: &Segment) {
         self.log_offset = Some(self.qemu.log_offset());
-        let end = self.qemu.icount_after_block();
+        let end = self.qemu.icount_after_block(next.left());
         let traps = &self.span.traps[self.next_trap..self.traps_of_turn()];
         let due = |icount: u64| traps.partition_point(|[at, _]| *at <= icount);
         // To raise an exception, a replay runs the faulting instruction in a block of its own, which it does not count.
@@ -417,9 +421,9 @@ impl Blocks {
             && due(end).checked_sub(1).is_some_and(|last| traps[last] == [end, 0]);
         let icount = if is_faulting { end } else { self.start_of(next, end) };
         let traps_end = self.next_trap + due(icount) - usize::from(is_faulting);
-        if self.job.is_profiled {
-            let now = self.qemu.clock_after_block().saturating_sub((self.qemu.icount_to_ns)(end - icount));
-            self.count_time(icount, now);
+        if let Some(internals) = self.qemu.internals().filter(|_| self.job.is_profiled) {
+            let now = internals.clock_after_block().saturating_sub((internals.icount_to_ns)(end - icount));
+            self.count_time(icount, now, internals);
         }
         self.leave_at(icount, next.pc.get(), traps_end);
     }
@@ -440,9 +444,9 @@ impl Blocks {
 
     /// Counts the guest's time since the last reading. QEMU logs an event whenever it warps the clock or changes the
     /// time per instruction, so any jump of the clock belongs to `icount`.
-    fn count_time(&mut self, icount: u64, ns: u64) {
+    fn count_time(&mut self, icount: u64, ns: u64, internals: &Internals) {
         let window = self.job.window;
-        let step_ns = (self.qemu.icount_to_ns)(1) as i64;
+        let step_ns = (internals.icount_to_ns)(1) as i64;
         let Some(last) = self.clock.replace(ClockReading { icount, ns, step_ns }) else { return };
         self.guest_ns += window.overlap(last.icount, icount) * last.step_ns;
         if window.contains(icount) {

@@ -94,7 +94,8 @@ impl Changes {
     /// Splits a block into steps, and returns each with the index of its first instruction.
     pub fn steps(&self, qemu: &Qemu, block: &[Instruction]) -> Vec<(usize, Step)> {
         let mut steps: Vec<(usize, Step)> = Vec::new();
-        for (index, instruction) in block.iter().enumerate().filter(|_| !self.shadow.is_empty()) {
+        let can_compare = !self.shadow.is_empty() && qemu.internals().is_some();
+        for (index, instruction) in block.iter().enumerate().filter(|_| can_compare) {
             let encoding = qemu.encoding(instruction);
             let writes_directly = qemu.instruction_set.writes_directly(&encoding);
             let step = Step {

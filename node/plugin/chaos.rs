@@ -25,7 +25,7 @@ pub fn start(info: &Info) -> Result<(), &'static CStr> {
             report_fragile: qemu::symbol(c"heddle_tap_fragile_block")?,
             report_new: qemu::symbol(c"heddle_tap_new_block")?,
             report_new_fragile: qemu::symbol(c"heddle_tap_new_fragile_block")?,
-            qemu: Qemu::find(info)?,
+            qemu: Qemu::find(info, None)?,
         });
         is_reporting.store(true, Ordering::Relaxed);
     }

@@ -28,8 +28,10 @@ mod blocks;
 mod changes;
 mod chaos;
 mod cpus;
+mod internals;
 mod probe;
 mod processes;
+mod public_api;
 mod qemu;
 mod races;
 mod registers;
@@ -66,6 +68,7 @@ mod observe {
 
 use accesses::Accesses;
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 use blocks::Blocks;
 use changes::Changes;
 use core::ffi::{CStr, c_char, c_int, c_void};
@@ -87,6 +90,9 @@ const CHAOS_API: &CStr = c"HEDDLE_PLUGIN_API";
 /// The version of the plugin API. QEMU reads it after the library's constructor has set it.
 #[unsafe(export_name = "qemu_plugin_version")]
 static mut API_VERSION: c_int = 1;
+
+/// The QEMU of the node's job.
+static mut OBSERVED: *mut Qemu = null_mut();
 
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -141,37 +147,34 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
 
 /// Starts the observers of the node's job. Returns the version of the plugin API.
 fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
-    let (job, span) = runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
-    let qemu = Qemu::find(info)?;
+    let (job, mut span) =
+        runtime::read(c"observer-job").and_then(|job| Job::decode(&job)).ok_or(c"its job")?;
+    let qemu = Qemu::find(info, Some(&span))?;
+    // SAFETY: QEMU has no vCPU thread yet.
+    unsafe { OBSERVED = Box::leak(Box::new(qemu.clone())) };
+    span.can_translate &= qemu.internals().is_some();
+    span.events = Vec::new();
     switches::start(span.first_cpu)?;
     runtime::create_output(c"observer-hits");
     let window = if job.is_profiled { Window::ALL } else { job.window };
-    let hits = match probe::start(Qemu::find(info)?, window, span.is_qemu_7)? {
+    let hits = match probe::start(qemu.clone(), window, &span)? {
         true => Hits::direct(probe::write_hits),
         false => Hits::new(job.window, runtime::write_output),
     };
     let api_version = span.api_version;
     if let Some(variables) = &job.summarized {
-        summarizer::start(Box::leak(Box::new(Summarizer::new(Qemu::find(info)?, variables, &span))));
+        summarizer::start(Box::leak(Box::new(Summarizer::new(qemu.clone(), variables, &span))));
     }
     if let Goal::Accesses(filter) = job.goal {
         if job.follows_calls() {
             let no_hits: Hits = HitLog::new(job.window, |_| {});
-            blocks::start(Box::leak(Box::new(Blocks::new(
-                Qemu::find(info)?,
-                job.clone(),
-                span.clone(),
-                no_hits,
-            ))));
+            blocks::start(Box::leak(Box::new(Blocks::new(qemu.clone(), job.clone(), span.clone(), no_hits))));
         }
         let changes = Changes::new(filter, &job, span);
         accesses::start(Box::leak(Box::new(Accesses::new(qemu, filter, job, changes, hits))));
     } else {
         if job.goal == Goal::Races {
-            races::start(Box::leak(Box::new(Races {
-                qemu: Qemu::find(info)?,
-                is_cortex_m: span.is_cortex_m,
-            })));
+            races::start(Box::leak(Box::new(Races { qemu: qemu.clone(), is_cortex_m: span.is_cortex_m })));
         }
         blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
     }
@@ -184,8 +187,20 @@ extern "C" fn translated_with_id(_: u64, block: *mut c_void) {
     translated(block);
 }
 
+fn observed() -> Option<&'static mut Qemu> {
+    // SAFETY: QEMU calls the plugin on one thread at a time, and each callback gets the state only once.
+    unsafe { OBSERVED.as_mut() }
+}
+
 extern "C" fn translated(block: *mut c_void) {
-    chaos::instrument(block);
+    let Some(qemu) = observed() else { return chaos::instrument(block) };
+    match qemu.public_api() {
+        Some(api) => api.counter.instrument(block, &qemu.instructions(block), || instrument(block)),
+        None => instrument(block),
+    }
+}
+
+fn instrument(block: *mut c_void) {
     if let Some(blocks) = blocks::state() {
         blocks.instrument(block);
     }
@@ -202,10 +217,13 @@ extern "C" fn translated(block: *mut c_void) {
 
 extern "C" fn finish() {
     let Some(pc) = runtime::read(c"observer-pc").and_then(|pc| to_words(&pc).pop()) else { return };
+    let public_api = observed().and_then(|qemu| qemu.public_api());
+    public_api.inspect(|api| api.finish());
     if let Some(accesses) = accesses::state() {
         accesses.finish();
     }
-    let counts = blocks::state().map_or_else(SpanCounts::default, |blocks| blocks.finish(pc));
+    let mut counts = blocks::state().map_or_else(SpanCounts::default, |blocks| blocks.finish(pc));
+    counts.lacks_internals = public_api.is_some();
     let calls = blocks::state().and_then(|blocks| blocks.calls.take());
     if let (Some(summarizer), Some(calls)) = (summarizer::state(), calls) {
         runtime::create_output(c"observer-summary");

@@ -3,8 +3,9 @@
 use crate::cpus::running;
 use crate::observe::call_tree::Switch;
 use crate::observe::hits::{Kind, RawHit, Window, number};
+use crate::observe::job::SpanFacts;
 use crate::observe::probe_messages::{COMMAND_BYTES, Command, PIECE_BYTES, Reason, Reply, Stop};
-use crate::qemu::Qemu;
+use crate::qemu::{Qemu, is_cortex_m_device};
 use crate::registers::Registers;
 use crate::runtime::{self, Pipe};
 use alloc::boxed::Box;
@@ -19,6 +20,7 @@ static mut STATE: *mut Probe = null_mut();
 
 pub struct Probe {
     qemu: Qemu,
+    is_cortex_m: bool,
     registers: Registers,
     stops: Pipe,
     commands: Pipe,
@@ -35,11 +37,12 @@ pub struct Probe {
 }
 
 /// Connects to the node, if it has created the pipes. Returns whether it has.
-pub fn start(qemu: Qemu, window: Window, is_qemu_7: bool) -> Result<bool, &'static CStr> {
+pub fn start(qemu: Qemu, window: Window, span: &SpanFacts) -> Result<bool, &'static CStr> {
     let Some(stops) = Pipe::open(c"observer-stops") else { return Ok(false) };
     let probe = Box::leak(Box::new(Probe {
+        registers: Registers::new(qemu.access, span.is_qemu_7)?,
         qemu,
-        registers: Registers::new(is_qemu_7)?,
+        is_cortex_m: span.is_cortex_m,
         stops,
         commands: Pipe::open(c"observer-commands").ok_or(c"its pipe")?,
         window,
@@ -94,7 +97,7 @@ impl Probe {
     #[inline(never)]
     fn check_return(&mut self, pc: u64) {
         let Some((_, &register)) = self.watches.range((pc, 0)..=(pc, u64::MAX)).next() else { return };
-        let sp = number(self.registers.read(self.qemu.running_cpu(), register), false);
+        let sp = number(self.registers.read(register), false);
         if self.watches.remove(&(pc, sp)).is_some() {
             self.filter[slot(pc)] -= 1;
             self.stop(Reason::Return, RawHit::new(Kind::Point, 0, running(), pc));
@@ -108,11 +111,13 @@ impl Probe {
             && !self.registers.are_exact_inside_blocks
             && matches!(hit.kind, Kind::Call | Kind::Point);
         if reason != Reason::Start && !is_stale {
-            let cpu = self.qemu.running_cpu();
-            stop.register_bytes = self.registers.read(cpu, 0).len() as u64;
-            let count = if stop.register_bytes == 8 { 32 } else { 16 };
-            stop.registers
-                .extend((0..count).map(|register| number(self.registers.read(cpu, register), false)));
+            stop.register_bytes = self.registers.read(0).len() as u64;
+            let count = match stop.register_bytes {
+                0 => 0,
+                8 => 32,
+                _ => 16,
+            };
+            stop.registers.extend((0..count).map(|register| number(self.registers.read(register), false)));
         }
         if self.stops.write(&stop.encode()).and_then(|()| self.obey()).is_none() {
             runtime::fail(b"Heddle's plugin has lost its connection to the node\n");
@@ -134,10 +139,10 @@ impl Probe {
                     self.switch = Some(switch);
                     continue;
                 }
-                Command::Register(number) => Ok(self.registers.read(self.qemu.running_cpu(), number)),
-                Command::NamedRegister(name) => Ok(self
-                    .registers
-                    .read_named(self.qemu.running_cpu(), CStr::from_bytes_until_nul(&name).ok()?)),
+                Command::Register(number) => Ok(self.registers.read(number)),
+                Command::NamedRegister(name) => {
+                    Ok(self.registers.read_named(CStr::from_bytes_until_nul(&name).ok()?))
+                }
                 Command::Read { address, is_virtual } => self.piece(address, is_virtual),
             };
             let reply = match found {
@@ -150,6 +155,11 @@ impl Probe {
     }
 
     fn piece(&self, address: u64, is_virtual: bool) -> Result<&[u8], Reply> {
+        if let Some(api) = self.qemu.public_api() {
+            // Reading a device can change it, but only a Cortex-M's address shows whether one is there.
+            let may_read = if self.is_cortex_m { !is_cortex_m_device(address) } else { is_virtual };
+            return may_read.then(|| api.read(address, PIECE_BYTES)).flatten().ok_or(Reply::Absent);
+        }
         let physical =
             if is_virtual { self.qemu.translate(address).ok_or(Reply::Untranslated)? } else { address };
         let host = self.qemu.host_address(physical, PIECE_BYTES).ok_or(Reply::Absent)?;

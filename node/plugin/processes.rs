@@ -7,7 +7,6 @@ use crate::observe::code_pages::{PAGE, is_user_address};
 use crate::observe::hits::RawHit;
 use crate::observe::job::Job;
 use crate::qemu::{Instruction, Qemu};
-use crate::registers;
 
 const RECENT_PAGES: usize = 256;
 
@@ -25,11 +24,13 @@ pub struct Origin {
 
 impl Origin {
     /// Examines a block that QEMU is translating.
-    pub fn of(block: &[Instruction], job: &Job) -> Origin {
+    pub fn of(block: &[Instruction], job: &Job, qemu: &Qemu) -> Origin {
         let Some(first) = block.first().filter(|first| job.has_processes && is_user_address(first.pc)) else {
             return Origin::default();
         };
-        Origin { can_move: true, shift: job.programs.shift(first.pc, first.page()) }
+        // The public API omits the base of an x86 code segment, which only firmware uses.
+        let can_move = qemu.public_api().is_none_or(|api| api.pc() == Some(first.pc));
+        Origin { can_move, shift: job.programs.shift(first.pc, first.page()) }
     }
 
     /// Returns the address at which an instruction of the running block is now, given the one at which it was translated.
@@ -38,8 +39,7 @@ impl Origin {
         if !self.can_move {
             return translated;
         }
-        let pc =
-            (registers::pc(qemu.executing_cpu()).unwrap_or(translated) / PAGE * PAGE) | (translated % PAGE);
+        let pc = (qemu.executing_pc().unwrap_or(translated) / PAGE * PAGE) | (translated % PAGE);
         remember(pc, translated.wrapping_add(self.shift).wrapping_sub(pc));
         pc
     }

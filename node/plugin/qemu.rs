@@ -1,9 +1,13 @@
-//! The functions of QEMU that the plugin calls: its plugin API, and a few internal functions that give the icount.
+//! The functions of QEMU that the plugin calls: its plugin API, and its internal functions if the build has them.
 
-use crate::cpus::running;
+use crate::internals::{Internals, RunStateCallback};
 use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
+use crate::observe::job::SpanFacts;
 use crate::observe::operands::{ArmState, Operand, operand};
+use crate::public_api::PublicApi;
+use crate::registers;
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::Cell;
@@ -15,7 +19,6 @@ use core::sync::atomic::{AtomicU64, Ordering};
 /// An opaque object of QEMU.
 pub type Handle = *mut c_void;
 pub type Callback = extern "C" fn(c_uint, *mut c_void);
-pub type RunStateCallback = extern "C" fn(*mut c_void, bool, c_int);
 pub type AccessCallback = extern "C" fn(c_uint, u32, u64, *mut c_void);
 
 /// The start of `qemu_info_t`.
@@ -39,7 +42,7 @@ pub const READS_REGISTERS: c_int = 1;
 pub const READS: c_int = 1;
 pub const WRITES: c_int = 2;
 const INSTRUCTION_BYTES_MAX: usize = 16;
-const PAGE: u64 = 4096;
+pub const PAGE: u64 = 4096;
 
 unsafe extern "C" {
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
@@ -77,13 +80,21 @@ unsafe extern "C" {
     fn qemu_plugin_hwaddr_phys_addr(location: Handle) -> u64;
 }
 
-/// Returns the address of an exported symbol as a `T`, or the name if there is no such symbol.
+/// Returns the address of a symbol as a `T`, or the name if there is no such symbol. The tap finds those that QEMU has only
+/// in its symbol table.
 pub unsafe fn symbol<T>(name: &'static CStr) -> Result<T, &'static CStr> {
-    // SAFETY: `name` is NUL-terminated, and the caller guarantees the type.
+    // SAFETY: the names are NUL-terminated, the tap declares this type, and the caller guarantees `T`.
     unsafe {
-        let found = dlsym(null_mut(), name.as_ptr());
+        let search: Option<unsafe extern "C" fn(*const c_char) -> Handle> =
+            transmute_copy(&dlsym(null_mut(), c"heddle_tap_symbol".as_ptr()));
+        let found = search.map_or(null_mut(), |search| search(name.as_ptr()));
         if found.is_null() { Err(name) } else { Ok(transmute_copy(&found)) }
     }
+}
+
+/// Returns whether the architecture of a Cortex-M reserves an address for devices.
+pub fn is_cortex_m_device(address: u64) -> bool {
+    matches!(address, 0x4000_0000..0x6000_0000 | 0xa000_0000..)
 }
 
 /// An instruction of a block that QEMU is translating.
@@ -115,86 +126,105 @@ pub struct Identity {
     pub is_device: bool,
 }
 
-/// The functions that differ between versions of QEMU, or that only some builds export.
+/// The source of the icount, the registers and the memory.
+#[derive(Clone, Copy)]
+pub enum Access {
+    Internal(&'static Internals),
+    Public(&'static PublicApi),
+}
+
+/// The functions that differ between versions and builds of QEMU.
+#[derive(Clone)]
 pub struct Qemu {
     pub instruction_set: InstructionSet,
     has_a64: bool,
     api_version: c_int,
     /// The tap's offset in the log. It changes whenever QEMU has handled an event.
     log_offset: &'static AtomicU64,
+    pub access: Access,
     /// The vCPU thread's `current_cpu`, which is looked up on that thread.
     current_cpu: *mut Handle,
     instruction_data: unsafe extern "C" fn(Handle, *mut u8, usize) -> *const u8,
     accessed_value: Option<unsafe extern "C" fn(u32) -> AccessedValue>,
-    read_virtual: unsafe extern "C" fn(Handle, u64, *mut u8, usize, bool) -> c_int,
-    /// QEMU 11.1 has only the second of these two functions, and versions before 10.1 only the first.
-    physical_page: Option<unsafe extern "C" fn(Handle, u64) -> u64>,
-    physical_address: Option<unsafe extern "C" fn(u64, *mut u64) -> bool>,
-    find_ram: unsafe extern "C" fn(*mut Handle, u64, u64, Handle) -> *const u8,
     offset_in_ram: Option<extern "C" fn(*const u8) -> u64>,
-    release_region: unsafe extern "C" fn(Handle),
-    cpu: extern "C" fn(c_int) -> Handle,
     /// The amount by which QEMU 7.2 has last misreported a physical address.
     shift: Cell<u64>,
     /// The pages in which an MPU or PMP region ends. QEMU prints an error whenever it is asked where one of them is.
     split_pages: BTreeSet<u64>,
-    pub on_run_state: extern "C" fn(RunStateCallback, *mut c_void) -> Handle,
-    update_icount: unsafe extern "C" fn(Handle),
-    icount: unsafe extern "C" fn() -> u64,
-    clock: unsafe extern "C" fn() -> u64,
-    pub icount_to_ns: extern "C" fn(u64) -> u64,
 }
 
 impl Qemu {
-    /// Looks up the functions. Returns the name of the first that is missing.
-    pub fn find(info: &Info) -> Result<Qemu, &'static CStr> {
+    /// Looks up the functions. Returns the name of the first that is missing. The public API can replace the internal
+    /// functions only in the replay of a `span`.
+    pub fn find(info: &Info, span: Option<&SpanFacts>) -> Result<Qemu, &'static CStr> {
         // SAFETY: the fields have the types that QEMU and the tap declare, and the target's name is NUL-terminated.
         unsafe {
-            symbol::<Handle>(c"current_cpu")?;
+            let log_offset = symbol(c"heddle_tap_log_offset")?;
+            let access = match Internals::find() {
+                Ok(internals) => Access::Internal(Box::leak(Box::new(internals))),
+                Err(missing) => {
+                    let api = span.and_then(|span| PublicApi::find(span, log_offset)).ok_or(missing)?;
+                    Access::Public(Box::leak(Box::new(api)))
+                }
+            };
             Ok(Qemu {
                 instruction_set: InstructionSet::of_target(CStr::from_ptr(info.target).to_bytes()),
                 has_a64: CStr::from_ptr(info.target) == c"aarch64",
                 api_version: info.current_api,
-                log_offset: symbol(c"heddle_tap_log_offset")?,
+                log_offset,
+                access,
                 current_cpu: null_mut(),
                 instruction_data: symbol(c"qemu_plugin_insn_data")?,
                 accessed_value: symbol(c"qemu_plugin_mem_get_value").ok(),
-                read_virtual: symbol(c"cpu_memory_rw_debug")?,
-                physical_page: symbol(c"cpu_get_phys_page_debug").ok(),
-                physical_address: symbol(c"qemu_plugin_translate_vaddr").ok(),
-                find_ram: symbol(c"gpa2hva")?,
                 offset_in_ram: symbol(c"qemu_ram_addr_from_host").ok(),
-                release_region: symbol(c"memory_region_unref")?,
                 shift: Cell::new(0),
                 split_pages: BTreeSet::new(),
-                cpu: symbol(c"qemu_get_cpu")?,
-                on_run_state: symbol(c"qemu_add_vm_change_state_handler")?,
-                update_icount: symbol(c"icount_update")?,
-                icount: symbol(c"icount_get_raw")?,
-                clock: symbol(c"icount_get")?,
-                icount_to_ns: symbol(c"icount_to_ns")?,
             })
         }
     }
 
-    pub fn running_cpu(&self) -> Handle {
-        (self.cpu)(running().into())
+    pub fn internals(&self) -> Option<&'static Internals> {
+        match self.access {
+            Access::Internal(internals) => Some(internals),
+            Access::Public(_) => None,
+        }
     }
 
-    /// Like [`Qemu::running_cpu`], but faster, and only for the callbacks of a block from [`Qemu::instructions`].
+    pub fn public_api(&self) -> Option<&'static PublicApi> {
+        match self.access {
+            Access::Internal(_) => None,
+            Access::Public(api) => Some(api),
+        }
+    }
+
+    /// Returns the flags for a callback that reads only the registers that QEMU stores anyway. The public API may refuse
+    /// to read them without a flag.
+    pub fn callback_flags(&self) -> c_int {
+        if self.public_api().is_some() { READS_REGISTERS } else { NO_REGISTERS }
+    }
+
+    /// Has QEMU call `callback` whenever the guest stops or resumes. The public API has no such callback.
+    pub fn on_run_state(&self, callback: RunStateCallback) {
+        if let Some(internals) = self.internals() {
+            (internals.on_run_state)(callback, null_mut());
+        }
+    }
+
+    /// Returns the CPU's program counter, in the callbacks of a block from [`Qemu::instructions`]. Only its page is right.
     #[inline(always)]
-    pub fn executing_cpu(&self) -> Handle {
-        // SAFETY: `instructions` has looked up the variable on this thread.
-        unsafe { *self.current_cpu }
+    pub fn executing_pc(&self) -> Option<u64> {
+        match self.access {
+            // SAFETY: `instructions` has looked up the variable on this thread.
+            Access::Internal(_) => registers::pc(unsafe { *self.current_cpu }),
+            Access::Public(api) => api.pc(),
+        }
     }
 
     /// Returns the instructions of a block that QEMU is translating.
     pub fn instructions(&mut self, block: Handle) -> Vec<Instruction> {
-        // SAFETY: QEMU has passed `block` to the current callback, which runs on the vCPU thread.
+        self.current_cpu = self.internals().map_or(null_mut(), Internals::current_cpu);
+        // SAFETY: QEMU has passed `block` to the current callback.
         unsafe {
-            if self.current_cpu.is_null() {
-                self.current_cpu = dlsym(null_mut(), c"current_cpu".as_ptr()).cast();
-            }
             let handles =
                 (0..qemu_plugin_tb_n_insns(block)).map(|index| qemu_plugin_tb_get_insn(block, index));
             let describe = |handle| Instruction {
@@ -266,74 +296,36 @@ impl Qemu {
         self.log_offset.load(Ordering::Relaxed)
     }
 
-    /// Returns the icount at the end of the block that is executing.
-    pub fn icount_after_block(&self) -> u64 {
-        self.read_counter(self.icount)
-    }
-
-    /// Returns the guest's clock at the end of the block that is executing.
-    pub fn clock_after_block(&self) -> u64 {
-        self.read_counter(self.clock)
-    }
-
-    /// Returns the guest's clock while the CPU is paused.
-    pub fn paused_clock(&self) -> u64 {
-        // SAFETY: the function may be called on any thread.
-        unsafe { (self.clock)() }
-    }
-
-    /// Returns the icount while the CPU is paused.
-    pub fn paused_icount(&self) -> u64 {
-        // SAFETY: the function may be called on any thread.
-        unsafe { (self.icount)() }
-    }
-
-    /// QEMU refuses to read its counters within a block, but only if the calling thread has a current CPU.
-    fn read_counter(&self, read: unsafe extern "C" fn() -> u64) -> u64 {
-        // SAFETY: this is the vCPU thread, and the variable is restored before QEMU can read it again.
-        unsafe {
-            (self.update_icount)(*self.current_cpu);
-            let cpu = self.current_cpu.replace(null_mut());
-            let value = read();
-            self.current_cpu.write(cpu);
-            value
+    /// Returns the icount at the end of the executing block, of whose instructions `unstarted` have not started.
+    pub fn icount_after_block(&self, unstarted: u64) -> u64 {
+        match self.access {
+            Access::Internal(internals) => internals.icount_after_block(),
+            Access::Public(api) => api.counter.icount_after_block(unstarted),
         }
     }
 
-    /// Walks the guest's page tables, whose pages must have 4 KiB.
+    /// Like [`Internals::translate`]. The public API translates nothing.
     pub fn translate(&self, address: u64) -> Option<u64> {
-        // SAFETY: the CPU is paused or this is its thread, and `current_cpu` is restored before QEMU can read it again.
-        unsafe {
-            if let Some(physical_page) = self.physical_page {
-                let page = physical_page(self.running_cpu(), address / PAGE * PAGE);
-                return (page != u64::MAX).then_some((page / PAGE * PAGE) | (address % PAGE));
-            }
-            let physical_address = self.physical_address?;
-            let mut physical = 0;
-            let current_cpu: *mut Handle = symbol(c"current_cpu").ok()?;
-            let previous = current_cpu.replace(self.running_cpu());
-            let is_mapped = physical_address(address, &mut physical);
-            current_cpu.write(previous);
-            is_mapped.then_some(physical)
-        }
+        self.internals()?.translate(address)
     }
 
-    /// Returns the address in this process of a range of physical memory, if all of that is RAM or ROM.
+    /// Like [`Internals::host_address`]. The public API finds no RAM.
     pub fn host_address(&self, physical: u64, bytes: usize) -> Option<u64> {
-        let mut region = null_mut();
-        // SAFETY: the function accepts a null pointer for its error, and returns a reference to the region on success.
-        unsafe {
-            let found = (self.find_ram)(&mut region, physical, bytes as u64, null_mut());
-            (!found.is_null()).then(|| (self.release_region)(region)).map(|()| found as u64)
-        }
+        self.internals()?.host_address(physical, bytes)
     }
 
     /// Reads a register of a Cortex-M's system control block.
     pub fn system_register(&self, address: u64) -> u32 {
         let mut value = [0; 4];
-        // SAFETY: the buffer has the given length.
-        unsafe { (self.read_virtual)(self.running_cpu(), address, value.as_mut_ptr(), value.len(), false) };
+        self.read(address, &mut value);
         u32::from_le_bytes(value)
+    }
+
+    fn read(&self, address: u64, out: &mut [u8]) -> Option<()> {
+        match self.access {
+            Access::Internal(internals) => internals.read(address, out),
+            Access::Public(api) => api.read(address, out.len()).map(|bytes| out.copy_from_slice(bytes)),
+        }
     }
 
     /// Returns the physical address of the current access, and whether a device is there.
@@ -398,7 +390,7 @@ impl Qemu {
     /// memory, which is not possible for a device.
     pub fn value(&self, access: u32, address: u64, offset: u64, bytes: usize) -> Option<u64> {
         let is_big_endian = qemu_plugin_mem_is_big_endian(access);
-        // SAFETY: QEMU has passed `access` to the current callback, and the buffer holds `bytes` bytes.
+        // SAFETY: QEMU has passed `access` to the current callback.
         unsafe {
             if let Some(accessed_value) = self.accessed_value {
                 let AccessedValue { words: [low, high], .. } = accessed_value(access);
@@ -412,9 +404,7 @@ impl Qemu {
                 return None;
             }
             let value = &mut [0; 8][..bytes];
-            let status =
-                (self.read_virtual)(*self.current_cpu, address + offset, value.as_mut_ptr(), bytes, false);
-            (status == 0).then(|| number(value, is_big_endian))
+            self.read(address + offset, value).map(|()| number(value, is_big_endian))
         }
     }
 }

@@ -95,7 +95,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
             is_write: qemu::qemu_plugin_mem_is_store(access),
             // QEMU 7.2 also takes RAM for a device if an MPU region ends in its page.
             is_device: match is_cortex_m {
-                true => matches!(address, 0x4000_0000..0x6000_0000 | 0xa000_0000..),
+                true => qemu::is_cortex_m_device(address),
                 false => is_device,
             },
         });

@@ -1,10 +1,10 @@
-//! Reads a CPU's registers through the functions of QEMU's gdb server.
+//! Reads a CPU's registers through the functions of QEMU's gdb server, or else through the public API.
 //!
 //! Since version 9, QEMU exports one function for all registers. Earlier versions export only that of the core registers.
 
 mod qemu_7;
 
-use crate::qemu::{Handle, symbol};
+use crate::qemu::{Access, Handle, symbol};
 use crate::runtime;
 use alloc::collections::BTreeMap;
 use alloc::ffi::CString;
@@ -29,9 +29,26 @@ type Reader = unsafe extern "C" fn(Handle, *mut Array<u8>, c_int) -> c_int;
 
 /// The public part of glib's `GArray` and `GByteArray`.
 #[repr(C)]
-struct Array<T> {
-    data: *const T,
-    length: c_uint,
+pub struct Array<T> {
+    pub data: *const T,
+    pub length: c_uint,
+}
+
+impl Array<u8> {
+    /// Creates an empty array, which is never freed.
+    pub fn new() -> Result<*mut Array<u8>, &'static CStr> {
+        // SAFETY: this is the type that glib declares.
+        Ok(unsafe { symbol::<extern "C" fn() -> *mut Array<u8>>(c"g_byte_array_new") }?())
+    }
+
+    pub fn clear(&mut self) {
+        self.length = 0;
+    }
+
+    pub fn as_slice(&self) -> &[u8] {
+        // SAFETY: an array that is not empty has this many bytes.
+        if self.length == 0 { &[] } else { unsafe { from_raw_parts(self.data, self.length as usize) } }
+    }
 }
 
 /// `GDBRegDesc`.
@@ -45,6 +62,7 @@ struct Description {
 pub struct Registers {
     /// Whether QEMU stores the registers before it calls the plugin in the middle of a block.
     pub are_exact_inside_blocks: bool,
+    access: Access,
     is_qemu_7: bool,
     reader: Option<Reader>,
     list: Option<unsafe extern "C" fn(Handle) -> *const Array<Description>>,
@@ -80,42 +98,57 @@ pub fn pc(cpu: Handle) -> Option<u64> {
 
 impl Registers {
     /// Looks up the functions. QEMU must not have translated any code yet.
-    pub fn new(is_qemu_7: bool) -> Result<Registers, &'static CStr> {
+    pub fn new(access: Access, is_qemu_7: bool) -> Result<Registers, &'static CStr> {
         // SAFETY: these are the types that QEMU and glib declare.
         unsafe {
             let has_api = symbol::<Handle>(c"qemu_plugin_read_register").is_ok();
             Ok(Registers {
                 are_exact_inside_blocks: has_api || (is_qemu_7 && qemu_7::store_registers_for_callbacks()),
+                access,
                 is_qemu_7,
                 reader: symbol(c"gdb_read_register").ok(),
                 list: symbol(c"gdb_get_register_list").ok(),
-                buffer: symbol::<extern "C" fn() -> *mut Array<u8>>(c"g_byte_array_new")?(),
+                buffer: Array::new()?,
                 numbers: BTreeMap::new(),
             })
         }
     }
 
-    /// Returns up to 8 bytes of the register with this gdb number, or none if there is no such register.
-    pub fn read(&mut self, cpu: Handle, number: u64) -> &[u8] {
-        let number = number as c_int;
+    /// Returns up to 8 bytes of the running CPU's register with this gdb number, or none if there is no such register.
+    pub fn read(&mut self, number: u64) -> &[u8] {
+        let bytes = match self.access {
+            Access::Internal(internals) => self.read_of(internals.running_cpu(), number as c_int),
+            Access::Public(api) => api.register(number),
+        };
+        &bytes[..bytes.len().min(8)]
+    }
+
+    /// Like [`Registers::read`], for a system register.
+    pub fn read_named(&mut self, name: &CStr) -> &[u8] {
+        let number = match self.access {
+            Access::Internal(internals) => {
+                self.find(internals.running_cpu(), name).map(|number| number as u64)
+            }
+            Access::Public(api) => api.register_number(name),
+        };
+        number.map_or(&[], |number| self.read(number))
+    }
+
+    fn read_of(&mut self, cpu: Handle, number: c_int) -> &[u8] {
         // SAFETY: each reader appends to the buffer, and returns 0 for a number that it does not know.
         unsafe {
             self.reader = self
                 .reader
                 .or_else(|| class_functions(cpu).map(|[_, reader]| transmute::<usize, Reader>(reader)));
-            (*self.buffer).length = 0;
+            (*self.buffer).clear();
             if self.reader.is_some_and(|read| read(cpu, self.buffer, number) == 0) && self.is_qemu_7 {
                 qemu_7::read(cpu, self.buffer, number);
             }
-            match (*self.buffer).length {
-                0 => &[],
-                length => from_raw_parts((*self.buffer).data, length.min(8) as usize),
-            }
+            (*self.buffer).as_slice()
         }
     }
 
-    /// Like [`Registers::read`], for a system register.
-    pub fn read_named(&mut self, cpu: Handle, name: &CStr) -> &[u8] {
+    fn find(&mut self, cpu: Handle, name: &CStr) -> Option<c_int> {
         // SAFETY: the list has the given length, and each name in it is null or NUL-terminated.
         let find = || unsafe {
             let Some(list) = self.list else { return self.is_qemu_7.then(|| qemu_7::find(cpu, name))? };
@@ -123,9 +156,6 @@ impl Registers {
             let is_wanted = |one: &&Description| !one.name.is_null() && CStr::from_ptr(one.name) == name;
             from_raw_parts(list.data, list.length as usize).iter().find(is_wanted).map(|one| one.number)
         };
-        match *self.numbers.entry((cpu, name.into())).or_insert_with(find) {
-            Some(number) => self.read(cpu, number as u64),
-            None => &[],
-        }
+        *self.numbers.entry((cpu, name.into())).or_insert_with(find)
     }
 }

@@ -50,7 +50,7 @@ pub struct Summarizer {
 }
 
 pub fn start(summarizer: &'static mut Summarizer) {
-    (summarizer.qemu.on_run_state)(run_state_changed, null_mut());
+    summarizer.qemu.on_run_state(run_state_changed);
     // SAFETY: QEMU calls the plugin on one thread at a time.
     unsafe { STATE = summarizer };
 }
@@ -85,6 +85,10 @@ impl Summarizer {
     }
 
     pub fn instrument(&mut self, block: Handle) {
+        // Without the guest's RAM, a summary has only the calls.
+        if self.qemu.internals().is_none() {
+            return;
+        }
         let instructions = self.qemu.instructions(block);
         let is_certain = !self.qemu.has_doubtful_end(&instructions);
         let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
@@ -175,7 +179,7 @@ impl Summarizer {
         let index = self.index_of(address)?;
         let value = self.qemu.value(access, address, 0, bytes as usize)?;
         self.pages[index].accept(address, &value.to_le_bytes()[..bytes as usize])?;
-        let icount = self.qemu.icount_after_block().saturating_sub(left.into());
+        let icount = self.qemu.icount_after_block(u64::from(left) - 1).saturating_sub(left.into());
         Some(RawHit {
             address,
             bytes: bytes as u32,

@@ -104,12 +104,14 @@ pub struct SpanCounts {
     pub doubtful: Vec<[u64; 2]>,
     /// The state for the next span. A profile omits it.
     pub handover: Handover,
+    /// Whether QEMU offered only its public plugin API, so that the plugin saw neither the clock nor physical memory.
+    pub lacks_internals: bool,
 }
 
 impl SpanCounts {
     /// Encodes the counts as the plugin's result.
     pub fn encode(&self) -> Vec<u8> {
-        let mut words = Vec::from([self.guest_ns, self.idle_ns]);
+        let mut words = Vec::from([self.guest_ns, self.idle_ns, self.lacks_internals.into()]);
         push_list(&mut words, &self.ends);
         push_list(&mut words, &self.doubtful);
         self.handover.encode(&mut words);
@@ -143,7 +145,7 @@ impl SpanCounts {
     /// Decodes the result of [`SpanCounts::encode`].
     pub fn decode(bytes: &[u8]) -> Option<SpanCounts> {
         let words = to_words(bytes);
-        let (&[guest_ns, idle_ns], mut rest) = words.split_first_chunk()?;
+        let (&[guest_ns, idle_ns, lacks_internals], mut rest) = words.split_first_chunk()?;
         let ends = split_list(&mut rest)?.to_vec();
         let doubtful = split_list(&mut rest)?.to_vec();
         let handover = Handover::decode(&mut rest)?;
@@ -167,6 +169,7 @@ impl SpanCounts {
             Some(Node { link, function, instructions, calls })
         };
         let nodes = split_list(&mut rest)?.iter().map(node).collect::<Option<_>>()?;
-        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns, doubtful, handover })
+        let lacks_internals = lacks_internals != 0;
+        Some(SpanCounts { nodes, ends, executed, guest_ns, idle_ns, doubtful, handover, lacks_internals })
     }
 }

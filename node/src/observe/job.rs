@@ -95,6 +95,8 @@ pub struct SpanFacts {
     pub switches: Vec<[u64; 1]>,
     /// The icounts at which the log has input from the host, which a device may write to memory.
     pub inputs: Vec<[u64; 1]>,
+    /// The offset in the feed and the icount of each event, in the order in which QEMU reads them.
+    pub events: Vec<[u64; 2]>,
 }
 
 /// The function that contains an address.
@@ -165,7 +167,7 @@ impl Job {
             [span.is_cortex_m, span.has_riscv_cpu, span.is_big_endian, span.can_translate, span.is_qemu_7]
                 .map(u64::from),
         );
-        for list in [&span.traps, &self.functions, &self.doubts] {
+        for list in [&span.traps, &span.events, &self.functions, &self.doubts] {
             push_list(&mut words, list);
         }
         for list in [&span.inputs, &span.switches] {
@@ -208,6 +210,7 @@ impl Job {
         let [is_cortex_m, has_riscv_cpu, is_big_endian, can_translate, is_qemu_7] =
             flags.map(|flag| flag != 0);
         let traps = split_list(&mut rest)?.to_vec();
+        let events = split_list(&mut rest)?.to_vec();
         let functions = split_list(&mut rest)?.to_vec();
         let doubts = split_list(&mut rest)?.to_vec();
         let inputs = split_list(&mut rest)?.to_vec();
@@ -251,6 +254,7 @@ impl Job {
             first_cpu,
             switches,
             inputs,
+            events,
         };
         Some((
             Job {

@@ -9,7 +9,7 @@ use crate::observe::summary::Summary;
 use crate::observe::{Job, Observed};
 use crate::probe::Probe;
 use crate::qemu::install::builds::QemuBuild;
-use crate::qemu::plugin::Plugin;
+use crate::qemu::plugin::{Plugin, api_version, explain_no_plugins, explain_refusal};
 use crate::qemu::probe::link::{Closing, Link};
 use crate::qemu::probe::serve;
 use crate::qemu::registers::parse_pc;
@@ -20,6 +20,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use heddle_proto::verdict::TaskResult;
 use heddle_proto::{Body, Event, QemuEvent, Verdict};
 use heddle_qemu::capabilities::Quirk;
+use heddle_qemu::feed::EventRange;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +79,10 @@ fn run_job(
         // On these two, not every trap of the replay log enters a handler.
         _ => is_cortex_m(spec) || instruction_set(&span.manifest) == InstructionSet::X86,
     };
+    let position =
+        |range: &EventRange| [range.start, span.events[(range.event - span.from.event) as usize].icount];
     let job = job.encode(&SpanFacts {
-        api_version: build.capabilities().plugin_api(),
+        api_version: api_version(build),
         is_cortex_m: is_cortex_m(spec),
         has_riscv_cpu: build.arch.starts_with("riscv"),
         is_big_endian: BIG_ENDIAN.contains(&build.arch.as_str()),
@@ -91,14 +94,17 @@ fn run_job(
         first_cpu: span.first_cpu(),
         switches,
         inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
+        events: span.feed()?.event_ranges().iter().map(position).collect(),
     });
     span.plugin = Some(Plugin::observer(job.into(), logs_traps, link));
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
-        Some(reason) => anyhow!(Unsupported(format!(
-            "{} cannot run queries, which need a QEMU that is built with plugins and modules, as those of Linux \
-             distributions are: {reason}",
-            build.name
-        ))),
+        Some(reason) => {
+            anyhow!(Unsupported(format!(
+                "{} cannot run queries or profiles: {}",
+                build.name,
+                explain_refusal(&reason)
+            )))
+        }
         None => error,
     })?;
     if !verdict.is_match() {
@@ -126,7 +132,11 @@ pub(crate) fn run_user_plugin(
     span.plugin = Some(plugin);
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
         Some(reason) => {
-            anyhow!(QueryError::Invalid(format!("{} cannot load the plugin: {reason}", build.name)))
+            anyhow!(QueryError::Invalid(format!(
+                "{} cannot load the plugin: {}",
+                build.name,
+                explain_no_plugins(&reason)
+            )))
         }
         None => error.context("the replay with the plugin failed"),
     })?;

@@ -5,11 +5,19 @@ use super::probe::link::Link;
 use super::process::Launch;
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 /// The shared library of Heddle's own plugin.
 pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_plugin.so"));
+
+/// The newest version of the plugin API that Heddle's plugin knows. A later QEMU accepts it until it breaks that API.
+const API_VERSION_MAX: u64 = 7;
+/// The variable from which Heddle's plugin takes the version to declare, if it has no job.
+const API_VARIABLE: &str = "HEDDLE_PLUGIN_API";
 
 /// A plugin, and the input that it gets.
 #[derive(Clone)]
@@ -68,7 +76,84 @@ pub(crate) fn add_chaos(launch: &mut Launch, build: &QemuBuild, seed: u64) -> Re
     if build.is_tapped && !build.is_uploaded && std::fs::read(&build.binary).is_ok_and(has_plugins) {
         std::fs::write(launch.scratch.join("plugin.so"), OBSERVER).context("cannot write the plugin")?;
         launch.arguments.extend(["-plugin".into(), "./plugin.so".into()]);
-        launch.environment.push(("HEDDLE_PLUGIN_API", build.capabilities().plugin_api().to_string()));
+        launch.environment.push((API_VARIABLE, api_version(build).to_string()));
     }
     Ok(())
+}
+
+/// Explains why QEMU has not loaded Heddle's plugin, given what it has printed.
+pub(super) fn explain_refusal(printed: &str) -> String {
+    match word_after(printed, "Heddle's plugin cannot find ") {
+        Some(name) if name.starts_with("heddle_tap_") => "it does not load Heddle's tap library".into(),
+        Some(name) => format!(
+            "Heddle cannot find its symbol {name}; configure QEMU with --enable-modules, or do not strip it"
+        ),
+        None if printed.contains("minimum version") => {
+            format!("its plugin API is too new, so upgrade Heddle: {printed}")
+        }
+        None => explain_no_plugins(printed).into(),
+    }
+}
+
+/// Returns a remedy if QEMU has printed that it supports no plugins, and otherwise what it has printed.
+pub(super) fn explain_no_plugins(printed: &str) -> &str {
+    match printed.contains("plugin interface not enabled") {
+        true => "it is built without plugin support; configure QEMU with --enable-plugins",
+        false => printed,
+    }
+}
+
+fn word_after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    text.split_once(prefix)?
+        .1
+        .split(|character: char| !character.is_alphanumeric() && character != '_')
+        .next()
+}
+
+/// Returns a version of the plugin API that both `build` and Heddle's plugin support.
+pub(super) fn api_version(build: &QemuBuild) -> u64 {
+    static ASKED: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
+    // The table of quirks can only guess the API of an unknown version. An uploaded QEMU runs only in a replay.
+    if build.log_version.is_some()
+        && !build.is_uploaded
+        && let Some(newest) =
+            *ASKED.lock().entry(build.name.clone()).or_insert_with(|| ask_api_version(&build.program))
+    {
+        return newest.min(API_VERSION_MAX);
+    }
+    build.capabilities().plugin_api()
+}
+
+/// Returns the newest plugin API of a QEMU, which names it when it refuses a plugin for a later one.
+fn ask_api_version(program: &Path) -> Option<u64> {
+    let dir = tempfile::tempdir().ok()?;
+    std::fs::write(dir.path().join("plugin.so"), OBSERVER).ok()?;
+    let output = Command::new(program)
+        .args(["-machine", "none", "-display", "none", "-plugin", "./plugin.so"])
+        .current_dir(&dir)
+        .env(API_VARIABLE, i32::MAX.to_string())
+        .stdin(Stdio::null())
+        .output()
+        .ok()?;
+    word_after(&String::from_utf8_lossy(&output.stderr), "up to version ")?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_names_its_remedy() {
+        for (printed, remedy) in [
+            ("qemu: -plugin ./plugin.so: plugin interface not enabled in this build", "--enable-plugins"),
+            (
+                "Heddle's plugin cannot find gpa2hva\nqemu: Could not load",
+                "gpa2hva; configure QEMU with --enable-modules",
+            ),
+            ("Heddle's plugin cannot find heddle_tap_log_offset", "tap library"),
+            ("requires API version 7, but this QEMU supports only a minimum version of 8", "upgrade Heddle"),
+        ] {
+            assert!(explain_refusal(printed).contains(remedy), "{printed}");
+        }
+    }
 }

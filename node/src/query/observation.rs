@@ -61,6 +61,13 @@ fn functions(symbols: &GuestSymbols) -> Vec<[u64; 2]> {
     symbols.table.function_ranges().map(|range| [range.start, range.end]).collect()
 }
 
+/// Returns the note for an observation that [lacks QEMU's internals](crate::observe::counts::SpanCounts::lacks_internals).
+pub(super) fn stripped_note(loss: &str) -> String {
+    format!(
+        "this QEMU is stripped and has no modules, so {loss}; configure it with --enable-modules, or do not strip it"
+    )
+}
+
 /// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.
 pub(super) async fn observe(
     recording: &Recording,

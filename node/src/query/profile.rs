@@ -1,6 +1,6 @@
 //! Profiles a span, and adds names and source lines to its counts.
 
-use super::observation::{job, probe, with_profile};
+use super::observation::{job, probe, stripped_note, with_profile};
 use super::{symbols, tasks};
 use crate::backend::Recording;
 use crate::control::Control;
@@ -61,6 +61,9 @@ pub(super) async fn span(
     let mut notes = symbols.notes.clone();
     if log.as_ref().is_some_and(|log| log.has_gaps) {
         notes.push("some tasks cannot be read, so their instructions belong to no task".into());
+    }
+    if observed.counts.lacks_internals {
+        notes.push(stripped_note("the guest's time is unknown and shown as 0"));
     }
     let details = details(&observed.counts, log.map(|log| log.finish()).transpose()?);
     let describing = tokio::task::spawn_blocking(move || {

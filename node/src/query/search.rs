@@ -2,7 +2,7 @@
 
 use super::cached::cached;
 use super::describe::Describer;
-use super::observation::{job, observe, probe, with_summary};
+use super::observation::{job, observe, probe, stripped_note, with_summary};
 use super::raw_hits::HitFile;
 use super::subject::{Resolved, has_points, resolve};
 use super::summaries::Summaries;
@@ -104,13 +104,23 @@ pub(super) async fn search(
         let end = if bounds.to_event == 0 { u64::MAX } else { bounds.to_icount };
         notes.extend(searcher.watch_copies(end.min(window.before)));
     }
-    let Found { verdicts, file, probe } = match plan {
+    let Found { verdicts, file, probe, lacks_internals } = match plan {
         Some(plan) if search.is_backward && !plan.has_conditions() => {
             searcher.evaluate_last(bounds, window, plan).await?
         }
         Some(plan) => searcher.evaluate(bounds, window, plan).await?,
         None => searcher.replay(&bounds, window, None).await?,
     };
+    if lacks_internals {
+        let mut losses = vec![];
+        if matches!(&searcher.goal, Goal::Accesses(filter) if filter.is_write) {
+            losses.push("only the CPU's ordinary stores are listed (not DMA or trap frames)");
+        }
+        if probe.is_some() {
+            losses.push("values come only from memory that the CPU has mapped");
+        }
+        notes.extend((!losses.is_empty()).then(|| stripped_note(&losses.join(", and "))));
+    }
     let verdicts = verdicts.into_iter().map(|verdict| Answer::Replayed(verdict.into()));
     let first = verdicts.chain(notes.into_iter().map(Answer::Note)).map(Ok);
     if let Some(probe) = probe {
@@ -138,6 +148,7 @@ struct Found {
     verdicts: Vec<Verdict>,
     file: HitFile,
     probe: Option<Probe>,
+    lacks_internals: bool,
 }
 
 impl Searcher<'_> {
@@ -242,7 +253,12 @@ impl Searcher<'_> {
                     continue;
                 }
             }
-            let found = Found { verdicts: vec![observed.verdict], file: HitFile::new(observed.hits)?, probe };
+            let found = Found {
+                verdicts: vec![observed.verdict],
+                file: HitFile::new(observed.hits)?,
+                probe,
+                lacks_internals: observed.counts.lacks_internals,
+            };
             let wanted = match goal {
                 Goal::Accesses(filter) if filter.is_write => add_doubts(&doubts, &found, filter, window)?,
                 _ => vec![],
