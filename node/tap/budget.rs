@@ -26,7 +26,7 @@ static QEMU: SetOnce<Qemu> = SetOnce::new();
 /// The nanoseconds per instruction when the main thread last wrote to the log, or 0 before its first write.
 static PACE: AtomicI64 = AtomicI64::new(0);
 
-/// Starts to watch the shift. Returns `None` if this QEMU does not export the functions needed.
+/// Starts to watch the shift. Returns `None` if this QEMU lacks the functions needed.
 pub fn watch_shift() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {

@@ -4,7 +4,8 @@
 //! the next branch could therefore go the other way. This module copies the condition code into the PSW when
 //! the guest stops, and copies it back when the guest resumes.
 
-use super::exported::{at_stop_and_start, symbol};
+use super::exported::{at_stop_and_start, lacked_workarounds, symbol};
+use super::internals::{ByteArray, Registers};
 use super::runtime::SetOnce;
 use core::ffi::{c_int, c_void};
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -15,31 +16,29 @@ const MASK: c_int = 0;
 const WAIT: u64 = 1 << 49;
 
 type Cpu = *mut c_void;
-/// GLib's `GByteArray`, whose first field points to its bytes.
-type ByteArray = *mut *const [u8; 8];
 
 /// QEMU's gdb accessors for registers. Using them avoids any dependency on the layout of QEMU's structs.
 struct Qemu {
-    cpu: extern "C" fn(c_int) -> Cpu,
-    read: extern "C" fn(Cpu, ByteArray, c_int) -> c_int,
+    registers: &'static Registers,
+    read: extern "C" fn(Cpu, *mut ByteArray, c_int) -> c_int,
     write: extern "C" fn(Cpu, &[u8; 8], c_int) -> c_int,
-    new_array: extern "C" fn() -> ByteArray,
-    free_array: extern "C" fn(ByteArray),
     is_tcg: &'static AtomicBool,
 }
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Registers the stop and resume handler. Returns `None` if this QEMU does not emulate s390x.
+/// Registers the stop and resume handler. Returns `None` if this QEMU does not emulate s390x, or if the
+/// recording's snapshots lack the condition code.
 pub fn preserve_across_snapshots() -> Option<()> {
-    // SAFETY: these are the types that QEMU and GLib declare.
+    if lacked_workarounds() {
+        return None;
+    }
+    // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {
         Qemu {
-            cpu: symbol(c"qemu_get_cpu")?,
+            registers: Registers::get()?,
             read: symbol(c"s390_cpu_gdb_read_register")?,
             write: symbol(c"s390_cpu_gdb_write_register")?,
-            new_array: symbol(c"g_byte_array_new")?,
-            free_array: symbol(c"g_byte_array_unref")?,
             is_tcg: symbol(c"tcg_allowed")?,
         }
     };
@@ -48,7 +47,7 @@ pub fn preserve_across_snapshots() -> Option<()> {
 }
 
 extern "C" fn on_state_change(_: *mut c_void, is_running: bool, _state: c_int) {
-    let Some(qemu) = QEMU.get().filter(|qemu| !(qemu.cpu)(0).is_null()) else { return };
+    let Some(qemu) = QEMU.get().filter(|qemu| !qemu.cpu().is_null()) else { return };
     let seen = qemu.mask();
     let saved = qemu.without_tcg(Qemu::mask);
     if seen == saved {
@@ -61,17 +60,25 @@ extern "C" fn on_state_change(_: *mut c_void, is_running: bool, _state: c_int) {
 }
 
 impl Qemu {
+    /// Returns the CPU, or null before QEMU has created it.
+    fn cpu(&self) -> Cpu {
+        // SAFETY: the function accepts any number.
+        unsafe { (self.registers.qemu_get_cpu)(0) }
+    }
+
     fn mask(&self) -> u64 {
-        let array = (self.new_array)();
-        (self.read)((self.cpu)(0), array, MASK);
-        // SAFETY: QEMU has appended the register's eight bytes.
-        let mask = u64::from_be_bytes(unsafe { **array });
-        (self.free_array)(array);
-        mask
+        // SAFETY: the array is freed after its last use.
+        unsafe {
+            let array = (self.registers.g_byte_array_new)();
+            (self.read)(self.cpu(), array, MASK);
+            let mask = (*array).bytes().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            (self.registers.g_byte_array_unref)(array);
+            mask
+        }
     }
 
     fn set_mask(&self, mask: u64) {
-        (self.write)((self.cpu)(0), &mask.to_be_bytes(), MASK);
+        (self.write)(self.cpu(), &mask.to_be_bytes(), MASK);
     }
 
     /// Runs `access` with QEMU's flag for TCG temporarily cleared. QEMU's register accessors then use only

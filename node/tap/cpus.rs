@@ -11,24 +11,24 @@
 //! which depends on the host's clock and is in no snapshot.
 
 use super::chaos::turns::{self, Moment};
-use super::exported::{at_stop_and_start, function_bytes, symbol};
+use super::exported::{at_stop_and_start, symbol};
 use super::internals::{
-    ADD_BLOCKER, CPU_BLOCKERS, CURRENT_CPU, Cpus, ERROR_MESSAGE, EXIT_DEBUG, EXIT_HALTED, EXIT_INTERRUPT,
-    EXIT_YIELD, ExitRequests, GUEST_CLOCK, IS_STEPPING, Log, Opaque, Timer, Timers, WAIT_HOOK,
+    CURRENT_CPU, Cpus, EXIT_DEBUG, EXIT_HALTED, EXIT_INTERRUPT, EXIT_YIELD, ExitRequests, GUEST_CLOCK,
+    IS_STEPPING, Log, Opaque, Timer, Timers, WAIT_HOOK,
 };
 use super::own_records::{self, Tag};
 use super::runtime::fail;
 use super::slices::{REMAINDER_MIN, SLICE, Slice};
 use super::{AT, VCPU, budget, chaos, header, is_recording, thread};
-use core::ffi::{CStr, c_char, c_int, c_void};
+use core::ffi::{c_char, c_int, c_void};
 use core::mem::transmute;
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, AtomicU64, AtomicUsize, Ordering};
 
 const TAG: Tag = *b"HDCP";
 const CPUS_MAX: u8 = 8;
-const UNSUPPORTED: &str =
-    "Heddle cannot run several CPUs with this QEMU, because it does not export the functions that this needs";
+const UNSUPPORTED: &str = "Heddle cannot run several CPUs with this QEMU, because it cannot find the functions that this needs; \
+                           configure QEMU with --enable-modules";
 
 /// QEMU's own function for waiting on a condition variable.
 static WAIT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
@@ -46,7 +46,8 @@ fn has_several() -> bool {
     header().is_some_and(|header| header.cpus.load(Ordering::Relaxed) > 1)
 }
 
-fn running() -> u8 {
+/// Returns the number of the CPU whose turn it is.
+pub fn running() -> u8 {
     header().map_or(0, |header| header.running_cpu.load(Ordering::Relaxed) as u8)
 }
 
@@ -69,22 +70,16 @@ pub fn snapshot_at(offset: u64) {
     SNAPSHOT_COUNT.store(count + 1, Ordering::Relaxed);
 }
 
-/// Prepares to run the CPUs, and returns true, if the code at address `caller` is adding QEMU's objection to several CPUs to a list.
-pub unsafe fn take_over_if_refused(item: Opaque, caller: usize) -> bool {
-    // SAFETY: the item of that function is an `Error`, and QEMU adds it before it creates a CPU.
-    unsafe {
-        let is_refusal = has_several()
-            && WAIT.load(Ordering::Relaxed).is_null()
-            && function_bytes(ADD_BLOCKER).is_some_and(|code| code.contains(&caller))
-            && symbol::<extern "C" fn(Opaque) -> *const c_char>(ERROR_MESSAGE).is_some_and(|message| {
-                CPU_BLOCKERS.iter().any(|end| CStr::from_ptr(message(item)).to_bytes().ends_with(end))
-            });
-        if is_refusal {
-            let Some(hook) = symbol::<&AtomicPtr<_>>(WAIT_HOOK) else { fail(UNSUPPORTED) };
-            WAIT.store(hook.swap(wait as Opaque, Ordering::Relaxed), Ordering::Relaxed);
-        }
-        is_refusal
-    }
+/// Returns whether QEMU has yet to object to the guest's several CPUs.
+pub fn awaits_refusal() -> bool {
+    has_several() && WAIT.load(Ordering::Relaxed).is_null()
+}
+
+/// Prepares to run the CPUs. The caller has dropped QEMU's objection, which comes before it creates a CPU.
+pub fn take_over() {
+    // SAFETY: the variable holds a function pointer.
+    let Some(hook) = (unsafe { symbol::<&AtomicPtr<_>>(WAIT_HOOK) }) else { fail(UNSUPPORTED) };
+    WAIT.store(hook.swap(wait as Opaque, Ordering::Relaxed), Ordering::Relaxed);
 }
 
 /// Gets the previous CPU, the next one and its number, at each switch.
@@ -93,7 +88,7 @@ type Wait = unsafe extern "C" fn(Opaque, Opaque, *const c_char, c_int);
 
 /// Waits on a condition variable. The first wait of the vCPU thread is for the guest to start, and never returns.
 unsafe extern "C" fn wait(condition: Opaque, main_lock: Opaque, file: *const c_char, line: c_int) {
-    // SAFETY: `take_over_if_refused` has stored this function of QEMU, and has found the hook. The vCPU thread holds the main lock.
+    // SAFETY: `take_over` has stored this function of QEMU, and has found the hook. The vCPU thread holds the main lock.
     unsafe {
         let own = transmute::<Opaque, Wait>(WAIT.load(Ordering::Relaxed));
         if thread() != VCPU {

@@ -12,7 +12,7 @@ use core::sync::atomic::Ordering;
 
 const VARIABLE: &CStr = c"HEDDLE_TAP_GDB";
 
-/// Starts to watch the socket. Returns `None` if there is none, or if this QEMU does not export the functions needed.
+/// Starts to watch the socket. Returns `None` if there is none, or if this QEMU lacks the functions needed.
 pub fn watch() -> Option<()> {
     // SAFETY: the name is NUL-terminated.
     unsafe { getenv(VARIABLE.as_ptr()).as_ref() }?;

@@ -1,28 +1,20 @@
 //! Looks up QEMU's own functions and variables. A QEMU built with module support exports them, and distributions build it
 //! that way. In any other QEMU, they are in the symbol table, unless it is stripped.
 
-use super::dlsym;
 use super::symbol_table::{self, Library, dl_iterate_phdr};
+use super::{dlsym, header};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute_copy;
-use core::ops::Range;
 use core::ptr::null_mut;
+use core::sync::atomic::Ordering;
 
 unsafe extern "C" {
-    fn dladdr1(
-        at: *const c_void,
-        info: *mut [usize; 4],
-        extra: *mut *const [usize; 3],
-        flags: c_int,
-    ) -> c_int;
+    fn dladdr(at: *const c_void, info: *mut [usize; 4]) -> c_int;
     fn dlopen(path: *const c_char, flags: c_int) -> *mut c_void;
 }
 
 /// `RTLD_LAZY | RTLD_NOLOAD`.
 const IF_LOADED: c_int = 5;
-
-/// Makes `dladdr1` return the `Elf64_Sym`, whose last word is the size.
-const RTLD_DL_SYMENT: c_int = 1;
 
 /// QEMU's `VMChangeStateHandler`. Its arguments are an unused pointer, whether the guest is running, and the
 /// run state.
@@ -66,21 +58,17 @@ unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: *mut 
     }
 }
 
-/// Returns the addresses that the code of an exported function occupies.
-pub fn function_bytes(name: &CStr) -> Option<Range<usize>> {
-    let mut entry = core::ptr::null();
-    // SAFETY: `dladdr1` writes a `Dl_info`, and a pointer into the symbol table if it finds the symbol.
-    unsafe {
-        let start: *const c_void = symbol(name)?;
-        dladdr1(start, &mut [0; 4], &raw mut entry, RTLD_DL_SYMENT);
-        Some(start as usize..start as usize + entry.as_ref()?[2])
-    }
+/// Returns whether the recording was made without the workarounds that need QEMU's functions. Release 0.7.0 had most of
+/// them only in a QEMU that exports its functions. A replay must then omit those that change the guest's state.
+pub fn lacked_workarounds() -> bool {
+    header().is_some_and(|header| header.lacked_functions.load(Ordering::Relaxed) != 0)
+        && exported(c"qemu_chr_new").is_none()
 }
 
 /// Returns whether `address` lies in the executable or in a library, as a constant does.
 pub fn is_static(address: *const c_void) -> bool {
-    // SAFETY: without flags, `dladdr1` writes only a `Dl_info`.
-    unsafe { dladdr1(address, &mut [0; 4], null_mut(), 0) != 0 }
+    // SAFETY: `dladdr` writes only a `Dl_info`.
+    unsafe { dladdr(address, &mut [0; 4]) != 0 }
 }
 
 /// Returns the address of the first pointer that equals `wanted`, among the `words` readable ones from `start` on.

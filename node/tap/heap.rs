@@ -13,7 +13,7 @@ use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, Ordering};
 
 unsafe extern "C" {
-    fn malloc_usable_size(at: *mut c_void) -> usize;
+    pub fn malloc_usable_size(at: *mut c_void) -> usize;
 }
 
 /// Zeroes the allocation `at` from offset `bytes` to its real end, if the node asks for that. Returns `at`, which

@@ -12,7 +12,7 @@ pub type Opaque = *mut c_void;
 /// `QEMUBHFunc` and `QEMUTimerCB`.
 pub type Callback = unsafe extern "C" fn(Opaque);
 
-/// Defines a struct for each group of exported functions. Its `get` returns `None` if QEMU lacks one of them. A second
+/// Defines a struct for each group of functions. Its `get` returns `None` if QEMU lacks one of them. A second
 /// name is that of earlier versions.
 macro_rules! functions {
     ($($(#[$doc:meta])* $group:ident { $($name:ident $(or $earlier:ident)? ($($argument:ty),*) $(-> $out:ty)?;)* })*) => {$(
@@ -25,12 +25,10 @@ macro_rules! functions {
             /// The first call must end before another thread needs the functions.
             pub fn get() -> Option<&'static $group> {
                 static FOUND: SetOnce<Option<$group>> = SetOnce::new();
-                // SAFETY: the names end with their only NUL, and the table has the types that QEMU declares.
+                // SAFETY: the table has the types that QEMU declares.
                 let find = || unsafe {
                     Some($group {$(
-                        $name: [concat!(stringify!($name), "\0") $(, concat!(stringify!($earlier), "\0"))?]
-                            .iter()
-                            .find_map(|name| symbol(CStr::from_bytes_with_nul_unchecked(name.as_bytes())))?,
+                        $name: symbol(c_name!($name))$(.or_else(|| symbol(c_name!($earlier))))??,
                     )*})
                 };
                 if FOUND.get().is_none() {
@@ -50,6 +48,16 @@ functions! {
         replay_next_event_is(c_int) -> bool;
         replay_finish_event();
         replay_async_events();
+    }
+    /// The replay lock.
+    ReplayLock {
+        replay_mutex_locked() -> bool;
+    }
+    /// What a call of a CPU's accessor for gdb's registers needs.
+    Registers {
+        qemu_get_cpu(c_int) -> Opaque;
+        g_byte_array_new() -> *mut ByteArray;
+        g_byte_array_unref(*mut ByteArray);
     }
     /// The machine and its objects.
     Machine {
@@ -182,11 +190,9 @@ pub const RECORD_MODE: c_int = 1;
 /// The table of the run states' names.
 pub const RUN_STATES: &CStr = c"RunState_lookup";
 
-/// The function that lists the reasons against record/replay, and the ends of the reason for several CPUs in QEMU 7.2 and later.
-pub const ADD_BLOCKER: &CStr = c"replay_add_blocker";
+/// The start of each reason against record/replay, and the ends of the reason for several CPUs in QEMU 7.2 and later.
+pub const REPLAY_BLOCKER: &[u8] = b"Record/replay";
 pub const CPU_BLOCKERS: [&[u8]; 2] = [b"'smp'", b"multiple CPUs"];
-/// The function that returns the message of such a reason.
-pub const ERROR_MESSAGE: &CStr = c"error_get_pretty";
 /// The variable with the function through which QEMU waits on condition variables.
 pub const WAIT_HOOK: &CStr = c"qemu_cond_wait_func";
 /// The thread-local variable with the CPU that is running.
@@ -355,5 +361,37 @@ pub const WRITE: usize = 1;
 pub const NVME_REGION: &CStr = c"nvme[0]";
 /// The bottom halves of an NVMe controller, each with the offset of the queue's number in its argument.
 pub const NVME_WORK: [(&CStr, usize); 2] = [(c"nvme_process_sq", 8), (c"nvme_post_cqes", 10)];
-/// The functions that free each asynchronous event directly after running it, in a recording and in a replay.
-pub const EVENT_LOOPS: [&CStr; 2] = [c"replay_save_events", c"replay_read_events"];
+
+/// `Event`, an asynchronous event.
+#[repr(C)]
+pub struct Event {
+    /// The kind, with the padding after it, which is zero.
+    pub kind: u64,
+    /// The bottom half, the callback, or the data.
+    pub subject: Opaque,
+    pub argument: Opaque,
+    pub id: u64,
+    /// The neighbours in the queue, or null.
+    pub links: [Opaque; 2],
+}
+
+/// The kinds of the two sorts of bottom half and of a disk request, which the log identifies by their id.
+pub const EVENTS_WITH_ID: [u64; 3] = [0, 1, 5];
+/// The kinds of a character device's input and of a packet. Running them ends with freeing their data.
+pub const EVENTS_WITH_DATA: [u64; 2] = [4, 6];
+/// The log's code for the first kind of event.
+pub const ASYNC_EVENT: u8 = 3;
+
+/// GLib's `GByteArray`.
+#[repr(C)]
+pub struct ByteArray {
+    data: *const u8,
+    len: c_uint,
+}
+
+impl ByteArray {
+    pub fn bytes(&self) -> &[u8] {
+        // SAFETY: only GLib creates an array, and one that is not empty has `len` bytes of data.
+        if self.len == 0 { &[] } else { unsafe { core::slice::from_raw_parts(self.data, self.len as usize) } }
+    }
+}

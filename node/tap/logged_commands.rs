@@ -18,7 +18,7 @@ pub enum Command {
     PowerDown = 1,
 }
 
-/// Returns the functions that a replay needs, or `None` if this QEMU does not export them.
+/// Returns the functions that a replay needs, or `None` if this QEMU lacks them.
 fn functions() -> Option<(&'static Log, &'static Commands, &'static Machine, &'static BottomHalves)> {
     Some((Log::get()?, Commands::get()?, Machine::get()?, BottomHalves::get()?))
 }

@@ -34,7 +34,7 @@ struct Qemu {
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
 /// Keeps the virtual clock disabled during every pause of a recording, and the virtual real-time clock also during those of a
-/// replay. Returns `None` if this QEMU does not export the functions needed.
+/// replay. Returns `None` if this QEMU lacks the functions needed.
 pub fn hold_timers() -> Option<()> {
     // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {

@@ -11,7 +11,7 @@ use core::ptr::null_mut;
 
 const TAG: Tag = *b"HDRS";
 
-/// Registers the handler, before that of any device. Returns `None` if this QEMU does not export the functions needed.
+/// Registers the handler, before that of any device. Returns `None` if this QEMU lacks the functions needed.
 pub fn mark_resets() -> Option<()> {
     Log::get()?;
     // SAFETY: the caller is QEMU's main thread, which has yet to create the machine.

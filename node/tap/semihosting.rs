@@ -5,19 +5,19 @@
 //! to the log ([`records`]). A replay takes the result from the log, and never touches the host's files, commands or
 //! standard input.
 
+pub mod elapsed;
 mod handles;
 pub mod records;
 mod stdin;
 
-use super::exported::{function_bytes, is_static, symbol};
+use super::exported::is_static;
 use super::layout::Semihosting;
 use super::output::{self, Kind};
-use super::runtime::{SetOnce, errno, set_errno, thread_state};
-use super::{File, Timespec, VCPU, budget, directory, header, is_recording, libc, usleep};
+use super::runtime::{errno, set_errno, thread_state};
+use super::{File, VCPU, budget, directory, header, is_recording, libc, usleep};
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
-use core::ops::Range;
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicI64, AtomicPtr, Ordering};
+use core::sync::atomic::{AtomicPtr, Ordering};
 use records::Call;
 
 unsafe extern "C" {
@@ -42,19 +42,13 @@ const EAGAIN: c_int = 11;
 const STAT_SIZE: usize = 6;
 /// The number of log bytes after which the vCPU's time slice ends.
 const LOG_BYTES_PER_SLICE: u64 = 16 << 10;
-const SECOND_NS: i64 = 1_000_000_000;
 
-/// The addresses of QEMU's code for semihosting requests, and the time from which `SYS_ELAPSED` counts.
-static ELAPSED: SetOnce<(Range<usize>, &'static AtomicI64)> = SetOnce::new();
-
-/// Looks up QEMU's semihosting code, if the guest uses it. Returns `None` if this QEMU does not export it.
-pub fn start() -> Option<()> {
-    if !is_enabled() {
-        return None;
+/// Looks up QEMU's semihosting code, if the guest uses it.
+pub fn start() {
+    if is_enabled() {
+        handles::start();
+        elapsed::start();
     }
-    handles::start();
-    // SAFETY: `clock_start` is an `int64_t`.
-    ELAPSED.set((function_bytes(c"do_common_semihosting")?, unsafe { symbol(c"clock_start")? }))
 }
 
 fn access() -> u64 {
@@ -213,15 +207,6 @@ pub unsafe fn fwrite(from: *const c_void, bytes: usize, file: *mut File) -> Opti
     // SAFETY: the caller passes an open stream.
     (is_guest() && unsafe { fileno(file) } == STDERR)
         .then(|| write(STDERR, from, bytes).unwrap_or(0).max(0) as usize)
-}
-
-/// Records or replaces `time`, which the code at address `caller` has read, if it is the answer to `SYS_ELAPSED`.
-pub fn clock_read(caller: usize, time: &mut Timespec) {
-    let Some((_, start)) = ELAPSED.get().filter(|(code, _)| code.contains(&caller)) else { return };
-    let start = start.load(Ordering::Relaxed);
-    let elapsed = shared(Call::Elapsed, || time.seconds * SECOND_NS + time.nanoseconds - start);
-    let now = start.wrapping_add(elapsed);
-    *time = Timespec { seconds: now / SECOND_NS, nanoseconds: now % SECOND_NS };
 }
 
 /// Replaces `open64`. The function is variadic in C, but both supported hosts pass `mode` like a fixed argument.

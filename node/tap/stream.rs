@@ -1,14 +1,64 @@
 //! Replaces the C library's functions on an open stream. Each handles the log itself, and passes any other stream on.
+//!
+//! The log's `FILE` has neither a file nor a buffer. If QEMU uses it through a function that the tap does not replace, the C
+//! library calls [`bypassed`] at once, before QEMU can lose or misread a byte.
 
 use super::layout::Stage;
+use super::runtime::fail;
 use super::semihosting::{self, records};
 use super::{
-    AT, END, EOF, File, HAS_RUN, IOTHREAD, IS_AT_EOF, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus,
-    final_state, header, is_log, is_recording, overlays, packets, pins, read_byte, sleep, thread, write,
+    AT, END, EOF, File, HAS_RUN, IOTHREAD, LOG, MAP_BYTES, MARKED_NEXT, VCPU, append_all, cpus, final_state,
+    header, is_log, is_recording, overlays, packets, pins, read_byte, sleep, thread, write,
 };
-use core::ffi::{c_int, c_long, c_void};
+use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicPtr, Ordering};
+
+unsafe extern "C" {
+    fn fopencookie(cookie: *mut c_void, mode: *const c_char, callbacks: Callbacks) -> *mut File;
+    fn setvbuf(file: *mut File, buffer: *mut c_char, mode: c_int, bytes: usize) -> c_int;
+}
+
+/// `_IONBF`.
+const UNBUFFERED: c_int = 2;
+/// `_IO_EOF_SEEN`, a bit of the first field of a `FILE`. The inlined `feof_unlocked` reads it, so it is part of glibc's ABI.
+const AT_END: c_int = 0x10;
+
+/// `cookie_io_functions_t`.
+#[repr(C)]
+struct Callbacks {
+    read: extern "C" fn() -> !,
+    write: extern "C" fn() -> !,
+    seek: extern "C" fn() -> !,
+    close: Option<extern "C" fn() -> c_int>,
+}
+
+/// Creates the `FILE` for the log, or returns null. `mode` must be NUL-terminated.
+pub unsafe fn create_log(mode: *const c_char) -> *mut File {
+    let callbacks = Callbacks { read: bypassed, write: bypassed, seek: bypassed, close: None };
+    // SAFETY: the callbacks ignore their arguments, and the stream is checked before it is used.
+    unsafe {
+        let file = fopencookie(null_mut(), mode, callbacks);
+        if !file.is_null() {
+            setvbuf(file, null_mut(), UNBUFFERED, 0);
+        }
+        file
+    }
+}
+
+/// Tells the node that QEMU has accessed the log without the tap, and ends QEMU.
+extern "C" fn bypassed() -> ! {
+    header().inspect(|header| header.is_bypassed.store(1, Ordering::Release));
+    fail("QEMU used a function on its replay log that Heddle's tap library does not replace")
+}
+
+/// Sets what `feof` and its variants return for the log.
+pub fn set_at_end(is_at_end: bool) {
+    // SAFETY: the stream is null or open, and the replay lock guards it.
+    if let Some(flags) = unsafe { LOG.load(Ordering::Relaxed).cast::<c_int>().as_mut() } {
+        *flags = if is_at_end { *flags | AT_END } else { *flags & !AT_END };
+    }
+}
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn putc(byte: c_int, file: *mut File) -> c_int {
@@ -71,32 +121,6 @@ pub unsafe extern "C" fn fread(data: *mut c_void, size: usize, count: usize, fil
     count
 }
 
-/// Replaces the variant of `fread` that `_FORTIFY_SOURCE` selects if the compiler knows the buffer's `capacity`. At
-/// level 3, which Ubuntu uses, QEMU reads the data of input events in this way.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn __fread_chk(
-    data: *mut c_void,
-    capacity: usize,
-    size: usize,
-    count: usize,
-    file: *mut File,
-) -> usize {
-    if is_log(file) && size.checked_mul(count).is_some_and(|bytes| bytes <= capacity) {
-        // SAFETY: `data` has space for `size * count` bytes.
-        return unsafe { fread(data, size, count, file) };
-    }
-    // If the buffer is too small, the C library aborts the program before it reads anything.
-    next!(
-        c"__fread_chk",
-        fn(*mut c_void, usize, usize, usize, *mut File) -> usize,
-        data,
-        capacity,
-        size,
-        count,
-        file
-    )
-}
-
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -> c_int {
     if !is_log(file) {
@@ -110,7 +134,7 @@ pub unsafe extern "C" fn fseek(file: *mut File, offset: c_long, whence: c_int) -
     };
     let at = base.saturating_add_signed(offset);
     AT.store(at, Ordering::Relaxed);
-    IS_AT_EOF.store(0, Ordering::Relaxed);
+    set_at_end(false);
     sleep::log_moved();
     pins::log_moved();
     if !is_recording() {
@@ -142,22 +166,6 @@ pub unsafe extern "C" fn ftell(file: *mut File) -> c_long {
     cpus::snapshot_at(at);
     packets::state_saved(at);
     at as c_long
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn feof(file: *mut File) -> c_int {
-    if !is_log(file) {
-        return next!(c"feof", fn(*mut File) -> c_int, file);
-    }
-    IS_AT_EOF.load(Ordering::Relaxed) as c_int
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn ferror(file: *mut File) -> c_int {
-    if !is_log(file) {
-        return next!(c"ferror", fn(*mut File) -> c_int, file);
-    }
-    0
 }
 
 #[unsafe(no_mangle)]

@@ -16,7 +16,7 @@
 
 use core::ffi::{CStr, c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
-use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU32, AtomicU64, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, Ordering};
 use layout::{Freeze, Header, MAGIC, PAGE, PROGRAM_BYTES, Stage, TapMode, VERSION};
 use libc::{close, lseek64, open64};
 use semihosting::{getpid, records};
@@ -83,7 +83,6 @@ static MAP_BYTES: AtomicU64 = AtomicU64::new(0);
 static AT: AtomicU64 = AtomicU64::new(0);
 /// The offset just past the last byte written.
 static END: AtomicU64 = AtomicU64::new(0);
-static IS_AT_EOF: AtomicU32 = AtomicU32::new(0);
 /// The thread named in the latest mark. A mark is an entry that tells the node which thread accesses the log
 /// from a given offset on.
 static MARKED: AtomicU64 = AtomicU64::new(u64::MAX);
@@ -182,12 +181,24 @@ fn real(slot: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {
 
 /// Calls the C library's version of a function that the tap replaces.
 macro_rules! next {
-    ($name:literal, fn($($kind:ty),*) -> $out:ty, $($argument:expr),*) => {{
+    ($name:expr, fn($($kind:ty),*) -> $out:ty, $($argument:expr),*) => {{
         static SLOT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
         let found = crate::real(&SLOT, $name);
         // SAFETY: the C library's function of this name has this signature.
         unsafe { core::mem::transmute::<*mut c_void, unsafe extern "C" fn($($kind),*) -> $out>(found)($($argument),*) }
     }};
+}
+
+/// Returns an identifier as a C string.
+macro_rules! c_name {
+    ($name:ident) => {
+        const {
+            match core::ffi::CStr::from_bytes_with_nul(concat!(stringify!($name), "\0").as_bytes()) {
+                Ok(name) => name,
+                Err(_) => panic!("an identifier has no NUL"),
+            }
+        }
+    };
 }
 
 mod after_event;
@@ -236,6 +247,7 @@ mod symbol_table;
 #[cfg(target_arch = "x86_64")]
 mod ticks;
 mod user_network;
+mod variants;
 mod virtio_input;
 mod wake;
 /// The tick counter can be trapped only on x86-64 hosts.
@@ -355,18 +367,9 @@ fn map_log(path: *const c_char) -> bool {
 /// the request before any of them reads a later time, so the clock never goes backwards.
 const FREEZE_DELAY_NANOSECONDS: u64 = 1_000_000;
 
-/// Replaces `clock_gettime`. Passes its own return address to [`read_clock`] as a third argument.
+/// Replaces `clock_gettime`. The node can freeze the monotonic clock while it stops the guest.
 #[unsafe(no_mangle)]
-#[unsafe(naked)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
-    #[cfg(target_arch = "x86_64")]
-    core::arch::naked_asm!("mov rdx, [rsp]", "jmp {}", sym read_clock);
-    #[cfg(not(target_arch = "x86_64"))]
-    core::arch::naked_asm!("mov x2, x30", "b {}", sym read_clock);
-}
-
-/// Reads a clock for the code at address `caller`. The node can freeze the monotonic clock while it stops the guest.
-unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize) -> c_int {
     let status = ticks::clock(clock, time)
         .unwrap_or_else(|| next!(c"clock_gettime", fn(c_int, *mut Timespec) -> c_int, clock, time));
     let freeze = header().map_or(0, |header| header.freezes_clock.load(Ordering::Acquire));
@@ -381,9 +384,9 @@ unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize
         *time =
             Timespec { seconds: (at / 1_000_000_000) as c_long, nanoseconds: (at % 1_000_000_000) as c_long };
     }
-    if status == 0 {
+    if status == 0 && clock == CLOCK_MONOTONIC {
         // SAFETY: the C library has just written to `time`.
-        semihosting::clock_read(caller, unsafe { &mut *time });
+        semihosting::elapsed::clock_read(unsafe { &mut *time });
     }
     status
 }
@@ -392,15 +395,14 @@ unsafe extern "C" fn read_clock(clock: c_int, time: *mut Timespec, caller: usize
 /// writes on it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *mut File {
-    let is_log = is_log_path(path);
-    // While recording, the bytes go only to the ring.
-    let opened = if is_log && is_recording() { c"/dev/null".as_ptr() } else { path };
-    let stream = next!(c"fopen64", fn(*const c_char, *const c_char) -> *mut File, opened, mode);
-    if !is_log || stream.is_null() {
-        return stream;
+    if !is_log_path(path) {
+        return next!(c"fopen64", fn(*const c_char, *const c_char) -> *mut File, path, mode);
     }
-    if !is_recording() && !map_log(path) {
-        return null_mut();
+    // SAFETY: the caller passes a NUL-terminated mode.
+    let stream =
+        if is_recording() || map_log(path) { unsafe { stream::create_log(mode) } } else { null_mut() };
+    if stream.is_null() {
+        return stream;
     }
     sleep::map_holds();
     semihosting::start();
@@ -414,10 +416,7 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     memory_tags::fix_seed();
     reset::mark_resets();
     condition::preserve_across_snapshots();
-    let holds_timers = paused::hold_timers().is_some();
-    if let Some(header) = header().filter(|_| is_recording()) {
-        header.holds_timers.store(holds_timers.into(), Ordering::Release);
-    }
+    paused::hold_timers();
     if is_recording() {
         budget::watch_shift();
         chaos::start();
@@ -524,11 +523,19 @@ fn peek(at: u64) -> Option<u8> {
     Some(unsafe { *MAP.load(Ordering::Relaxed).add(index as usize) })
 }
 
+/// Returns a byte that QEMU has recently written to the log, or that lies shortly before the offset of a replay.
+fn logged(at: u64) -> Option<u8> {
+    let Some(header) = header().filter(|_| is_recording()) else { return peek(at) };
+    let index = at % header.byte_capacity.load(Ordering::Relaxed);
+    // SAFETY: the index is inside the byte ring, which stays mapped until the process exits.
+    Some(unsafe { *RING.load(Ordering::Relaxed).add(PAGE + index as usize) })
+}
+
 /// Reads one byte of the log at the current offset.
 fn read_byte() -> c_int {
     let at = AT.load(Ordering::Relaxed);
     let Some(byte) = peek(at) else {
-        IS_AT_EOF.store(1, Ordering::Relaxed);
+        stream::set_at_end(true);
         return EOF;
     };
     mark(at, thread());

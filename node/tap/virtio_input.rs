@@ -30,7 +30,7 @@ static READS: AtomicUsize = AtomicUsize::new(0);
 static READS_END: AtomicUsize = AtomicUsize::new(0);
 
 /// Takes over the input `fd` of the character device `id`, or of the one on standard input. Returns `None` if this QEMU
-/// does not export the functions needed. The caller is the main thread.
+/// lacks the functions needed. The caller is the main thread.
 pub fn add(fd: c_int, id: Option<&CStr>) -> Option<()> {
     Chardevs::get()?;
     let machine = Machine::get()?;

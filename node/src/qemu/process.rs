@@ -417,9 +417,12 @@ impl Process {
     }
 
     /// Returns QEMU's exit status, or `None` if it is still running. Fails with [`Inconclusive`] if QEMU was
-    /// replaying and the host killed it.
+    /// replaying and the host killed it. Also fails if QEMU has bypassed the tap.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         let status = self.child.try_wait().context("cannot check whether QEMU has exited")?;
+        if status.is_some() {
+            self.ring.ensure_not_bypassed()?;
+        }
         if let Some(status) = status.filter(|_| self.is_replaying) {
             self.ensure_not_killed(status)?;
         }

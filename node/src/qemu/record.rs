@@ -35,6 +35,7 @@ use crate::console::{AbortOnDrop, Console, Watermarks};
 use crate::delivery::series::{SealedRecording, Series};
 use crate::delivery::writer::KeepLength;
 use crate::delivery::{DeliveryOptions, Recorded};
+use crate::error::Unsupported;
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::{Driver, NO_STOP};
 use crate::qemu::record::input::InputProgress;
@@ -138,7 +139,6 @@ pub async fn record(
         snapshot_every: request.snapshot_every,
         last_snapshot: request.last_snapshot,
         keeps_last: request.keep_last.is_some(),
-        has_fixed_shift: initial_state::fixed_shift(&request.planned.plan.icount).is_some(),
         has_lazy_float_flags: request.planned.build.capabilities().has(Quirk::LazyFloatFlags),
         roles: request.planned.build.roles(),
         input_progress: InputProgress::new(request.caller.has_fast_input),
@@ -174,7 +174,8 @@ pub async fn record(
     };
     let (done, stderr, disk_writes) = match done {
         Ok(done) => done,
-        Err(error) if error.is::<StartError>() => {
+        // The log of a QEMU that has bypassed the tap may end within an event.
+        Err(error) if error.is::<StartError>() || error.is::<Unsupported>() => {
             let SealedRecording { id, token, .. } =
                 series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
             store.delete_as(id, &token).await.context("cannot delete the empty recording")?;

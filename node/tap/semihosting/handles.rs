@@ -1,11 +1,11 @@
 //! Reads and restores QEMU's table of the guest's semihosting handles.
 //!
 //! QEMU does not save this table in a snapshot. Each record therefore carries a copy, which a replay restores before
-//! QEMU serves the request. If QEMU does not export the table's functions, the copy is empty, and a guest that has
+//! QEMU serves the request. If the tap cannot call the table's functions, the copy is empty, and a guest that has
 //! open handles replays only from power-on.
 
 use super::{GUEST_FILE, STDERR, STDIN};
-use crate::exported::symbol;
+use crate::exported::{lacked_workarounds, symbol};
 use crate::runtime::SetOnce;
 use core::ffi::c_int;
 
@@ -53,8 +53,11 @@ struct Qemu {
 
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 
-/// Looks up the table's functions. Returns `None` if this QEMU does not export them.
+/// Looks up the table's functions. Returns `None` if this QEMU lacks them, or if the recording's copies are all empty.
 pub fn start() -> Option<()> {
+    if lacked_workarounds() {
+        return None;
+    }
     // SAFETY: these are the types that QEMU declares.
     let qemu = unsafe {
         Qemu {

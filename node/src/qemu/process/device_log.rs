@@ -2,7 +2,8 @@
 //!
 //! Shared folders and NVMe always need the tap. QEMU logs the events of devices with `chardev=` only if the tap
 //! registers the devices (see `tap/chardev.rs`), which is not possible in every build. A recording without the events
-//! carries a mark, and no replay of it registers the devices. The mark is a redundant `-icount` option, for the
+//! carries a mark, and no replay of it registers the devices. The mark also tells the tap that the recording may lack other
+//! workarounds (see `lacked_workarounds` in `tap/exported.rs`). The mark is a redundant `-icount` option, for the
 //! reasons given in [`super::heap`].
 
 use crate::error::Unsupported;
@@ -12,7 +13,10 @@ use crate::qemu::process::ring::{
 };
 use anyhow::Result;
 use elf::ElfStream;
+use elf::abi::{STB_LOCAL, STV_DEFAULT};
 use elf::endian::AnyEndian;
+use elf::string_table::StringTable;
+use elf::symbol::SymbolTable;
 use heddle_proto::qemu::{QemuSpec, RoleSource, cpu_count};
 use heddle_qemu::command::{
     has_entropy_source, has_fixed_tag_seed, has_nvme, has_shared_folders, is_virtio_on_stdio,
@@ -22,9 +26,9 @@ use std::path::Path;
 use std::sync::Once;
 
 const MARK: &str = "align=off,align=off,";
-/// The reason why a QEMU cannot run several CPUs.
+/// The reason why a QEMU lacks a feature of the tap, and the remedy.
 pub(crate) const NO_FUNCTIONS: &str = "Heddle's tap library cannot call this QEMU's functions; use a dynamically linked QEMU that \
-                                       is built with --enable-modules";
+                                       is configured with --enable-modules, or is neither stripped nor built with --enable-lto";
 
 /// Returns the names of the devices in `arguments` that the tap drives, which are also the names of the doctor's checks.
 pub(crate) fn driven_devices(arguments: &[String]) -> impl Iterator<Item = &'static str> {
@@ -36,9 +40,18 @@ pub(crate) fn driven_devices(arguments: &[String]) -> impl Iterator<Item = &'sta
 /// Returns the error for a QEMU in which the tap cannot drive `device`.
 pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     Unsupported(format!(
-        "cannot record or replay {device} with this QEMU, because Heddle's tap library cannot call its functions; use a \
-         dynamically linked QEMU that is built with --enable-modules, or put the files on a virtio-blk-pci disk"
+        "cannot record or replay {device} with this QEMU, because {NO_FUNCTIONS}, or put the files on a virtio-blk-pci disk"
     ))
+}
+
+/// Returns what the recording `spec` has lost, if its QEMU loads the tap but hides its functions.
+pub(crate) fn warning_about_functions(spec: &QemuSpec) -> Option<String> {
+    (spec.roles == RoleSource::Tap && !logs_devices(spec)).then(|| {
+        format!(
+            "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
+             input, and devices with chardev= get none, because {NO_FUNCTIONS}"
+        )
+    })
 }
 
 /// Warns, once in each process, about pauses in a QEMU whose tap cannot keep waiting packets.
@@ -61,6 +74,7 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     if cpus > 1 && !launch.is_tapped {
         return Err(Unsupported(format!("cannot run {cpus} CPUs, because {NO_FUNCTIONS}")).into());
     }
+    ring.set_lacked_functions(!launch.logs_devices)?;
     ring.set_cpus(cpus, launch.running_cpu)?;
     ring.drop_packets_at(launch.drops_packets_at)?;
     let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
@@ -80,30 +94,32 @@ pub(crate) fn logs_devices(spec: &QemuSpec) -> bool {
 }
 
 /// Returns the `-icount` options for a new recording by the QEMU executable `binary`, given those of its command line.
-///
-/// The devices are logged only if `binary` exports its functions. A symbol table would be enough for the tap, but the tap
-/// cannot read it if a wrapper starts QEMU through the dynamic loader.
 pub(crate) fn with_mark_for(binary: &Path, icount: &str) -> String {
     let mark = if exports_functions(binary) { "" } else { MARK };
     format!("{mark}{}", icount.trim_start_matches(MARK))
 }
 
-/// Returns whether the QEMU executable `binary` exports its functions.
+/// Returns whether the QEMU executable `binary` offers its functions to the tap, as dynamic symbols or in its symbol table.
 pub(crate) fn exports_functions(binary: &Path) -> bool {
-    exports(binary, "qemu_chr_new") == Some(true)
+    has_global_symbol(binary, "qemu_chr_new") == Some(true)
 }
 
-fn exports(binary: &Path, function: &str) -> Option<bool> {
+/// Returns whether `binary` has a symbol that `tap/exported.rs` would accept.
+fn has_global_symbol(binary: &Path, wanted: &str) -> Option<bool> {
     let mut file = ElfStream::<AnyEndian, _>::open_stream(File::open(binary).ok()?).ok()?;
-    let (symbols, names) = file.dynamic_symbol_table().ok()??;
-    Some(symbols.iter().any(|symbol| names.get(symbol.st_name as usize).is_ok_and(|name| name == function)))
+    let is_in = |(symbols, names): (SymbolTable<AnyEndian>, StringTable)| {
+        let mut globals =
+            symbols.iter().filter(|symbol| symbol.st_bind() != STB_LOCAL && symbol.st_vis() == STV_DEFAULT);
+        globals
+            .any(|symbol| names.get_raw(symbol.st_name as usize).is_ok_and(|name| name == wanted.as_bytes()))
+    };
+    Some(file.dynamic_symbol_table().ok()?.is_some_and(is_in) || file.symbol_table().ok()?.is_some_and(is_in))
 }
 
 /// Returns the error for a QEMU in which the tap cannot register the character devices `ids`.
 pub(super) fn unsupported(ids: &[String]) -> Unsupported {
     Unsupported(format!(
-        "this QEMU cannot handle the logged events of the device with chardev={}, because Heddle's tap library cannot call \
-         its functions; use a dynamically linked QEMU that is built with --enable-modules or is not stripped",
+        "this QEMU cannot handle the logged events of the device with chardev={}, because {NO_FUNCTIONS}",
         ids.join(" and chardev=")
     ))
 }

@@ -30,8 +30,6 @@ pub(crate) struct EventReader {
     /// position after it.
     ends: VecDeque<(u64, Position)>,
     pub(crate) has_shutdown: bool,
-    /// Whether the guest was sent a network packet.
-    pub(crate) has_packets: bool,
     /// The total number of input bytes delivered to character devices or read through semihosting.
     pub(crate) char_bytes: u64,
     /// The previous event. If QEMU runs without the tap library, it is used to infer which thread handled the
@@ -52,7 +50,6 @@ impl EventReader {
             icount: position.icount,
             ends: VecDeque::new(),
             has_shutdown: false,
-            has_packets: false,
             char_bytes: 0,
             previous: None,
             roles,
@@ -98,7 +95,6 @@ impl EventReader {
         {
             self.events += 1;
             self.icount = located.icount;
-            self.has_packets |= matches!(located.body, Body::Qemu(QemuEvent::Net { .. }));
             self.has_shutdown |= matches!(located.body, Body::Qemu(QemuEvent::Shutdown { .. }));
             if let Body::Qemu(QemuEvent::CharRead { data, .. }) = &located.body {
                 self.char_bytes += data.len() as u64;

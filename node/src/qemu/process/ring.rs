@@ -10,6 +10,7 @@ mod layout;
 pub(super) use layout::{ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, SHARED_FOLDERS, VIRTIO_STDIN};
 pub use layout::{Freeze, Semihosting, Stage, TapMode};
 
+use crate::error::Unsupported;
 use anyhow::{Context, Result, ensure};
 use heddle_proto::qemu::RoleSource;
 use heddle_proto::{Position, Role};
@@ -351,9 +352,18 @@ impl Ring {
         Ok(Some(self.read_u64(at!(frozen_at))?).filter(|limit| *limit != 0))
     }
 
-    /// Returns whether the tap library prevents timers from firing while the guest is paused.
-    pub fn holds_timers(&self) -> Result<bool> {
-        Ok(self.read_u64(at!(holds_timers))? != 0)
+    /// Fails if QEMU has accessed its log behind the tap's back. The tap then ends QEMU.
+    pub fn ensure_not_bypassed(&self) -> Result<()> {
+        const BYPASSED: &str = "Heddle's tap library does not work with this build of QEMU, which accesses its replay log through a C \
+                                function that the tap does not replace; this is a fault of Heddle, so please report it with the \
+                                output of `nm -D` for QEMU's executable";
+        ensure!(self.read_u64(at!(is_bypassed))? == 0, Unsupported(BYPASSED.into()));
+        Ok(())
+    }
+
+    /// Tells the tap whether the recording is marked as made without QEMU's functions.
+    pub(super) fn set_lacked_functions(&self, is_marked: bool) -> Result<()> {
+        self.set(at!(lacked_functions), is_marked.into())
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.

@@ -7,7 +7,6 @@
 use crate::console::{Cutoff, GuestEnd, Watermarks};
 use crate::delivery::writer::SeriesWriter;
 use crate::metrics::METRICS;
-use crate::qemu::process::device_log::warn_about_dropped_packets;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
 use crate::qemu::process::ring::Stage;
@@ -63,7 +62,6 @@ pub(super) struct Driver {
     pub(super) last_snapshot: bool,
     /// Whether `--keep-last` is set, which needs a snapshot at the start of each new recording.
     pub(super) keeps_last: bool,
-    pub(super) has_fixed_shift: bool,
     /// Whether a snapshot needs `Qmp::store_float_flags`.
     pub(super) has_lazy_float_flags: bool,
     pub(super) roles: RoleSource,
@@ -382,16 +380,6 @@ impl Driver {
         }
         if !is_saved {
             return Ok(());
-        }
-        if session.saved == 0 && !is_final && !self.has_fixed_shift && !process.ring.holds_timers()? {
-            tracing::warn!(
-                "this QEMU is built without module support, so with shift=auto a snapshot can make the log \
-                 unreplayable; use a fixed shift such as -icount shift=3, or add snapshots afterwards \
-                 with `heddle index`"
-            );
-        }
-        if session.reader.has_packets && !is_final && !process.ring.keeps_packets()? {
-            warn_about_dropped_packets();
         }
         session.saved += 1;
         session.next_snapshot = self.snapshot_after(session.reader.icount);

@@ -2,6 +2,7 @@
 
 use crate::delivery::DiskWrites;
 use crate::qemu::plugin::add_chaos;
+use crate::qemu::process::device_log::warning_about_functions;
 use crate::qemu::process::ring::MonitorCommands;
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
@@ -150,6 +151,7 @@ impl PreparedRun {
         // A harness may write to a backing file as soon as it learns of the exit.
         drop(locks);
         disk_writes.warnings.extend(replay_warnings);
+        disk_writes.warnings.extend(warning_about_functions(spec).filter(|_| ran.is_ok()));
         for command in process.ring.monitor_commands().into_iter().flat_map(MonitorCommands::unreplayable) {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"

@@ -64,6 +64,7 @@ pub(super) fn judge(
     let mut judge = Judge { span, build, started, tracer, watch, digest: None, exit_code: None, gaps };
     let is_running = matches!(end, End::Diverged(_));
     let at_end = judge.compare_end(end);
+    judge.started.process.ring.ensure_not_bypassed()?;
     if !is_running {
         judge.tracer.finish_output(&mut judge.started.process.ring)?;
     }

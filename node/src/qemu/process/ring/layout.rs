@@ -85,8 +85,7 @@ pub struct Header {
     pub freezes_clock: AtomicU64,
     /// Tap: the time at which the clock is frozen, in nanoseconds. The node clears it before each freeze.
     pub frozen_at: AtomicU64,
-    /// Tap: whether a paused guest's timers are suspended.
-    pub holds_timers: AtomicU64,
+    _padding_2: [u8; 8],
     /// Node: one more than the log offset at which the tap must let QEMU's main loop run.
     pub wakes_at: AtomicU64,
     /// Node: whether the tap must zero the slack of heap allocations.
@@ -125,6 +124,10 @@ pub struct Header {
     pub drops_packets_at: AtomicU64,
     /// Node: whether the host's network traffic must wait.
     pub holds_traffic: AtomicU64,
+    /// Node: whether the recording is marked as made by a QEMU whose functions the tap could not call.
+    pub lacked_functions: AtomicU64,
+    /// Tap: whether it has ended QEMU for accessing the log through a function that the tap does not replace.
+    pub is_bypassed: AtomicU64,
 }
 
 /// The moment at which the tap freezes QEMU's monotonic clock, relative to the next read of that clock.
@@ -175,7 +178,6 @@ const _: () = {
     assert!(offset_of!(Header, infers_roles) == 168);
     assert!(offset_of!(Header, freezes_clock) == 176);
     assert!(offset_of!(Header, frozen_at) == 184);
-    assert!(offset_of!(Header, holds_timers) == 192);
     assert!(offset_of!(Header, wakes_at) == 200);
     assert!(offset_of!(Header, zeroes_slack) == 208);
     assert!(offset_of!(Header, fed) == 216);
