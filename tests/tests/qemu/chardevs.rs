@@ -334,7 +334,7 @@ fn qemu_without_exports(guest: &Guest, name: &str, is_stripped: bool) -> String 
         let at = bytes.windows(entry.len()).position(|window| window == entry.as_bytes()).unwrap();
         bytes[at + 1] = b'_';
         let address = exported.lines().find_map(|line| line.strip_suffix(&format!(" T {symbol}"))).unwrap();
-        objcopy.args((!is_stripped).then(|| format!("--add-symbol={symbol}=0x{address},function")));
+        objcopy.args((!is_stripped).then(|| format!("--add-symbol={symbol}=0x{address},function,global")));
     }
     let patched = prefix.join("patched");
     let program = prefix.join("bin/qemu-system-x86_64");

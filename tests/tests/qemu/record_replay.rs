@@ -5,6 +5,7 @@
 
 mod modified_recordings;
 mod modules;
+mod other_builds;
 mod tap;
 
 use heddle_proto::{Body, CheckpointKind, ClockKind, EmulatorSpec, Event, Manifest, QemuEvent, Role, v1};

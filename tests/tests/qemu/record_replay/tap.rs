@@ -1,14 +1,16 @@
 //! Tests that the tap (the library preloaded into QEMU) and Heddle's plugin work in a QEMU that was built elsewhere:
-//! with an older or newer glibc, or with `_FORTIFY_SOURCE`.
+//! with an older or newer glibc, with other variants of its functions, or without exported symbols.
 
 use heddle_node::qemu::OBSERVER;
 use heddle_node::qemu::process::ring::{Ring, TapMode, write_tap};
-use heddle_qemu::log::Dialect;
+use heddle_qemu::log::{Dialect, HEADER_BYTES};
 use heddle_tests::{CommandOutput, run};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use tempfile::TempDir;
 
+const FORTIFIED: &str = "-O2 -U_FORTIFY_SOURCE -D_FORTIFY_SOURCE=2";
 /// The oldest glibc version that the libraries support.
 const GLIBC_FLOOR: [u32; 2] = [2, 17];
 
@@ -84,25 +86,109 @@ fn check_glibc_floor(library: &Path, is_from_qemu: fn(&str) -> bool) {
     assert!(!dynamic.contains("(VERNEED)") && !dynamic.contains("(RELR)"), "{dynamic}");
 }
 
+#[test]
+fn tap_replaces_each_variant_that_glibc_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let replaced = symbols(&write_tap(dir.path()).unwrap(), false);
+    let glibc = glibc_symbols();
+    assert!(replaced.iter().any(|name| name == "fread") && glibc.contains_key("__fread_chk"));
+    for name in &replaced {
+        let variants = [
+            name.trim_end_matches("64").to_string(),
+            format!("{name}64"),
+            format!("{name}_unlocked"),
+            format!("__{name}_chk"),
+            format!("__{name}_2"),
+        ];
+        for variant in variants.iter().filter(|variant| glibc.contains_key(*variant)) {
+            assert!(replaced.contains(variant), "the tap replaces {name}, but not {variant}");
+        }
+    }
+}
+
+/// A C program in a directory of its own, whose file `log` the tap takes for QEMU's log.
+struct Program {
+    dir: TempDir,
+    path: PathBuf,
+}
+
+impl Program {
+    fn compile(source: &[u8], flags: &str) -> Program {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("program");
+        let mut cc = Command::new("cc");
+        cc.args("-Wall -Werror -x c - -o".split(' ')).arg(&path).args(flags.split(' '));
+        run(&mut cc, source).expect(0);
+        Program { dir, path }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.dir.path().join(name), text).unwrap();
+    }
+
+    fn run(&self, mode: TapMode, arguments: &[&str]) -> (CommandOutput, Ring) {
+        let path = self.dir.path().join("ring");
+        let _ = std::fs::remove_file(&path);
+        let ring = Ring::create(&path, mode, Dialect::ALL[0]).unwrap();
+        let mut command = Command::new(&self.path);
+        command.current_dir(&self.dir).args(arguments).env("LD_PRELOAD", write_tap(self.dir.path()).unwrap());
+        command.env("HEDDLE_TAP_RING", ring.path()).env("HEDDLE_TAP_LOG", "log");
+        (run(&mut command, b""), ring)
+    }
+}
+
+#[test]
+fn each_variant_of_the_stream_functions_reaches_the_log() {
+    for flags in ["-O0", FORTIFIED, &format!("{FORTIFIED} -D_FILE_OFFSET_BITS=64")] {
+        let program = Program::compile(include_bytes!("variants.c"), flags);
+        let (output, mut ring) = program.run(TapMode::Record, &["write", "log"]);
+        assert_eq!(output.expect(0).out, "21", "{flags}");
+        assert_eq!(ring.read(HEADER_BYTES).unwrap(), b"abcdefghi", "{flags}");
+
+        let (output, _) = program.run(TapMode::Record, &["write", "other"]);
+        assert_eq!(output.expect(0).out, "21", "{flags}");
+        std::fs::copy(program.dir.path().join("other"), program.dir.path().join("log")).unwrap();
+        for (file, offset) in [("log", 21), ("other", 0)] {
+            let (output, ring) = program.run(TapMode::Replay, &["read", file]);
+            assert_eq!(output.expect(0).out, "abcdefghi 21 0100", "{flags}: {file}");
+            assert_eq!(ring.offset().unwrap(), offset, "{flags}: {file}");
+        }
+    }
+}
+
+#[test]
+fn tap_reports_an_unknown_function_on_the_log() {
+    let program = Program::compile(include_bytes!("variants.c"), FORTIFIED);
+    program.write("log", "line");
+    for (mode, function) in [(TapMode::Record, "fputs"), (TapMode::Replay, "fgets")] {
+        let (output, ring) = program.run(mode, &[function, "log"]);
+        assert_eq!(output.expect(1).out, "", "{function}");
+        assert!(ring.ensure_not_bypassed().is_err(), "{function}");
+        let (output, ring) = program.run(mode, &[function, "other"]);
+        output.expect(0);
+        ring.ensure_not_bypassed().unwrap();
+    }
+}
+
+#[test]
+fn tap_finds_only_the_global_symbols_of_a_symbol_table() {
+    const GLOBALS: &str = "variable function thread_variable thread_variable ";
+    for (flags, expected) in [("-fPIE -pie", GLOBALS), ("-no-pie", GLOBALS), ("-s", "")] {
+        let program = Program::compile(include_bytes!("symbols.c"), &format!("{flags} -pthread -ldl"));
+        assert_eq!(program.run(TapMode::Replay, &[]).0.expect(0).out, expected, "{flags}");
+    }
+}
+
 /// Runs `fortified.c` with the tap of a replay, next to the files `log` and `other`. Returns its output, and the offset
 /// up to which the tap saw it read the log.
 fn read_fortified(file: &str, size: usize, count: usize) -> (CommandOutput, u64) {
-    let dir = tempfile::tempdir().unwrap();
-    let reader = dir.path().join("reader");
-    let mut cc = Command::new("cc");
-    cc.args("-O2 -Wall -Werror -U_FORTIFY_SOURCE -D_FORTIFY_SOURCE=2 -x c - -o".split(' ')).arg(&reader);
-    run(&mut cc, include_bytes!("fortified.c")).expect(0);
-    let imports = symbols(&reader, true);
+    let program = Program::compile(include_bytes!("fortified.c"), FORTIFIED);
+    let imports = symbols(&program.path, true);
     assert!(imports.iter().any(|import| import.starts_with("__fread_chk@")), "{imports:?}");
-
-    std::fs::write(dir.path().join("log"), "<abcdefgh>").unwrap();
-    std::fs::write(dir.path().join("other"), "[12345678]").unwrap();
-    let ring = Ring::create(&dir.path().join("ring"), TapMode::Replay, Dialect::ALL[0]).unwrap();
-    let mut command = Command::new(reader);
-    command.current_dir(dir.path()).args([file, &size.to_string(), &count.to_string()]);
-    command.env("LD_PRELOAD", write_tap(dir.path()).unwrap());
-    command.env("HEDDLE_TAP_RING", ring.path()).env("HEDDLE_TAP_LOG", "log");
-    (run(&mut command, b""), ring.offset().unwrap())
+    program.write("log", "<abcdefgh>");
+    program.write("other", "[12345678]");
+    let (output, ring) = program.run(TapMode::Replay, &[file, &size.to_string(), &count.to_string()]);
+    (output, ring.offset().unwrap())
 }
 
 #[test]
