@@ -58,10 +58,10 @@ unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: *mut 
     }
 }
 
-/// Returns whether the recording was made without the workarounds that need QEMU's functions. Release 0.7.0 had most of
+/// Returns whether the recording may have been made without the workarounds that need QEMU's functions. Release 0.7.0 had most of
 /// them only in a QEMU that exports its functions. A replay must then omit those that change the guest's state.
 pub fn lacked_workarounds() -> bool {
-    header().is_some_and(|header| header.lacked_functions.load(Ordering::Relaxed) != 0)
+    header().is_some_and(|header| header.used_symbol_table.load(Ordering::Relaxed) == 0)
         && exported(c"qemu_chr_new").is_none()
 }
 

@@ -2,11 +2,14 @@
 //!
 //! Shared folders and NVMe always need the tap. QEMU logs the events of devices with `chardev=` only if the tap
 //! registers the devices (see `tap/chardev.rs`), which is not possible in every build. A recording without the events
-//! carries a mark, and no replay of it registers the devices. The mark also tells the tap that the recording may lack other
-//! workarounds (see `lacked_workarounds` in `tap/exported.rs`). The mark is a redundant `-icount` option, for the
+//! carries a mark, and no replay of it registers the devices. The mark is a redundant `-icount` option, for the
 //! reasons given in [`super::heap`].
+//!
+//! Another mark says that the tap has found all of QEMU's functions in its symbol table. Release 0.7.0 looked there only
+//! for some, so its recordings on such a QEMU lack workarounds (see `lacked_workarounds` in `tap/exported.rs`).
 
 use crate::error::Unsupported;
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::Launch;
 use crate::qemu::process::ring::{
     ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN,
@@ -26,6 +29,7 @@ use std::path::Path;
 use std::sync::Once;
 
 const MARK: &str = "align=off,align=off,";
+const SYMBOL_TABLE_MARK: &str = "sleep=on,align=off,sleep=on,";
 /// The reason why a QEMU lacks a feature of the tap, and the remedy.
 pub(crate) const NO_FUNCTIONS: &str = "Heddle's tap library cannot call this QEMU's functions; use a dynamically linked QEMU that \
                                        is configured with --enable-modules, or is neither stripped nor built with --enable-lto";
@@ -44,9 +48,9 @@ pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     ))
 }
 
-/// Returns what the recording `spec` has lost, if its QEMU loads the tap but hides its functions.
-pub(crate) fn warning_about_functions(spec: &QemuSpec) -> Option<String> {
-    (spec.roles == RoleSource::Tap && !logs_devices(spec)).then(|| {
+/// Returns what a recording has lost, if `build` loads the tap but hides its functions.
+pub(crate) fn warning_about_functions(build: &QemuBuild) -> Option<String> {
+    (build.is_tapped && !build.is_uploaded && !exports_functions(&build.binary)).then(|| {
         format!(
             "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
              input, and devices with chardev= get none, because {NO_FUNCTIONS}"
@@ -74,7 +78,7 @@ pub(super) fn configure(launch: &Launch, ring: &Ring) -> Result<()> {
     if cpus > 1 && !launch.is_tapped {
         return Err(Unsupported(format!("cannot run {cpus} CPUs, because {NO_FUNCTIONS}")).into());
     }
-    ring.set_lacked_functions(!launch.logs_devices)?;
+    ring.set_used_symbol_table(launch.icount.starts_with(SYMBOL_TABLE_MARK))?;
     ring.set_cpus(cpus, launch.running_cpu)?;
     ring.drop_packets_at(launch.drops_packets_at)?;
     let bit = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
@@ -94,26 +98,38 @@ pub(crate) fn logs_devices(spec: &QemuSpec) -> bool {
 }
 
 /// Returns the `-icount` options for a new recording by the QEMU executable `binary`, given those of its command line.
-pub(crate) fn with_mark_for(binary: &Path, icount: &str) -> String {
-    let mark = if exports_functions(binary) { "" } else { MARK };
-    format!("{mark}{}", icount.trim_start_matches(MARK))
+pub(crate) fn with_mark_for(binary: &Path, icount: &str, has_chardevs: bool) -> String {
+    let mark = match find_functions(binary) {
+        Some(Functions::InSymbolTable) => SYMBOL_TABLE_MARK,
+        None if has_chardevs => MARK,
+        Some(Functions::Exported) | None => "",
+    };
+    format!("{mark}{}", icount.trim_start_matches(MARK).trim_start_matches(SYMBOL_TABLE_MARK))
 }
 
 /// Returns whether the QEMU executable `binary` offers its functions to the tap, as dynamic symbols or in its symbol table.
 pub(crate) fn exports_functions(binary: &Path) -> bool {
-    has_global_symbol(binary, "qemu_chr_new") == Some(true)
+    find_functions(binary).is_some()
 }
 
-/// Returns whether `binary` has a symbol that `tap/exported.rs` would accept.
-fn has_global_symbol(binary: &Path, wanted: &str) -> Option<bool> {
+/// The place in which the tap finds QEMU's functions.
+enum Functions {
+    Exported,
+    InSymbolTable,
+}
+
+/// Looks for one of QEMU's functions by the rules of `tap/exported.rs`.
+fn find_functions(binary: &Path) -> Option<Functions> {
     let mut file = ElfStream::<AnyEndian, _>::open_stream(File::open(binary).ok()?).ok()?;
     let is_in = |(symbols, names): (SymbolTable<AnyEndian>, StringTable)| {
         let mut globals =
             symbols.iter().filter(|symbol| symbol.st_bind() != STB_LOCAL && symbol.st_vis() == STV_DEFAULT);
-        globals
-            .any(|symbol| names.get_raw(symbol.st_name as usize).is_ok_and(|name| name == wanted.as_bytes()))
+        globals.any(|symbol| names.get_raw(symbol.st_name as usize).is_ok_and(|name| name == b"qemu_chr_new"))
     };
-    Some(file.dynamic_symbol_table().ok()?.is_some_and(is_in) || file.symbol_table().ok()?.is_some_and(is_in))
+    if file.dynamic_symbol_table().ok()?.is_some_and(is_in) {
+        return Some(Functions::Exported);
+    }
+    file.symbol_table().ok()?.is_some_and(is_in).then_some(Functions::InSymbolTable)
 }
 
 /// Returns the error for a QEMU in which the tap cannot register the character devices `ids`.

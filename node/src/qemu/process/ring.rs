@@ -361,9 +361,9 @@ impl Ring {
         Ok(())
     }
 
-    /// Tells the tap whether the recording is marked as made without QEMU's functions.
-    pub(super) fn set_lacked_functions(&self, is_marked: bool) -> Result<()> {
-        self.set(at!(lacked_functions), is_marked.into())
+    /// Tells the tap whether the recording is marked as made with the functions of QEMU's symbol table.
+    pub(super) fn set_used_symbol_table(&self, is_marked: bool) -> Result<()> {
+        self.set(at!(used_symbol_table), is_marked.into())
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.

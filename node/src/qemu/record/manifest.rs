@@ -73,9 +73,11 @@ pub(crate) async fn prepare(
         _ => None,
     };
     // The executable of an uploaded build is not at its path on this host, so a rerun keeps the original's setting.
-    let icount = match build.is_uploaded || chardevs_to_register(&plan.arguments).is_empty() {
+    let icount = match build.is_uploaded {
         true => plan.icount.clone(),
-        false => with_mark_for(&build.binary, &plan.icount),
+        false => {
+            with_mark_for(&build.binary, &plan.icount, !chardevs_to_register(&plan.arguments).is_empty())
+        }
     };
     let mut spec = QemuSpec {
         version: build.recorded_version(),

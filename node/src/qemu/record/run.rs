@@ -151,7 +151,7 @@ impl PreparedRun {
         // A harness may write to a backing file as soon as it learns of the exit.
         drop(locks);
         disk_writes.warnings.extend(replay_warnings);
-        disk_writes.warnings.extend(warning_about_functions(spec).filter(|_| ran.is_ok()));
+        disk_writes.warnings.extend(warning_about_functions(&build).filter(|_| ran.is_ok()));
         for command in process.ring.monitor_commands().into_iter().flat_map(MonitorCommands::unreplayable) {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"

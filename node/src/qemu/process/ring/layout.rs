@@ -124,8 +124,8 @@ pub struct Header {
     pub drops_packets_at: AtomicU64,
     /// Node: whether the host's network traffic must wait.
     pub holds_traffic: AtomicU64,
-    /// Node: whether the recording is marked as made by a QEMU whose functions the tap could not call.
-    pub lacked_functions: AtomicU64,
+    /// Node: whether the recording is marked as made with the functions of QEMU's symbol table.
+    pub used_symbol_table: AtomicU64,
     /// Tap: whether it has ended QEMU for accessing the log through a function that the tap does not replace.
     pub is_bypassed: AtomicU64,
 }
