@@ -1,5 +1,6 @@
 //! Finds the reads or writes of a range of memory.
 
+use crate::api::{self, Handle, NO_REGISTERS};
 use crate::changes::{Changes, Step};
 use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit};
@@ -7,7 +8,7 @@ use crate::observe::instructions::InstructionSet;
 use crate::observe::job::Job;
 use crate::observe::probe_messages::Reason;
 use crate::processes::{Origin, with_shift};
-use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
+use crate::qemu::Qemu;
 use crate::{Hits, probe};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -86,7 +87,7 @@ impl Accesses {
             self.qemu.has_doubtful_end(&instructions).then(|| &*Box::leak(Box::new(Cell::new(false))));
         let certain = instructions.len() - usize::from(has_doubtful_run.is_some());
         let origin = Origin::of(&instructions, &self.job, &self.qemu);
-        let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
+        let site = |(index, instruction): (usize, &api::Instruction)| Site {
             pc: instruction.pc,
             left: (certain - index) as u64,
             has_doubtful_run,
@@ -101,10 +102,10 @@ impl Accesses {
                 sites[index].step = step;
                 let handle = instructions[index].handle;
                 let site = ptr::from_mut(&mut sites[index]).cast();
-                qemu::qemu_plugin_register_vcpu_insn_exec_cb(handle, stepping, NO_REGISTERS, site);
+                api::qemu_plugin_register_vcpu_insn_exec_cb(handle, stepping, NO_REGISTERS, site);
             }
             for (instruction, site) in instructions.iter().zip(sites) {
-                qemu::qemu_plugin_register_vcpu_mem_cb(
+                api::qemu_plugin_register_vcpu_mem_cb(
                     instruction.handle,
                     accessed,
                     self.qemu.callback_flags(),
@@ -113,7 +114,7 @@ impl Accesses {
                 );
             }
             if let (Some(has_run), Some(last)) = (has_doubtful_run, instructions.last()) {
-                qemu::qemu_plugin_register_vcpu_insn_exec_cb(
+                api::qemu_plugin_register_vcpu_insn_exec_cb(
                     last.handle,
                     set_flag,
                     NO_REGISTERS,
@@ -139,8 +140,8 @@ impl Accesses {
 
     #[inline(never)]
     fn examine(&mut self, access: u32, virtual_address: u64, site: &Site) {
-        let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
-        if qemu::qemu_plugin_mem_is_store(access) != self.filter.is_write {
+        let bytes = 1 << api::qemu_plugin_mem_size_shift(access);
+        if api::qemu_plugin_mem_is_store(access) != self.filter.is_write {
             return;
         }
         if !self.filter.is_physical {
@@ -178,8 +179,8 @@ impl Accesses {
             return;
         }
         if self.filter.is_write {
-            if qemu::qemu_plugin_mem_size_shift(access) > 0 {
-                self.changes.shadow.is_big_endian = qemu::qemu_plugin_mem_is_big_endian(access);
+            if api::qemu_plugin_mem_size_shift(access) > 0 {
+                self.changes.shadow.is_big_endian = api::qemu_plugin_mem_is_big_endian(access);
             }
             self.changes.accept(&self.qemu, (address, bytes), end.saturating_sub(site.left));
         }

@@ -4,6 +4,7 @@
 //! icount in every block would be slow. The plugin therefore adds up the blocks' lengths, and asks only if the next
 //! block starts inside the previous one, or if QEMU has handled an event, which every trap is.
 
+use crate::api::{self, Handle, READS_REGISTERS};
 use crate::cpus::running;
 use crate::internals::Internals;
 use crate::observe::call_tree::CallTree;
@@ -17,7 +18,7 @@ use crate::observe::races::{Continuation, RaceDetector};
 use crate::observe::summary::CallList;
 use crate::observe::trap_log::{self, Logged};
 use crate::processes::{Origin, shift_of_next, with_shift};
-use crate::qemu::{self, Handle, Qemu, READS_REGISTERS};
+use crate::qemu::Qemu;
 use crate::runtime::GrowingFile;
 use crate::segment::Segment;
 use crate::{HitWriter, Hits, probe};
@@ -179,10 +180,8 @@ impl Blocks {
             // SAFETY: the handles belong to the block that is being translated, and the segment is never freed.
             unsafe {
                 match segment.is_inner.get() {
-                    false => qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, executing, flags, data),
-                    true => {
-                        qemu::qemu_plugin_register_vcpu_insn_exec_cb(first.handle, executing, flags, data)
-                    }
+                    false => api::qemu_plugin_register_vcpu_tb_exec_cb(block, executing, flags, data),
+                    true => api::qemu_plugin_register_vcpu_insn_exec_cb(first.handle, executing, flags, data),
                 }
             }
         }

@@ -4,12 +4,13 @@
 //! The memory is compared with its copy before each *step*. A step is a block, or a single instruction if the node has
 //! asked where exactly a change happens. A large range is compared only after every few steps.
 
+use crate::api::Instruction;
 use crate::cpus::running;
 use crate::observe::hits::{AccessFilter, Kind, RawHit, Window};
 use crate::observe::job::{Job, SpanFacts};
 use crate::observe::shadow::{Comparison, Ram, Shadow};
 use crate::processes::Origin;
-use crate::qemu::{Instruction, Qemu};
+use crate::qemu::Qemu;
 use alloc::vec::Vec;
 
 /// The size of the largest range that is compared before every step.

@@ -1,7 +1,8 @@
 //! Reports each block that a recorded guest enters to the tap, which aims interrupts and switches of CPUs at rare code (`tap/chaos.rs`).
 
+use crate::api::{self, Callback, Handle, NO_REGISTERS};
 use crate::observe::operands::Operand;
-use crate::qemu::{self, Callback, Handle, Info, NO_REGISTERS, Qemu};
+use crate::qemu::{Info, Qemu};
 use core::ffi::CStr;
 use core::sync::atomic::{AtomicBool, Ordering};
 
@@ -19,12 +20,12 @@ struct Reporter {
 pub fn start(info: &Info) -> Result<(), &'static CStr> {
     // SAFETY: these are the types that the tap declares, and QEMU has no vCPU thread yet.
     unsafe {
-        let is_reporting: &AtomicBool = qemu::symbol(c"heddle_tap_has_plugin")?;
+        let is_reporting: &AtomicBool = api::symbol(c"heddle_tap_has_plugin")?;
         STATE = Some(Reporter {
-            report: qemu::symbol(c"heddle_tap_block")?,
-            report_fragile: qemu::symbol(c"heddle_tap_fragile_block")?,
-            report_new: qemu::symbol(c"heddle_tap_new_block")?,
-            report_new_fragile: qemu::symbol(c"heddle_tap_new_fragile_block")?,
+            report: api::symbol(c"heddle_tap_block")?,
+            report_fragile: api::symbol(c"heddle_tap_fragile_block")?,
+            report_new: api::symbol(c"heddle_tap_new_block")?,
+            report_new_fragile: api::symbol(c"heddle_tap_new_fragile_block")?,
             qemu: Qemu::find(info, None)?,
         });
         is_reporting.store(true, Ordering::Relaxed);
@@ -42,7 +43,7 @@ pub fn instrument(block: Handle) {
             return;
         };
         let register = |callback, data: u64| {
-            qemu::qemu_plugin_register_vcpu_tb_exec_cb(block, callback, NO_REGISTERS, data as Handle)
+            api::qemu_plugin_register_vcpu_tb_exec_cb(block, callback, NO_REGISTERS, data as Handle)
         };
         let instructions = qemu.instructions(block);
         if instructions.iter().any(|instruction| qemu.may_corrupt_flags(instruction)) {

@@ -1,8 +1,8 @@
 //! The internal functions of QEMU that give the icount, the clock and the guest's RAM. A build with modules exports them,
 //! and an unstripped one has them in its symbol table.
 
+use crate::api::{Handle, PAGE, symbol};
 use crate::cpus::running;
-use crate::qemu::{Handle, PAGE, symbol};
 use core::ffi::{CStr, c_int, c_void};
 use core::ptr::null_mut;
 

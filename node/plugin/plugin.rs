@@ -24,6 +24,7 @@
 extern crate alloc;
 
 mod accesses;
+mod api;
 mod blocks;
 mod changes;
 mod chaos;
@@ -141,7 +142,7 @@ fn install(id: u64, info: &Info) -> Result<(), &'static CStr> {
     let translated =
         if api_version >= 7 { translated as *const c_void } else { translated_with_id as *const c_void };
     // SAFETY: the callback has the signature of this API version. Earlier versions ignore the last argument.
-    unsafe { qemu::qemu_plugin_register_vcpu_tb_trans_cb(id, translated, null_mut()) };
+    unsafe { api::qemu_plugin_register_vcpu_tb_trans_cb(id, translated, null_mut()) };
     Ok(())
 }
 
@@ -179,7 +180,7 @@ fn start_job(id: u64, info: &Info) -> Result<u64, &'static CStr> {
         blocks::start(Box::leak(Box::new(Blocks::new(qemu, job, span, hits))));
     }
     // SAFETY: the callback ignores its arguments, which differ between versions.
-    unsafe { qemu::qemu_plugin_register_atexit_cb(id, finish, null_mut()) };
+    unsafe { api::qemu_plugin_register_atexit_cb(id, finish, null_mut()) };
     Ok(api_version)
 }
 

@@ -3,10 +3,11 @@
 //! QEMU reuses a translated block wherever its physical page is mapped, and tells plugins only its first address. The
 //! upper bits of an address therefore come from the CPU. They are never stale, because QEMU chains only blocks of one page.
 
+use crate::api::Instruction;
 use crate::observe::code_pages::{PAGE, is_user_address};
 use crate::observe::hits::RawHit;
 use crate::observe::job::Job;
-use crate::qemu::{Instruction, Qemu};
+use crate::qemu::Qemu;
 
 const RECENT_PAGES: usize = 256;
 

@@ -5,10 +5,10 @@
 
 mod counter;
 
+use crate::api::Array;
+use crate::api::{Handle, symbol};
 use crate::observe::hits::number;
 use crate::observe::job::SpanFacts;
-use crate::qemu::{Handle, symbol};
-use crate::registers::Array;
 use crate::runtime;
 use alloc::vec::Vec;
 use core::cell::{Cell, OnceCell};

@@ -1,25 +1,25 @@
 //! The functions of QEMU that the plugin calls: its plugin API, and its internal functions if the build has them.
 
+use crate::api::{
+    Handle, Instruction, NO_REGISTERS, PAGE, READS, READS_REGISTERS, WRITES, qemu_plugin_get_hwaddr,
+    qemu_plugin_hwaddr_is_io, qemu_plugin_hwaddr_phys_addr, qemu_plugin_insn_size, qemu_plugin_insn_vaddr,
+    qemu_plugin_mem_is_big_endian, qemu_plugin_mem_size_shift, qemu_plugin_tb_get_insn,
+    qemu_plugin_tb_n_insns, symbol,
+};
 use crate::internals::{Internals, RunStateCallback};
 use crate::observe::hits::number;
 use crate::observe::instructions::InstructionSet;
 use crate::observe::job::SpanFacts;
 use crate::observe::operands::{ArmState, Operand, operand};
 use crate::public_api::PublicApi;
-use crate::registers;
+use crate::registers::{self, Access};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::Cell;
-use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
-use core::mem::transmute_copy;
+use core::ffi::{CStr, c_char, c_int};
 use core::ptr::null_mut;
 use core::sync::atomic::{AtomicU64, Ordering};
-
-/// An opaque object of QEMU.
-pub type Handle = *mut c_void;
-pub type Callback = extern "C" fn(c_uint, *mut c_void);
-pub type AccessCallback = extern "C" fn(c_uint, u32, u64, *mut c_void);
 
 /// The start of `qemu_info_t`.
 #[repr(C)]
@@ -36,85 +36,10 @@ struct AccessedValue {
     words: [u64; 2],
 }
 
-/// The flag for a callback that reads no registers.
-pub const NO_REGISTERS: c_int = 0;
-pub const READS_REGISTERS: c_int = 1;
-pub const READS: c_int = 1;
-pub const WRITES: c_int = 2;
 const INSTRUCTION_BYTES_MAX: usize = 16;
-pub const PAGE: u64 = 4096;
-
-unsafe extern "C" {
-    fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
-    pub fn qemu_plugin_register_vcpu_tb_trans_cb(id: u64, callback: *const c_void, data: *mut c_void);
-    pub fn qemu_plugin_register_atexit_cb(id: u64, callback: extern "C" fn(), data: *mut c_void);
-    pub fn qemu_plugin_register_vcpu_tb_exec_cb(
-        block: Handle,
-        callback: Callback,
-        flags: c_int,
-        data: *mut c_void,
-    );
-    pub fn qemu_plugin_register_vcpu_insn_exec_cb(
-        instruction: Handle,
-        callback: Callback,
-        flags: c_int,
-        data: *mut c_void,
-    );
-    pub fn qemu_plugin_register_vcpu_mem_cb(
-        instruction: Handle,
-        callback: AccessCallback,
-        flags: c_int,
-        kinds: c_int,
-        data: *mut c_void,
-    );
-    pub safe fn qemu_plugin_mem_is_store(access: u32) -> bool;
-    pub safe fn qemu_plugin_mem_is_big_endian(access: u32) -> bool;
-    pub safe fn qemu_plugin_mem_size_shift(access: u32) -> c_uint;
-    fn qemu_plugin_tb_n_insns(block: Handle) -> usize;
-    fn qemu_plugin_tb_get_insn(block: Handle, index: usize) -> Handle;
-    fn qemu_plugin_insn_vaddr(instruction: Handle) -> u64;
-    fn qemu_plugin_insn_haddr(instruction: Handle) -> *const u8;
-    fn qemu_plugin_insn_size(instruction: Handle) -> usize;
-    fn qemu_plugin_get_hwaddr(access: u32, address: u64) -> Handle;
-    fn qemu_plugin_hwaddr_is_io(location: Handle) -> bool;
-    fn qemu_plugin_hwaddr_phys_addr(location: Handle) -> u64;
-}
-
-/// Returns the address of a symbol as a `T`, or the name if there is no such symbol. The tap finds those that QEMU has only
-/// in its symbol table.
-pub unsafe fn symbol<T>(name: &'static CStr) -> Result<T, &'static CStr> {
-    // SAFETY: the names are NUL-terminated, the tap declares this type, and the caller guarantees `T`.
-    unsafe {
-        let search: Option<unsafe extern "C" fn(*const c_char) -> Handle> =
-            transmute_copy(&dlsym(null_mut(), c"heddle_tap_symbol".as_ptr()));
-        let found = search.map_or(null_mut(), |search| search(name.as_ptr()));
-        if found.is_null() { Err(name) } else { Ok(transmute_copy(&found)) }
-    }
-}
-
 /// Returns whether the architecture of a Cortex-M reserves an address for devices.
 pub fn is_cortex_m_device(address: u64) -> bool {
     matches!(address, 0x4000_0000..0x6000_0000 | 0xa000_0000..)
-}
-
-/// An instruction of a block that QEMU is translating.
-#[derive(Clone, Copy)]
-pub struct Instruction {
-    pub handle: Handle,
-    pub pc: u64,
-    pub bytes: usize,
-}
-
-impl Instruction {
-    /// Returns the contents of the page of a block's first instruction, unless a device provides them.
-    pub fn page(&self) -> Option<&[u8]> {
-        // SAFETY: the block is being translated, and the host maps whole pages of the guest's RAM.
-        unsafe {
-            let host = qemu_plugin_insn_haddr(self.handle);
-            (!host.is_null())
-                .then(|| core::slice::from_raw_parts(host.sub(host.addr() % PAGE as usize), PAGE as usize))
-        }
-    }
 }
 
 /// The memory of an access.
@@ -124,13 +49,6 @@ pub struct Identity {
     /// The value, if that is cheap to get.
     pub value: Option<u64>,
     pub is_device: bool,
-}
-
-/// The source of the icount, the registers and the memory.
-#[derive(Clone, Copy)]
-pub enum Access {
-    Internal(&'static Internals),
-    Public(&'static PublicApi),
 }
 
 /// The functions that differ between versions and builds of QEMU.

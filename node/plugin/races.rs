@@ -1,10 +1,11 @@
 //! Passes the guest's accesses to the race detector. [`crate::blocks`] owns the detector, passes the traps to it, and
 //! knows the icount.
 
+use crate::api::{self, Handle, NO_REGISTERS, READS, WRITES};
 use crate::blocks;
 use crate::observe::operands::Operand;
 use crate::observe::races::Access;
-use crate::qemu::{self, Handle, Identity, NO_REGISTERS, Qemu, READS, WRITES};
+use crate::qemu::{self, Identity, Qemu};
 use alloc::boxed::Box;
 use core::ffi::{c_uint, c_void};
 use core::ptr::{self, null_mut};
@@ -47,13 +48,10 @@ impl Races {
             // SAFETY: the handle belongs to the block that is being translated, and the site is never freed.
             unsafe {
                 match operand {
-                    Operand::Synchronizes => qemu::qemu_plugin_register_vcpu_insn_exec_cb(
-                        handle,
-                        synchronizing,
-                        NO_REGISTERS,
-                        site,
-                    ),
-                    _ => qemu::qemu_plugin_register_vcpu_mem_cb(
+                    Operand::Synchronizes => {
+                        api::qemu_plugin_register_vcpu_insn_exec_cb(handle, synchronizing, NO_REGISTERS, site)
+                    }
+                    _ => api::qemu_plugin_register_vcpu_mem_cb(
                         handle,
                         accessed,
                         NO_REGISTERS,
@@ -83,7 +81,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
     if let Some(detector) = &mut blocks.races
         && detector.admit(site.operand, address)
     {
-        let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
+        let bytes = 1 << api::qemu_plugin_mem_size_shift(access);
         let Identity { location, value, is_device } = qemu.identify(access, address, bytes);
         detector.access(Access {
             icount,
@@ -92,7 +90,7 @@ extern "C" fn accessed(_: c_uint, access: u32, address: u64, site: *mut c_void) 
             location: if *is_cortex_m { address } else { location },
             value,
             bytes: bytes as u8,
-            is_write: qemu::qemu_plugin_mem_is_store(access),
+            is_write: api::qemu_plugin_mem_is_store(access),
             // QEMU 7.2 also takes RAM for a device if an MPU region ends in its page.
             is_device: match is_cortex_m {
                 true => qemu::is_cortex_m_device(address),

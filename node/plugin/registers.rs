@@ -4,11 +4,14 @@
 
 mod qemu_7;
 
-use crate::qemu::{Access, Handle, symbol};
+use crate::api::Array;
+use crate::api::{Handle, symbol};
+use crate::internals::Internals;
+use crate::public_api::PublicApi;
 use crate::runtime;
 use alloc::collections::BTreeMap;
 use alloc::ffi::CString;
-use core::ffi::{CStr, c_char, c_int, c_uint};
+use core::ffi::{CStr, c_char, c_int};
 use core::mem::transmute;
 use core::slice::from_raw_parts;
 use core::sync::atomic::{AtomicUsize, Ordering};
@@ -27,28 +30,11 @@ static GET_PC: AtomicUsize = AtomicUsize::new(0);
 
 type Reader = unsafe extern "C" fn(Handle, *mut Array<u8>, c_int) -> c_int;
 
-/// The public part of glib's `GArray` and `GByteArray`.
-#[repr(C)]
-pub struct Array<T> {
-    pub data: *const T,
-    pub length: c_uint,
-}
-
-impl Array<u8> {
-    /// Creates an empty array, which is never freed.
-    pub fn new() -> Result<*mut Array<u8>, &'static CStr> {
-        // SAFETY: this is the type that glib declares.
-        Ok(unsafe { symbol::<extern "C" fn() -> *mut Array<u8>>(c"g_byte_array_new") }?())
-    }
-
-    pub fn clear(&mut self) {
-        self.length = 0;
-    }
-
-    pub fn as_slice(&self) -> &[u8] {
-        // SAFETY: an array that is not empty has this many bytes.
-        if self.length == 0 { &[] } else { unsafe { from_raw_parts(self.data, self.length as usize) } }
-    }
+/// The source of the icount, the registers and the memory.
+#[derive(Clone, Copy)]
+pub enum Access {
+    Internal(&'static Internals),
+    Public(&'static PublicApi),
 }
 
 /// `GDBRegDesc`.

@@ -1,9 +1,10 @@
 //! The parts into which the plugin splits a translated block.
 
+use crate::api::Instruction;
 use crate::observe::instructions::{Exit, InstructionSet};
 use crate::observe::races::Continuation;
 use crate::processes::Origin;
-use crate::qemu::{Instruction, Qemu};
+use crate::qemu::Qemu;
 use alloc::boxed::Box;
 use core::cell::Cell;
 

@@ -5,12 +5,13 @@
 
 mod page;
 
+use crate::api::{self, Handle, NO_REGISTERS};
 use crate::cpus::running;
 use crate::observe::hits::{Kind, RawHit};
 use crate::observe::job::{SpanFacts, Variables};
 use crate::observe::ranges::{PAGE, WORD};
 use crate::observe::summary::{KERNEL_HALF, Summary};
-use crate::qemu::{self, Handle, NO_REGISTERS, Qemu};
+use crate::qemu::Qemu;
 use alloc::vec::Vec;
 use core::ffi::{c_int, c_uint, c_void};
 use core::ptr::{self, null_mut};
@@ -91,7 +92,7 @@ impl Summarizer {
         }
         let instructions = self.qemu.instructions(block);
         let is_certain = !self.qemu.has_doubtful_end(&instructions);
-        let site = |(index, instruction): (usize, &qemu::Instruction)| Site {
+        let site = |(index, instruction): (usize, &api::Instruction)| Site {
             pc: instruction.pc,
             left: is_certain.then_some((instructions.len() - index) as u32),
         };
@@ -99,11 +100,11 @@ impl Summarizer {
         for (instruction, site) in instructions.iter().zip(sites) {
             // SAFETY: the handle belongs to the block that is being translated, and the site is never freed.
             unsafe {
-                qemu::qemu_plugin_register_vcpu_mem_cb(
+                api::qemu_plugin_register_vcpu_mem_cb(
                     instruction.handle,
                     accessed,
                     NO_REGISTERS,
-                    qemu::READS | qemu::WRITES,
+                    api::READS | api::WRITES,
                     ptr::from_mut(site).cast(),
                 );
             }
@@ -140,8 +141,8 @@ impl Summarizer {
 
     #[inline(never)]
     fn mark(&mut self, access: u32, address: u64, site: &Site) {
-        let is_store = qemu::qemu_plugin_mem_is_store(access);
-        let bytes = 1 << qemu::qemu_plugin_mem_size_shift(access);
+        let is_store = api::qemu_plugin_mem_is_store(access);
+        let bytes = 1 << api::qemu_plugin_mem_size_shift(access);
         // The page may have been mapped, or have moved, since the last event.
         let log_offset = Some(self.qemu.log_offset());
         if let Some(index) =
@@ -173,7 +174,7 @@ impl Summarizer {
 
     /// Returns the hit for the current store, and copies its bytes. Returns `None` if a summary cannot list the store.
     fn describe(&mut self, access: u32, address: u64, bytes: u64, site: &Site) -> Option<RawHit> {
-        let is_big_endian = qemu::qemu_plugin_mem_is_big_endian(access);
+        let is_big_endian = api::qemu_plugin_mem_is_big_endian(access);
         let is_plain = bytes <= 8 && address % PAGE + bytes <= PAGE && (!is_big_endian || bytes == 1);
         let left = site.left.filter(|_| is_plain)?;
         let index = self.index_of(address)?;

@@ -1,6 +1,6 @@
 //! Follows the switches between the guest's CPUs, which the tap reports (`tap/cpus.rs`).
 
-use crate::qemu::{Handle, symbol};
+use crate::api::{Handle, symbol};
 use crate::registers::pc;
 use crate::{blocks, cpus};
 use core::ffi::CStr;

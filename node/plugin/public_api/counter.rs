@@ -4,8 +4,8 @@
 //! the log has the icount of each. The counter therefore takes the icount from the log whenever QEMU has handled an event.
 //! If it has expected another one there, the observation fails.
 
+use crate::api::{self, Handle, Instruction, NO_REGISTERS, symbol};
 use crate::observe::job::SpanFacts;
-use crate::qemu::{self, Handle, Instruction, NO_REGISTERS, symbol};
 use crate::runtime;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -81,7 +81,7 @@ impl Counter {
                 self.count.set((self.find_slot)(self.scoreboard, 0));
                 self.set_icount(self.block_start.get());
             }
-            qemu::qemu_plugin_register_vcpu_tb_exec_cb(handle, entering, NO_REGISTERS, block);
+            api::qemu_plugin_register_vcpu_tb_exec_cb(handle, entering, NO_REGISTERS, block);
             observers();
             for instruction in instructions {
                 (self.add_inline)(

@@ -2,7 +2,7 @@
 //! structures, which is checked before use.
 
 use super::{Array, Reader};
-use crate::qemu::{Handle, symbol};
+use crate::api::{Handle, symbol};
 use core::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use core::slice::from_raw_parts;
 
