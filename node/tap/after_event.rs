@@ -4,8 +4,11 @@
 //! because a compiler may move that code into any function. An event with an id must match a record in the log, and
 //! one with data must point to the memory that QEMU has just freed. Keyboard and mouse events call no hook.
 
+use super::exported::is_static;
 use super::heap::malloc_usable_size;
-use super::internals::{ASYNC_EVENT, EVENTS_WITH_DATA, EVENTS_WITH_ID, Event, Opaque, ReplayLock};
+use super::internals::{
+    ASYNC_EVENT, EVENTS_WITH_DATA, EVENTS_WITH_ID, Event, ONESHOT_EVENT, Opaque, ReplayLock,
+};
 use super::{AT, logged, real};
 use core::ffi::c_void;
 use core::mem::transmute;
@@ -75,7 +78,11 @@ unsafe fn is_finished_event(at: Opaque) -> bool {
     if EVENTS_WITH_DATA.contains(&event.kind) {
         return event.subject == last_freed && event.argument.is_null() && event.id == 0;
     }
-    EVENTS_WITH_ID.contains(&event.kind) && is_in_log(&event)
+    let is_function = event.kind == ONESHOT_EVENT;
+    EVENTS_WITH_ID.contains(&event.kind)
+        && (is_function || event.argument.is_null())
+        && is_in_log(&event)
+        && (!is_function || is_static(event.subject))
 }
 
 /// Returns whether QEMU has recently written or read the record of `event`, which is its kind and its id.

@@ -19,7 +19,7 @@ use super::internals::{
 use super::own_records::{self, Tag};
 use super::runtime::fail;
 use super::slices::{REMAINDER_MIN, SLICE, Slice};
-use super::{AT, VCPU, budget, chaos, header, is_recording, thread};
+use super::{AT, VCPU, budget, chaos, header, is_recording, running_cpu, thread};
 use core::ffi::{c_char, c_int, c_void};
 use core::mem::transmute;
 use core::ptr::null_mut;
@@ -46,11 +46,6 @@ fn has_several() -> bool {
     header().is_some_and(|header| header.cpus.load(Ordering::Relaxed) > 1)
 }
 
-/// Returns the number of the CPU whose turn it is.
-pub fn running() -> u8 {
-    header().map_or(0, |header| header.running_cpu.load(Ordering::Relaxed) as u8)
-}
-
 fn set_running(number: u8) {
     header().inspect(|header| header.running_cpu.store(number.into(), Ordering::Relaxed));
 }
@@ -66,7 +61,7 @@ pub fn snapshot_at(offset: u64) {
     if let Some(entry) = known.find(|entry| entry >> 8 == offset) {
         return set_running(entry as u8);
     }
-    SNAPSHOTS[count % SNAPSHOTS.len()].store(offset << 8 | u64::from(running()), Ordering::Relaxed);
+    SNAPSHOTS[count % SNAPSHOTS.len()].store(offset << 8 | u64::from(running_cpu()), Ordering::Relaxed);
     SNAPSHOT_COUNT.store(count + 1, Ordering::Relaxed);
 }
 
@@ -149,7 +144,7 @@ impl Loop {
     unsafe fn cpu(&self) -> Opaque {
         // SAFETY: the variable belongs to this thread.
         unsafe {
-            *self.current = (self.qemu.qemu_get_cpu)(running().into());
+            *self.current = (self.qemu.qemu_get_cpu)(running_cpu().into());
             // QEMU creates the CPUs one by one.
             if (*self.current).is_null() {
                 *self.current = (self.qemu.qemu_get_cpu)(0);
@@ -286,14 +281,14 @@ impl Loop {
             let cpu = (qemu.qemu_get_cpu)((*number).into());
             !cpu.is_null() && (qemu.cpu_can_run)(cpu) && !(qemu.cpu_thread_is_idle)(cpu)
         };
-        let mut others = (1..CPUS_MAX).map(|distance| (running() + distance) % CPUS_MAX).filter(is_ready);
+        let mut others = (1..CPUS_MAX).map(|distance| (running_cpu() + distance) % CPUS_MAX).filter(is_ready);
         let is_asleep = exit == EXIT_HALTED;
         if let Some(turns) = turns::state() {
             let now = Moment {
                 icount,
                 // SAFETY: the function only reads the shift.
                 instruction_ns: unsafe { (timers.icount_to_ns)(1) },
-                running: running(),
+                running: running_cpu(),
                 others: others.fold(0, |mask, number| mask | 1 << number),
                 is_asleep,
             };
@@ -301,7 +296,7 @@ impl Loop {
             self.slice = slice;
             // SAFETY: QEMU's icount is valid outside a run.
             chaos::postpone_look(unsafe { (timers.icount_get)() } + REMAINDER_MIN * now.instruction_ns);
-            Some(next).filter(|next| *next != running())
+            Some(next).filter(|next| *next != running_cpu())
         } else {
             let is_used_up = self.slice.is_used_up(icount);
             let next = (is_asleep || is_used_up || self.slice.has_spun()).then(|| others.next()).flatten();

@@ -209,6 +209,8 @@ pub const EXIT_YIELD: c_int = 0x10004;
 pub const DUMP_ALL_REGISTERS: c_int = 0xa_0000;
 /// The number of words of a `CPUState` among which `env_ptr` lies, if this QEMU has that field.
 pub const CPU_STATE_WORDS: usize = 128;
+/// The number of words of a `CPUClass` among which `gdb_read_register` lies.
+pub const CPU_CLASS_WORDS: usize = 40;
 
 /// The index of `request_entropy` among the words of `RngBackendClass`.
 pub const REQUEST_ENTROPY: usize = 12;
@@ -376,7 +378,9 @@ pub struct Event {
 }
 
 /// The kinds of the two sorts of bottom half and of a disk request, which the log identifies by their id.
-pub const EVENTS_WITH_ID: [u64; 3] = [0, 1, 5];
+pub const EVENTS_WITH_ID: [u64; 3] = [0, ONESHOT_EVENT, 5];
+/// The only one of those that has an argument. Its subject is a function.
+pub const ONESHOT_EVENT: u64 = 1;
 /// The kinds of a character device's input and of a packet. Running them ends with freeing their data.
 pub const EVENTS_WITH_DATA: [u64; 2] = [4, 6];
 /// The log's code for the first kind of event.

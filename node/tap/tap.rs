@@ -269,6 +269,11 @@ fn is_recording() -> bool {
     header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Record as u32)
 }
 
+/// Returns the number of the CPU whose turn it is.
+fn running_cpu() -> u8 {
+    header().map_or(0, |header| header.running_cpu.load(Ordering::Relaxed) as u8)
+}
+
 fn is_following() -> bool {
     header().is_some_and(|header| header.mode.load(Ordering::Relaxed) == TapMode::Follow as u32)
 }
@@ -416,7 +421,10 @@ pub unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *m
     memory_tags::fix_seed();
     reset::mark_resets();
     condition::preserve_across_snapshots();
-    paused::hold_timers();
+    let holds_timers = paused::hold_timers().is_some();
+    if let Some(header) = header().filter(|_| is_recording()) {
+        header.holds_timers.store(holds_timers.into(), Ordering::Release);
+    }
     if is_recording() {
         budget::watch_shift();
         chaos::start();

@@ -5,20 +5,21 @@
 
 use super::records::{self, Call};
 use super::{is_guest, shared};
-use crate::exported::symbol;
-use crate::internals::{ByteArray, Registers};
+use crate::exported::{find_word, symbol};
+use crate::internals::{ByteArray, CPU_CLASS_WORDS, Registers};
 use crate::runtime::SetOnce;
-use crate::{Timespec, cpus};
+use crate::{Timespec, running_cpu};
 use core::ffi::{CStr, c_int, c_void};
 use core::sync::atomic::{AtomicI64, Ordering};
 
 const SYS_ELAPSED: u8 = 0x30;
 const SECOND_NS: i64 = 1_000_000_000;
-/// QEMU's functions that read a register for gdb, each with gdb's number for the register that holds the operation.
-const READERS: [(&CStr, c_int); 3] = [
-    (c"arm_cpu_gdb_read_register", 0),
-    (c"aarch64_cpu_gdb_read_register", 0),
-    (c"riscv_cpu_gdb_read_register", 10),
+/// QEMU's functions that read a register for gdb, each with gdb's number for the register that holds the operation, and
+/// whether only a CPU whose class has the function may call it. In QEMU 11.1 for 32-bit Arm, that for AArch64 aborts.
+const READERS: [(&CStr, c_int, bool); 3] = [
+    (c"arm_cpu_gdb_read_register", 0, false),
+    (c"aarch64_cpu_gdb_read_register", 0, true),
+    (c"riscv_cpu_gdb_read_register", 10, false),
 ];
 
 type Reader = extern "C" fn(*mut c_void, *mut ByteArray, c_int) -> c_int;
@@ -26,7 +27,7 @@ type Reader = extern "C" fn(*mut c_void, *mut ByteArray, c_int) -> c_int;
 struct Qemu {
     registers: &'static Registers,
     /// Those of [`READERS`] that this QEMU has.
-    readers: [Option<(Reader, c_int)>; READERS.len()],
+    readers: [Option<(Reader, c_int, bool)>; READERS.len()],
     /// The time from which `SYS_ELAPSED` counts.
     start: &'static AtomicI64,
 }
@@ -39,7 +40,7 @@ pub fn start() -> Option<()> {
     unsafe {
         QEMU.set(Qemu {
             registers: Registers::get()?,
-            readers: READERS.map(|(name, number)| Some((symbol(name)?, number))),
+            readers: READERS.map(|(name, number, needs_class)| Some((symbol(name)?, number, needs_class))),
             start: symbol(c"clock_start")?,
         })
     }
@@ -58,10 +59,14 @@ pub fn clock_read(time: &mut Timespec) {
 impl Qemu {
     /// Returns whether the running CPU's register holds [`SYS_ELAPSED`], in either byte order. The caller is the vCPU thread.
     fn is_operation_elapsed(&self) -> bool {
-        // SAFETY: the running CPU exists, and the array is freed after its last use.
-        self.readers.iter().flatten().any(|(read, number)| unsafe {
+        // SAFETY: the running CPU exists and starts with a pointer to its class. The array is freed after its last use.
+        self.readers.iter().flatten().any(|(read, number, needs_class)| unsafe {
+            let cpu = (self.registers.qemu_get_cpu)(running_cpu().into());
+            if *needs_class && find_word(*cpu.cast(), CPU_CLASS_WORDS, *read as *mut c_void).is_none() {
+                return false;
+            }
             let array = (self.registers.g_byte_array_new)();
-            read((self.registers.qemu_get_cpu)(cpus::running().into()), array, *number);
+            read(cpu, array, *number);
             // QEMU ignores the upper half of a 64-bit register.
             let bytes = (*array).bytes();
             let is_elapsed =
