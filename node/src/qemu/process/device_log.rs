@@ -9,7 +9,6 @@
 //! for some, so its recordings on such a QEMU lack workarounds (see `lacked_workarounds` in `tap/exported.rs`).
 
 use crate::error::Unsupported;
-use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::process::Launch;
 use crate::qemu::process::ring::{
     ENTROPY, MEMORY_TAGS, MONITOR_STDIN, NVME, Ring, SHARED_FOLDERS, VIRTIO_STDIN,
@@ -46,16 +45,6 @@ pub(crate) fn cannot_drive(device: &str) -> Unsupported {
     Unsupported(format!(
         "cannot record or replay {device} with this QEMU, because {NO_FUNCTIONS}, or put the files on a virtio-blk-pci disk"
     ))
-}
-
-/// Returns what a recording has lost, if `build` loads the tap but hides its functions.
-pub(crate) fn warning_about_functions(build: &QemuBuild) -> Option<String> {
-    (build.is_tapped && !build.is_uploaded && !exports_functions(&build.binary)).then(|| {
-        format!(
-            "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
-             input, and devices with chardev= get none, because {NO_FUNCTIONS}"
-        )
-    })
 }
 
 /// Warns, once in each process, about pauses in a QEMU whose tap cannot keep waiting packets.

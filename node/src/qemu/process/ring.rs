@@ -352,6 +352,11 @@ impl Ring {
         Ok(Some(self.read_u64(at!(frozen_at))?).filter(|limit| *limit != 0))
     }
 
+    /// Returns whether the tap library prevents timers from firing while the guest is paused.
+    pub fn holds_timers(&self) -> Result<bool> {
+        Ok(self.read_u64(at!(holds_timers))? != 0)
+    }
+
     /// Fails if QEMU has accessed its log behind the tap's back. The tap then ends QEMU.
     pub fn ensure_not_bypassed(&self) -> Result<()> {
         const BYPASSED: &str = "Heddle's tap library does not work with this build of QEMU, which accesses its replay log through a C \

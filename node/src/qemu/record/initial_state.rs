@@ -50,7 +50,7 @@ pub(super) fn ensure_snapshot_in_writable_images(plan: &Plan) -> Result<()> {
 }
 
 /// Returns the `shift` value in the options of `-icount`, or `None` if it is absent or `auto`.
-fn fixed_shift(icount: &str) -> Option<u32> {
+pub(super) fn fixed_shift(icount: &str) -> Option<u32> {
     icount.split(',').find_map(|option| option.strip_prefix("shift=")?.parse().ok())
 }
 

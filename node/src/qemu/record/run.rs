@@ -1,14 +1,16 @@
 //! Runs the QEMU process of a recording from its start to its exit, on a blocking thread.
 
 use crate::delivery::DiskWrites;
+use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::add_chaos;
-use crate::qemu::process::device_log::warning_about_functions;
-use crate::qemu::process::ring::MonitorCommands;
+use crate::qemu::process::device_log::{NO_FUNCTIONS, exports_functions};
+use crate::qemu::process::ring::{MonitorCommands, Ring};
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
 use crate::qemu::process::{ExitedEarly, Launch, Process};
 use crate::qemu::record::chardev::Chardevs;
 use crate::qemu::record::driver::Driver;
+use crate::qemu::record::initial_state::fixed_shift;
 use crate::qemu::record::manifest::create_scratch;
 use crate::qemu::record::outcome::{Finished, StartError};
 use crate::qemu::record::write_back::{WriteBack, unapplied_writes};
@@ -151,7 +153,9 @@ impl PreparedRun {
         // A harness may write to a backing file as soon as it learns of the exit.
         drop(locks);
         disk_writes.warnings.extend(replay_warnings);
-        disk_writes.warnings.extend(warning_about_functions(&build).filter(|_| ran.is_ok()));
+        if ran.is_ok() && build.is_tapped && !build.is_uploaded {
+            disk_writes.warnings.extend(missing_workarounds(&build, &spec.icount, &process.ring));
+        }
         for command in process.ring.monitor_commands().into_iter().flat_map(MonitorCommands::unreplayable) {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"
@@ -195,4 +199,17 @@ fn replay_warnings(spec: &QemuSpec, scratch: &Scratch) -> Vec<String> {
     let is_resized = disks.any(|(disk, overlay)| size(overlay).is_some_and(|size| size != disk.guest_bytes));
     let warnings = [is_resized.then_some(RESIZED), scratch.has_committed_writes().then_some(COMMITTED)];
     warnings.into_iter().flatten().map(String::from).collect()
+}
+
+/// Returns a warning if the tap has not found the functions of `build` that make a recording reliable.
+fn missing_workarounds(build: &QemuBuild, icount: &str, ring: &Ring) -> Option<String> {
+    if !exports_functions(&build.binary) {
+        return Some(format!(
+            "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
+             input, and devices with chardev= get none, because {NO_FUNCTIONS}"
+        ));
+    }
+    let warning = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; use a \
+                   fixed shift such as -icount shift=3";
+    (fixed_shift(icount).is_none() && !ring.holds_timers().ok()?).then(|| warning.into())
 }

@@ -85,7 +85,8 @@ pub struct Header {
     pub freezes_clock: AtomicU64,
     /// Tap: the time at which the clock is frozen, in nanoseconds. The node clears it before each freeze.
     pub frozen_at: AtomicU64,
-    _padding_2: [u8; 8],
+    /// Tap: whether a paused guest's timers are suspended.
+    pub holds_timers: AtomicU64,
     /// Node: one more than the log offset at which the tap must let QEMU's main loop run.
     pub wakes_at: AtomicU64,
     /// Node: whether the tap must zero the slack of heap allocations.
@@ -178,6 +179,7 @@ const _: () = {
     assert!(offset_of!(Header, infers_roles) == 168);
     assert!(offset_of!(Header, freezes_clock) == 176);
     assert!(offset_of!(Header, frozen_at) == 184);
+    assert!(offset_of!(Header, holds_timers) == 192);
     assert!(offset_of!(Header, wakes_at) == 200);
     assert!(offset_of!(Header, zeroes_slack) == 208);
     assert!(offset_of!(Header, fed) == 216);
