@@ -15,8 +15,9 @@ use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::{Contents, Scratch};
 use crate::qemu::process::{Launch, Process};
 use crate::qemu::shared_folder::join_next;
-use crate::qemu::snapshot::difference::{Difference, difference};
+use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
+use crate::qemu::target::has_quirk;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -49,6 +50,8 @@ const PROLOGUE_BYTES: usize = 4096;
 pub(crate) const PROLOGUE_EVENTS: u64 = 256;
 /// An upper bound on the number of clock reads that devices make while a snapshot is saved.
 const SAVING_READS_MAX: u64 = 32;
+/// The type of an Ethernet frame that belongs to a VLAN.
+const VLAN_TAG: [u8; 2] = [0x81, 0];
 /// The maximum number of differences that a divergence lists.
 pub(crate) const DIFFERENCES_SHOWN: usize = 8;
 
@@ -324,7 +327,16 @@ impl QemuSpan {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
         let end = read_root(self.end.context("the snapshot at the end is not known")?, &mut source)?;
-        let found = difference(&end, &captured.root, &mut source)?;
+        let mut found = difference(&end, &captured.root, &mut source)?;
+        // The guest cannot read that filter. It affects only tagged packets, and a driver resets it when it starts.
+        let is_tagged = |event: &Event| matches!(&event.body, Body::Qemu(QemuEvent::Net { data, .. }) if data.get(12..14) == Some(&VLAN_TAG));
+        if self.start.is_some()
+            && has_quirk(&self.manifest, Quirk::FillsVlanFilter)
+            && !self.events.iter().any(is_tagged)
+        {
+            let filled = filled_vlan_filters(&end, &captured.root, &mut source)?;
+            found.fields.retain(|(path, ..)| !filled.contains(path));
+        }
         // After it has loaded a snapshot, QEMU writes all of a flash device's contents to the device's overlay, which
         // then has more clusters than in the recording. Those contents are also a RAM block, and are compared as such.
         let flash = self.flash_disks();

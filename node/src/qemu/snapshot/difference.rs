@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 
 /// The size of the largest field whose value is shown in full.
 const SHOWN_BYTES: usize = 8;
+/// The size of a table with one bit for each VLAN.
+const VLAN_FILTER_BYTES: usize = 512;
 
 /// The differences between two snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,6 +63,24 @@ pub fn fields(root: &Root, source: &mut dyn BlockSource) -> Result<BTreeMap<Stri
     let stream = devices(root, source)?;
     let state = VmState::parse(&stream)?;
     Ok(state.covered().map(|(path, bytes)| (path.to_string(), bytes.to_vec())).collect())
+}
+
+/// Returns the paths of the virtio-net devices that differ only in their VLAN filter, which is empty in `a` and full in `b`.
+pub(crate) fn filled_vlan_filters(a: &Root, b: &Root, source: &mut dyn BlockSource) -> Result<Vec<String>> {
+    let full = fields(b, source)?;
+    let is_filled = |(path, empty): &(String, Vec<u8>)| {
+        path.contains("virtio-net") && full.get(path).is_some_and(|full| has_filled_filter(empty, full))
+    };
+    Ok(fields(a, source)?.into_iter().filter(is_filled).map(|(path, _)| path).collect())
+}
+
+/// QEMU does not describe the fields of a virtio device, so only the size of the difference identifies the filter.
+fn has_filled_filter(empty: &[u8], full: &[u8]) -> bool {
+    let Some(at) = empty.iter().zip(full).position(|(a, b)| a != b) else { return false };
+    let end = at + VLAN_FILTER_BYTES;
+    empty.get(at..end) == Some(&[0; VLAN_FILTER_BYTES])
+        && full.get(at..end) == Some(&[0xff; VLAN_FILTER_BYTES])
+        && empty[end..] == full[end..]
 }
 
 /// Returns the hash of every page in a RAM block.
@@ -118,4 +138,24 @@ fn format_value(value: Option<&Vec<u8>>, other: Option<&Vec<u8>>) -> String {
     let at = value.iter().zip(other).position(|(x, y)| x != y).unwrap_or(other.len().min(value.len()));
     let part = &value[at.min(value.len())..value.len().min(at + SHOWN_BYTES)];
     format!("[{at}]={}", hex::encode(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_difference_besides_a_whole_vlan_filter_counts() {
+        let state = |before: u8, filter: u8, bytes, after: u8| {
+            [&[before][..], &vec![filter; bytes], &vec![0; 600 - bytes], &[after]].concat()
+        };
+        let empty = state(1, 0, 0, 2);
+        assert!(has_filled_filter(&empty, &state(1, 0xff, 512, 2)));
+        for other in
+            [state(3, 0xff, 512, 2), state(1, 0xff, 512, 3), state(1, 0xff, 511, 2), state(1, 0xff, 513, 2)]
+        {
+            assert!(!has_filled_filter(&empty, &other));
+        }
+        assert!(!has_filled_filter(&state(1, 0xff, 512, 2), &empty));
+    }
 }

@@ -64,6 +64,8 @@ pub enum Quirk {
     UnprovenRestore,
     /// Timers that are overdue in a loaded state fire too early, unless the state's clock is held.
     RunsTimersWhenLoading,
+    /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started.
+    FillsVlanFilter,
     /// Loading a PowerPC state inverts the MSR's bit for machine checks.
     InvertsMachineCheck,
     /// A state has the floating-point flags only after the guest or a debugger has read them.
@@ -168,6 +170,7 @@ pub(super) const ROWS: &[Row] = &[
     (UnprovenRestore, ALL, "riscv64", "*"),
     (RunsTimersWhenLoading, since((11, 0)), "*", "*"),
     (InvertsMachineCheck, since((9, 0)), "*", "*"),
+    (FillsVlanFilter, (8, 0)..(10, 0), "*", "*"),
     (LazyFloatFlags, ALL, X86, "*"),
     (RestoresAnywhere, ALL, "*", "pc pc-* q35 virt virt-* mps2-*"),
     (FaultyDebuggerSnapshot, ALL, "*", "powernv*"),
