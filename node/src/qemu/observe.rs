@@ -12,6 +12,7 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::{Plugin, api_version, explain_no_plugins, explain_refusal};
 use crate::qemu::probe::link::{Closing, Link};
 use crate::qemu::probe::serve;
+use crate::qemu::process::device_log::exports_functions;
 use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
@@ -81,6 +82,13 @@ fn run_job(
     };
     let position =
         |range: &EventRange| [range.start, span.events[(range.event - span.from.event) as usize].icount];
+    let has_internals = !build.is_uploaded && exports_functions(&build.binary);
+    // Only a plugin that counts the instructions itself needs these, but an untested release may lack any function.
+    let events = match has_internals && build.capabilities().is_tested() {
+        true => vec![],
+        false => span.feed()?.event_ranges().iter().map(position).collect(),
+    };
+    let may_read_devices = link.is_some() && !has_internals && !build.is_uploaded;
     let job = job.encode(&SpanFacts {
         api_version: api_version(build),
         is_cortex_m: is_cortex_m(spec),
@@ -94,7 +102,7 @@ fn run_job(
         first_cpu: span.first_cpu(),
         switches,
         inputs: span.events.iter().filter(is_input).map(|event| [event.icount]).collect(),
-        events: span.feed()?.event_ranges().iter().map(position).collect(),
+        events,
     });
     span.plugin = Some(Plugin::observer(job.into(), logs_traps, link));
     let (verdict, mut replay) = run(&span, build, control).map_err(|error| match load_failure(&error) {
@@ -107,6 +115,13 @@ fn run_job(
         }
         None => error,
     })?;
+    // After a divergence from a snapshot, the caller tries again from power-on.
+    if let Some(divergence) = verdict.divergence().filter(|_| may_read_devices && span.start.is_none()) {
+        bail!(Unsupported(format!(
+            "the replay diverged, perhaps because a value was read from a device, which a stripped QEMU without modules \
+             cannot prevent; pass --no-values, or configure QEMU with --enable-modules: {divergence}"
+        )));
+    }
     if !verdict.is_match() {
         return Ok(Observed::diverged(verdict));
     }

@@ -116,6 +116,9 @@ pub(super) async fn search(
         if matches!(&searcher.goal, Goal::Accesses(filter) if filter.is_write) {
             losses.push("only the CPU's ordinary stores are listed (not DMA or trap frames)");
         }
+        if matches!(searcher.goal, Goal::Calls(_)) && searcher.symbols.table.has_running_linux() {
+            losses.push("a call in a program may be missing if it is the last instruction of a span");
+        }
         if probe.is_some() {
             losses.push("values come only from memory that the CPU has mapped");
         }
@@ -238,7 +241,11 @@ impl Searcher<'_> {
             let (observed, probe) = probe(recording, bounds.clone(), job, fresh, control.clone()).await?;
             let mut doubtful = observed.counts.doubtful;
             doubtful.retain(|_| handover.is_none() && bounds.from_icount > recording.first_icount());
-            if let (Some(summaries), Some(mut summary)) = (unsummarized.take(), observed.summary) {
+            // An answer from a summary has no note about the calls that may be missing.
+            let is_complete = !(observed.counts.lacks_internals && symbols.table.has_running_linux());
+            if let (Some(summaries), Some(mut summary)) =
+                (unsummarized.take(), observed.summary.filter(|_| is_complete))
+            {
                 summary.doubtful_functions =
                     doubtful.iter().map(|[start, _]| *start..start.saturating_add(1)).collect();
                 summaries.add(summary, control).await;
