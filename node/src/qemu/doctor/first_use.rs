@@ -1,7 +1,7 @@
 //! Runs a check when a build first needs it, so that nothing depends on a previous `heddle doctor`.
 
 use super::recording::CannotStart;
-use super::results::ensure_supported;
+use super::results::{ensure_supported, first_use_directory};
 use super::{Examination, SEVERAL_CPUS};
 use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
@@ -10,7 +10,7 @@ use anyhow::Result;
 use heddle_proto::Hash;
 use heddle_qemu::log::Dialect;
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 /// The time for which any outcome but a pass is remembered. The host may have caused it, but each guest of a test suite should
@@ -84,11 +84,6 @@ pub(crate) fn ensure_works(build: &QemuBuild, name: &str) -> Result<(), Unsuppor
     }
 }
 
-/// Makes the checks of `build` run again on their next use.
-pub(super) fn forget(build: &str) {
-    let _missing = directory(build).map(std::fs::remove_dir_all);
-}
-
 /// Interprets the result of [`Examination::run`]. Fails if the host has prevented a result.
 fn outcome(result: Option<Result<()>>) -> Result<Outcome> {
     match result {
@@ -102,7 +97,9 @@ fn outcome(result: Option<Result<()>>) -> Result<Outcome> {
 /// Returns the outcome of an earlier check of this name, or else runs `check` and stores its outcome.
 fn remembered(build: &QemuBuild, name: &str, check: impl FnOnce() -> Result<Outcome>) -> Result<Outcome> {
     let key = Hash::of(format!("{:?}", (env!("CARGO_PKG_VERSION"), &build.program, name)).as_bytes());
-    let Some(path) = directory(&build.name).map(|dir| dir.join(key.to_string())) else { return check() };
+    let Some(path) = first_use_directory(&build.name).map(|dir| dir.join(key.to_string())) else {
+        return check();
+    };
     let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
     let is_valid = |outcome: &Outcome| {
         matches!(outcome, Outcome::Passed) || age().is_some_and(|age| age < DOUBT_LIFETIME)
@@ -120,8 +117,4 @@ fn remembered(build: &QemuBuild, name: &str, check: impl FnOnce() -> Result<Outc
     // Without the file, the next guest only repeats the check.
     let _ = cache::write(&path, &outcome);
     Ok(outcome)
-}
-
-fn directory(build: &str) -> Option<PathBuf> {
-    Some(cache::directory("qemu-checks")?.join(build))
 }

@@ -5,6 +5,7 @@ use crate::control::Control;
 use crate::disk_image::DiskImage;
 use crate::error::Inconclusive;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::process::device_log::with_mark_for;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::qmp::Qmp;
@@ -110,7 +111,7 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
         firmware: vec![],
         disks: vec![disk; plan.disks.len()],
         state: None,
-        icount: with_zeroed_slack(&plan.icount),
+        icount: with_zeroed_slack(&with_mark_for(&build.binary, &plan.icount, false)),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };

@@ -1,8 +1,9 @@
 //! Stores the failures that `heddle doctor` has found, for later commands and for this user's nodes on this host.
 
-use super::{Check, first_use};
+use super::Check;
 use crate::error::Unsupported;
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::cache;
 use crate::xdg::{BaseDir, heddle_dir};
 use anyhow::{Context, Result};
 use heddle_qemu::capabilities::Quirk;
@@ -14,13 +15,18 @@ fn results_path(build: &str) -> PathBuf {
     dir.join("doctor").join(build)
 }
 
-/// Saves the results of a self-test. Each feature that failed stays disabled for this build until it passes a
+/// Returns the directory with the outcomes of the checks that have run on a build's first use.
+pub(super) fn first_use_directory(build: &str) -> Option<PathBuf> {
+    Some(cache::directory("qemu-checks")?.join(build))
+}
+
+/// Saves the results of a self-test, which replace those from the first use. Each feature that failed stays disabled for this build until it passes a
 /// later test. An inconclusive self-test leaves the earlier results in place.
 pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
     if checks.iter().any(|check| check.is_inconclusive) {
         return Ok(());
     }
-    first_use::forget(build);
+    let _missing = first_use_directory(build).map(std::fs::remove_dir_all);
     let path = results_path(build);
     let failed: Vec<String> = checks
         .iter()

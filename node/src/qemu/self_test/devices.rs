@@ -47,9 +47,10 @@ const PC: Board = Board {
     has_input: None,
     reset: [0x92, 1],
 };
+/// The code for Arm pauses between two reads, because input arrives only after millions of instructions, and a read is slow.
 const ARM64: Board = Board {
-    code: "00080010 0108c128 01010034 61000037 220000b9 fcffff17 23f05fb8 7f00026b c1ffff54 f8ffff17 e003022a 020000d4 \
-           1f2003d5 ffffff17",
+    code: "00080010 0108c128 61010034 61000037 220000b9 fcffff17 03198052 63040071 e1ffff54 23f05fb8 7f00026b 61ffff54 \
+           f5ffff17 e003022a 020000d4 1f2003d5 ffffff17",
     arguments: "-M virt,highmem=off -cpu cortex-a57 -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ram: 0x4040_0000,
     pci: 0x3f00_0000,
@@ -59,8 +60,8 @@ const ARM64: Board = Board {
     reset: [0, 0x8400_0009],
 };
 const ARM: Board = Board {
-    code: "f8008fe2 0600b0e8 000051e3 0600000a 010011e3 00208105 f9ffff0a 013011e5 020053e1 fcffff1a f5ffffea \
-           0200a0e1 700040e1 00f020e3 fdffffea",
+    code: "f8008fe2 0600b0e8 000051e3 0900000a 010011e3 00208105 f9ffff0a c830a0e3 013053e2 fdffff1a 013011e5 020053e1 \
+           f9ffff1a f2ffffea 0200a0e1 700040e1 00f020e3 fdffffea",
     arguments: "-M virt,highmem=off -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ..ARM64
 };
