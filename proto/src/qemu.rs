@@ -350,6 +350,7 @@ impl QemuSpec {
     }
 
     /// Returns whether this version of QEMU is known to omit the pending timer from a snapshot of a RISC-V guest.
+    #[deprecated(note = "Heddle no longer uses or updates this rule")]
     pub fn omits_riscv_timer(&self) -> bool {
         self.version
             .split('.')
