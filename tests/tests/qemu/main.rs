@@ -26,6 +26,7 @@ mod late_timers;
 mod loaded_timers;
 mod monitor;
 mod newer_versions;
+mod other_builds;
 mod pause_race;
 mod queries;
 mod record_replay;
