@@ -9,7 +9,7 @@
 //! record/replay, for the rest of the run. Logging the command's events would be useless, because a replay does not
 //! make the command's requests, and so numbers the guest's later requests differently.
 
-use super::exported::symbol;
+use super::exported::symbol_or_local;
 use super::libc::{close, open64};
 use super::runtime::{SetOnce, errno};
 use super::{IOTHREAD, Timespec, VCPU, header, is_recording, syscall, thread};
@@ -125,11 +125,11 @@ fn qemu() -> Option<&'static Qemu> {
     // SAFETY: these are the types that QEMU declares.
     let find = || unsafe {
         Some(Qemu {
-            has_replay_lock: symbol(c"replay_mutex_locked")?,
-            has_events: symbol(c"replay_has_events")?,
-            stop_queueing_events: symbol(c"replay_finish_events")?,
-            main_context: symbol(c"qemu_get_aio_context")?,
-            schedule: symbol(c"aio_bh_schedule_oneshot_full")?,
+            has_replay_lock: symbol_or_local(c"replay_mutex_locked")?,
+            has_events: symbol_or_local(c"replay_has_events")?,
+            stop_queueing_events: symbol_or_local(c"replay_finish_events")?,
+            main_context: symbol_or_local(c"qemu_get_aio_context")?,
+            schedule: symbol_or_local(c"aio_bh_schedule_oneshot_full")?,
         })
     };
     if QEMU.get().is_none() {

@@ -1,7 +1,7 @@
 //! Looks up QEMU's own functions and variables. A QEMU built with module support exports them, and distributions build it
 //! that way. In any other QEMU, they are in the symbol table, unless it is stripped.
 
-use super::symbol_table::{self, Library, dl_iterate_phdr};
+use super::symbol_table::{self, Binding, Library, dl_iterate_phdr};
 use super::{dlsym, header};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute_copy;
@@ -22,9 +22,16 @@ pub type Handler = extern "C" fn(*mut c_void, bool, c_int);
 
 /// Returns the address of QEMU's function or variable `name`. The caller must pass the symbol's pointer type as `T`.
 pub unsafe fn symbol<T>(name: &CStr) -> Option<T> {
-    let found = exported(name).or_else(|| symbol_table::find(name))?;
+    let found = exported(name).or_else(|| symbol_table::find(name, Binding::Global))?;
     // SAFETY: the caller guarantees the type.
     Some(unsafe { transmute_copy(&found) })
+}
+
+/// Like [`symbol`], but also accepts a local symbol, as link-time optimization leaves in a QEMU without modules. The compiler
+/// may have specialized such a function for its callers, so this is only for a few that are known to stay as declared.
+pub unsafe fn symbol_or_local<T>(name: &CStr) -> Option<T> {
+    // SAFETY: the caller guarantees the type.
+    unsafe { symbol(name).or_else(|| Some(transmute_copy(&symbol_table::find(name, Binding::Local)?))) }
 }
 
 /// Provides [`symbol`] to Heddle's plugin. Returns null if QEMU has no such symbol.
@@ -86,7 +93,7 @@ pub unsafe fn find_word(
 pub fn at_stop_and_start(handler: Handler) -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
     let add: extern "C" fn(Handler, *mut c_void) -> *mut c_void =
-        unsafe { symbol(c"qemu_add_vm_change_state_handler")? };
+        unsafe { symbol_or_local(c"qemu_add_vm_change_state_handler")? };
     add(handler, null_mut());
     Some(())
 }

@@ -10,7 +10,7 @@
 //!
 //! QEMU 11.1 fires overdue timers by itself, before the guest resumes. Its recordings therefore turn announcements off.
 
-use super::exported::{at_stop_and_start, symbol};
+use super::exported::{at_stop_and_start, symbol_or_local};
 use super::internals::{
     Callback, EXTERNAL, GUEST_CLOCK, Machine, Opaque, Resets, SERIAL_DUE_AT, Timer, USE_ICOUNT,
 };
@@ -50,12 +50,12 @@ pub fn remove_at_resume() -> Option<()> {
     // SAFETY: these are the types that QEMU declares, and the variable's name is NUL-terminated.
     let qemu = unsafe {
         Qemu {
-            init: symbol(c"timer_init_full")?,
-            set: symbol(c"timer_mod_ns")?,
-            delete: symbol(c"timer_del")?,
-            icount: symbol(c"replay_get_current_icount")?,
-            uses_icount: symbol(USE_ICOUNT)?,
-            snapshot: symbol(c"replay_snapshot")?,
+            init: symbol_or_local(c"timer_init_full")?,
+            set: symbol_or_local(c"timer_mod_ns")?,
+            delete: symbol_or_local(c"timer_del")?,
+            icount: symbol_or_local(c"replay_get_current_icount")?,
+            uses_icount: symbol_or_local(USE_ICOUNT)?,
+            snapshot: symbol_or_local(c"replay_snapshot")?,
             has_virtio_serial: !getenv(c"HEDDLE_TAP_VIRTIO_SERIAL".as_ptr()).is_null(),
         }
     };

@@ -7,7 +7,7 @@
 //! notes the rest so that the node can warn: bit N of the header's `monitor_commands` is set once command N has been used
 //! without being logged. The node sets `allows_quit` before it sends its own `quit`.
 
-use super::exported::symbol;
+use super::exported::symbol_or_local;
 use super::{header, logged_commands, queued_events};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute;
@@ -64,11 +64,11 @@ pub fn intercept() {
     // SAFETY: these are the types that QEMU declares. QEMU 11 has a function in place of the variable `hmp_cmds`.
     let (find, qmp_table, hmp_table) = unsafe {
         (
-            symbol::<extern "C" fn(*mut c_void, *const c_char) -> *mut usize>(c"qmp_find_command"),
-            symbol::<*mut c_void>(c"qmp_commands"),
-            symbol::<extern "C" fn(bool) -> *mut usize>(c"hmp_cmds_for_target")
+            symbol_or_local::<extern "C" fn(*mut c_void, *const c_char) -> *mut usize>(c"qmp_find_command"),
+            symbol_or_local::<*mut c_void>(c"qmp_commands"),
+            symbol_or_local::<extern "C" fn(bool) -> *mut usize>(c"hmp_cmds_for_target")
                 .map(|table| table(false))
-                .or_else(|| symbol::<*mut usize>(c"hmp_cmds")),
+                .or_else(|| symbol_or_local::<*mut usize>(c"hmp_cmds")),
         )
     };
     for ((Command(name, symbols), handlers), originals) in COMMANDS.iter().zip(HANDLERS).zip(&ORIGINALS) {
@@ -79,7 +79,7 @@ pub fn intercept() {
             // SAFETY: a handler's address fits in a word. The tables are writable, and the search ends at the handler,
             // which is in its table if QEMU has the symbol. No monitor has been started yet.
             unsafe {
-                let Some(original) = symbol::<usize>(symbols[monitor]) else { continue };
+                let Some(original) = symbol_or_local::<usize>(symbols[monitor]) else { continue };
                 if let Some(slot) = (0..words).map(|word| table.add(word)).find(|slot| **slot == original) {
                     originals[monitor].store(original, Ordering::Relaxed);
                     *slot = handlers[monitor] as usize;
@@ -117,7 +117,7 @@ extern "C" fn handle<const COMMAND: usize, const MONITOR: usize>(
         }
     } else if MONITOR == HMP
         // SAFETY: this is the type that QEMU declares, and an HMP handler's first argument is its monitor.
-        && let Some(suspend) = unsafe { symbol::<extern "C" fn(*mut c_void) -> c_int>(c"monitor_suspend") }
+        && let Some(suspend) = unsafe { symbol_or_local::<extern "C" fn(*mut c_void) -> c_int>(c"monitor_suspend") }
     {
         // Like QEMU's own `quit`, print no prompt and read no further command.
         suspend(a);
@@ -126,6 +126,6 @@ extern "C" fn handle<const COMMAND: usize, const MONITOR: usize>(
 
 fn is_guest_running() -> bool {
     // SAFETY: this is the type that QEMU declares.
-    unsafe { symbol::<extern "C" fn() -> bool>(c"runstate_is_running") }
+    unsafe { symbol_or_local::<extern "C" fn() -> bool>(c"runstate_is_running") }
         .is_some_and(|is_running| is_running())
 }

@@ -7,7 +7,7 @@
 //! Call these functions with QEMU's global lock, or after the log has been closed. They return `None` if this QEMU has no
 //! symbols for the functions needed.
 
-use super::exported::symbol;
+use super::exported::{symbol, symbol_or_local};
 use super::internals::Opaque;
 use super::usleep;
 use core::ffi::{CStr, c_char, c_int, c_void};
@@ -22,7 +22,7 @@ const POLLS_MAX: u32 = 5000;
 /// Flushes every qcow2 image.
 pub fn flush() -> Option<()> {
     // SAFETY: this is the type that QEMU declares.
-    let flush: extern "C" fn(Node) -> c_int = unsafe { symbol(c"bdrv_flush")? };
+    let flush: extern "C" fn(Node) -> c_int = unsafe { symbol_or_local(c"bdrv_flush")? };
     for image in lock_images(&[c"qcow2"])? {
         flush(image);
     }
@@ -60,11 +60,11 @@ fn lock_images(formats: &[&CStr]) -> Option<impl Iterator<Item = Node> + Clone> 
     // name is a NUL-terminated string or null.
     unsafe {
         let is_locked: extern "C" fn() -> bool =
-            symbol(c"bql_locked").or_else(|| symbol(c"qemu_mutex_iothread_locked"))?;
-        let lock: extern "C" fn(*const c_char, c_int) =
-            symbol(c"bql_lock_impl").or_else(|| symbol(c"qemu_mutex_lock_iothread_impl"))?;
-        let next: extern "C" fn(Node) -> Node = symbol(c"bdrv_next_all_states")?;
-        let format: extern "C" fn(Node) -> *const c_char = symbol(c"bdrv_get_format_name")?;
+            symbol_or_local(c"bql_locked").or_else(|| symbol_or_local(c"qemu_mutex_iothread_locked"))?;
+        let lock: extern "C" fn(*const c_char, c_int) = symbol_or_local(c"bql_lock_impl")
+            .or_else(|| symbol_or_local(c"qemu_mutex_lock_iothread_impl"))?;
+        let next: extern "C" fn(Node) -> Node = symbol_or_local(c"bdrv_next_all_states")?;
+        let format: extern "C" fn(Node) -> *const c_char = symbol_or_local(c"bdrv_get_format_name")?;
         if !is_locked() {
             lock(c"overlays.rs".as_ptr(), 0);
         }

@@ -1,8 +1,5 @@
 //! Looks up symbols that QEMU does not export, in the symbol table of its executable. A QEMU that is built from
 //! source with the default options exports nothing, but is not stripped.
-//!
-//! Only global symbols with default visibility count. A local one may be an unrelated `static` of the same name, or a function
-//! that link-time optimization has specialized for its callers. A clone such as `timer_del.isra.0` also has another name.
 
 use super::libc::{close, lseek64, open64};
 use super::runtime::SetOnce;
@@ -45,16 +42,28 @@ pub struct Library {
     thread_locals: usize,
 }
 
-/// The executable's global symbols, and the names to which they refer.
+/// A part of the symbol table.
+#[derive(Clone, Copy)]
+pub enum Binding {
+    Global,
+    Local,
+}
+
+/// The executable's symbols, and the names to which they refer.
 #[derive(Clone, Copy)]
 struct Table {
+    locals: &'static [u8],
     globals: &'static [u8],
     names: &'static [u8],
 }
 
 /// Returns the address of the function or variable `name`. For a thread-local variable, that is the calling thread's copy.
-pub fn find(name: &CStr) -> Option<usize> {
-    let Table { globals, names } = table()?;
+pub fn find(name: &CStr, binding: Binding) -> Option<usize> {
+    let Table { locals, globals, names } = table()?;
+    let symbols = match binding {
+        Binding::Global => globals,
+        Binding::Local => locals,
+    };
     let name = name.to_bytes_with_nul();
     let is_wanted = |symbol: &&[u8; SYMBOL_BYTES]| {
         let at = u32::from_le_bytes([symbol[0], symbol[1], symbol[2], symbol[3]]) as usize;
@@ -63,7 +72,7 @@ pub fn find(name: &CStr) -> Option<usize> {
             found.last() == name.last() && found.first() == name.first() && found == name
         })
     };
-    let symbol = globals.as_chunks().0.iter().find(is_wanted)?;
+    let symbol = symbols.as_chunks().0.iter().find(is_wanted)?;
     let has_default_visibility = symbol[5] & 3 == 0;
     let is_defined = number::<2>(symbol, 6)? != 0;
     let base = match symbol[4] & 0xf {
@@ -97,9 +106,10 @@ fn parse(elf: &'static [u8]) -> Option<Table> {
     let table =
         sections.chunks(SECTION_BYTES).find(|section| number::<4>(section, 4) == Some(SYMBOL_TABLE))?;
     // The local symbols come first.
-    let local_count = number::<4>(table, 44)?;
+    let (locals, globals) = contents(table)?.split_at_checked(number::<4>(table, 44)? * SYMBOL_BYTES)?;
     Some(Table {
-        globals: contents(table)?.get(local_count * SYMBOL_BYTES..)?,
+        locals,
+        globals,
         names: contents(sections.chunks(SECTION_BYTES).nth(number::<4>(table, 40)?)?)?,
     })
 }

@@ -18,7 +18,7 @@
 
 use super::random::Random;
 use super::{HAS_PLUGIN, may_count};
-use crate::exported::symbol;
+use crate::exported::symbol_or_local;
 use crate::internals::{
     ADAPTIVE_ICOUNT, CLOCK_BIAS, EXTERNAL, GUEST_CLOCK, LOGGED_VIRTUAL_RT, Machine, Notifier, Opaque,
     PENDING_WARP, TIMERS_STATE, Timer, Timers, USE_ICOUNT, WARP_ACCOUNT, WARP_START,
@@ -93,7 +93,7 @@ pub(super) fn start(seed: u64) -> Option<()> {
     // SAFETY: the variables have these types, a zeroed timer is valid, and QEMU has no vCPU thread yet.
     unsafe {
         Timers::get()?;
-        CLOCK.set(Clock { state: symbol(TIMERS_STATE)?, mode: symbol(USE_ICOUNT)? })?;
+        CLOCK.set(Clock { state: symbol_or_local(TIMERS_STATE)?, mode: symbol_or_local(USE_ICOUNT)? })?;
         JUMPS = Some(Jumps {
             random: Random(seed),
             stage: Stage::Watching,
