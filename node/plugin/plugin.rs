@@ -76,6 +76,7 @@ use core::ffi::{CStr, c_char, c_int, c_void};
 use core::ptr::null_mut;
 use observe::counts::SpanCounts;
 use observe::hits::{HitLog, Window};
+use observe::instructions::InstructionSet;
 use observe::job::{Goal, Job};
 use observe::words::to_words;
 use qemu::{Info, Qemu};
@@ -195,10 +196,11 @@ fn observed() -> Option<&'static mut Qemu> {
 
 extern "C" fn translated(block: *mut c_void) {
     let Some(qemu) = observed() else { return chaos::instrument(block) };
-    match qemu.public_api() {
-        Some(api) => api.counter.instrument(block, &qemu.instructions(block), || instrument(block)),
-        None => instrument(block),
-    }
+    let Some(api) = qemu.public_api() else { return instrument(block) };
+    let instructions = qemu.instructions(block);
+    let ends_with_copy = qemu.instruction_set == InstructionSet::X86
+        && instructions.last().is_some_and(|last| public_api::counter::is_x86_copy(&qemu.encoding(last)));
+    api.counter.instrument(block, &instructions, ends_with_copy, || instrument(block));
 }
 
 fn instrument(block: *mut c_void) {

@@ -3,7 +3,7 @@
 //!
 //! The API has neither the guest's clock nor physical memory, and reaches a CPU only during that CPU's callbacks.
 
-mod counter;
+pub mod counter;
 
 use crate::api::Array;
 use crate::api::{Handle, symbol};

@@ -4,7 +4,7 @@
 //! the log has the icount of each. The counter therefore takes the icount from the log whenever QEMU has handled an event.
 //! If it has expected another one there, the observation fails.
 
-use crate::api::{self, Handle, Instruction, NO_REGISTERS, symbol};
+use crate::api::{self, Handle, Instruction, NO_REGISTERS, WRITES, symbol};
 use crate::observe::job::SpanFacts;
 use crate::runtime;
 use alloc::boxed::Box;
@@ -28,13 +28,17 @@ struct Slot {
 struct Block {
     counter: &'static Counter,
     addresses: Box<[u64]>,
+    /// Whether the last instruction is x86's `movs` or `stos`, which can both repeat itself and modify itself.
+    ends_with_copy: bool,
 }
 
 pub struct Counter {
     scoreboard: Handle,
     find_slot: unsafe extern "C" fn(Handle, c_uint) -> *mut u64,
     add_inline: unsafe extern "C" fn(Handle, c_int, Slot, u64),
-    /// The icount plus one for an instruction that has started. It lies in the scoreboard, once the CPU exists.
+    add_on_access: unsafe extern "C" fn(Handle, c_int, c_int, Slot, u64),
+    /// The icount plus one for an instruction that has started. It lies in the scoreboard, once the CPU exists. The word after
+    /// it counts the stores of the copy that ends the block, and starts at 1 in a block without a copy.
     count: Cell<*mut u64>,
     log_offset: &'static AtomicU64,
     /// The log offset at the start of the last block.
@@ -57,9 +61,10 @@ impl Counter {
         // SAFETY: these are the types that QEMU declares.
         unsafe {
             Ok(Box::leak(Box::new(Counter {
-                scoreboard: symbol::<extern "C" fn(usize) -> Handle>(c"qemu_plugin_scoreboard_new")?(8),
+                scoreboard: symbol::<extern "C" fn(usize) -> Handle>(c"qemu_plugin_scoreboard_new")?(16),
                 find_slot: symbol(c"qemu_plugin_scoreboard_find")?,
                 add_inline: symbol(c"qemu_plugin_register_vcpu_insn_exec_inline_per_vcpu")?,
+                add_on_access: symbol(c"qemu_plugin_register_vcpu_mem_inline_per_vcpu")?,
                 count: Cell::new(null_mut()),
                 log_offset,
                 seen_offset: Cell::new(None),
@@ -72,9 +77,16 @@ impl Counter {
     }
 
     /// Adds the counter to a block that QEMU is translating, around the callbacks that `observers` adds.
-    pub fn instrument(&'static self, handle: Handle, instructions: &[Instruction], observers: impl FnOnce()) {
+    pub fn instrument(
+        &'static self,
+        handle: Handle,
+        instructions: &[Instruction],
+        ends_with_copy: bool,
+        observers: impl FnOnce(),
+    ) {
         let addresses = instructions.iter().map(|instruction| instruction.pc).collect();
-        let block = ptr::from_mut(Box::leak(Box::new(Block { counter: self, addresses }))).cast();
+        let block =
+            ptr::from_mut(Box::leak(Box::new(Block { counter: self, addresses, ends_with_copy }))).cast();
         // SAFETY: the handles belong to the block that is being translated, and CPU 0 exists by now.
         unsafe {
             if self.count.get().is_null() {
@@ -88,6 +100,15 @@ impl Counter {
                     instruction.handle,
                     ADD,
                     Slot { scoreboard: self.scoreboard, offset: 0 },
+                    1,
+                );
+            }
+            if let Some(copy) = instructions.last().filter(|_| ends_with_copy) {
+                (self.add_on_access)(
+                    copy.handle,
+                    WRITES,
+                    ADD,
+                    Slot { scoreboard: self.scoreboard, offset: 8 },
                     1,
                 );
             }
@@ -121,8 +142,13 @@ impl Counter {
         unsafe { self.count.get().write(icount) };
     }
 
+    fn stores(&self) -> *mut u64 {
+        self.count.get().wrapping_add(1)
+    }
+
     #[inline(always)]
-    fn enter(&self, addresses: &'static [u64]) {
+    fn enter(&self, block: &'static Block) {
+        let addresses = &block.addresses;
         let offset = self.log_offset.load(Ordering::Relaxed);
         if self.seen_offset.replace(Some(offset)) != Some(offset) {
             self.follow_log(offset);
@@ -131,6 +157,8 @@ impl Counter {
         }
         self.block_start.set(self.icount());
         self.addresses.set(addresses);
+        // SAFETY: as in `set_icount`.
+        unsafe { self.stores().write((!block.ends_with_copy).into()) };
     }
 
     /// Returns whether QEMU has left the last block early to repeat an instruction, because that has modified the block.
@@ -138,7 +166,10 @@ impl Counter {
     fn is_restart(&self, next: &[u64]) -> bool {
         let started = (self.icount() - self.block_start.get()) as usize;
         let previous = self.addresses.get();
-        (1..previous.len()).contains(&started) && next == [previous[started - 1]]
+        // SAFETY: as in `set_icount`.
+        let is_unfinished =
+            started < previous.len() || (started == previous.len() && unsafe { *self.stores() } == 0);
+        is_unfinished && started > 0 && next == [previous[started - 1]]
     }
 
     /// Takes the icount of the last event of which QEMU has read a byte. QEMU reads the first byte of an event ahead, and
@@ -154,8 +185,15 @@ impl Counter {
     }
 }
 
+/// Returns whether `bytes` encode x86's `movs` or `stos`.
+pub fn is_x86_copy(bytes: &[u8]) -> bool {
+    let is_prefix =
+        |byte: &u8| matches!(byte, 0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf2 | 0xf3);
+    matches!(bytes, [prefixes @ .., 0xa4 | 0xa5 | 0xaa | 0xab] if prefixes.iter().all(is_prefix))
+}
+
 extern "C" fn entering(_: c_uint, block: *mut c_void) {
     // SAFETY: `instrument` registered this pointer.
     let block: &'static Block = unsafe { &*block.cast() };
-    block.counter.enter(&block.addresses);
+    block.counter.enter(block);
 }

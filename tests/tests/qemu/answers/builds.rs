@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// Has each case in which QEMU starts an instruction twice or does not count it: an access to a device and a change of
-/// the running block, both in the middle of a block, and a page fault. The timer's handler races with `work`.
+/// the running block, both in the middle of a block, a copy that overwrites itself, and a page fault. The timer's handler races with `work`.
 const IRREGULAR_GUEST: &str = r#"
 volatile unsigned total, level;
 void on_tick(void) { total++; acknowledge_timer(); }
@@ -16,6 +16,7 @@ __attribute__((noipa)) int work(const char *name, int round) {
     *(volatile char *)0xb8000 = *name;
     level = round;
     __asm__ volatile("movb $0x90, 1f; nop; 1: nop");
+    __asm__ volatile("lea 1f(%%rip), %%rsi; mov %%rsi, %%rdi; mov $4, %%ecx; 1: rep movsb" ::: "rsi", "rdi", "rcx");
     level = round + 100;
     FAULT;
     for (int step = 0; step < 5000; step++) total++;
