@@ -7,22 +7,28 @@ use super::exported::symbol;
 use super::internals::{CPU_STATE_WORDS, DUMP_ALL_REGISTERS, Opaque};
 use super::output::{self, Kind, mix};
 use super::runtime::SetOnce;
-use super::{File, header, overlays};
-use core::ffi::{c_char, c_int};
+use super::{File, header, is_recording, overlays, syscall};
+use core::ffi::{c_char, c_int, c_long, c_void};
 use core::ptr::null_mut;
 use core::slice::from_raw_parts;
-use core::sync::atomic::Ordering;
+use core::sync::atomic::{AtomicUsize, Ordering};
 
 unsafe extern "C" {
     fn open_memstream(text: *mut *mut u8, bytes: *mut usize) -> *mut File;
     fn fprintf(file: *mut File, format: *const c_char, ...) -> c_int;
     fn fflush(file: *mut File) -> c_int;
     fn rewind(file: *mut File);
+    fn msync(start: *mut c_void, bytes: usize, flags: c_int) -> c_int;
 }
 
 /// The longest text. The node accepts records of up to 2 MiB.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 const PAGE_WORDS: usize = 512;
+/// The most blocks of RAM that are reported for a QEMU without symbols. With more, none is.
+const MAPPINGS_MAX: usize = 256;
+const SYS_MADVISE: c_long = if cfg!(target_arch = "x86_64") { 28 } else { 233 };
+const MADV_DONTFORK: c_int = 10;
+const MS_ASYNC: c_int = 1;
 
 /// QEMU's accessors for a `RAMBlock`.
 struct Blocks {
@@ -33,6 +39,24 @@ struct Blocks {
 }
 
 static BLOCKS: SetOnce<Blocks> = SetOnce::new();
+
+/// The start and size of each block of RAM, for a QEMU without symbols.
+static MAPPINGS: [[AtomicUsize; 2]; MAPPINGS_MAX] =
+    [const { [const { AtomicUsize::new(0) }; 2] }; MAPPINGS_MAX];
+static MAPPING_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// Notes each block of RAM, which QEMU keeps from its child processes. An allocator may call this, so it must not use `dlsym`.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn madvise(start: *mut c_void, bytes: usize, advice: c_int) -> c_int {
+    if advice == MADV_DONTFORK
+        && let Some(mapping) = MAPPINGS.get(MAPPING_COUNT.fetch_add(1, Ordering::Relaxed))
+    {
+        mapping[0].store(start as usize, Ordering::Relaxed);
+        mapping[1].store(bytes, Ordering::Relaxed);
+    }
+    // SAFETY: the caller meets the requirements of this system call.
+    unsafe { syscall(SYS_MADVISE, start, bytes, c_long::from(advice)) as c_int }
+}
 
 /// Reports as much of the state as this QEMU has symbols for. The caller holds the replay lock, and QEMU is exiting.
 pub fn report() {
@@ -52,6 +76,8 @@ pub fn report() {
                 write_ram(file);
             }
             write_registers(file);
+        } else if !is_recording() && header.skips_final_ram.load(Ordering::Relaxed) == 0 && lacks_symbols() {
+            write_mappings(file);
         }
         if fflush(file) == 0 && BYTES <= TEXT_BYTES_MAX {
             output::report(Kind::FinalState as u8, &[from_raw_parts(TEXT, BYTES)]);
@@ -73,6 +99,28 @@ unsafe fn write_ram(file: *mut File) -> Option<()> {
         for_each(write_block, file);
     }
     Some(())
+}
+
+fn lacks_symbols() -> bool {
+    // SAFETY: the address is not used.
+    unsafe { symbol::<Opaque>(c"qemu_ram_foreach_block").is_none() }
+}
+
+/// Writes the hashes of the blocks without their names. That is enough to compare a replay with a recording that has the names.
+unsafe fn write_mappings(file: *mut File) {
+    for mapping in MAPPINGS.get(..MAPPING_COUNT.load(Ordering::Relaxed)).unwrap_or_default() {
+        let [start, bytes] = mapping.each_ref().map(|word| word.load(Ordering::Relaxed));
+        // SAFETY: `msync` fails for a block that QEMU has freed. Any other consists of whole pages.
+        unsafe {
+            if msync(start as *mut c_void, bytes, MS_ASYNC) == 0 {
+                fprintf(
+                    file,
+                    c"MAPPING %016lx\n".as_ptr(),
+                    hash(from_raw_parts(start as *const u64, bytes / 8)),
+                );
+            }
+        }
+    }
 }
 
 /// Writes the line for a block, if a snapshot would hold that block.

@@ -43,6 +43,19 @@ impl FinalState {
         FinalState { ram, registers }
     }
 
+    /// Takes the RAM from the `text` of a QEMU without symbols, whose blocks have no names. A block gets the name that its hash has
+    /// in `recorded`.
+    pub(super) fn add_unnamed_ram(&mut self, text: &str, recorded: &FinalState) {
+        let mut unnamed = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("MAPPING ")));
+        if unnamed.is_empty() {
+            return;
+        }
+        for (name, hash) in &recorded.ram {
+            let found = unnamed.iter().position(|other| other == hash).map(|at| unnamed.swap_remove(at));
+            self.ram.insert(name.clone(), found.unwrap_or("another").into());
+        }
+    }
+
     pub(super) fn has_ram(&self) -> bool {
         !self.ram.is_empty()
     }
@@ -102,6 +115,18 @@ impl FinalState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unnamed_block_stands_for_one_recorded_block() {
+        let recorded = FinalState::parse("RAM 00 a\nRAM 00 b\nRAM 01 c\n", "arm");
+        let differences = |text| {
+            let mut found = FinalState::parse(text, "arm");
+            found.add_unnamed_ram(text, &recorded);
+            recorded.differences(&found)
+        };
+        assert!(differences("MAPPING 01\nMAPPING 00\nMAPPING 07\nMAPPING 00\n").is_empty());
+        assert_eq!(differences("MAPPING 01\nMAPPING 00\nMAPPING 07\n"), ["RAM b (hash 00 / another)"]);
+    }
 
     #[test]
     fn names_each_register_and_block_that_differs() {
