@@ -17,7 +17,6 @@ use crate::qemu::process::{Launch, Process};
 use crate::qemu::shared_folder::join_next;
 use crate::qemu::snapshot::difference::{Difference, difference, filled_vlan_filters};
 use crate::qemu::snapshot::{Captured, Root, VM_STATE, read_root};
-use crate::qemu::target::has_quirk;
 use crate::qemu::turns::Turns;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
@@ -323,15 +322,17 @@ impl QemuSpan {
 
     /// Describes how `captured` differs from the snapshot at the end of the span. Returns no lines if the guest
     /// cannot tell the two states apart.
-    pub(crate) fn differs_from_end(&self, captured: &Captured) -> Result<Vec<String>> {
+    pub(crate) fn differs_from_end(&self, captured: &Captured, build: &QemuBuild) -> Result<Vec<String>> {
         let mut source =
             Overlay { blocks: captured.blocks.iter().cloned().collect(), below: self.blocks.clone() };
         let end = read_root(self.end.context("the snapshot at the end is not known")?, &mut source)?;
         let mut found = difference(&end, &captured.root, &mut source)?;
-        // The guest cannot read that filter. It affects only tagged packets, and a driver resets it when it starts.
+        // The guest cannot read that filter. It affects only tagged packets, and a driver resets it when it starts. Another
+        // build may fill it because of a regression, which a replay from power-on then confirms.
         let is_tagged = |event: &Event| matches!(&event.body, Body::Qemu(QemuEvent::Net { data, .. }) if data.get(12..14) == Some(&VLAN_TAG));
         if self.start.is_some()
-            && has_quirk(&self.manifest, Quirk::FillsVlanFilter)
+            && build.has_name(&self.manifest.build)
+            && build.capabilities().has(Quirk::FillsVlanFilter)
             && !self.events.iter().any(is_tagged)
         {
             let filled = filled_vlan_filters(&end, &captured.root, &mut source)?;

@@ -189,7 +189,9 @@ impl Judge<'_, '_> {
         // rewritten its flash, or an older release of Heddle computed the recorded digest in another way.
         let differs = match digest == captured.digest() {
             true => vec![],
-            false => span.differs_from_end(&captured).unwrap_or_else(|error| vec![format!("{error:#}")]),
+            false => span
+                .differs_from_end(&captured, self.build)
+                .unwrap_or_else(|error| vec![format!("{error:#}")]),
         };
         Ok(self.compare_digests(digest, captured.digest(), &differs))
     }

@@ -64,7 +64,7 @@ pub enum Quirk {
     UnprovenRestore,
     /// Timers that are overdue in a loaded state fire too early, unless the state's clock is held.
     RunsTimersWhenLoading,
-    /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started.
+    /// Loading a state fills the VLAN filter of a virtio-net device that no driver has started. Late stable releases do not.
     FillsVlanFilter,
     /// Loading a PowerPC state inverts the MSR's bit for machine checks.
     InvertsMachineCheck,
@@ -170,8 +170,9 @@ pub(super) const ROWS: &[Row] = &[
     (UnprovenRestore, ALL, "riscv64", "*"),
     (RunsTimersWhenLoading, since((11, 0)), "*", "*"),
     (InvertsMachineCheck, since((9, 0)), "*", "*"),
-    (FillsVlanFilter, (8, 0)..(10, 0), "*", "*"),
+    (FillsVlanFilter, before((10, 1)), "*", "*"),
     (LazyFloatFlags, ALL, X86, "*"),
+    (OmitsConditionCode, ALL, "s390x", "*"),
     (RestoresAnywhere, ALL, "*", "pc pc-* q35 virt virt-* mps2-*"),
     (FaultyDebuggerSnapshot, ALL, "*", "powernv*"),
     // Queries.
