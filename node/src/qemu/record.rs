@@ -174,12 +174,16 @@ pub async fn record(
     };
     let (done, stderr, disk_writes) = match done {
         Ok(done) => done,
-        // The log of a QEMU that has bypassed the tap may end within an event.
-        Err(error) if error.is::<StartError>() || error.is::<Unsupported>() => {
+        Err(error) if error.is::<StartError>() => {
             let SealedRecording { id, token, .. } =
                 series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
             store.delete_as(id, &token).await.context("cannot delete the empty recording")?;
             return Err(error);
+        }
+        // QEMU has bypassed the tap. The rest of the ring may end within an event, but the events before it are valid.
+        Err(error) if error.is::<Unsupported>() => {
+            series.seal(true, || drop(std::fs::remove_file(&ring))).await?;
+            return Err(error.context(format!("the recording {name} is truncated")));
         }
         Err(error) => return Err(error),
     };
