@@ -131,7 +131,7 @@ pub struct Launch<'a> {
     pub drops_packets_at: Option<u64>,
 }
 
-/// The error for a QEMU that exited before it opened its log.
+/// The error for a QEMU that exited before it opened its log, or before it created its machine.
 #[derive(Debug, thiserror::Error)]
 #[error("{} exited during startup ({status}): {stderr}", program.display())]
 pub struct ExitedEarly {
@@ -397,8 +397,8 @@ impl Process {
             if bypassed_log.is_some_and(Path::exists) || stopwatch.elapsed()? > STARTUP_TIMEOUT {
                 let stage = self.ring.stage()?;
                 bail!(
-                    "{} did not open its log through Heddle's tap library (stage: {stage:?}); thread roles \
-                     cannot be observed in a static, musl or set-uid QEMU",
+                    "{} did not open its log through Heddle's tap library (stage: {stage:?}); a wrapper must keep LD_PRELOAD \
+                     and the other variables, and thread roles cannot be observed in a static, musl or set-uid QEMU",
                     program.display()
                 );
             }
@@ -409,6 +409,16 @@ impl Process {
     /// Starts to measure QEMU's own time.
     pub fn stopwatch(&self) -> Stopwatch {
         Stopwatch::start(self.pid(), self.cancel.clone())
+    }
+
+    /// Waits until QEMU has created its machine, and returns its monitor. Fails with [`ExitedEarly`] if `program` exits instead.
+    pub(crate) fn wait_for_machine(&mut self, program: &Path) -> Result<Qmp> {
+        // QEMU answers from its main loop, which starts only after the machine has been created.
+        self.qmp().and_then(|mut qmp| qmp.status().map(|_| qmp)).or_else(|error| {
+            let status = self.wait_after_monitor_failure()?.ok_or(error)?;
+            self.ensure_not_killed(status)?;
+            bail!(ExitedEarly { program: program.into(), status, stderr: self.read_stderr() })
+        })
     }
 
     /// Makes later waits for QEMU fail once `cancel` is set. A wait for a stopped QEMU can otherwise take minutes.

@@ -69,19 +69,16 @@ pub(super) fn verify(span: &QemuSpan, build: &QemuBuild) -> Result<Verdict> {
 
 /// Starts QEMU, and waits until it has created the machine.
 fn start(launch: Launch) -> Result<(Process, Qmp)> {
-    let mut process = Process::start(launch).map_err(|error| match error.downcast::<ExitedEarly>() {
+    let program = launch.program;
+    let started = Process::start(launch).and_then(|mut process| {
+        let qmp = process.wait_for_machine(program)?;
+        Ok((process, qmp))
+    });
+    started.map_err(|error| match error.downcast::<ExitedEarly>() {
         Ok(ExitedEarly { status, stderr, .. }) if status.code() == Some(1) => CannotStart(stderr).into(),
         Ok(crash) => crash.into(),
         Err(error) => error,
-    })?;
-    let error = match process.qmp().and_then(|mut qmp| qmp.status().map(|_| qmp)) {
-        Ok(qmp) => return Ok((process, qmp)),
-        Err(error) => error,
-    };
-    let Some(status) = process.wait_after_monitor_failure()? else { return Err(error) };
-    process.ensure_not_killed(status)?;
-    ensure!(status.code() == Some(1), "QEMU failed ({status}): {}", process.read_stderr());
-    bail!(CannotStart(process.read_stderr()))
+    })
 }
 
 /// Appends the events that QEMU has logged since the last call.

@@ -120,16 +120,11 @@ fn create_machine(
     let ring = scratch.path().join(ring);
     let mut launch = Launch { program, ring, is_stopped: true, ..build.launch_for_recording(spec, scratch)? };
     launch.arguments.extend_from_slice(arguments);
-    let mut process = Process::start(launch).map_err(|error| match error.downcast::<ExitedEarly>() {
+    let created = Process::start(launch).and_then(|mut process| process.wait_for_machine(program).map(drop));
+    created.map_err(|error| match error.downcast::<ExitedEarly>() {
         Ok(ExitedEarly { status, stderr, .. }) => rejection(status, stderr),
         Err(error) => error,
-    })?;
-    // QEMU answers from its main loop, which starts only after the machine has been created.
-    let Err(error) = process.qmp().and_then(|mut qmp| qmp.status()) else { return Ok(()) };
-    match process.wait_after_monitor_failure()? {
-        None => Err(error),
-        Some(status) => Err(rejection(status, process.read_stderr())),
-    }
+    })
 }
 
 /// Returns the error for a QEMU that exited instead of creating the machine.
