@@ -105,7 +105,9 @@ async fn check(build: &QemuBuild) -> Result<Vec<CheckView>> {
         }
         Err(reason) => {
             let state = if check.is_optional { State::Missing } else { State::Off };
-            view(check.name.to_string(), state, format!("{}; {}", reason.replace('\n', " "), check.remedy))
+            let has_remedy = reason.contains("--enable-");
+            let text = if has_remedy { reason.clone() } else { format!("{reason}; {}", check.remedy) };
+            view(check.name.to_string(), state, text.replace('\n', " "))
         }
     });
     Ok(views.collect())

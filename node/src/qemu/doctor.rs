@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 pub const SEVERAL_CPUS: &str = "smp";
 
 const SYMBOLS: &str = "use a QEMU that is not stripped, or configure it with --enable-modules";
+const NOT_STARTED: &str = "if QEMU needs options such as -L, check a wrapper script that adds them";
 const ANOTHER_BUILD: &str = "use another build of QEMU";
 
 /// The name of each check, whether every build must pass it, and the remedy for a failure.
@@ -55,6 +56,8 @@ pub struct Check {
     /// Whether the check failed only because of the host, for example under load. It then says nothing about the
     /// build.
     pub is_inconclusive: bool,
+    /// Whether QEMU has refused the simplest guest. It may still run the user's, with another board or other firmware.
+    pub has_no_guest: bool,
 }
 
 /// Returns whether there is a self-test guest for `arch`. Builds for other architectures cannot be tested.
@@ -71,12 +74,15 @@ pub fn run_checks(build: &QemuBuild) -> Vec<Check> {
         let start_time = Instant::now();
         let Some(result) = examination.run(name) else { continue };
         let is_fundamental = ["record", "replay"].contains(&name);
-        let lacks_device = !is_fundamental && result.as_ref().is_err_and(|error| error.is::<CannotStart>());
+        let is_refused = result.as_ref().is_err_and(|error| error.is::<CannotStart>());
+        let lacks_device = !is_fundamental && is_refused;
+        let has_no_guest = is_fundamental && is_refused;
         let is_last = is_fundamental && result.is_err();
         checks.push(Check {
             name,
             is_optional: !is_required || lacks_device,
-            remedy,
+            remedy: if has_no_guest { NOT_STARTED } else { remedy },
+            has_no_guest,
             is_inconclusive: result.as_ref().is_err_and(|error| error.is::<Inconclusive>()),
             result: result.map(|()| start_time.elapsed()).map_err(|error| format!("{error:#}")),
         });

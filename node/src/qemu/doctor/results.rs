@@ -21,9 +21,9 @@ pub(super) fn first_use_directory(build: &str) -> Option<PathBuf> {
 }
 
 /// Saves the results of a self-test, which replace those from the first use. Each feature that failed stays disabled for this build until it passes a
-/// later test. An inconclusive self-test leaves the earlier results in place.
+/// later test. A self-test that is inconclusive or cannot start leaves the earlier results in place.
 pub fn save_results(build: &str, checks: &[Check]) -> Result<()> {
-    if checks.iter().any(|check| check.is_inconclusive) {
+    if checks.iter().any(|check| check.is_inconclusive || check.has_no_guest) {
         return Ok(());
     }
     let _missing = first_use_directory(build).map(std::fs::remove_dir_all);
@@ -53,9 +53,9 @@ pub fn ensure_supported(build: &QemuBuild, check: &str) -> Result<(), Unsupporte
     };
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {
-        Some(reason) => Err(Unsupported(format!(
-            "{check} is disabled for {name} because it failed in `heddle doctor`: {reason}"
-        ))),
+        Some(reason) => {
+            Err(Unsupported(format!("{name} has failed the check {check} of `heddle doctor`: {reason}")))
+        }
         None => Ok(()),
     }
 }
