@@ -210,8 +210,8 @@ fn text(name: &str, report: &ReplayReport, conclusion: Conclusion) -> String {
     );
     if let Some(divergence) = &report.divergence {
         let pc = match divergence.pc {
-            // QEMU has moved on by the time that Heddle compares its output.
-            0 if divergence.kind == DivergenceKind::Output => String::new(),
+            // QEMU has moved on by the time that Heddle notices any other kind.
+            0 if divergence.kind != DivergenceKind::Stall => String::new(),
             pc => format!("\n   pc        {pc:#x}{}", on_hart(divergence.hart)),
         };
         text.push_str(&format!(
