@@ -4,7 +4,8 @@
 //! the next branch could therefore go the other way. This module copies the condition code into the PSW when
 //! the guest stops, and copies it back when the guest resumes.
 
-use super::exported::{at_stop_and_start, lacked_workarounds, symbol};
+use super::exported::{at_stop_and_start, exported, symbol};
+use super::header;
 use super::internals::{ByteArray, Registers};
 use super::runtime::SetOnce;
 use core::ffi::{c_int, c_void};
@@ -30,7 +31,8 @@ static QEMU: SetOnce<Qemu> = SetOnce::new();
 /// Registers the stop and resume handler. Returns `None` if this QEMU does not emulate s390x, or if the
 /// recording's snapshots lack the condition code.
 pub fn preserve_across_snapshots() -> Option<()> {
-    if lacked_workarounds() {
+    // Release 0.7.0 marked no recording, and preserved the code only in a QEMU that exports its functions.
+    if header()?.has_condition_code.load(Ordering::Relaxed) == 0 && exported(c"qemu_chr_new").is_none() {
         return None;
     }
     // SAFETY: these are the types that QEMU declares.

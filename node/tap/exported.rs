@@ -1,12 +1,11 @@
 //! Looks up QEMU's own functions and variables. A QEMU built with module support exports them, and distributions build it
 //! that way. In any other QEMU, they are in the symbol table, unless it is stripped.
 
+use super::dlsym;
 use super::symbol_table::{self, Binding, Library, dl_iterate_phdr};
-use super::{dlsym, header};
 use core::ffi::{CStr, c_char, c_int, c_void};
 use core::mem::transmute_copy;
 use core::ptr::null_mut;
-use core::sync::atomic::Ordering;
 
 unsafe extern "C" {
     fn dladdr(at: *const c_void, info: *mut [usize; 4]) -> c_int;
@@ -41,7 +40,8 @@ pub unsafe extern "C" fn heddle_tap_symbol(name: *const c_char) -> *mut c_void {
     unsafe { symbol(CStr::from_ptr(name)).unwrap_or(null_mut()) }
 }
 
-fn exported(name: &CStr) -> Option<usize> {
+/// Returns the address of a symbol that QEMU or one of its modules exports.
+pub fn exported(name: &CStr) -> Option<usize> {
     // SAFETY: `name` is NUL-terminated.
     unsafe {
         let mut found = dlsym(null_mut(), name.as_ptr());
@@ -63,13 +63,6 @@ unsafe extern "C" fn open_accelerator(library: &Library, _: usize, module: *mut 
         }
         (!module.is_null()).into()
     }
-}
-
-/// Returns whether the recording may have been made without the workarounds that need QEMU's functions. Release 0.7.0 had most of
-/// them only in a QEMU that exports its functions. A replay must then omit those that change the guest's state.
-pub fn lacked_workarounds() -> bool {
-    header().is_some_and(|header| header.used_symbol_table.load(Ordering::Relaxed) == 0)
-        && exported(c"qemu_chr_new").is_none()
 }
 
 /// Returns whether `address` lies in the executable or in a library, as a constant does.

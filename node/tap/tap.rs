@@ -236,6 +236,7 @@ mod own_records;
 mod packets;
 mod paused;
 mod pins;
+mod probe;
 mod queued_events;
 mod reset;
 mod runtime;
@@ -285,7 +286,7 @@ fn has_device(devices: u64) -> bool {
 
 /// Maps the shared file when the library is loaded, and writes the path of the executable into it. If QEMU is
 /// started through a wrapper script, the real QEMU loads the tap last and overwrites the wrapper's path.
-extern "C" fn load() {
+extern "C" fn load(count: c_int, arguments: *const *const c_char) {
     // SAFETY: all strings are NUL-terminated, and the mapping is checked before it is used.
     unsafe {
         let path = getenv(c"HEDDLE_TAP_RING".as_ptr());
@@ -325,6 +326,7 @@ extern "C" fn load() {
                 strncpy(path, program, PROGRAM_BYTES_MAX);
             }
         }
+        probe::write_arguments(count, arguments);
         header.qemu_pid.store(getpid() as u64, Ordering::Relaxed);
         header.stage.store(Stage::Loaded as u32, Ordering::Release);
         ticks::freeze();
@@ -333,7 +335,7 @@ extern "C" fn load() {
 
 #[used]
 #[unsafe(link_section = ".init_array")]
-static LOAD: extern "C" fn() = load;
+static LOAD: extern "C" fn(c_int, *const *const c_char) = load;
 
 fn is_log_path(path: *const c_char) -> bool {
     if RING.load(Ordering::Acquire).is_null() || path.is_null() {

@@ -12,7 +12,6 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::{Plugin, api_version, explain_no_plugins, explain_refusal};
 use crate::qemu::probe::link::{Closing, Link};
 use crate::qemu::probe::serve;
-use crate::qemu::process::device_log::exports_functions;
 use crate::qemu::registers::parse_pc;
 use crate::qemu::replay::replay_and_keep;
 use crate::qemu::span::{QemuSpan, RunningReplay};
@@ -82,13 +81,12 @@ fn run_job(
     };
     let position =
         |range: &EventRange| [range.start, span.events[(range.event - span.from.event) as usize].icount];
-    let has_internals = !build.is_uploaded && exports_functions(&build.binary);
     // Only a plugin that counts the instructions itself needs these, but an untested release may lack any function.
-    let events = match has_internals && build.capabilities().is_tested() {
+    let events = match build.has_symbols && build.capabilities().is_tested() {
         true => vec![],
         false => span.feed()?.event_ranges().iter().map(position).collect(),
     };
-    let may_read_devices = link.is_some() && !has_internals && !build.is_uploaded;
+    let may_read_devices = link.is_some() && !build.has_symbols && !build.is_uploaded;
     let job = job.encode(&SpanFacts {
         api_version: api_version(build),
         is_cortex_m: is_cortex_m(spec),
@@ -117,9 +115,9 @@ fn run_job(
     })?;
     // After a divergence from a snapshot, the caller tries again from power-on.
     if let Some(divergence) = verdict.divergence().filter(|_| may_read_devices && span.start.is_none()) {
-        bail!(Unsupported(format!(
+        bail!(QueryError::Diverged(format!(
             "the replay diverged, perhaps because a value was read from a device, which a stripped QEMU without modules \
-             cannot prevent; pass --no-values, or configure QEMU with --enable-modules: {divergence}"
+             cannot prevent; ask for no values, or configure QEMU with --enable-modules: {divergence}"
         )));
     }
     if !verdict.is_match() {
@@ -128,8 +126,11 @@ fn run_job(
     quit(&mut replay, span.is_last)?;
     let dir = replay.scratch.path();
     let counts = std::fs::read(dir.join("observer-counts")).ok().and_then(|bytes| SpanCounts::decode(&bytes));
-    let counts =
-        counts.with_context(|| format!("the plugin wrote no results: {}", replay.process.read_stderr()))?;
+    let Some(counts) = counts else {
+        let printed = replay.process.read_stderr();
+        ensure!(!printed.contains("--enable-modules"), Unsupported(printed));
+        bail!("the plugin wrote no results: {printed}");
+    };
     let hits = File::open(dir.join("observer-hits")).context("cannot open the plugin's hits")?;
     let summary = std::fs::read(dir.join("observer-summary")).ok().and_then(|bytes| Summary::decode(&bytes));
     Ok(Observed { verdict, hits: Some(hits), counts, summary })

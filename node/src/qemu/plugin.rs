@@ -5,10 +5,7 @@ use super::probe::link::Link;
 use super::process::Launch;
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 /// The shared library of Heddle's own plugin.
@@ -17,7 +14,7 @@ pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_
 /// The newest version of the plugin API that Heddle's plugin knows. A later QEMU accepts it until it breaks that API.
 const API_VERSION_MAX: u64 = 7;
 /// The variable from which Heddle's plugin takes the version to declare, if it has no job.
-const API_VARIABLE: &str = "HEDDLE_PLUGIN_API";
+pub(super) const API_VARIABLE: &str = "HEDDLE_PLUGIN_API";
 
 /// A plugin, and the input that it gets.
 #[derive(Clone)]
@@ -103,7 +100,7 @@ pub(super) fn explain_no_plugins(printed: &str) -> &str {
     }
 }
 
-fn word_after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+pub(super) fn word_after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
     text.split_once(prefix)?
         .1
         .split(|character: char| !character.is_alphanumeric() && character != '_')
@@ -112,30 +109,7 @@ fn word_after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
 
 /// Returns a version of the plugin API that both `build` and Heddle's plugin support.
 pub(super) fn api_version(build: &QemuBuild) -> u64 {
-    static ASKED: Mutex<BTreeMap<String, Option<u64>>> = Mutex::new(BTreeMap::new());
-    // The table of quirks can only guess the API of an unknown version. An uploaded QEMU runs only in a replay.
-    if build.log_version.is_some()
-        && !build.is_uploaded
-        && let Some(newest) =
-            *ASKED.lock().entry(build.name.clone()).or_insert_with(|| ask_api_version(&build.program))
-    {
-        return newest.min(API_VERSION_MAX);
-    }
-    build.capabilities().plugin_api()
-}
-
-/// Returns the newest plugin API of a QEMU, which names it when it refuses a plugin for a later one.
-fn ask_api_version(program: &Path) -> Option<u64> {
-    let dir = tempfile::tempdir().ok()?;
-    std::fs::write(dir.path().join("plugin.so"), OBSERVER).ok()?;
-    let output = Command::new(program)
-        .args(["-machine", "none", "-display", "none", "-plugin", "./plugin.so"])
-        .current_dir(&dir)
-        .env(API_VARIABLE, i32::MAX.to_string())
-        .stdin(Stdio::null())
-        .output()
-        .ok()?;
-    word_after(&String::from_utf8_lossy(&output.stderr), "up to version ")?.parse().ok()
+    build.plugin_api.map_or_else(|| build.capabilities().plugin_api(), |newest| newest.min(API_VERSION_MAX))
 }
 
 #[cfg(test)]

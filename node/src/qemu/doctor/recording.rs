@@ -108,7 +108,12 @@ pub(super) fn record(build: &QemuBuild, guest: SelfTest) -> Result<TestRecording
         firmware: vec![],
         disks: vec![disk; plan.disks.len()],
         state: None,
-        icount: with_zeroed_slack(&with_mark_for(&build.binary, &plan.icount, false)),
+        icount: with_zeroed_slack(&with_mark_for(
+            build.capabilities(),
+            build.has_symbols,
+            &plan.icount,
+            false,
+        )),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };

@@ -42,6 +42,9 @@ pub struct QemuBuild {
     pub readable: Vec<PathBuf>,
     /// The program to start, which may be a wrapper script.
     pub program: PathBuf,
+    /// The arguments that a wrapper adds, except firmware directories. They are not part of the name.
+    #[serde(default)]
+    pub(crate) added_arguments: Vec<String>,
     /// The real QEMU executable.
     pub binary: PathBuf,
     /// The file name of the real executable.
@@ -58,6 +61,11 @@ pub struct QemuBuild {
     /// Whether this QEMU loads the tap, the preloaded library that observes which thread handles each event.
     /// A static, musl or set-uid build does not, so the threads must be inferred from the log.
     pub is_tapped: bool,
+    /// Whether the tap can call QEMU's functions. This is unknown for an uploaded build, and false there.
+    #[serde(default)]
+    pub(crate) has_symbols: bool,
+    /// The newest version of the plugin API, if the table of quirks could only guess it.
+    pub(crate) plugin_api: Option<u64>,
     /// Whether a user uploaded this build, in which case `program` runs it in its own namespaces.
     #[serde(rename = "is_brought")]
     pub is_uploaded: bool,
@@ -75,6 +83,7 @@ impl QemuBuild {
             firmware: vec![],
             readable: vec![],
             program,
+            added_arguments: vec![],
             binary_name: binary.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             binary,
             arch: arch_of_build(name).with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
@@ -82,6 +91,8 @@ impl QemuBuild {
             log_version: Version::parse(&spec.version).log(),
             missing_options: Vec::from_iter(spec.version.ends_with(WITHOUT_SANDBOX).then(|| SANDBOX.into())),
             is_tapped: spec.roles == RoleSource::Tap,
+            has_symbols: false,
+            plugin_api: None,
             is_uploaded: true,
         })
     }

@@ -71,9 +71,15 @@ pub fn named(name: &str) -> Option<QemuBuild> {
         .find_map(|build| with_name(build, name))
 }
 
-/// Returns the build on the `PATH` that is closest to the build `name`.
+/// Returns the build that is closest to the build `name`. Besides the `PATH`, it considers the remembered programs of that
+/// version, because the user may have rebuilt one in place.
 pub fn closest(name: &str) -> Option<QemuBuild> {
+    let has_version =
+        |build: &QemuBuild| name.starts_with(&format!("{PREFIX}{}-{}-", build.arch, build.version));
+    let mut remembered = cache::remembered();
+    remembered.retain(|build| has_version(build) && build.added_arguments.is_empty());
     let programs = search::on_path(usual_program_name(name)?.into());
+    let programs = programs.chain(remembered.into_iter().map(|build| build.program));
     builds::closest(name, programs.filter_map(|program| probe::cached(&program).ok()).collect())
 }
 

@@ -58,7 +58,7 @@ impl QemuOffer {
         Some(build)
     }
 
-    /// Returns the build that is closest to the build `name`. An on-demand offer searches the `PATH`, and adds the
+    /// Returns the build that is closest to the build `name`. An on-demand offer searches the host, and adds the
     /// build that it finds.
     pub(crate) async fn find_closest(&self, name: &str) -> Option<QemuBuild> {
         if !self.is_on_demand {

@@ -46,26 +46,31 @@ pub(super) fn cached(program: &Path) -> Result<QemuBuild> {
     cache::get(program).map_or_else(|| run(program), Ok)
 }
 
-/// Like [`cached`], but checks that a wrapper still starts the same QEMU with the same firmware directories.
-/// A wrapper can choose both from its environment, which the cache does not track.
+/// Like [`cached`], but checks that a wrapper still starts the same QEMU with the same firmware and options.
+/// A wrapper can choose these from its environment, which the cache does not track.
 fn verified(program: &Path) -> Result<QemuBuild> {
     let Some(build) = cache::get(program).filter(QemuBuild::is_wrapped) else { return cached(program) };
-    let (listing, binary) = run_with_tap(program, &["-L", "help"])?;
-    let is_same =
-        binary.as_ref() == Some(&build.binary) && listing.lines().map(Path::new).eq(&build.firmware);
+    let TappedRun { stdout, binary, added_arguments, .. } = run_with_tap(program, &["-L", "help"])?;
+    let is_same = binary.as_ref() == Some(&build.binary)
+        && added_arguments == build.added_arguments
+        && stdout.lines().map(Path::new).eq(&build.firmware);
     if is_same { Ok(build) } else { run(program) }
 }
 
 /// Probes `program`, and caches the result.
 fn run(program: &Path) -> Result<QemuBuild> {
-    let (stdout, tapped) = run_with_tap(program, &["--version"])?;
+    let TappedRun { stdout, stderr, binary: tapped, added_arguments } =
+        run_with_tap(program, &["--version"])?;
     let version = stdout
         .lines()
-        .next()
-        .and_then(|line| line.strip_prefix("QEMU emulator version "))
+        .find_map(|line| line.strip_prefix("QEMU emulator version "))
         .and_then(|rest| rest.split_whitespace().next())
         .with_context(|| {
-            format!("`{} --version` did not print a QEMU version: {stdout:?}", program.display())
+            format!(
+                "`{} --version` did not print a QEMU version: {:?}",
+                program.display(),
+                (stdout.clone() + &stderr).trim()
+            )
         })?;
     let is_tapped = tapped.is_some();
     ensure!(
@@ -93,6 +98,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
             readable: readable(program, &binary, &firmware),
             firmware,
             program: program.into(),
+            added_arguments,
             binary: binary.clone(),
             arch: arch.into(),
             log_version: recorded
@@ -103,8 +109,11 @@ fn run(program: &Path) -> Result<QemuBuild> {
             binary_name: binary_name.clone(),
             version: version.into(),
             is_tapped,
+            has_symbols: is_tapped && questions::has_symbols(&binary),
+            plugin_api: None,
             is_uploaded: false,
         };
+        build.plugin_api = build.log_version.and_then(|_| questions::plugin_api(program));
         let stamps = cache::stamps(&build);
         let bytes = std::fs::read(&build.binary)
             .with_context(|| format!("cannot read {}", build.binary.display()))?;
@@ -130,12 +139,22 @@ fn run(program: &Path) -> Result<QemuBuild> {
     })
 }
 
-/// Runs `program` with the tap preloaded. Returns its standard output and, if the tap was loaded, the path of
-/// the executable that a wrapper finally started.
-fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<PathBuf>)> {
+/// The results of [`run_with_tap`].
+struct TappedRun {
+    stdout: String,
+    stderr: String,
+    /// The executable that a wrapper finally started, if the tap was loaded.
+    binary: Option<PathBuf>,
+    /// See [`QemuBuild::added_arguments`].
+    added_arguments: Vec<String>,
+}
+
+/// Runs `program` with the tap preloaded.
+fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<TappedRun> {
     let dir = tempfile::tempdir().context("cannot create a scratch directory")?;
     let ring_path = dir.path().join("ring");
     let ring = Ring::create(&ring_path, TapMode::Replay, Dialect::Qemu7)?;
+    let passed = tempfile::NamedTempFile::new_in(&dir).context("cannot create a scratch file")?;
     let mut command = probe_command(program);
     let tap = write_tap(dir.path())?;
     if tap.is_relative() {
@@ -145,13 +164,25 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<(String, Option<Pa
         .args(arguments)
         .env("LD_PRELOAD", tap)
         .env("HEDDLE_TAP_RING", &ring_path)
+        .env("HEDDLE_TAP_ARGUMENTS", passed.path())
         .output()
         .with_context(|| format!("cannot start {}", program.display()))?;
     if is_stand_in_answer(&output.stdout) {
         bail!(StandIn);
     }
     let binary = Some(ring.program()?).filter(|binary| !binary.as_os_str().is_empty());
-    Ok((String::from_utf8_lossy(&output.stdout).into_owned(), binary))
+    let passed = std::fs::read_to_string(&passed).unwrap_or_default();
+    let mut words = passed.lines().filter(|word| *word != "--version");
+    let mut added_arguments = vec![];
+    while let Some(word) = words.next() {
+        match word {
+            "-L" => _ = words.next(),
+            _ => added_arguments.push(word.into()),
+        }
+    }
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(TappedRun { stdout, stderr, binary, added_arguments })
 }
 
 /// Parses the output of `-machine help` into the versioned name of each machine type. The empty key stands

@@ -1,12 +1,19 @@
-//! Asks a QEMU program for its architecture, the format of its log, and its options.
+//! Asks a QEMU program for its architecture, the format of its log, its options and its interfaces.
 
 use crate::qemu::install::search::probe_command;
+use crate::qemu::plugin::{API_VARIABLE, OBSERVER, word_after};
 use anyhow::{Context, Result, ensure};
+use elf::ElfStream;
+use elf::abi::{STB_LOCAL, STV_DEFAULT};
+use elf::endian::AnyEndian;
+use elf::string_table::StringTable;
+use elf::symbol::SymbolTable;
 use heddle_qemu::capabilities::{REMOVED_FLAGS, SANDBOX, USER_NETWORK};
 use serde_json::{Value, json};
+use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The time after which a QEMU that has not answered is killed. A wrapper may have added a socket that waits for a client.
@@ -41,15 +48,29 @@ pub(super) fn ask_monitor(program: &Path, arguments: &[&str], mut command: Value
     // The pipe stays open, because QEMU drops the waiting commands of a closed monitor.
     let (stdin, mut commands) = std::io::pipe().ok()?;
     write!(commands, r#"{{"execute": "qmp_capabilities"}} {command} {{"execute": "quit"}}"#).ok()?;
-    let mut answers = tempfile::tempfile().ok()?;
-    let mut child = probe_command(program)
-        .args(["-nodefaults", "-display", "none", "-qmp", "stdio"])
-        .args(arguments)
-        .stdin(stdin)
-        .stdout(answers.try_clone().ok()?)
-        .stderr(Stdio::null())
-        .spawn()
-        .ok()?;
+    let answers = tempfile::tempfile().ok()?;
+    let mut qemu = probe_command(program);
+    qemu.args(["-nodefaults", "-display", "none", "-qmp", "stdio"]).args(arguments);
+    let text =
+        run_briefly(qemu.stdin(stdin).stdout(answers.try_clone().ok()?).stderr(Stdio::null()), answers)?;
+    let mut answers = text.lines().flat_map(serde_json::from_str::<Value>);
+    answers.find(|answer| answer["id"] == command["id"])?.get("return").cloned()
+}
+
+/// Returns the newest plugin API of `program`, which names it when it refuses a plugin for a later one.
+pub(super) fn plugin_api(program: &Path) -> Option<u64> {
+    let dir = tempfile::tempdir().ok()?;
+    std::fs::write(dir.path().join("plugin.so"), OBSERVER).ok()?;
+    let errors = tempfile::tempfile().ok()?;
+    let mut qemu = probe_command(program);
+    qemu.args(["-machine", "none", "-display", "none", "-plugin", "./plugin.so"]).current_dir(&dir);
+    qemu.env(API_VARIABLE, i32::MAX.to_string()).stdout(Stdio::null()).stderr(errors.try_clone().ok()?);
+    word_after(&run_briefly(&mut qemu, errors)?, "up to version ")?.parse().ok()
+}
+
+/// Runs `qemu` for at most [`TIMEOUT`], and returns what it has written to `output`.
+fn run_briefly(qemu: &mut Command, mut output: File) -> Option<String> {
+    let mut child = qemu.spawn().ok()?;
     let started = Instant::now();
     while matches!(child.try_wait(), Ok(None)) {
         if started.elapsed() > TIMEOUT {
@@ -57,10 +78,21 @@ pub(super) fn ask_monitor(program: &Path, arguments: &[&str], mut command: Value
         }
         std::thread::sleep(POLL);
     }
-    answers.rewind().ok()?;
-    let text = std::io::read_to_string(answers).ok()?;
-    let mut answers = text.lines().flat_map(serde_json::from_str::<Value>);
-    answers.find(|answer| answer["id"] == command["id"])?.get("return").cloned()
+    output.rewind().ok()?;
+    std::io::read_to_string(output).ok()
+}
+
+/// Returns whether the executable `binary` offers its functions to the tap, by the rules of `tap/exported.rs`.
+pub(super) fn has_symbols(binary: &Path) -> bool {
+    let open = || ElfStream::<AnyEndian, _>::open_stream(File::open(binary).ok()?).ok();
+    let Some(mut file) = open() else { return false };
+    let has_function = |(symbols, names): (SymbolTable<AnyEndian>, StringTable)| {
+        let mut globals =
+            symbols.iter().filter(|symbol| symbol.st_bind() != STB_LOCAL && symbol.st_vis() == STV_DEFAULT);
+        globals.any(|symbol| names.get_raw(symbol.st_name as usize).is_ok_and(|name| name == b"qemu_chr_new"))
+    };
+    file.dynamic_symbol_table().ok().flatten().is_some_and(has_function)
+        || file.symbol_table().ok().flatten().is_some_and(has_function)
 }
 
 /// Returns the options that `program` lacks, of those that Heddle can do without.

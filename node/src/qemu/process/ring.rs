@@ -366,9 +366,9 @@ impl Ring {
         Ok(())
     }
 
-    /// Tells the tap whether the recording is marked as made with the functions of QEMU's symbol table.
-    pub(super) fn set_used_symbol_table(&self, is_marked: bool) -> Result<()> {
-        self.set(at!(used_symbol_table), is_marked.into())
+    /// Tells the tap whether the recording is marked as having the s390x condition code in its snapshots.
+    pub(super) fn set_has_condition_code(&self, is_marked: bool) -> Result<()> {
+        self.set(at!(has_condition_code), is_marked.into())
     }
 
     /// Returns whether the tap registers the guest's devices with `chardev=` for record/replay.

@@ -72,11 +72,12 @@ pub(crate) async fn prepare(
         Some(StateSource::File(path)) => Some(Box::new(store_file(store, id, path).await?)),
         _ => None,
     };
-    // The executable of an uploaded build is not at its path on this host, so a rerun keeps the original's setting.
+    // An uploaded build is not probed, so a rerun keeps the original's setting.
     let icount = match build.is_uploaded {
         true => plan.icount.clone(),
         false => {
-            with_mark_for(&build.binary, &plan.icount, !chardevs_to_register(&plan.arguments).is_empty())
+            let has_chardevs = !chardevs_to_register(&plan.arguments).is_empty();
+            with_mark_for(build.capabilities(), build.has_symbols, &plan.icount, has_chardevs)
         }
     };
     let mut spec = QemuSpec {

@@ -8,7 +8,7 @@ use crate::qemu::doctor::results::ensure_supported;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::firmware::SearchPath;
 use crate::qemu::install::topology;
-use crate::qemu::process::device_log::{NO_FUNCTIONS, cannot_drive, driven_devices, exports_functions};
+use crate::qemu::process::device_log::{NO_FUNCTIONS, cannot_drive, driven_devices};
 use crate::qemu::process::host_access::check_semihosting;
 use crate::qemu::record::chardev::EarlySockets;
 use crate::qemu::record::flatten::flatten;
@@ -72,10 +72,18 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     plan.choose_identifiers(rand::random);
     check_semihosting(&plan.arguments, &build.arch, build.is_tapped)?;
     for device in driven_devices(&plan.arguments) {
-        ensure!(build.is_tapped && exports_functions(&build.binary), cannot_drive(device));
+        ensure!(build.has_symbols, cannot_drive(device));
         ensure_works(&build, device)?;
     }
     warn_about_failed_checks(&build, &mut plan);
+    if !build.added_arguments.is_empty() {
+        plan.warnings.push(format!(
+            "{} adds `{}`, which the recording does not store, so a replay can fail if it starts the same executable in another way; \
+             put these options on the command line instead",
+            build.program.display(),
+            build.added_arguments.join(" ")
+        ));
+    }
     for dir in plan.shared_directories() {
         if let Err(reason) = std::fs::read_dir(&dir) {
             return Err(MissingFile { path: dir.into(), reason }.into());
@@ -127,16 +135,15 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     Ok(Planned { build, plan, temp_dir: made, locks, early_sockets })
 }
 
-/// Warns if the guest needs a feature that fails on a release with which Heddle has not been tried. The recorder has its own
-/// warnings for a QEMU whose functions the tap cannot call.
+/// Warns if the guest needs a feature that has failed in `heddle doctor`, or fails on a release with which Heddle has not been
+/// tried. The recorder has its own warnings for a QEMU whose functions the tap cannot call.
 fn warn_about_failed_checks(build: &QemuBuild, plan: &mut Plan) {
-    if build.capabilities().is_tested() || !build.is_tapped || !exports_functions(&build.binary) {
-        return;
-    }
+    let must_try = build.has_symbols && !build.capabilities().is_tested();
     let has_network = plan.arguments.iter().any(|argument| argument == "-netdev");
     let needed = [("input", true), ("disk", !plan.disks.is_empty()), ("network", has_network)];
     for (check, _) in needed.into_iter().filter(|(_, is_needed)| *is_needed) {
-        if let Err(reason) = ensure_works(build, check) {
+        let result = if must_try { ensure_works(build, check) } else { ensure_supported(build, check) };
+        if let Err(reason) = result {
             plan.warnings.push(format!("the recording may not replay, because {reason}"));
         }
     }
@@ -196,7 +203,7 @@ fn ensure_several_cpus(build: &QemuBuild) -> Result<(), Unsupported> {
     if SelfTest::with_two_cpus(&build.arch).is_none() {
         return Err(Unsupported("heddle records several CPUs only for x86_64, Arm and RISC-V".into()));
     }
-    if !build.is_tapped || !exports_functions(&build.binary) {
+    if !build.has_symbols {
         return Err(Unsupported(NO_FUNCTIONS.into()));
     }
     ensure_works(build, SEVERAL_CPUS)

@@ -3,7 +3,7 @@
 use crate::delivery::DiskWrites;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::add_chaos;
-use crate::qemu::process::device_log::{NO_FUNCTIONS, exports_functions};
+use crate::qemu::process::device_log::NO_FUNCTIONS;
 use crate::qemu::process::ring::{MonitorCommands, Ring};
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
@@ -33,6 +33,10 @@ const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk r
 const DEBUGGED: &str = "a debugger was attached to the guest, so the recording may not replay past that point; use `heddle debug` to debug a replay instead";
 const SUSPENDED: &str =
     "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
+const RUNS_TIMERS: &str = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; \
+                           use a fixed shift such as -icount shift=3";
+const DROPS_PACKETS: &str =
+    "Heddle cannot keep this QEMU's waiting network packets, so a pause or a snapshot can spoil the replay";
 const RESIZED: &str =
     "block_resize changed the size of a disk, so the recording may not replay past that command";
 const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
@@ -154,7 +158,7 @@ impl PreparedRun {
         drop(locks);
         disk_writes.warnings.extend(replay_warnings);
         if ran.is_ok() && build.is_tapped && !build.is_uploaded {
-            disk_writes.warnings.extend(missing_workarounds(&build, &spec.icount, &process.ring));
+            disk_writes.warnings.extend(missing_workarounds(&build, spec, &process.ring));
         }
         for command in process.ring.monitor_commands().into_iter().flat_map(MonitorCommands::unreplayable) {
             disk_writes.warnings.push(format!(
@@ -201,15 +205,17 @@ fn replay_warnings(spec: &QemuSpec, scratch: &Scratch) -> Vec<String> {
     warnings.into_iter().flatten().map(String::from).collect()
 }
 
-/// Returns a warning if the tap has not found the functions of `build` that make a recording reliable.
-fn missing_workarounds(build: &QemuBuild, icount: &str, ring: &Ring) -> Option<String> {
-    if !exports_functions(&build.binary) {
-        return Some(format!(
+/// Returns warnings if the tap has not found the functions of `build` that make a recording reliable.
+fn missing_workarounds(build: &QemuBuild, spec: &QemuSpec, ring: &Ring) -> Vec<String> {
+    if !build.has_symbols {
+        return vec![format!(
             "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
              input, and devices with chardev= get none, because {NO_FUNCTIONS}"
-        ));
+        )];
     }
-    let warning = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; use a \
-                   fixed shift such as -icount shift=3";
-    (fixed_shift(icount).is_none() && !ring.holds_timers().ok()?).then(|| warning.into())
+    let runs_timers = fixed_shift(&spec.icount).is_none() && ring.holds_timers().is_ok_and(|holds| !holds);
+    let has_network = spec.arguments.iter().any(|argument| argument == "-netdev");
+    let drops_packets = has_network && ring.keeps_packets().is_ok_and(|keeps| !keeps);
+    let warnings = [runs_timers.then_some(RUNS_TIMERS), drops_packets.then_some(DROPS_PACKETS)];
+    warnings.into_iter().flatten().map(String::from).collect()
 }

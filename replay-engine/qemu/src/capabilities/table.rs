@@ -70,6 +70,8 @@ pub enum Quirk {
     InvertsMachineCheck,
     /// A state has the floating-point flags only after the guest or a debugger has read them.
     LazyFloatFlags,
+    /// A state has the condition code only if the tap has copied it there.
+    OmitsConditionCode,
     /// QEMU is known to restore the whole board at any icount.
     RestoresAnywhere,
     /// The board cannot resume from the snapshot that QEMU saves when gdb connects.

@@ -125,8 +125,8 @@ pub struct Header {
     pub drops_packets_at: AtomicU64,
     /// Node: whether the host's network traffic must wait.
     pub holds_traffic: AtomicU64,
-    /// Node: whether the recording is marked as made with the functions of QEMU's symbol table.
-    pub used_symbol_table: AtomicU64,
+    /// Node: whether the recording is marked as having the s390x condition code in its snapshots.
+    pub has_condition_code: AtomicU64,
     /// Tap: whether it has ended QEMU for accessing the log through a function that the tap does not replace.
     pub is_bypassed: AtomicU64,
 }

@@ -1,0 +1,28 @@
+//! Shows the node the arguments with which a wrapper script has started QEMU.
+
+use super::getenv;
+use super::libc::{close, open64};
+use core::ffi::{c_char, c_int};
+
+unsafe extern "C" {
+    fn dprintf(fd: c_int, format: *const c_char, ...) -> c_int;
+}
+
+/// `O_WRONLY | O_TRUNC`.
+const REPLACE: c_int = 0o1001;
+
+/// Writes one line for each argument, if the node has named a file. The arguments must be those of `main`.
+pub unsafe fn write_arguments(count: c_int, arguments: *const *const c_char) {
+    // SAFETY: all strings are NUL-terminated. If the file cannot be opened, the other calls fail too.
+    unsafe {
+        let path = getenv(c"HEDDLE_TAP_ARGUMENTS".as_ptr());
+        if path.is_null() {
+            return;
+        }
+        let fd = open64(path, REPLACE, 0);
+        for at in 1..count as usize {
+            dprintf(fd, c"%s\n".as_ptr(), *arguments.add(at));
+        }
+        close(fd);
+    }
+}
