@@ -34,6 +34,19 @@ pub fn unstripped_without_modules(installed: impl AsRef<Path>, prefix: impl AsRe
     })
 }
 
+/// Like [`unstripped_without_modules`], but the symbols are local, as they are after link-time optimization.
+pub fn with_local_symbols(installed: impl AsRef<Path>, prefix: impl AsRef<Path>) -> PathBuf {
+    copy(installed.as_ref(), prefix.as_ref(), |elf| {
+        add_symbol_table(elf);
+        hide_exports(elf);
+        let header = section(elf, SHT_SYMTAB);
+        let symbols = contents(elf, header).step_by(ENTRY_BYTES);
+        // `sh_info` is the number of local symbols, and the upper half of `st_info` is the binding.
+        elf[header + 44..header + 48].copy_from_slice(&(symbols.len() as u32).to_le_bytes());
+        symbols.for_each(|symbol| elf[symbol + 4] &= 0xf);
+    })
+}
+
 fn copy(installed: &Path, prefix: &Path, change: fn(&mut Vec<u8>)) -> PathBuf {
     let name = installed.file_name().unwrap();
     let wrapped = installed.with_file_name("root/usr/bin").join(name);
@@ -56,7 +69,8 @@ fn copy(installed: &Path, prefix: &Path, change: fn(&mut Vec<u8>)) -> PathBuf {
     wrapper
 }
 
-fn write_program(path: &Path, bytes: &[u8]) {
+/// Creates an executable file.
+pub fn write_program(path: &Path, bytes: &[u8]) {
     std::fs::write(path, bytes).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }

@@ -3,7 +3,7 @@
 use heddle_node::qemu::record::{self, SourceLocks, WriteBack};
 use heddle_qemu::command::{Disk, Plan, PlanMode, WritableImage};
 use heddle_tests::gdb::Session;
-use heddle_tests::{Child, CommandOutput, Embedded, boot_sector, multiboot, packaged, run};
+use heddle_tests::{Child, CommandOutput, Embedded, boot_sector, multiboot, packaged, qemu_copy, root, run};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -180,6 +180,17 @@ fn raw_image_and_flash_change_only_with_write_back() {
     std::fs::write(site.path("disk.img"), &original).unwrap();
     site.heddle("replay w").expect(0);
     assert!(site.read("disk.img") == original);
+}
+
+#[test]
+fn build_with_local_symbols_keeps_unflushed_writes() {
+    let site = Site::new();
+    let qemu =
+        qemu_copy::with_local_symbols(root().join("target/qemu10/qemu-system-x86_64"), site.path("lto"));
+    let line = format!("record qemu --write-back --prompt ready -- {PC} {VIRTIO},file=disk.img,format=raw");
+    let mut command = site.heddle.command_with_qemu(&qemu);
+    run(command.current_dir(&site.dir).args(line.split_whitespace()), b"x").expect(EXITED);
+    assert!(site.read("disk.img") == written_disk());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::discovery;
 use heddle_tests::{CommandOutput, Embedded, qemu_copy, qemu_path, root, run};
 use serde_json::Value;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
@@ -74,8 +74,7 @@ impl Host {
 }
 
 fn write_program(path: &Path, bytes: &[u8]) -> String {
-    std::fs::write(path, bytes).unwrap();
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    qemu_copy::write_program(path, bytes);
     path.display().to_string()
 }
 

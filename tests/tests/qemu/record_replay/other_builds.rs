@@ -2,7 +2,6 @@
 
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_tests::{CommandOutput, Embedded, multiboot, qemu_copy, qemu_path, root, run};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
@@ -69,10 +68,18 @@ impl Site {
             library.display(),
             qemu_path("x86_64")
         );
-        std::fs::write(&wrapper, script).unwrap();
-        std::fs::set_permissions(&wrapper, std::fs::Permissions::from_mode(0o755)).unwrap();
+        qemu_copy::write_program(&wrapper, script.as_bytes());
         wrapper
     }
+}
+
+/// Replaces each occurrence of `old` in a program.
+fn patch(program: &Path, old: &[u8], new: &[u8]) {
+    let mut elf = std::fs::read(program).unwrap();
+    for at in Vec::from_iter((0..elf.len()).filter(|at| elf[*at..].starts_with(old))) {
+        elf[at..at + new.len()].copy_from_slice(new);
+    }
+    qemu_copy::write_program(program, &elf);
 }
 
 fn qemu_10() -> PathBuf {
@@ -119,6 +126,92 @@ fn recording_without_handles_replays_on_an_unstripped_build() {
 }
 
 #[test]
+fn semihosting_files_replay_on_a_build_with_other_symbols() {
+    // The guest creates a file, and writes to that handle.
+    let site = Site::with_cortex_m(
+        "movs r0, 1; adr r1, open; bkpt 0xab; movs r0, 5; adr r1, write; bkpt 0xab",
+        r#"open: .word name, 4, 3; write: .word 1, text, 6; name: .asciz "out"; text: .ascii "hello\n""#,
+    );
+    let builds = [
+        PathBuf::from(qemu_path("arm")),
+        qemu_copy::unstripped_without_modules(qemu_path("arm"), site.path("unstripped")),
+        qemu_copy::stripped(qemu_path("arm"), site.path("stripped")),
+    ];
+    for (number, own) in builds.iter().enumerate() {
+        site.heddle(own, &format!("record qemu --name r{number} -- {CORTEX_M}"), b"").expect(0);
+        assert_eq!(std::fs::read(site.path("out")).unwrap(), b"hello\n");
+        for other in builds.iter().filter(|other| *other != own) {
+            let name = QemuBuild::probe(other).unwrap().name;
+            site.heddle(other, &format!("replay r{number} --against {name}"), b"").expect(0);
+        }
+    }
+}
+
+#[test]
+fn stripped_candidate_must_reach_the_recorded_ram() {
+    // The guest stores the byte for the extensions of semihosting. It follows the magic number in a file.
+    let site = Site::with_cortex_m(
+        "movs r0, 1; adr r1, open; bkpt 0xab; movs r0, 6; adr r1, read; bkpt 0xab",
+        r#"open: .word name, 0, 21; read: .word 1, 0x20000000, 5; name: .asciz ":semihosting-features""#,
+    );
+    let own = PathBuf::from(qemu_path("arm"));
+    site.heddle(&own, &format!("record qemu --name r -- {CORTEX_M}"), b"").expect(0);
+    let faithful = qemu_copy::stripped(&own, site.path("faithful"));
+    let report = site.heddle(&own, &format!("replay r --against {}", faithful.display()), b"").expect(0).out;
+    assert!(!report.contains("final state"), "{report}");
+
+    let faulty = qemu_copy::stripped(&own, site.path("faulty"));
+    patch(&faulty, b"SHFB\x03", b"SHFB\x01");
+    let report = site.heddle(&own, &format!("replay r --against {}", faulty.display()), b"").expect(3).out;
+    assert!(report.contains("RAM mps.ssram"), "{report}");
+}
+
+#[test]
+fn build_that_was_replaced_in_place_is_a_substitute() {
+    let site = Site::with_echo();
+    let qemu = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
+    let debian = PathBuf::from(qemu_path("x86_64"));
+    let own_line = PC.replace("qemu-system-x86_64", &qemu.display().to_string());
+    let heddle = |line: &str| {
+        let mut command = site.embedded.command_with_qemu(&debian);
+        command.current_dir(&site.dir).env("XDG_CACHE_HOME", site.path("cache"));
+        run(command.args(line.split_whitespace()), b"").expect(0)
+    };
+    heddle(&format!("record qemu --name r --until > --timeout 60 -- {own_line}"));
+    let executable = site.path("own/bin/qemu-system-x86_64");
+    qemu_copy::write_program(&executable, &[std::fs::read(&executable).unwrap(), vec![0]].concat());
+    let replayed = heddle("replay r");
+    assert!((replayed.out + &replayed.err).contains("in its place"));
+}
+
+#[test]
+fn recorder_warns_about_the_options_of_a_wrapper() {
+    let site = Site::with_echo();
+    let wrapper = site.path("qemu-system-x86_64");
+    for (options, is_reported) in [("-L /nonexistent -cpu Nehalem", true), ("-L /nonexistent", false)] {
+        let script = format!("#!/bin/sh\nexec {} {options} \"$@\"\n", qemu_path("x86_64"));
+        qemu_copy::write_program(&wrapper, script.as_bytes());
+        let mut command = site.embedded.command_with_qemu(&wrapper);
+        command.current_dir(&site.dir).env("XDG_CACHE_HOME", site.path("cache"));
+        let line = format!("record qemu --until > --timeout 60 -- {PC}");
+        let notes = run(command.args(line.split_whitespace()), b"").expect(0).err;
+        assert_eq!(notes.contains("adds `"), is_reported, "{notes}");
+        assert_eq!(notes.contains("adds `-cpu Nehalem`"), is_reported, "{notes}");
+    }
+}
+
+#[test]
+fn doctor_does_not_disable_a_build_that_cannot_start_its_guest() {
+    let site = Site::with_echo();
+    let qemu = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
+    patch(&site.path("own/bin/qemu-system-x86_64"), b"bios-256k.bin", b"none-256k.bin");
+    let report = site.heddle(&qemu, &format!("doctor {}", qemu.display()), b"").expect(6).out;
+    assert!(report.contains("options such as -L"), "{report}");
+    site.heddle(&qemu, &format!("record qemu --until > --timeout 60 -- {PC} -bios bios-256k.bin"), b"")
+        .expect(0);
+}
+
+#[test]
 fn stripped_build_records_one_cpu_and_names_the_remedy() {
     let site = Site::with_echo();
     let qemu = qemu_copy::stripped(qemu_10(), site.path("stripped"));
@@ -141,11 +234,12 @@ fn replay_that_bypasses_the_tap_blames_the_tap() {
 }
 
 #[test]
-fn recording_that_bypasses_the_tap_fails_and_is_not_stored() {
+fn recording_that_bypasses_the_tap_fails_and_keeps_its_start() {
     let site = Site::with_echo();
     let qemu = site.qemu_that_bypasses("fwrite");
     let line = format!("record qemu --name r --until hi --timeout 60 -- {PC}");
     let error = site.heddle(&qemu, &line, b"hi").expect(6).err;
     assert!(error.contains("a fault of Heddle"), "{error}");
-    site.heddle(&qemu, "get recording r", b"").expect(4);
+    assert!(error.contains("the recording r is truncated"), "{error}");
+    site.heddle(&qemu, "replay r", b"").expect(0);
 }
