@@ -169,6 +169,18 @@ fn doctor_passes_every_check_with_a_symbol_table() {
 }
 
 #[test]
+fn doctor_drives_the_devices_of_later_versions() {
+    for (program, code, expected) in [
+        ("qemu10/qemu-system-aarch64", 0, &[][..]),
+        ("qemu11/qemu-system-arm", 0, &[]),
+        ("qemu10/qemu-system-riscv64", 6, &["restore"]),
+    ] {
+        let failed = Host::new().failed_checks(root().join("target").join(program).to_str().unwrap(), code);
+        assert_eq!(Vec::from_iter(failed.iter().map(|(name, _)| name.as_str())), expected, "{failed:?}");
+    }
+}
+
+#[test]
 fn doctor_names_what_a_stripped_build_lacks_and_exits_with_0() {
     let host = Host::new();
     let qemu = qemu_copy::stripped(qemu_path("arm"), host.dir.path().join("copy"));

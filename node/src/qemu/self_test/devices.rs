@@ -3,7 +3,7 @@
 //! One driver serves all architectures, because it is a list of steps that a few instructions carry out. Each step is an
 //! address and a value of 32 bits. An even address stores the value, an odd one waits until the word below it has that
 //! value, and the address 0 ends the list. The guest then spins. On a PC, an address below 64 KiB is a port of 8 bits. On
-//! Arm, the value of the last step is a PSCI call.
+//! Arm, the value of the last step is a PSCI call, and a store that is not aligned has only 16 bits.
 
 use super::{SelfTest, TYPED};
 use std::path::Path;
@@ -49,8 +49,8 @@ const PC: Board = Board {
 };
 /// The code for Arm pauses between two reads, because input arrives only after millions of instructions, and a read is slow.
 const ARM64: Board = Board {
-    code: "00080010 0108c128 61010034 61000037 220000b9 fcffff17 03198052 63040071 e1ffff54 23f05fb8 7f00026b 61ffff54 \
-           f5ffff17 e003022a 020000d4 1f2003d5 ffffff17",
+    code: "00080010 0108c128 c1010034 c1000037 61000837 220000b9 fbffff17 22000079 f9ffff17 03198052 63040071 e1ffff54 \
+           23f05fb8 7f00026b 61ffff54 f2ffff17 e003022a 020000d4 1f2003d5 ffffff17",
     arguments: "-M virt,highmem=off -cpu cortex-a57 -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ram: 0x4040_0000,
     pci: 0x3f00_0000,
@@ -60,8 +60,8 @@ const ARM64: Board = Board {
     reset: [0, 0x8400_0009],
 };
 const ARM: Board = Board {
-    code: "f8008fe2 0600b0e8 000051e3 0900000a 010011e3 00208105 f9ffff0a c830a0e3 013053e2 fdffff1a 013011e5 020053e1 \
-           f9ffff1a f2ffffea 0200a0e1 700040e1 00f020e3 fdffffea",
+    code: "f8008fe2 0600b0e8 000051e3 0c00000a 030011e3 00208105 f9ffff0a 010011e3 b020c101 f6ffff0a c830a0e3 013053e2 \
+           fdffff1a 013011e5 020053e1 f9ffff1a efffffea 0200a0e1 700040e1 00f020e3 fdffffea",
     arguments: "-M virt,highmem=off -device loader,file=guest,addr=0x40200000,cpu-num=0",
     ..ARM64
 };
@@ -117,8 +117,7 @@ impl Steps {
     fn start_virtio(&mut self, board: &Board, count: u32) {
         self.enable_device(board, 0x20);
         for number in 0..count {
-            // The register that selects a queue is not aligned, so this uses its window in the configuration space.
-            self.store(board.pci + SLOT + 0x88, &[4, 0x16, 2, number]);
+            self.store(board.registers + 0x16, &[number]);
             let descriptors = queue(board, number);
             self.store(board.registers + 0x18, &[128]);
             self.store(
