@@ -9,7 +9,7 @@ use crate::exported::symbol;
 use crate::is_recording;
 use crate::runtime::SetOnce;
 use core::ffi::c_int;
-use core::sync::atomic::{AtomicBool, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The number of handles that are restored.
 pub const HANDLES_MAX: usize = 32;
@@ -56,6 +56,8 @@ struct Qemu {
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 /// Whether the recording has real copies. A replay knows that once it has read one that is not empty.
 static HAS_COPIES: AtomicBool = AtomicBool::new(false);
+/// The offset of the latest record whose copy agreed with the table. If a debugger goes back there, even an empty copy is right.
+static AGREED_AT: AtomicU64 = AtomicU64::new(0);
 
 /// Looks up the table's functions. Returns `None` if this QEMU lacks them.
 pub fn start() -> Option<()> {
@@ -73,13 +75,9 @@ pub fn start() -> Option<()> {
     QEMU.set(qemu)
 }
 
-fn table() -> Option<&'static Qemu> {
-    QEMU.get().filter(|_| HAS_COPIES.load(Ordering::Relaxed))
-}
-
 /// Returns the guest's handles.
 pub fn current() -> Handles {
-    let Some(qemu) = table() else { return [UNUSED; HANDLES_MAX] };
+    let Some(qemu) = QEMU.get() else { return [UNUSED; HANDLES_MAX] };
     core::array::from_fn(|at| match (qemu.get)(at as c_int + 1) {
         None => UNUSED,
         Some(entry) if entry.kind == STATIC_KIND => FEATURES + entry.position as u8,
@@ -93,16 +91,23 @@ pub fn current() -> Handles {
 
 /// Returns the guest's handle for the descriptor `fd`, or 0 if it is not known.
 pub fn of(fd: c_int) -> c_int {
-    let Some(qemu) = table() else { return 0 };
+    let Some(qemu) = QEMU.get().filter(|_| HAS_COPIES.load(Ordering::Relaxed)) else { return 0 };
     // SAFETY: every entry but a static one holds a descriptor.
     let has_fd = |entry: &mut Entry| entry.kind != STATIC_KIND && unsafe { entry.source.fd } == fd;
     (1..=HANDLES_MAX as c_int).find(|handle| (qemu.get)(*handle).is_some_and(has_fd)).unwrap_or(0)
 }
 
-/// Makes `wanted` the guest's handles.
-pub fn restore(wanted: &Handles) {
+/// Makes `wanted` the guest's handles. It is the copy in the record at the log offset `at`.
+pub fn restore(wanted: &Handles, at: u64) {
+    let Some(qemu) = QEMU.get() else { return };
     HAS_COPIES.fetch_or(*wanted != [UNUSED; HANDLES_MAX], Ordering::Relaxed);
-    let Some(qemu) = table().filter(|_| current() != *wanted) else { return };
+    if current() == *wanted {
+        AGREED_AT.fetch_max(at, Ordering::Relaxed);
+        return;
+    }
+    if !HAS_COPIES.load(Ordering::Relaxed) && at > AGREED_AT.load(Ordering::Relaxed) {
+        return;
+    }
     for (handle, code) in (1..).zip(*wanted) {
         // QEMU allocates the lowest unused handle, so even the unused ones are occupied at first.
         if (qemu.get)(handle).is_none() {

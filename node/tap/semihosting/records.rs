@@ -157,7 +157,7 @@ pub fn skip() {
         };
         let mut before = [0; HANDLES_MAX];
         before[..count].fill_with(|| number(1) as u8);
-        handles::restore(&before);
+        handles::restore(&before, AT.load(Ordering::Relaxed));
         with_state(|state| {
             if call != Call::More as u8 {
                 state.answer = Some(Answer { call, error, result });

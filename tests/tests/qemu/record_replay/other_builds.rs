@@ -1,6 +1,7 @@
 //! Tests recordings on imitations of other QEMU builds: without modules, or with a function that the tap does not replace.
 
 use heddle_node::qemu::install::builds::QemuBuild;
+use heddle_tests::gdb::{Session, values};
 use heddle_tests::{CommandOutput, Embedded, multiboot, qemu_copy, qemu_path, root, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -145,6 +146,21 @@ fn semihosting_files_replay_on_a_build_with_other_symbols() {
             site.heddle(other, &format!("replay r{number} --against {name}"), b"").expect(0);
         }
     }
+}
+
+/// The first copy of the handles is empty, like all those of a stripped build.
+#[test]
+fn debugger_repeats_the_first_open_with_the_same_handle() {
+    let site = Site::with_cortex_m(
+        "movs r0, 1; adr r1, open; bkpt 0xab; nop; nop; nop; nop",
+        r#"open: .word name, 4, 3; name: .asciz "out""#,
+    );
+    let qemu = PathBuf::from(qemu_path("arm"));
+    site.heddle(&qemu, &format!("record qemu --name r -- {CORTEX_M}"), b"").expect(0);
+    let session = Session::start(site.embedded.command_with_qemu(&qemu), "r", 1, &[]);
+    let steps = ["stepi 3", "p/x $r0", "reverse-stepi 3", "p/x $pc", "stepi 3", "p/x $r0"];
+    let output = session.gdb_after(&[], &steps);
+    assert_eq!(values(&output), ["0x1", &session.pc(), "0x1"], "{output}");
 }
 
 #[test]
