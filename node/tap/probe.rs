@@ -1,8 +1,9 @@
 //! Shows the node the arguments with which a wrapper script has started QEMU.
 
-use super::getenv;
 use super::libc::{close, open64};
+use super::{dlsym, getenv};
 use core::ffi::{c_char, c_int};
+use core::ptr::null_mut;
 
 unsafe extern "C" {
     fn dprintf(fd: c_int, format: *const c_char, ...) -> c_int;
@@ -11,12 +12,13 @@ unsafe extern "C" {
 /// `O_WRONLY | O_TRUNC`.
 const REPLACE: c_int = 0o1001;
 
-/// Writes one line for each argument, if the node has named a file. The arguments must be those of `main`.
+/// Writes one line for each argument, if the node has named a file. The arguments must be those of a constructor.
 pub unsafe fn write_arguments(count: c_int, arguments: *const *const c_char) {
     // SAFETY: all strings are NUL-terminated. If the file cannot be opened, the other calls fail too.
     unsafe {
         let path = getenv(c"HEDDLE_TAP_ARGUMENTS".as_ptr());
-        if path.is_null() {
+        // Only glibc passes these arguments to a library's constructor.
+        if path.is_null() || dlsym(null_mut(), c"gnu_get_libc_version".as_ptr()).is_null() {
             return;
         }
         let fd = open64(path, REPLACE, 0);
