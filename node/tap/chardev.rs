@@ -5,7 +5,7 @@
 //! `HEDDLE_TAP_CHARDEVS`. The log identifies a device by its position in the order of registration, so the calls
 //! happen after QEMU's own, both in a recording and in its replay.
 
-use super::exported::{at_stop_and_start, symbol};
+use super::exported::{at_stop_and_start, symbol_or_local};
 use super::runtime::SetOnce;
 use super::{getenv, header};
 use core::ffi::{c_char, c_int, c_void};
@@ -32,7 +32,7 @@ pub fn register_at_start() -> Option<()> {
         return None;
     }
     // SAFETY: this is the type that QEMU declares.
-    NEW.set(unsafe { symbol(c"qemu_chr_new")? })?;
+    NEW.set(unsafe { symbol_or_local(c"qemu_chr_new")? })?;
     at_stop_and_start(changed)?;
     header()?.registers_chardevs.store(1, Ordering::Release);
     Some(())
