@@ -242,10 +242,7 @@ impl Judge<'_, '_> {
         let mut expected = FinalState::parse(recorded, &self.build.arch);
         let replayed = self.tracer.output.final_state.as_deref()?;
         let mut found = FinalState::parse(replayed, &self.build.arch);
-        // Without symbols, the tap cannot wait for a disk's reads, which change the RAM until QEMU has shut down.
-        if !ending.is_abrupt() || self.span.spec().is_ok_and(|spec| spec.disks.is_empty()) {
-            found.add_unnamed_ram(replayed, &expected);
-        }
+        found.add_unnamed_ram(replayed, &expected);
         let mut differs = vec![];
         // A snapshot omits these flags, so only a replay from power-on has them.
         let flags = expected.take_riscv_flags().zip(found.take_riscv_flags());
