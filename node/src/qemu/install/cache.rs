@@ -20,6 +20,9 @@ use std::path::{Path, PathBuf};
 /// The entries that this process has read or written, by program.
 static IN_MEMORY: Mutex<BTreeMap<PathBuf, Entry>> = Mutex::new(BTreeMap::new());
 
+/// The number of replaced builds that an entry remembers.
+const REPLACED_MAX: usize = 100;
+
 /// The cached result of probing a program.
 #[derive(Clone, Serialize, Deserialize)]
 struct Entry {
@@ -28,6 +31,9 @@ struct Entry {
     /// The result of [`stamps`] at the time of the probe.
     stamps: Vec<String>,
     build: QemuBuild,
+    /// The names of the builds that were at this path before, newest first.
+    #[serde(default)]
+    replaced: Vec<String>,
 }
 
 /// Returns the cached build of `program`, unless one of its files has changed.
@@ -43,7 +49,10 @@ pub(super) fn get(program: &Path) -> Option<QemuBuild> {
 /// the build's files, so that a concurrent change invalidates the entry.
 pub(super) fn put(build: &QemuBuild, stamps: Vec<String>) {
     let Ok(metadata) = build.program.metadata() else { return };
-    let entry = Entry { owner: metadata.uid(), stamps, build: build.clone() };
+    let previous = entry_path(&build.program).and_then(|path| read::<Entry>(&path));
+    let names = previous.into_iter().flat_map(|entry| [entry.build.name].into_iter().chain(entry.replaced));
+    let replaced = names.filter(|name| *name != build.name).take(REPLACED_MAX).collect();
+    let entry = Entry { owner: metadata.uid(), stamps, build: build.clone(), replaced };
     for (path, _) in stored().filter(|(_, entry)| entry.build.program.try_exists().is_ok_and(|is| !is)) {
         let _ = std::fs::remove_file(path);
     }
@@ -55,13 +64,24 @@ pub(super) fn put(build: &QemuBuild, stamps: Vec<String>) {
 
 /// Returns the builds that have been probed and whose programs still exist. A build may be out of date.
 pub(super) fn remembered() -> Vec<QemuBuild> {
+    entries().map(|entry| entry.build).collect()
+}
+
+/// Returns the programs that are or once were the build `name`.
+pub(super) fn programs_once_named(name: &str) -> impl Iterator<Item = PathBuf> {
+    let had_name =
+        move |entry: &Entry| entry.build.name == name || entry.replaced.iter().any(|old| old == name);
+    entries().filter(had_name).map(|entry| entry.build.program)
+}
+
+fn entries() -> impl Iterator<Item = Entry> {
     let mut entries: BTreeMap<PathBuf, Entry> = IN_MEMORY.lock().clone();
     entries.extend(stored().map(|(_, entry)| (entry.build.program.clone(), entry)));
     // The caller runs these programs although nobody named them. Another user may have created a program in
     // the place of a deleted one, for example under /tmp.
     let has_same_owner =
         |entry: &Entry| entry.build.program.metadata().is_ok_and(|now| now.uid() == entry.owner);
-    entries.into_values().filter(has_same_owner).map(|entry| entry.build).collect()
+    entries.into_values().filter(has_same_owner)
 }
 
 /// Waits until no other process probes a program with this file name. Returns the lock, if one can be taken.

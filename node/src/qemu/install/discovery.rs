@@ -71,16 +71,19 @@ pub fn named(name: &str) -> Option<QemuBuild> {
         .find_map(|build| with_name(build, name))
 }
 
-/// Returns the build that is closest to the build `name`. Besides the `PATH`, it considers the remembered programs of that
-/// version, because the user may have rebuilt one in place.
+/// Returns the build on the `PATH` that is closest to the build `name`. If none has its series, a program that the user has rebuilt
+/// in that build's place counts too.
 pub fn closest(name: &str) -> Option<QemuBuild> {
-    let has_version =
-        |build: &QemuBuild| name.starts_with(&format!("{PREFIX}{}-{}-", build.arch, build.version));
-    let mut remembered = cache::remembered();
-    remembered.retain(|build| has_version(build) && build.added_arguments.is_empty());
-    let programs = search::on_path(usual_program_name(name)?.into());
-    let programs = programs.chain(remembered.into_iter().map(|build| build.program));
-    builds::closest(name, programs.filter_map(|program| probe::cached(&program).ok()).collect())
+    let probe = |program: PathBuf| probe::cached(&program).ok();
+    let mut candidates = Vec::from_iter(search::on_path(usual_program_name(name)?.into()).filter_map(probe));
+    let has_series = |build: &QemuBuild| {
+        let series = build.version.rsplit_once('.').unwrap_or_default().0;
+        name.starts_with(&format!("{PREFIX}{}-{series}.", build.arch))
+    };
+    if !candidates.iter().any(has_series) {
+        candidates.extend(cache::programs_once_named(name).filter_map(probe));
+    }
+    builds::closest(name, candidates)
 }
 
 /// Returns the file name that a program of the build `name` normally has.
