@@ -125,8 +125,8 @@ impl Counter {
         // QEMU counts the whole block for some exceptions in its middle.
         if icount != self.icount() && icount != self.block_start.get() + self.addresses.get().len() as u64 {
             runtime::fail(
-                b"Heddle's plugin cannot count this guest's instructions exactly in a stripped QEMU without modules; \
-                  configure QEMU with --enable-modules, or do not strip it\n",
+                b"Heddle's plugin cannot count this guest's instructions exactly in a QEMU without symbols; \
+                  configure QEMU with --enable-modules, or neither strip it nor use --enable-lto\n",
             );
         }
     }

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The name of the check of a guest with two CPUs.
 pub const SEVERAL_CPUS: &str = "smp";
 
-const SYMBOLS: &str = "use a QEMU that is not stripped, or configure it with --enable-modules";
+const SYMBOLS: &str = "configure QEMU with --enable-modules, or neither strip it nor use --enable-lto";
 const NOT_STARTED: &str = "if QEMU needs options such as -L, check a wrapper script that adds them";
 const ANOTHER_BUILD: &str = "use another build of QEMU";
 

@@ -116,7 +116,7 @@ fn run_job(
     // After a divergence from a snapshot, the caller tries again from power-on.
     if let Some(divergence) = verdict.divergence().filter(|_| may_read_devices && span.start.is_none()) {
         bail!(QueryError::Diverged(format!(
-            "the replay diverged, perhaps because a value was read from a device, which a stripped QEMU without modules \
+            "the replay diverged, perhaps because a value was read from a device, which a QEMU without symbols \
              cannot prevent; ask for no values, or configure QEMU with --enable-modules: {divergence}"
         )));
     }

@@ -83,7 +83,7 @@ pub(super) fn explain_refusal(printed: &str) -> String {
     match word_after(printed, "Heddle's plugin cannot find ") {
         Some(name) if name.starts_with("heddle_tap_") => "it does not load Heddle's tap library".into(),
         Some(name) => format!(
-            "Heddle cannot find its symbol {name}; configure QEMU with --enable-modules, or do not strip it"
+            "Heddle cannot find its symbol {name}; configure QEMU with --enable-modules, or neither strip it nor use --enable-lto"
         ),
         None if printed.contains("minimum version") => {
             format!("its plugin API is too new, so upgrade Heddle: {printed}")

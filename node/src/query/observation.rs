@@ -64,7 +64,7 @@ fn functions(symbols: &GuestSymbols) -> Vec<[u64; 2]> {
 /// Returns the note for an observation that [lacks QEMU's internals](crate::observe::counts::SpanCounts::lacks_internals).
 pub(super) fn stripped_note(loss: &str) -> String {
     format!(
-        "this QEMU is stripped and has no modules, so {loss}; configure it with --enable-modules, or do not strip it"
+        "this QEMU has no symbols, so {loss}; configure it with --enable-modules, or neither strip it nor use --enable-lto"
     )
 }
 

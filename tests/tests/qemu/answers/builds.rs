@@ -105,7 +105,7 @@ fn builds_of_qemu_10_without_modules_give_the_same_answers() {
         let expected = installed.ask(&guest, question);
         let complete = unstripped.ask(&guest, question);
         assert_eq!(complete.out, expected.out, "{question}");
-        assert!(!complete.err.contains("stripped"), "{question}: {}", complete.err);
+        assert!(!complete.err.contains("no symbols"), "{question}: {}", complete.err);
 
         let limited = stripped.ask(&guest, question);
         assert_eq!(comparable(&limited), comparable(&expected), "{question}");
