@@ -56,8 +56,10 @@ struct Qemu {
 static QEMU: SetOnce<Qemu> = SetOnce::new();
 /// Whether the recording has real copies. A replay knows that once it has read one that is not empty.
 static HAS_COPIES: AtomicBool = AtomicBool::new(false);
-/// The offset of the latest record whose copy agreed with the table. If a debugger goes back there, even an empty copy is right.
+/// The log offset up to which every copy has agreed with the table. If a debugger goes back there, even an empty copy is right.
 static AGREED_AT: AtomicU64 = AtomicU64::new(0);
+/// Whether an empty copy after that offset has disagreed.
+static HAS_DISAGREED: AtomicBool = AtomicBool::new(false);
 
 /// Looks up the table's functions. Returns `None` if this QEMU lacks them.
 pub fn start() -> Option<()> {
@@ -102,10 +104,13 @@ pub fn restore(wanted: &Handles, at: u64) {
     let Some(qemu) = QEMU.get() else { return };
     HAS_COPIES.fetch_or(*wanted != [UNUSED; HANDLES_MAX], Ordering::Relaxed);
     if current() == *wanted {
-        AGREED_AT.fetch_max(at, Ordering::Relaxed);
+        if !HAS_DISAGREED.load(Ordering::Relaxed) {
+            AGREED_AT.fetch_max(at, Ordering::Relaxed);
+        }
         return;
     }
     if !HAS_COPIES.load(Ordering::Relaxed) && at > AGREED_AT.load(Ordering::Relaxed) {
+        HAS_DISAGREED.store(true, Ordering::Relaxed);
         return;
     }
     for (handle, code) in (1..).zip(*wanted) {

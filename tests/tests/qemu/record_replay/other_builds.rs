@@ -164,6 +164,23 @@ fn debugger_repeats_the_first_open_with_the_same_handle() {
 }
 
 #[test]
+fn debugger_keeps_the_handles_of_a_recording_without_copies() {
+    // The guest opens a file, writes to it, closes it and opens it again. Each request takes three instructions.
+    let site = Site::with_cortex_m(
+        "movs r0, 1; adr r1, open; bkpt 0xab; movs r0, 5; adr r1, write; bkpt 0xab
+         movs r0, 2; adr r1, write; bkpt 0xab; movs r0, 1; adr r1, open; bkpt 0xab; nop; nop; nop; nop",
+        r#"open: .word name, 4, 3; write: .word 1, name, 3; name: .asciz "out""#,
+    );
+    let own = qemu_copy::stripped(qemu_path("arm"), site.path("own"));
+    site.heddle(&own, &format!("record qemu --name r -- {CORTEX_M}"), b"").expect(0);
+    std::fs::remove_file(own).unwrap();
+    let session = Session::start(site.embedded.command_with_qemu(qemu_path("arm").as_ref()), "r", 1, &[]);
+    let steps = ["stepi 5", "p/x $r0", "stepi 7", "reverse-stepi 12", "stepi 5", "p/x $r0"];
+    let output = session.gdb_after(&[], &steps);
+    assert_eq!(values(&output), ["0x0", "0x0"], "{output}");
+}
+
+#[test]
 fn stripped_candidate_must_reach_the_recorded_ram() {
     // The guest stores the byte for the extensions of semihosting. It follows the magic number in a file.
     let site = Site::with_cortex_m(
