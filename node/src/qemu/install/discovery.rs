@@ -71,18 +71,12 @@ pub fn named(name: &str) -> Option<QemuBuild> {
         .find_map(|build| with_name(build, name))
 }
 
-/// Returns the build on the `PATH` that is closest to the build `name`. If none has its series, a program that the user has rebuilt
-/// in that build's place counts too.
+/// Returns the build that is closest to the build `name`, of those on the `PATH` and those that the user has rebuilt in its place.
 pub fn closest(name: &str) -> Option<QemuBuild> {
-    let probe = |program: PathBuf| probe::cached(&program).ok();
-    let mut candidates = Vec::from_iter(search::on_path(usual_program_name(name)?.into()).filter_map(probe));
-    let has_series = |build: &QemuBuild| {
-        let series = build.version.rsplit_once('.').unwrap_or_default().0;
-        name.starts_with(&format!("{PREFIX}{}-{series}.", build.arch))
-    };
-    if !candidates.iter().any(has_series) {
-        candidates.extend(cache::programs_once_named(name).filter_map(probe));
-    }
+    let programs = search::on_path(usual_program_name(name)?.into()).chain(cache::programs_once_named(name));
+    let mut candidates = Vec::from_iter(programs.filter_map(|program| probe::cached(&program).ok()));
+    // The first of equal versions wins.
+    candidates.sort_by_key(|build| !build.added_arguments.is_empty());
     builds::closest(name, candidates)
 }
 
