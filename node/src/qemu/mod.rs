@@ -15,6 +15,7 @@ pub mod log_file;
 pub(crate) mod observe;
 pub(crate) mod paused;
 pub(crate) mod plugin;
+mod plugin_library;
 mod probe;
 pub mod process;
 pub mod record;
@@ -32,4 +33,4 @@ pub(crate) mod target;
 pub(crate) mod timeline;
 pub(crate) mod turns;
 
-pub use plugin::OBSERVER;
+pub use plugin_library::OBSERVER;

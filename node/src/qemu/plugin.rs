@@ -1,6 +1,7 @@
 //! Loads a plugin into QEMU: Heddle's own (`node/plugin`), or a user's.
 
 use super::install::builds::QemuBuild;
+use super::plugin_library::{API_VARIABLE, OBSERVER, word_after};
 use super::probe::link::Link;
 use super::process::Launch;
 use anyhow::{Context, Result};
@@ -8,13 +9,8 @@ use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The shared library of Heddle's own plugin.
-pub const OBSERVER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libheddle_plugin.so"));
-
 /// The newest version of the plugin API that Heddle's plugin knows. A later QEMU accepts it until it breaks that API.
 const API_VERSION_MAX: u64 = 7;
-/// The variable from which Heddle's plugin takes the version to declare, if it has no job.
-pub(super) const API_VARIABLE: &str = "HEDDLE_PLUGIN_API";
 
 /// A plugin, and the input that it gets.
 #[derive(Clone)]
@@ -98,13 +94,6 @@ pub(super) fn explain_no_plugins(printed: &str) -> &str {
         true => "it is built without plugin support; configure QEMU with --enable-plugins",
         false => printed,
     }
-}
-
-pub(super) fn word_after<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
-    text.split_once(prefix)?
-        .1
-        .split(|character: char| !character.is_alphanumeric() && character != '_')
-        .next()
 }
 
 /// Returns a version of the plugin API that both `build` and Heddle's plugin support.

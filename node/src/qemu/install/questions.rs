@@ -1,7 +1,7 @@
 //! Asks a QEMU program for its architecture, the format of its log, its options and its interfaces.
 
 use crate::qemu::install::search::probe_command;
-use crate::qemu::plugin::{API_VARIABLE, OBSERVER, word_after};
+use crate::qemu::plugin_library::{API_VARIABLE, OBSERVER, word_after};
 use anyhow::{Context, Result, ensure};
 use elf::ElfStream;
 use elf::abi::{STB_LOCAL, STV_DEFAULT};
