@@ -1,5 +1,5 @@
 //! Stands in for [QEMU's internal functions](crate::internals) with the public plugin API of QEMU 9.2 and later. That is all
-//! that a stripped build without modules offers.
+//! that a build without symbols offers.
 //!
 //! The API has neither the guest's clock nor physical memory, and reaches a CPU only during that CPU's callbacks.
 

@@ -54,7 +54,7 @@ pub fn ensure_supported(build: &QemuBuild, check: &str) -> Result<(), Unsupporte
     let found = failed.lines().find_map(|line| line.strip_prefix(check)?.strip_prefix(' '));
     match found {
         Some(reason) => {
-            Err(Unsupported(format!("{name} has failed the check {check} of `heddle doctor`: {reason}")))
+            Err(Unsupported(format!("{name} fails the check {check} of `heddle doctor`: {reason}")))
         }
         None => Ok(()),
     }

@@ -228,7 +228,7 @@ impl OutputCheck {
             Destination::Port => {
                 (expected.descriptor != STDOUT || found.descriptor == STDOUT) && ports.all(agrees)
             }
-            // Only a QEMU with modules reports the handle.
+            // Only a QEMU with symbols reports the handle.
             Destination::HostFile if expected.descriptor == 0 || found.descriptor == 0 => true,
             _ => expected.descriptor == found.descriptor,
         }

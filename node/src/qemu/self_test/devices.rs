@@ -117,6 +117,7 @@ impl Steps {
     fn start_virtio(&mut self, board: &Board, count: u32) {
         self.enable_device(board, 0x20);
         for number in 0..count {
+            // This selects the queue. Except on Arm, it also reaches the size, which is therefore set afterwards.
             self.store(board.registers + 0x16, &[number]);
             let descriptors = queue(board, number);
             self.store(board.registers + 0x18, &[128]);
