@@ -39,11 +39,14 @@ pub async fn resolve(
 
 /// Returns the name under which a node on this host finds a build. It finds every program that has been probed.
 fn local_name(build: QemuBuild) -> Result<String> {
-    let found = discovery::named(&build.name).context("cannot find the program again")?;
+    // For a recording of this very executable, a node chooses the program that adds the recorded options.
+    let has_other_options = |other: &QemuBuild| other.wrapper_options != build.wrapper_options;
+    let rival = (!build.wrapper_options.is_empty()).then(|| discovery::first_named(&build.name, has_other_options));
+    let found = rival.flatten().or_else(|| discovery::named(&build.name)).context("cannot find the program again")?;
     // The name depends only on the executable, so it does not tell two ways to start that executable apart.
     ensure!(
         found.program == build.program || (found.program == found.binary && build.program == build.binary),
-        "it starts the same executable as {}, which would run instead; name a QEMU that was built separately",
+        "it starts the same executable as {}, which could run instead; name a QEMU that was built separately",
         found.program.display()
     );
     Ok(build.name)

@@ -108,7 +108,7 @@ impl TaskContext {
         }
     }
 
-    async fn offer(&self) -> &QemuOffer {
+    pub(super) async fn offer(&self) -> &QemuOffer {
         self.offer.get_or_init(|| self.emulators.offer()).await
     }
 

@@ -26,7 +26,7 @@ impl Recording {
         if !has_results || span.has_output() || self.final_state().await?.is_some() {
             return Ok(None);
         }
-        let build = match self.context.qemu_build(&self.manifest.build).await {
+        let build = match self.own_qemu().await {
             Ok(build) if build.is_tapped => build,
             Err(error) if !error.is::<Unsupported>() => return Err(error),
             _ => return Ok(None),

@@ -58,6 +58,9 @@ impl Backend for QemuBackend {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
         let mut build = template.context.installed_qemu(name).await;
+        if build.is_some() {
+            build = Some(template.own_qemu().await?);
+        }
         // The user of `record --on-cluster` has chosen the QEMU, but that of `rerun` has not.
         if build.is_none() && !rerun.plan.is_template && !rerun.plan.is_repeated {
             build = template.context.closest_qemu(name).await;
@@ -96,6 +99,7 @@ impl Backend for QemuBackend {
             };
             let substitute =
                 (is_own && !build.has_name(&recording.manifest.build)).then(|| build.name.clone());
+            let needs_trial = is_own && recording.needs_trial(&build);
             let mut span = fetch_restorable(recording, &build, bounds).await?;
             if build.is_tapped {
                 if !is_own && let Some(own) = recording.own_output(&span, &build, control).await? {
@@ -110,10 +114,10 @@ impl Backend for QemuBackend {
             }
             let own_control = control.clone();
             let mut replayed = spawn_blocking(move || replay::replay(&span, &build, &own_control)).await?;
-            if let Some(substitute) = substitute {
+            if needs_trial {
                 let mut has_matched = false;
                 if let Ok(Replayed { result: TaskResult::Replay(verdict), .. }) = &mut replayed {
-                    verdict.set_substitute(&substitute);
+                    substitute.iter().for_each(|name| verdict.set_substitute(name));
                     has_matched = verdict.is_match();
                 }
                 if !has_matched {
@@ -134,8 +138,9 @@ impl Backend for QemuBackend {
     ) -> Result<Vec<u64>> {
         in_slot(control.clone(), async {
             // Snapshots stay with the recording, so they must be those that its own emulator would make.
-            let build = recording.context.qemu_build(request.build_name(recording)).await;
-            let build = build.context("only the QEMU that made a recording can add snapshots to it")?;
+            let own = recording.context.qemu_build(request.build_name(recording)).await;
+            own.context("only the QEMU that made a recording can add snapshots to it")?;
+            let build = requested_build(recording, &request, &control).await?;
             let span = fetch(recording, &build, request.bounds.clone()).await?;
             index::index(&recording.context.store, span, build, count, control).await
         })

@@ -2,6 +2,8 @@
 //!
 //! Such a *substitute* gives no result until it has passed a *trial*: a replay of the whole recording that matches. If the
 //! trial fails, neither the recording nor a candidate is to blame, so the error only names the build that is needed.
+//!
+//! The recording's own build needs a trial too if a wrapper script gives it other options than it had in the recording.
 
 use super::Recording;
 use crate::control::Control;
@@ -13,6 +15,7 @@ use anyhow::{Result, anyhow, bail};
 use heddle_proto::qemu::MISSING_BUILD_REMEDY;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::{TaskResult, substitute_remark};
+use heddle_proto::wire::RecordingState;
 use heddle_qemu::capabilities::Capabilities;
 use heddle_store::StoreError;
 use parking_lot::Mutex;
@@ -42,9 +45,24 @@ type Trial = Arc<OnceCell<Option<Failure>>>;
 pub(super) struct Trials(Arc<Mutex<HashMap<String, Trial>>>);
 
 impl Recording {
+    /// Returns the QEMU build that made the recording. Of several programs that start it, prefers one with the recorded options.
+    pub(crate) async fn own_qemu(&self) -> Result<QemuBuild> {
+        let first = self.context.qemu_build(&self.manifest.build).await?;
+        if first.has_options_of(&self.manifest) {
+            return Ok(first);
+        }
+        let Some(exact) = self.context.offer().await.find_with_options(&self.manifest).await else {
+            return Ok(first);
+        };
+        // A release before 0.8.0 may have recorded through the wrapper, without storing its options.
+        let may_be_first = exact.wrapper_options.is_empty() && self.row.state != RecordingState::Recording;
+        let is_first = may_be_first && self.failure_in_trial(&first, &Control::default()).await?.is_none();
+        Ok(if is_first { first } else { exact })
+    }
+
     /// Returns the QEMU that made the recording, or else a substitute that has not failed its trial yet.
     pub(super) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
-        let missing = match self.context.qemu_build(&self.manifest.build).await {
+        let missing = match self.own_qemu().await {
             Err(error) if error.is::<Unsupported>() => error,
             own => return own,
         };
@@ -63,13 +81,24 @@ impl Recording {
     /// Returns the QEMU that made the recording, or else a substitute that has passed its trial.
     pub(super) async fn faithful_qemu(&self, control: &Control) -> Result<QemuBuild> {
         let build = self.own_or_closest_qemu().await?;
-        if !build.has_name(&self.manifest.build)
-            && let Some(failure) =
-                self.trial(&build).get_or_try_init(|| self.run_trial(&build, control)).await?
+        if self.needs_trial(&build)
+            && let Some(failure) = self.failure_in_trial(&build, control).await?
         {
-            return Err(self.needs_own_build(&build, &failure.reason));
+            return Err(self.needs_own_build(&build, &failure));
         }
         Ok(build)
+    }
+
+    /// Returns whether `build` differs from what made the recording, so that its failure says nothing about the recording.
+    pub(crate) fn needs_trial(&self, build: &QemuBuild) -> bool {
+        !build.has_name(&self.manifest.build) || !build.has_options_of(&self.manifest)
+    }
+
+    /// Runs the trial of `build` unless its result is known, and returns the reason if it fails.
+    async fn failure_in_trial(&self, build: &QemuBuild, control: &Control) -> Result<Option<String>> {
+        let trial = self.trial(build);
+        let failure = trial.get_or_try_init(|| self.run_trial(build, control)).await?;
+        Ok(failure.as_ref().map(|failure| failure.reason.clone()))
     }
 
     /// Returns the place for the result of this recording's trial on `build`.
@@ -86,7 +115,16 @@ impl Recording {
         trial.clone()
     }
 
-    fn needs_own_build(&self, substitute: &QemuBuild, failure: &str) -> anyhow::Error {
+    /// Returns the error for a `substitute` that cannot replay the recording.
+    pub(crate) fn needs_own_build(&self, substitute: &QemuBuild, failure: &str) -> anyhow::Error {
+        if let Some(spec) = self.manifest.qemu().filter(|_| substitute.has_name(&self.manifest.build)) {
+            return anyhow!(Unsupported(format!(
+                "the recording was made with `{}`, and `{}` cannot replay it ({failure}); put the program that recorded \
+                 it first on the PATH, or give it to a node with --qemu",
+                spec.program,
+                substitute.recorded_program()
+            )));
+        }
         anyhow!(Unsupported(format!(
             "the recording needs {}, which is not installed, and {} cannot replay it ({failure}); {MISSING_BUILD_REMEDY}",
             self.manifest.build, substitute.name

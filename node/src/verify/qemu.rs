@@ -32,7 +32,7 @@ const HELD_BACK_EVENTS_MAX: usize = 1 << 20;
 /// Replays `log` from power-on until the recording ends or the replay diverges.
 pub(super) async fn follow(recording: &Recording, log: LiveLog, control: Control) -> Result<Replayed> {
     let Recording { context, manifest, .. } = recording;
-    let build = context.qemu_build(&manifest.build).await?;
+    let build = recording.own_qemu().await?;
     context.require_check(&build, "replay")?;
     let span = QemuSpan::fetch_without_log(&context.blocks, manifest).await?;
     let attempt = |log, waits_for_snapshots| {
@@ -41,12 +41,17 @@ pub(super) async fn follow(recording: &Recording, log: LiveLog, control: Control
         let control = control.clone();
         spawn_blocking(move || replay(feeder, &build, &control))
     };
-    let (replayed, is_certain) = attempt(log, false).await??;
-    if is_certain {
-        return Ok(replayed);
+    let (mut replayed, is_certain) = attempt(log, false).await??;
+    if !is_certain {
+        tracing::debug!("a snapshot may have caused the divergence, so the replay starts again");
+        replayed = attempt(LiveLog::open(recording, &control).await?, true).await??.0;
     }
-    tracing::debug!("a snapshot may have caused the divergence, so the replay starts again");
-    Ok(attempt(LiveLog::open(recording, &control).await?, true).await??.0)
+    if let TaskResult::Replay(verdict) = &replayed.result
+        && let Some(found) = verdict.divergence().filter(|_| recording.needs_trial(&build))
+    {
+        return Err(recording.needs_own_build(&build, &found.to_string()));
+    }
+    Ok(replayed)
 }
 
 /// Makes one attempt. Returns its result, and whether no snapshot can have affected that result.

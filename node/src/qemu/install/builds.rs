@@ -7,7 +7,7 @@ use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
-use heddle_proto::Hash;
+use heddle_proto::{Hash, Manifest};
 use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
 use heddle_qemu::capabilities::{Capabilities, Quirk, SANDBOX, UNKNOWN_ARCH, Version, arch_of_build};
 use heddle_qemu::command::Target;
@@ -42,9 +42,9 @@ pub struct QemuBuild {
     pub readable: Vec<PathBuf>,
     /// The program to start, which may be a wrapper script.
     pub program: PathBuf,
-    /// The arguments that a wrapper adds, except firmware directories. They are not part of the name.
+    /// The options that a wrapper adds, except firmware directories, separated by spaces. They are not part of the name.
     #[serde(default)]
-    pub(crate) added_arguments: Vec<String>,
+    pub wrapper_options: String,
     /// The real QEMU executable.
     pub binary: PathBuf,
     /// The file name of the real executable.
@@ -83,7 +83,7 @@ impl QemuBuild {
             firmware: vec![],
             readable: vec![],
             program,
-            added_arguments: vec![],
+            wrapper_options: String::new(),
             binary_name: binary.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             binary,
             arch: arch_of_build(name).with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
@@ -138,6 +138,16 @@ impl QemuBuild {
     /// Returns whether `program` is a wrapper that starts another executable.
     pub(crate) fn is_wrapped(&self) -> bool {
         self.program != self.binary
+    }
+
+    /// Returns the value of [`QemuSpec::program`] for a new recording.
+    pub(crate) fn recorded_program(&self) -> String {
+        format!("{} {}", self.binary_name, self.wrapper_options).trim_end().into()
+    }
+
+    /// Returns whether this build gets the same options from its wrapper as the one that made the recording.
+    pub(crate) fn has_options_of(&self, recording: &Manifest) -> bool {
+        recording.qemu().is_some_and(|spec| spec.wrapper_options() == self.wrapper_options)
     }
 
     pub(super) fn name_with(&self, arch: &str, hash: Hash) -> String {

@@ -49,6 +49,11 @@ pub fn offered(named: &[PathBuf]) -> (Vec<QemuBuild>, Vec<String>) {
 /// Returns the build that has `name` as its current or former name. Probes only programs that could be this
 /// build, and stops at the first that is.
 pub fn named(name: &str) -> Option<QemuBuild> {
+    first_named(name, |_| true)
+}
+
+/// Like [`named`], but skips the programs that `is_wanted` rejects. Several programs can start the same executable.
+pub fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) -> Option<QemuBuild> {
     let usual_name = usual_program_name(name)?;
     let remembered = once_with(|| {
         let mut builds = cache::remembered();
@@ -68,7 +73,9 @@ pub fn named(name: &str) -> Option<QemuBuild> {
         .chain(others.flatten().filter(may_match))
         .filter(|program| tried.insert(program.clone()))
         .filter_map(|program| probe::cached(&program).ok())
-        .find_map(|build| with_name(build, name))
+        .filter_map(|build| with_name(build, name))
+        .filter_map(|build| with_name(probe::verified(&build.program).ok()?, name))
+        .find(is_wanted)
 }
 
 /// Returns the build that is closest to the build `name`, of those on the `PATH` and those that the user has rebuilt in its place.
@@ -76,7 +83,7 @@ pub fn closest(name: &str) -> Option<QemuBuild> {
     let programs = search::on_path(usual_program_name(name)?.into()).chain(cache::programs_once_named(name));
     let mut candidates = Vec::from_iter(programs.filter_map(|program| probe::cached(&program).ok()));
     // The first of equal versions wins.
-    candidates.sort_by_key(|build| !build.added_arguments.is_empty());
+    candidates.sort_by_key(|build| !build.wrapper_options.is_empty());
     builds::closest(name, candidates)
 }
 

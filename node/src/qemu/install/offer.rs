@@ -3,6 +3,7 @@
 use crate::qemu::install::builds::{self, QemuBuild};
 use crate::qemu::install::uploaded::imported;
 use crate::qemu::install::{cache, discovery};
+use heddle_proto::Manifest;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -56,6 +57,17 @@ impl QemuOffer {
         let build = spawn_blocking(search).await.ok()??;
         self.add(build.clone());
         Some(build)
+    }
+
+    /// Returns the build that made `recording`, behind a wrapper that adds the same options.
+    pub(crate) async fn find_with_options(&self, recording: &Manifest) -> Option<QemuBuild> {
+        let name = recording.build.clone();
+        let recording = recording.clone();
+        let is_wanted = move |build: &QemuBuild| build.has_name(&recording.build) && build.has_options_of(&recording);
+        if !self.is_on_demand {
+            return self.builds.borrow().iter().find(|build| is_wanted(build)).cloned();
+        }
+        spawn_blocking(move || discovery::first_named(&name, is_wanted)).await.ok()?
     }
 
     /// Returns the build that is closest to the build `name`. An on-demand offer searches the host, and adds the

@@ -48,18 +48,18 @@ pub(super) fn cached(program: &Path) -> Result<QemuBuild> {
 
 /// Like [`cached`], but checks that a wrapper still starts the same QEMU with the same firmware and options.
 /// A wrapper can choose these from its environment, which the cache does not track.
-fn verified(program: &Path) -> Result<QemuBuild> {
+pub(super) fn verified(program: &Path) -> Result<QemuBuild> {
     let Some(build) = cache::get(program).filter(QemuBuild::is_wrapped) else { return cached(program) };
-    let TappedRun { stdout, binary, added_arguments, .. } = run_with_tap(program, &["-L", "help"])?;
+    let TappedRun { stdout, binary, wrapper_options, .. } = run_with_tap(program, &["-L", "help"])?;
     let is_same = binary.as_ref() == Some(&build.binary)
-        && added_arguments == build.added_arguments
+        && wrapper_options == build.wrapper_options
         && stdout.lines().map(Path::new).eq(&build.firmware);
     if is_same { Ok(build) } else { run(program) }
 }
 
 /// Probes `program`, and caches the result.
 fn run(program: &Path) -> Result<QemuBuild> {
-    let TappedRun { stdout, stderr, binary: tapped, added_arguments } =
+    let TappedRun { stdout, stderr, binary: tapped, wrapper_options } =
         run_with_tap(program, &["--version"])?;
     let version = stdout
         .lines()
@@ -98,7 +98,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
             readable: readable(program, &binary, &firmware),
             firmware,
             program: program.into(),
-            added_arguments,
+            wrapper_options,
             binary: binary.clone(),
             arch: arch.into(),
             log_version: recorded
@@ -145,8 +145,8 @@ struct TappedRun {
     stderr: String,
     /// The executable that a wrapper finally started, if the tap was loaded.
     binary: Option<PathBuf>,
-    /// See [`QemuBuild::added_arguments`].
-    added_arguments: Vec<String>,
+    /// See [`QemuBuild::wrapper_options`].
+    wrapper_options: String,
 }
 
 /// Runs `program` with the tap preloaded.
@@ -173,16 +173,16 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<TappedRun> {
     let binary = Some(ring.program()?).filter(|binary| !binary.as_os_str().is_empty());
     let passed = std::fs::read_to_string(&passed).unwrap_or_default();
     let mut words = passed.lines().filter(|word| *word != "--version");
-    let mut added_arguments = vec![];
+    let mut added = vec![];
     while let Some(word) = words.next() {
         match word {
             "-L" => _ = words.next(),
-            _ => added_arguments.push(word.into()),
+            _ => added.push(word),
         }
     }
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(TappedRun { stdout, stderr, binary, added_arguments })
+    Ok(TappedRun { stdout, stderr, binary, wrapper_options: added.join(" ") })
 }
 
 /// Parses the output of `-machine help` into the versioned name of each machine type. The empty key stands

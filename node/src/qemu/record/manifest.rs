@@ -82,7 +82,7 @@ pub(crate) async fn prepare(
     };
     let mut spec = QemuSpec {
         version: build.recorded_version(),
-        program: build.binary_name.clone(),
+        program: build.recorded_program(),
         machine_type: build.machine_type(&plan.machine)?,
         arguments: plan.arguments.clone(),
         files,

@@ -76,12 +76,12 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
         ensure_works(&build, device)?;
     }
     warn_about_failed_checks(&build, &mut plan);
-    if !build.added_arguments.is_empty() {
+    if !build.wrapper_options.is_empty() {
         plan.warnings.push(format!(
-            "{} adds `{}`, which the recording does not store, so a replay can fail if it starts the same executable in another way; \
-             put these options on the command line instead",
+            "{} adds `{}`, so every machine that runs or replays this guest may need the same script; \
+             to avoid that, put these options on the command line",
             build.program.display(),
-            build.added_arguments.join(" ")
+            build.wrapper_options
         ));
     }
     for dir in plan.shared_directories() {

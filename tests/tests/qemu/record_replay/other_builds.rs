@@ -234,6 +234,47 @@ fn recorder_warns_about_the_options_of_a_wrapper() {
 }
 
 #[test]
+fn replay_uses_the_wrapper_options_of_its_recording() {
+    let site = Site::new();
+    // The guest prints a letter of the CPU's vendor.
+    let guest = ".long 0x1badb002,0,-0x1badb002; .globl _start; _start: xor %eax,%eax; cpuid
+        mov $0x3f8,%dx; mov %bl,%al; out %al,%dx; mov $'>',%al; out %al,%dx; 1: hlt; jmp 1b\n";
+    multiboot(site.dir.path(), guest);
+    let bare = PathBuf::from(qemu_path("x86_64"));
+    let wrapper = site.path("qemu-system-x86_64");
+    qemu_copy::write_program(&wrapper, format!("#!/bin/sh\nexec {} $OPTIONS \"$@\"\n", bare.display()).as_bytes());
+    let heddle = |first: &Path, options: &str, line: &str| {
+        let mut command = site.embedded.command_with_qemu(first);
+        command.current_dir(&site.dir).env("XDG_CACHE_HOME", site.path("cache")).env("OPTIONS", options);
+        run(command.args(line.split_whitespace()), b"")
+    };
+    let intel = "-cpu Nehalem";
+    for (name, program, letter) in [("wrapped", &wrapper, "G>"), ("bare", &bare, "A>")] {
+        let line = format!("record qemu --name {name} --until > --timeout 60 -- {PC}");
+        assert!(heddle(program, intel, &line).expect(0).out.contains(letter));
+    }
+    for first in [&bare, &wrapper] {
+        for line in ["replay wrapped", "replay bare"] {
+            heddle(first, intel, line).expect(0);
+        }
+    }
+    heddle(&wrapper, intel, &format!("replay bare --against {}", wrapper.display())).expect(2);
+    assert!(heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -"));
+
+    // Other options are to blame for a failure, and do no harm if the guest cannot see them.
+    for (options, line) in [
+        ("", "replay wrapped".into()),
+        (intel, format!("state wrapped --at end --qemu {}", bare.display())),
+        (intel, format!("state bare --at end --qemu {}", wrapper.display())),
+    ] {
+        let refusal = heddle(&wrapper, options, &line).expect(6);
+        assert!((refusal.out + &refusal.err).contains("`qemu-system-x86_64 -cpu Nehalem`"), "{line}");
+    }
+    heddle(&wrapper, "-no-user-config", &format!("state bare --at end --qemu {}", wrapper.display())).expect(0);
+    assert_ne!(heddle(&bare, "", "get recording wrapped -o json").json()["verified"], "unreplayable");
+}
+
+#[test]
 fn doctor_does_not_disable_a_build_that_cannot_start_its_guest() {
     let site = Site::with_echo();
     let qemu = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
