@@ -313,7 +313,7 @@ impl Recorder {
             caller: Caller {
                 stderr: Some(OwnedFd::from(stderr).into()),
                 is_stderr_console: false,
-                has_fast_input: true,
+                has_plain_input: true,
                 on_outage: if self.script.settings.is_strict {
                     OutagePolicy::Pause
                 } else {

@@ -141,7 +141,7 @@ pub async fn record(
         keeps_last: request.keep_last.is_some(),
         has_lazy_float_flags: request.planned.build.capabilities().has(Quirk::LazyFloatFlags),
         roles: request.planned.build.roles(),
-        input_progress: InputProgress::new(request.caller.has_fast_input),
+        input_progress: InputProgress::new(request.caller.has_plain_input),
         trap_loop: Mutex::default(),
         end_watch: Mutex::default(),
         signal: request.caller.signal.clone(),

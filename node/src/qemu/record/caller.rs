@@ -13,8 +13,8 @@ pub struct Caller {
     pub stderr: Option<File>,
     /// Whether QEMU's standard error goes to the console instead, because the guest prints there.
     pub is_stderr_console: bool,
-    /// Whether UARTs get their input as fast as from plain QEMU, and not one byte at a time.
-    pub has_fast_input: bool,
+    /// Whether the guest gets its input as from plain QEMU: UARTs at full speed, and even where QEMU cannot log it.
+    pub has_plain_input: bool,
     /// The signal with which to end QEMU when a stop is requested. Without one, QEMU gets the command `quit`.
     pub signal: Arc<OnceLock<Signal>>,
     /// How far the guest and the caller wait for an unreachable store.

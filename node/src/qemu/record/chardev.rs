@@ -17,6 +17,7 @@ mod mux;
 pub use early::EarlySockets;
 
 use crate::qemu::process::Process;
+use crate::qemu::process::device_log::NO_FUNCTIONS;
 use crate::qemu::record::driver::NO_STOP;
 use crate::qemu::record::input::{InputProgress, Pacer};
 use crate::user_settings::with_user_umask;
@@ -123,6 +124,7 @@ impl Chardevs {
             ending: Ending::new().context("cannot create a pipe")?,
             pacer: Pacer::new(progress.clone()),
             console: Mutex::new(Some(output)),
+            progress: progress.clone(),
             logs_devices: OnceLock::new(),
             stop: stop.clone(),
         };
@@ -167,6 +169,7 @@ pub(super) struct Relay {
 struct Shared {
     ending: Ending,
     pacer: Pacer,
+    progress: InputProgress,
     /// The user's standard output, until the recording ends.
     console: Mutex<Option<Output>>,
     /// Whether QEMU logs the input of devices with `chardev=`. This is known once QEMU has started.
@@ -274,9 +277,9 @@ impl Drop for Relay {
 impl Shared {
     /// Writes the input in `queue` to the pipe of a port, and subtracts it from `queued`. Returns at the first `None`.
     fn feed(&self, port: &Port, queue: &Receiver<Option<Vec<u8>>>, pipe: &Arc<File>, queued: &AtomicUsize) {
-        let is_refused =
+        let is_unlogged =
             matches!(port.kind, PortKind::Device | PortKind::Virtio) && !self.logs_devices.wait();
-        let mut paced = (port.kind.is_guest() && !is_refused).then(|| self.pacer.add(pipe.clone(), port));
+        let mut paced = (port.kind.is_guest() && !is_unlogged).then(|| self.pacer.add(pipe.clone(), port));
         for (number, bytes) in queue.iter().map_while(std::convert::identity).enumerate() {
             if self.ending.has_ended() {
                 return;
@@ -285,12 +288,12 @@ impl Shared {
             // A client that has closed its end must stay connected until the guest has taken its input.
             paced.iter().for_each(|paced| paced.wait_until_read(|| queued.load(Ordering::Relaxed) > 1));
             paced.take_if(|paced| !paced.is_paced());
-            if !is_refused {
+            if !is_unlogged || self.progress.is_plain {
+                self.progress.has_bypassed_log.fetch_or(is_unlogged, Ordering::Relaxed);
                 self.ending.write(pipe, rest);
             } else if number == 0 {
                 tracing::warn!(
-                    "discarding the input for a device with chardev=, because only a QEMU that has module \
-                     support and loads the tap can record it; use -serial, or your distribution's QEMU"
+                    "discarding the input for a device with chardev=, because {NO_FUNCTIONS}, or use -serial"
                 );
             }
             queued.fetch_sub(1, Ordering::Relaxed);

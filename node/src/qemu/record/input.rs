@@ -41,13 +41,15 @@ pub(crate) struct InputProgress {
     /// Set when QEMU has stopped logging input, and delivers it at once.
     pub(super) is_unlogged: Arc<AtomicBool>,
     is_typing: Arc<AtomicBool>,
-    /// Whether the tap may pace the input of UARTs.
-    is_fast: bool,
+    /// Set when a device with `chardev=` has got input that QEMU does not log.
+    pub(super) has_bypassed_log: Arc<AtomicBool>,
+    /// See [`Caller::has_plain_input`](super::Caller::has_plain_input).
+    pub(super) is_plain: bool,
 }
 
 impl InputProgress {
-    pub(super) fn new(is_fast: bool) -> InputProgress {
-        InputProgress { is_fast, ..InputProgress::default() }
+    pub(super) fn new(is_plain: bool) -> InputProgress {
+        InputProgress { is_plain, ..InputProgress::default() }
     }
 
     /// Returns whether the writer expects a byte to appear in the log at any moment.
@@ -114,9 +116,9 @@ impl Pacer {
         let mut polls = 0;
         while !is_done() && polls < polls_max && !self.progress.has_ended.load(Ordering::Relaxed) {
             polls += 1;
-            let is_fast = polls < FAST_POLLS;
-            self.progress.is_typing.store(is_fast, Ordering::Relaxed);
-            std::thread::sleep(if is_fast { FAST_POLL } else { SLOW_POLL });
+            let is_plain = polls < FAST_POLLS;
+            self.progress.is_typing.store(is_plain, Ordering::Relaxed);
+            std::thread::sleep(if is_plain { FAST_POLL } else { SLOW_POLL });
         }
         is_done()
     }
@@ -165,7 +167,7 @@ impl PacedPipe<'_> {
 
     fn is_paced_by_tap(&self) -> bool {
         let progress = &self.pacer.progress;
-        self.is_virtio || (progress.is_fast && progress.ring.get().is_some_and(Ring::paces_input))
+        self.is_virtio || (progress.is_plain && progress.ring.get().is_some_and(Ring::paces_input))
     }
 
     /// Writes bytes for which the pipe has room. Returns `None` if QEMU has exited.

@@ -31,6 +31,7 @@ const CONSOLE_BYTES: usize = 16 << 10;
 const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk request, so QEMU stopped logging disk \
                                requests and input, and the recording may not replay past that point";
 const DEBUGGED: &str = "a debugger was attached to the guest, so the recording may not replay past that point; use `heddle debug` to debug a replay instead";
+const UNLOGGED_INPUT: &str = "a device with chardev= got input that this QEMU cannot log, so the recording may not replay past that point";
 const SUSPENDED: &str =
     "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
 const RUNS_TIMERS: &str = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; \
@@ -165,6 +166,9 @@ impl PreparedRun {
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"
             ));
         }
+        if driver.input_progress.has_bypassed_log.load(Ordering::Relaxed) {
+            disk_writes.warnings.push(UNLOGGED_INPUT.into());
+        }
         if driver.end_watch.lock().has_suspended {
             disk_writes.warnings.push(SUSPENDED.into());
         }
@@ -210,7 +214,7 @@ fn missing_workarounds(build: &QemuBuild, spec: &QemuSpec, ring: &Ring) -> Vec<S
     if !build.has_symbols {
         return vec![format!(
             "a reset, a monitor command, or a pause with shift=auto or network traffic can spoil the replay, a sleeping guest can miss \
-             input, and devices with chardev= get none, because {NO_FUNCTIONS}"
+             input, and devices with chardev= are not logged, because {NO_FUNCTIONS}"
         )];
     }
     let runs_timers = fixed_shift(&spec.icount).is_none() && ring.holds_timers().is_ok_and(|holds| !holds);

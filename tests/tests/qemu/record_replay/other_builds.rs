@@ -275,6 +275,20 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
 }
 
 #[test]
+fn stand_in_delivers_the_input_that_a_stripped_build_cannot_log() {
+    let site = Site::new();
+    // The guest exits with the first byte that it reads.
+    let guest = ".long 0x1badb002,0,-0x1badb002; .globl _start; _start: mov $0x3fd,%dx
+        1: in %dx,%al; test $1,%al; jz 1b; mov $0x3f8,%dx; in %dx,%al; out %al,$0xf4\n";
+    multiboot(site.dir.path(), guest);
+    let qemu = qemu_copy::stripped(qemu_10(), site.path("stripped"));
+    let guest = PC.replace("-serial stdio", "-chardev stdio,id=c -device isa-serial,chardev=c");
+    let line = format!("exec -- {guest} -device isa-debug-exit,iobase=0xf4");
+    let notes = site.heddle(&qemu, &line, &[20]).expect(41).err;
+    assert!(notes.contains("got input that this QEMU cannot log"), "{notes}");
+}
+
+#[test]
 fn doctor_does_not_disable_a_build_that_cannot_start_its_guest() {
     let site = Site::with_echo();
     let qemu = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
