@@ -41,8 +41,10 @@ pub async fn resolve(
 fn local_name(build: QemuBuild) -> Result<String> {
     // For a recording of this very executable, a node chooses the program that adds the recorded options.
     let has_other_options = |other: &QemuBuild| other.wrapper_options != build.wrapper_options;
-    let rival = (!build.wrapper_options.is_empty()).then(|| discovery::first_named(&build.name, has_other_options));
-    let found = rival.flatten().or_else(|| discovery::named(&build.name)).context("cannot find the program again")?;
+    let rival =
+        (!build.wrapper_options.is_empty()).then(|| discovery::first_named(&build.name, has_other_options));
+    let found =
+        rival.flatten().or_else(|| discovery::named(&build.name)).context("cannot find the program again")?;
     // The name depends only on the executable, so it does not tell two ways to start that executable apart.
     ensure!(
         found.program == build.program || (found.program == found.binary && build.program == build.binary),

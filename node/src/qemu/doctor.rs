@@ -12,6 +12,7 @@ use crate::observe::hits::{AccessFilter, RawHit, Window};
 use crate::observe::job::Goal;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::observe::observe;
+use crate::qemu::process::device_log::SYMBOLS_REMEDY;
 use crate::qemu::self_test::SelfTest;
 use anyhow::{Context, Result, anyhow, ensure};
 use heddle_qemu::tap_record::TapRecord;
@@ -22,7 +23,6 @@ use std::time::{Duration, Instant};
 /// The name of the check of a guest with two CPUs.
 pub const SEVERAL_CPUS: &str = "smp";
 
-const SYMBOLS: &str = "configure QEMU with --enable-modules, or neither strip it nor use --enable-lto";
 const NOT_STARTED: &str = "if QEMU needs options such as -L, check a wrapper script that adds them";
 const ANOTHER_BUILD: &str = "use another build of QEMU";
 
@@ -31,14 +31,14 @@ const CHECKS: [(&str, bool, &str); 12] = [
     ("record", true, ANOTHER_BUILD),
     ("replay", true, ANOTHER_BUILD),
     ("restore", true, "replays start at power-on; for parallel replays, use another build of QEMU"),
-    (SEVERAL_CPUS, false, SYMBOLS),
+    (SEVERAL_CPUS, false, SYMBOLS_REMEDY),
     ("9p", false, "QEMU needs --enable-virtfs, and symbols or --enable-modules"),
     ("nvme", false, "QEMU needs the device nvme, and symbols or --enable-modules"),
     ("input", true, ANOTHER_BUILD),
     ("disk", true, ANOTHER_BUILD),
     ("network", false, "QEMU needs --enable-slirp, and symbols or --enable-modules"),
-    ("reset", false, SYMBOLS),
-    ("roles", false, SYMBOLS),
+    ("reset", false, SYMBOLS_REMEDY),
+    ("roles", false, SYMBOLS_REMEDY),
     ("queries", false, "QEMU needs --enable-plugins, and symbols or --enable-modules"),
 ];
 

@@ -4,6 +4,7 @@ use super::install::builds::QemuBuild;
 use super::plugin_library::{API_VARIABLE, OBSERVER, word_after};
 use super::probe::link::Link;
 use super::process::Launch;
+use super::process::device_log::SYMBOLS_REMEDY;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use std::path::Path;
@@ -78,9 +79,7 @@ pub(crate) fn add_chaos(launch: &mut Launch, build: &QemuBuild, seed: u64) -> Re
 pub(super) fn explain_refusal(printed: &str) -> String {
     match word_after(printed, "Heddle's plugin cannot find ") {
         Some(name) if name.starts_with("heddle_tap_") => "it does not load Heddle's tap library".into(),
-        Some(name) => format!(
-            "Heddle cannot find its symbol {name}; configure QEMU with --enable-modules, or neither strip it nor use --enable-lto"
-        ),
+        Some(name) => format!("Heddle cannot find its symbol {name}; {SYMBOLS_REMEDY}"),
         None if printed.contains("minimum version") => {
             format!("its plugin API is too new, so upgrade Heddle: {printed}")
         }

@@ -10,6 +10,7 @@ use crate::observe::job::{Goal, Variables};
 use crate::observe::ranges::{PAGE, Ranges, WORD};
 use crate::observe::{Job, Observed};
 use crate::probe::Probe;
+use crate::qemu::process::device_log::SYMBOLS_REMEDY;
 use anyhow::{Result, bail};
 use heddle_proto::v1;
 use std::ops::Range;
@@ -62,10 +63,8 @@ fn functions(symbols: &GuestSymbols) -> Vec<[u64; 2]> {
 }
 
 /// Returns the note for an observation that [lacks QEMU's internals](crate::observe::counts::SpanCounts::lacks_internals).
-pub(super) fn stripped_note(loss: &str) -> String {
-    format!(
-        "this QEMU has no symbols, so {loss}; configure it with --enable-modules, or neither strip it nor use --enable-lto"
-    )
+pub(super) fn note_without_symbols(loss: &str) -> String {
+    format!("this QEMU has no symbols, so {loss}; {SYMBOLS_REMEDY}")
 }
 
 /// Replays a span with an observer. Fails if the replay diverges, because the results would then be wrong.

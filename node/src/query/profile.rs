@@ -1,6 +1,6 @@
 //! Profiles a span, and adds names and source lines to its counts.
 
-use super::observation::{job, probe, stripped_note, with_profile};
+use super::observation::{job, note_without_symbols, probe, with_profile};
 use super::{symbols, tasks};
 use crate::backend::Recording;
 use crate::control::Control;
@@ -63,7 +63,7 @@ pub(super) async fn span(
         notes.push("some tasks cannot be read, so their instructions belong to no task".into());
     }
     if observed.counts.lacks_internals {
-        notes.push(stripped_note("the guest's time is unknown and shown as 0"));
+        notes.push(note_without_symbols("the guest's time is unknown and shown as 0"));
     }
     let details = details(&observed.counts, log.map(|log| log.finish()).transpose()?);
     let describing = tokio::task::spawn_blocking(move || {

@@ -2,7 +2,7 @@
 
 use super::cached::cached;
 use super::describe::Describer;
-use super::observation::{job, observe, probe, stripped_note, with_summary};
+use super::observation::{job, note_without_symbols, observe, probe, with_summary};
 use super::raw_hits::HitFile;
 use super::subject::{Resolved, has_points, resolve};
 use super::summaries::Summaries;
@@ -122,7 +122,7 @@ pub(super) async fn search(
         if probe.is_some() {
             losses.push("values come only from memory that the CPU has mapped");
         }
-        notes.extend((!losses.is_empty()).then(|| stripped_note(&losses.join(", and "))));
+        notes.extend((!losses.is_empty()).then(|| note_without_symbols(&losses.join(", and "))));
     }
     let verdicts = verdicts.into_iter().map(|verdict| Answer::Replayed(verdict.into()));
     let first = verdicts.chain(notes.into_iter().map(Answer::Note)).map(Ok);

@@ -31,7 +31,7 @@ pub use console::{
     is_virtio_on_stdio,
 };
 pub use cpus::Cpus;
-pub use devices::{has_entropy_source, has_nvme};
+pub use devices::{has_entropy_source, has_network, has_nvme};
 pub use lifecycle::Lifecycle;
 pub use machine::{has_fixed_tag_seed, hide_own_drives};
 pub use plan::{Disk, FlashFile, HostArgument, LiveDisks, Plan, StateSource, WritableImage};

@@ -63,7 +63,8 @@ impl QemuOffer {
     pub(crate) async fn find_with_options(&self, recording: &Manifest) -> Option<QemuBuild> {
         let name = recording.build.clone();
         let recording = recording.clone();
-        let is_wanted = move |build: &QemuBuild| build.has_name(&recording.build) && build.has_options_of(&recording);
+        let is_wanted =
+            move |build: &QemuBuild| build.has_name(&recording.build) && build.has_options_of(&recording);
         if !self.is_on_demand {
             return self.builds.borrow().iter().find(|build| is_wanted(build)).cloned();
         }

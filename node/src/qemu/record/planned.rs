@@ -21,7 +21,7 @@ use heddle_link::temporary::Temporary;
 use heddle_proto::manifest::HARTS_MAX;
 use heddle_proto::qemu::cpu_count;
 use heddle_qemu::command::{
-    self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, StateSource, Target, validity,
+    self, Cpus, HostArgument, Plan, PlanMode, Refusals, Refused, StateSource, Target, has_network, validity,
 };
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -139,8 +139,8 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
 /// tried. The recorder has its own warnings for a QEMU whose functions the tap cannot call.
 fn warn_about_failed_checks(build: &QemuBuild, plan: &mut Plan) {
     let must_try = build.has_symbols && !build.capabilities().is_tested();
-    let has_network = plan.arguments.iter().any(|argument| argument == "-netdev");
-    let needed = [("input", true), ("disk", !plan.disks.is_empty()), ("network", has_network)];
+    let needed =
+        [("input", true), ("disk", !plan.disks.is_empty()), ("network", has_network(&plan.arguments))];
     for (check, _) in needed.into_iter().filter(|(_, is_needed)| *is_needed) {
         let result = if must_try { ensure_works(build, check) } else { ensure_supported(build, check) };
         if let Err(reason) = result {

@@ -3,7 +3,7 @@
 use crate::delivery::DiskWrites;
 use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::plugin::add_chaos;
-use crate::qemu::process::device_log::NO_FUNCTIONS;
+use crate::qemu::process::device_log::{DROPS_PACKETS, NO_FUNCTIONS};
 use crate::qemu::process::ring::{MonitorCommands, Ring};
 use crate::qemu::process::sandbox::SandboxPolicy;
 use crate::qemu::process::scratch::Scratch;
@@ -19,7 +19,7 @@ use crate::qemu::snapshot::qcow2::Qcow2;
 use anyhow::{Context, Result};
 use heddle_proto::Manifest;
 use heddle_proto::qemu::QemuSpec;
-use heddle_qemu::command::Port;
+use heddle_qemu::command::{Port, has_network};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -36,8 +36,6 @@ const SUSPENDED: &str =
     "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
 const RUNS_TIMERS: &str = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; \
                            use a fixed shift such as -icount shift=3";
-const DROPS_PACKETS: &str =
-    "Heddle cannot keep this QEMU's waiting network packets, so a pause or a snapshot can spoil the replay";
 const RESIZED: &str =
     "block_resize changed the size of a disk, so the recording may not replay past that command";
 const COMMITTED: &str = "the recording has no snapshots after the monitor command commit";
@@ -218,8 +216,7 @@ fn missing_workarounds(build: &QemuBuild, spec: &QemuSpec, ring: &Ring) -> Vec<S
         )];
     }
     let runs_timers = fixed_shift(&spec.icount).is_none() && ring.holds_timers().is_ok_and(|holds| !holds);
-    let has_network = spec.arguments.iter().any(|argument| argument == "-netdev");
-    let drops_packets = has_network && ring.keeps_packets().is_ok_and(|keeps| !keeps);
+    let drops_packets = has_network(&spec.arguments) && ring.keeps_packets().is_ok_and(|keeps| !keeps);
     let warnings = [runs_timers.then_some(RUNS_TIMERS), drops_packets.then_some(DROPS_PACKETS)];
     warnings.into_iter().flatten().map(String::from).collect()
 }

@@ -1,7 +1,7 @@
 //! Names what a replay on QEMU did not compare. `docs/replay.md` explains each item.
 
 use crate::qemu::span::QemuSpan;
-use heddle_qemu::command::has_shared_folders;
+use heddle_qemu::command::{has_network, has_shared_folders};
 
 /// Something that a replay did not compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +64,7 @@ pub(super) fn of_devices(span: &QemuSpan) -> Vec<Gap> {
     };
     let gaps = [
         spec.arguments.iter().any(writes_strings).then_some(Gap::LongerWrites),
-        spec.arguments.iter().any(|argument| argument == "-netdev").then_some(Gap::Packets),
+        has_network(&spec.arguments).then_some(Gap::Packets),
         (!spec.disks.is_empty()).then_some(disks),
         has_shared_folders(&spec.arguments).then_some(Gap::SharedFolders),
     ];

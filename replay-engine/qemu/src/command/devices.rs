@@ -29,6 +29,11 @@ pub fn has_entropy_source(arguments: &[String]) -> bool {
     arguments.windows(2).any(|pair| pair == RNG_MARK)
 }
 
+/// Returns whether a recorded command line connects the guest to a network.
+pub fn has_network(arguments: &[String]) -> bool {
+    arguments.iter().any(|argument| argument == "-netdev")
+}
+
 /// Returns whether a recorded command line has NVMe controllers that the tap must drive.
 pub fn has_nvme(arguments: &[String]) -> bool {
     arguments.windows(2).any(|pair| pair == NVME_MARK)

@@ -242,7 +242,10 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
     multiboot(site.dir.path(), guest);
     let bare = PathBuf::from(qemu_path("x86_64"));
     let wrapper = site.path("qemu-system-x86_64");
-    qemu_copy::write_program(&wrapper, format!("#!/bin/sh\nexec {} $OPTIONS \"$@\"\n", bare.display()).as_bytes());
+    qemu_copy::write_program(
+        &wrapper,
+        format!("#!/bin/sh\nexec {} $OPTIONS \"$@\"\n", bare.display()).as_bytes(),
+    );
     let heddle = |first: &Path, options: &str, line: &str| {
         let mut command = site.embedded.command_with_qemu(first);
         command.current_dir(&site.dir).env("XDG_CACHE_HOME", site.path("cache")).env("OPTIONS", options);
@@ -259,7 +262,9 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         }
     }
     heddle(&wrapper, intel, &format!("replay bare --against {}", wrapper.display())).expect(2);
-    assert!(heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -"));
+    assert!(
+        heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -")
+    );
 
     // Other options are to blame for a failure, and do no harm if the guest cannot see them.
     for (options, line) in [
@@ -270,7 +275,8 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         let refusal = heddle(&wrapper, options, &line).expect(6);
         assert!((refusal.out + &refusal.err).contains("`qemu-system-x86_64 -cpu Nehalem`"), "{line}");
     }
-    heddle(&wrapper, "-no-user-config", &format!("state bare --at end --qemu {}", wrapper.display())).expect(0);
+    heddle(&wrapper, "-no-user-config", &format!("state bare --at end --qemu {}", wrapper.display()))
+        .expect(0);
     assert_ne!(heddle(&bare, "", "get recording wrapped -o json").json()["verified"], "unreplayable");
 }
 
