@@ -66,8 +66,7 @@ impl Plugin {
 /// Makes a recording QEMU vary the arrival of interrupts and the turns of CPUs by `seed`. The tap does that alone if QEMU has no plugins.
 pub(crate) fn add_chaos(launch: &mut Launch, build: &QemuBuild, seed: u64) -> Result<()> {
     launch.environment.push(("HEDDLE_TAP_CHAOS", seed.to_string()));
-    let has_plugins = |binary: Vec<u8>| memchr::memmem::find(&binary, b"qemu_plugin_tb_n_insns\0").is_some();
-    if build.is_tapped && !build.is_uploaded && std::fs::read(&build.binary).is_ok_and(has_plugins) {
+    if build.is_tapped && build.has_plugins {
         std::fs::write(launch.scratch.join("plugin.so"), OBSERVER).context("cannot write the plugin")?;
         launch.arguments.extend(["-plugin".into(), "./plugin.so".into()]);
         launch.environment.push((API_VARIABLE, api_version(build).to_string()));

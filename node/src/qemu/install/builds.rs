@@ -64,6 +64,9 @@ pub struct QemuBuild {
     /// Whether the tap can call QEMU's functions. This is unknown for an uploaded build, and false there.
     #[serde(default)]
     pub(crate) has_symbols: bool,
+    /// Whether this QEMU supports plugins. This is unknown for an uploaded build, and false there.
+    #[serde(default)]
+    pub(crate) has_plugins: bool,
     /// The newest version of the plugin API, if the table of quirks could only guess it.
     pub(crate) plugin_api: Option<u64>,
     /// Whether a user uploaded this build, in which case `program` runs it in its own namespaces.
@@ -92,6 +95,7 @@ impl QemuBuild {
             missing_options: Vec::from_iter(spec.version.ends_with(WITHOUT_SANDBOX).then(|| SANDBOX.into())),
             is_tapped: spec.roles == RoleSource::Tap,
             has_symbols: false,
+            has_plugins: false,
             plugin_api: None,
             is_uploaded: true,
         })

@@ -110,6 +110,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
             version: version.into(),
             is_tapped,
             has_symbols: is_tapped && questions::has_symbols(&binary),
+            has_plugins: false,
             plugin_api: None,
             is_uploaded: false,
         };
@@ -118,6 +119,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
         let bytes = std::fs::read(&build.binary)
             .with_context(|| format!("cannot read {}", build.binary.display()))?;
         build.hash = Hash::of(&bytes);
+        build.has_plugins = memchr::memmem::find(&bytes, b"qemu_plugin_tb_n_insns\0").is_some();
         build.name = build.name_with(arch, build.hash);
         let machines = machines.join().expect("running a command does not panic");
         let machines = machines.with_context(|| format!("cannot start {}", program.display()))?;
