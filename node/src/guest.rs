@@ -96,9 +96,18 @@ pub async fn run(
     let Recording { context, manifest, .. } = source;
     if manifest.qemu().is_some()
         && context.installed_qemu(&manifest.build).await.is_none()
-        && let Some(substitute) = context.closest_qemu(&manifest.build).await
+        && let Some(substitute) = context.closest_qemu(manifest).await
     {
         details.notes.push(substitute_remark(&manifest.build, &substitute.name));
+    }
+    if manifest.qemu().is_some()
+        && let Ok(build) = source.own_or_closest_qemu().await
+        && build.has_other_options(manifest)
+    {
+        details.notes.push(format!(
+            "the guest ran with `{}`, which has other options than the recorded program",
+            build.recorded_program().replace('\n', " ")
+        ));
     }
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {

@@ -201,7 +201,7 @@ impl Worker {
     pub async fn find_builds(&self, names: &[String]) -> Result<(), Status> {
         for name in names {
             if self.config.qemu.find(name).await.is_none() {
-                self.config.qemu.find_closest(name).await;
+                self.config.qemu.find_closest(name, None).await;
             }
         }
         self.announce().await

@@ -317,8 +317,8 @@ impl fmt::Display for QemuEvent {
 pub struct QemuSpec {
     /// The version string that QEMU reports.
     pub version: String,
-    /// The file name of the QEMU executable, such as `qemu-system-x86_64`, followed by the options that a wrapper
-    /// script added; see [`QemuSpec::wrapper_options`].
+    /// The file name of the QEMU executable, such as `qemu-system-x86_64`. If a wrapper script added arguments, each
+    /// follows on a line of its own.
     pub program: String,
     /// The versioned machine type, such as `pc-i440fx-7.2`.
     pub machine_type: String,
@@ -345,11 +345,6 @@ pub struct QemuSpec {
 }
 
 impl QemuSpec {
-    /// Returns the options that a wrapper script added, separated by spaces. Releases before 0.8.0 did not store them.
-    pub fn wrapper_options(&self) -> &str {
-        self.program.find(" -").map_or("", |space| &self.program[space + 1..])
-    }
-
     /// Returns the number of CPUs.
     pub fn cpus(&self) -> u32 {
         cpu_count(&self.arguments)

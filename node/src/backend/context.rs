@@ -10,10 +10,12 @@ use crate::qemu::install::builds::QemuBuild;
 use crate::qemu::install::discovery;
 use crate::qemu::install::offer::QemuOffer;
 use crate::qemu::install::uploaded::UploadedEmulators;
+use crate::qemu::install::wrapper::recorded_options;
 use crate::symbol_files::LocalSymbolFile;
 use anyhow::{Result, bail, ensure};
 use heddle_archive::Catalog;
 use heddle_link::channel::Channel;
+use heddle_proto::Manifest;
 use heddle_proto::qemu::{BROUGHT, MISSING_BUILD_REMEDY};
 use heddle_proto::v1;
 use heddle_proto::v1::coordinator_client::CoordinatorClient;
@@ -144,8 +146,9 @@ impl TaskContext {
         self.offer().await.find(name).await.filter(|build| !build.is_uploaded)
     }
 
-    /// Returns the installed QEMU build that is closest to the build `name`, unless another node has that very build.
-    pub(crate) async fn closest_qemu(&self, name: &str) -> Option<QemuBuild> {
+    /// Returns the installed QEMU build that is closest to that of `recording`, unless another node has that very build.
+    pub(crate) async fn closest_qemu(&self, recording: &Manifest) -> Option<QemuBuild> {
+        let name = &recording.build;
         // A node that runs uploaded emulators gets the tasks of every build, because the store may have it.
         if self.uploaded().is_some_and(UploadedEmulators::allows_any)
             && let Ok(reply) = self.coordinator.clone().nodes(v1::NodesRequest {}).await
@@ -157,7 +160,7 @@ impl TaskContext {
         {
             return None;
         }
-        self.offer().await.find_closest(name).await
+        self.offer().await.find_closest(name, recorded_options(recording)).await
     }
 
     /// Returns the QEMU build with this name. A node fetches the build from the store if it is not on this host.

@@ -63,7 +63,7 @@ impl Backend for QemuBackend {
         }
         // The user of `record --on-cluster` has chosen the QEMU, but that of `rerun` has not.
         if build.is_none() && !rerun.plan.is_template && !rerun.plan.is_repeated {
-            build = template.context.closest_qemu(name).await;
+            build = template.context.closest_qemu(&template.manifest).await;
         }
         let build = build.ok_or_else(|| {
             Unsupported(format!(

@@ -15,7 +15,6 @@ use anyhow::{Result, anyhow, bail};
 use heddle_proto::qemu::MISSING_BUILD_REMEDY;
 use heddle_proto::v1::SpanBounds;
 use heddle_proto::verdict::{TaskResult, substitute_remark};
-use heddle_proto::wire::RecordingState;
 use heddle_qemu::capabilities::Capabilities;
 use heddle_store::StoreError;
 use parking_lot::Mutex;
@@ -48,25 +47,19 @@ impl Recording {
     /// Returns the QEMU build that made the recording. Of several programs that start it, prefers one with the recorded options.
     pub(crate) async fn own_qemu(&self) -> Result<QemuBuild> {
         let first = self.context.qemu_build(&self.manifest.build).await?;
-        if first.has_options_of(&self.manifest) {
+        if !first.has_other_options(&self.manifest) {
             return Ok(first);
         }
-        let Some(exact) = self.context.offer().await.find_with_options(&self.manifest).await else {
-            return Ok(first);
-        };
-        // A release before 0.8.0 may have recorded through the wrapper, without storing its options.
-        let may_be_first = exact.wrapper_options.is_empty() && self.row.state != RecordingState::Recording;
-        let is_first = may_be_first && self.failure_in_trial(&first, &Control::default()).await?.is_none();
-        Ok(if is_first { first } else { exact })
+        Ok(self.context.offer().await.find_with_options(&self.manifest).await.unwrap_or(first))
     }
 
     /// Returns the QEMU that made the recording, or else a substitute that has not failed its trial yet.
-    pub(super) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
+    pub(crate) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
         let missing = match self.own_qemu().await {
             Err(error) if error.is::<Unsupported>() => error,
             own => return own,
         };
-        let build = self.context.closest_qemu(&self.manifest.build).await.ok_or(missing)?;
+        let build = self.context.closest_qemu(&self.manifest).await.ok_or(missing)?;
         // QEMU does not always notice a log of another format, and a trial would then wait for a stall.
         let recorded = Capabilities::of_recording(&self.manifest).and_then(|qemu| qemu.dialect());
         if build.dialect().ok() != recorded {
@@ -82,23 +75,17 @@ impl Recording {
     pub(super) async fn faithful_qemu(&self, control: &Control) -> Result<QemuBuild> {
         let build = self.own_or_closest_qemu().await?;
         if self.needs_trial(&build)
-            && let Some(failure) = self.failure_in_trial(&build, control).await?
+            && let Some(failure) =
+                self.trial(&build).get_or_try_init(|| self.run_trial(&build, control)).await?
         {
-            return Err(self.needs_own_build(&build, &failure));
+            return Err(self.needs_own_build(&build, &failure.reason));
         }
         Ok(build)
     }
 
     /// Returns whether `build` differs from what made the recording, so that its failure says nothing about the recording.
     pub(crate) fn needs_trial(&self, build: &QemuBuild) -> bool {
-        !build.has_name(&self.manifest.build) || !build.has_options_of(&self.manifest)
-    }
-
-    /// Runs the trial of `build` unless its result is known, and returns the reason if it fails.
-    async fn failure_in_trial(&self, build: &QemuBuild, control: &Control) -> Result<Option<String>> {
-        let trial = self.trial(build);
-        let failure = trial.get_or_try_init(|| self.run_trial(build, control)).await?;
-        Ok(failure.as_ref().map(|failure| failure.reason.clone()))
+        !build.has_name(&self.manifest.build) || build.has_other_options(&self.manifest)
     }
 
     /// Returns the place for the result of this recording's trial on `build`.
@@ -107,7 +94,10 @@ impl Recording {
         if trials.len() >= TRIALS_MAX {
             trials.clear();
         }
-        let key = format!("{} {} {}", self.manifest.id, self.row.committed_events, build.name);
+        let key = format!(
+            "{} {} {} {:?}",
+            self.manifest.id, self.row.committed_events, build.name, build.wrapper_options
+        );
         let trial = trials.entry(key).or_default();
         if matches!(trial.get(), Some(Some(failure)) if failure.at.elapsed() > FAILURE_LIFETIME) {
             *trial = Trial::default();
@@ -121,8 +111,8 @@ impl Recording {
             return anyhow!(Unsupported(format!(
                 "the recording was made with `{}`, and `{}` cannot replay it ({failure}); put the program that recorded \
                  it first on the PATH, or give it to a node with --qemu",
-                spec.program,
-                substitute.recorded_program()
+                spec.program.replace('\n', " "),
+                substitute.recorded_program().replace('\n', " ")
             )));
         }
         anyhow!(Unsupported(format!(

@@ -13,3 +13,4 @@ mod search;
 pub mod stand_in;
 pub(crate) mod topology;
 pub mod uploaded;
+pub(crate) mod wrapper;

@@ -142,9 +142,7 @@ pub fn encode_log(events: &[Event], spec: &QemuSpec) -> Result<Vec<u8>> {
 /// Returns the command line with which plain QEMU replays the exported `log`. It refers to files by their
 /// original names.
 pub fn replay_command_line(spec: &QemuSpec, log: &Path) -> Vec<String> {
-    let options = spec.wrapper_options();
-    let program = spec.program.trim_end_matches(options).trim_end();
-    let mut line = Vec::from_iter([program].into_iter().chain(options.split_whitespace()).map(String::from));
+    let mut line = Vec::from_iter(spec.program.split('\n').map(String::from));
     for argument in &spec.arguments {
         let argument = argument.replace(&format!("{{scratch}}/{CONSOLE_FILE}"), "/dev/stdout");
         let mut argument =

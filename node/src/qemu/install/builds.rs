@@ -7,8 +7,8 @@ use crate::qemu::process::device_log::logs_devices;
 use crate::qemu::process::ring::TapMode;
 use crate::qemu::process::scratch::Scratch;
 use anyhow::{Context, Result};
+use heddle_proto::Hash;
 use heddle_proto::qemu::{QemuSpec, RoleSource, closest_build};
-use heddle_proto::{Hash, Manifest};
 use heddle_qemu::capabilities::{Capabilities, Quirk, SANDBOX, UNKNOWN_ARCH, Version, arch_of_build};
 use heddle_qemu::command::Target;
 use heddle_qemu::log::Dialect;
@@ -42,9 +42,9 @@ pub struct QemuBuild {
     pub readable: Vec<PathBuf>,
     /// The program to start, which may be a wrapper script.
     pub program: PathBuf,
-    /// The options that a wrapper adds, except firmware directories, separated by spaces. They are not part of the name.
+    /// The options that a wrapper adds, except firmware directories. They are not part of the name.
     #[serde(default)]
-    pub wrapper_options: String,
+    pub wrapper_options: Vec<String>,
     /// The real QEMU executable.
     pub binary: PathBuf,
     /// The file name of the real executable.
@@ -86,7 +86,7 @@ impl QemuBuild {
             firmware: vec![],
             readable: vec![],
             program,
-            wrapper_options: String::new(),
+            wrapper_options: vec![],
             binary_name: binary.file_name().unwrap_or_default().to_string_lossy().into_owned(),
             binary,
             arch: arch_of_build(name).with_context(|| format!("invalid QEMU version name {name:?}"))?.into(),
@@ -142,16 +142,6 @@ impl QemuBuild {
     /// Returns whether `program` is a wrapper that starts another executable.
     pub(crate) fn is_wrapped(&self) -> bool {
         self.program != self.binary
-    }
-
-    /// Returns the value of [`QemuSpec::program`] for a new recording.
-    pub(crate) fn recorded_program(&self) -> String {
-        format!("{} {}", self.binary_name, self.wrapper_options).trim_end().into()
-    }
-
-    /// Returns whether this build gets the same options from its wrapper as the one that made the recording.
-    pub(crate) fn has_options_of(&self, recording: &Manifest) -> bool {
-        recording.qemu().is_some_and(|spec| spec.wrapper_options() == self.wrapper_options)
     }
 
     pub(super) fn name_with(&self, arch: &str, hash: Hash) -> String {
@@ -231,8 +221,14 @@ impl UnknownMachine {
     }
 }
 
-/// Returns the build that is closest to the build `name`, of those whose log format is supported.
-pub(crate) fn closest(name: &str, mut builds: Vec<QemuBuild>) -> Option<QemuBuild> {
+/// Returns the build that is closest to the build `name`, of those whose log format is supported. Among equal versions,
+/// prefers one whose wrapper adds `options`.
+pub(crate) fn closest(
+    name: &str,
+    options: Option<&[String]>,
+    mut builds: Vec<QemuBuild>,
+) -> Option<QemuBuild> {
+    builds.sort_by_key(|build| options.is_some_and(|options| options != build.wrapper_options));
     builds.retain(|build| build.dialect().is_ok());
     let closest = closest_build(name, builds.iter().map(|build| build.name.as_str()))?;
     builds.iter().find(|build| build.name == closest).cloned()

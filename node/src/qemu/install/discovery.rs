@@ -79,12 +79,10 @@ pub fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) -> Option
 }
 
 /// Returns the build that is closest to the build `name`, of those on the `PATH` and those that the user has rebuilt in its place.
-pub fn closest(name: &str) -> Option<QemuBuild> {
+pub fn closest(name: &str, options: Option<&[String]>) -> Option<QemuBuild> {
     let programs = search::on_path(usual_program_name(name)?.into()).chain(cache::programs_once_named(name));
-    let mut candidates = Vec::from_iter(programs.filter_map(|program| probe::cached(&program).ok()));
-    // The first of equal versions wins.
-    candidates.sort_by_key(|build| !build.wrapper_options.is_empty());
-    builds::closest(name, candidates)
+    let candidates = Vec::from_iter(programs.filter_map(|program| probe::verified(&program).ok()));
+    builds::closest(name, options, candidates)
 }
 
 /// Returns the file name that a program of the build `name` normally has.
@@ -126,7 +124,7 @@ pub(super) fn all() -> Vec<QemuBuild> {
 /// working builds, sorted by file name.
 fn on_path(complete: fn(QemuBuild) -> Result<QemuBuild>) -> Vec<QemuBuild> {
     let probe_first = |name: &String| {
-        probe::first_real(search::on_path(name.into()), probe::cached)?.and_then(complete).ok()
+        probe::first_real(search::on_path(name.into()), probe::verified)?.and_then(complete).ok()
     };
     let mut builds = vec![];
     for batch in Vec::from_iter(program_names()).chunks(PARALLEL_PROBES) {

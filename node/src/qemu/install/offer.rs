@@ -49,8 +49,10 @@ impl QemuOffer {
         }
         let name = name.to_string();
         // The user may have rebuilt or removed the program since it was found.
-        let is_current =
-            |build: &QemuBuild| cache::get(&build.program).is_some_and(|now| now.name == build.name);
+        let is_current = |build: &QemuBuild| {
+            cache::get(&build.program)
+                .is_some_and(|now| now.name == build.name && now.wrapper_options == build.wrapper_options)
+        };
         let search = move || {
             known.filter(is_current).or_else(|| discovery::named(&name)).or_else(|| imported::find(&name))
         };
@@ -64,7 +66,7 @@ impl QemuOffer {
         let name = recording.build.clone();
         let recording = recording.clone();
         let is_wanted =
-            move |build: &QemuBuild| build.has_name(&recording.build) && build.has_options_of(&recording);
+            move |build: &QemuBuild| build.has_name(&recording.build) && !build.has_other_options(&recording);
         if !self.is_on_demand {
             return self.builds.borrow().iter().find(|build| is_wanted(build)).cloned();
         }
@@ -73,12 +75,12 @@ impl QemuOffer {
 
     /// Returns the build that is closest to the build `name`. An on-demand offer searches the host, and adds the
     /// build that it finds.
-    pub(crate) async fn find_closest(&self, name: &str) -> Option<QemuBuild> {
+    pub(crate) async fn find_closest(&self, name: &str, options: Option<Vec<String>>) -> Option<QemuBuild> {
         if !self.is_on_demand {
-            return builds::closest(name, self.builds.borrow().clone());
+            return builds::closest(name, options.as_deref(), self.builds.borrow().clone());
         }
         let name = name.to_string();
-        let build = spawn_blocking(move || discovery::closest(&name)).await.ok()??;
+        let build = spawn_blocking(move || discovery::closest(&name, options.as_deref())).await.ok()??;
         self.add(build.clone());
         Some(build)
     }

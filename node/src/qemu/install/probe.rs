@@ -148,7 +148,7 @@ struct TappedRun {
     /// The executable that a wrapper finally started, if the tap was loaded.
     binary: Option<PathBuf>,
     /// See [`QemuBuild::wrapper_options`].
-    wrapper_options: String,
+    wrapper_options: Vec<String>,
 }
 
 /// Runs `program` with the tap preloaded.
@@ -175,16 +175,16 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<TappedRun> {
     let binary = Some(ring.program()?).filter(|binary| !binary.as_os_str().is_empty());
     let passed = std::fs::read_to_string(&passed).unwrap_or_default();
     let mut words = passed.lines().filter(|word| *word != "--version");
-    let mut added = vec![];
+    let mut wrapper_options = vec![];
     while let Some(word) = words.next() {
         match word {
             "-L" => _ = words.next(),
-            _ => added.push(word),
+            _ => wrapper_options.push(word.into()),
         }
     }
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(TappedRun { stdout, stderr, binary, wrapper_options: added.join(" ") })
+    Ok(TappedRun { stdout, stderr, binary, wrapper_options })
 }
 
 /// Parses the output of `-machine help` into the versioned name of each machine type. The empty key stands

@@ -116,9 +116,9 @@ impl Pacer {
         let mut polls = 0;
         while !is_done() && polls < polls_max && !self.progress.has_ended.load(Ordering::Relaxed) {
             polls += 1;
-            let is_plain = polls < FAST_POLLS;
-            self.progress.is_typing.store(is_plain, Ordering::Relaxed);
-            std::thread::sleep(if is_plain { FAST_POLL } else { SLOW_POLL });
+            let is_fast = polls < FAST_POLLS;
+            self.progress.is_typing.store(is_fast, Ordering::Relaxed);
+            std::thread::sleep(if is_fast { FAST_POLL } else { SLOW_POLL });
         }
         is_done()
     }

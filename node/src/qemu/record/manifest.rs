@@ -5,6 +5,7 @@ use crate::delivery::store_empty;
 use crate::disk_image::DiskImage;
 use crate::input_file;
 use crate::qemu::install::firmware;
+use crate::qemu::install::wrapper::with_wrapper_mark;
 use crate::qemu::process::device_log::with_mark_for;
 use crate::qemu::process::heap::with_zeroed_slack;
 use crate::qemu::process::scratch::Scratch;
@@ -89,7 +90,7 @@ pub(crate) async fn prepare(
         firmware: vec![],
         disks,
         state,
-        icount: with_zeroed_slack(&icount),
+        icount: with_wrapper_mark(with_zeroed_slack(&icount)),
         roles: build.roles(),
         memory_bytes: plan.memory_bytes,
     };

@@ -78,10 +78,10 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     warn_about_failed_checks(&build, &mut plan);
     if !build.wrapper_options.is_empty() {
         plan.warnings.push(format!(
-            "{} adds `{}`, so every machine that runs or replays this guest may need the same script; \
-             to avoid that, put these options on the command line",
+            "{} adds `{}`, so a node or an --against candidate without these options may fail to replay the recording; \
+             put them on the command line instead",
             build.program.display(),
-            build.wrapper_options
+            build.wrapper_options.join(" ")
         ));
     }
     for dir in plan.shared_directories() {

@@ -266,6 +266,16 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -")
     );
 
+    assert!(
+        heddle(&bare, intel, "rerun wrapped --until > --fail-on-diff")
+            .expect(0)
+            .err
+            .lines()
+            .all(|line| !line.contains("other options"))
+    );
+    let rerun = heddle(&wrapper, "", "rerun wrapped --until >");
+    assert!((rerun.out + &rerun.err).contains("other options"));
+
     // Other options are to blame for a failure, and do no harm if the guest cannot see them.
     for (options, line) in [
         ("", "replay wrapped".into()),
