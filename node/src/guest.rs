@@ -93,21 +93,17 @@ pub async fn run(
     let mut run = runner.run().await?;
     let seconds = started.elapsed().as_secs_f64();
     let (failure, mut details) = conclude(&runner, &masks, &mut run).await;
-    let Recording { context, manifest, .. } = source;
-    if manifest.qemu().is_some()
-        && context.installed_qemu(&manifest.build).await.is_none()
-        && let Some(substitute) = context.closest_qemu(manifest).await
-    {
-        details.notes.push(substitute_remark(&manifest.build, &substitute.name));
-    }
-    if manifest.qemu().is_some()
-        && let Ok(build) = source.own_or_closest_qemu().await
-        && build.has_other_options(manifest)
-    {
-        details.notes.push(format!(
-            "the guest ran with `{}`, which has other options than the recorded program",
-            build.recorded_program().replace('\n', " ")
-        ));
+    let manifest = &source.manifest;
+    if let Some(build) = source.qemu_for_rerun().await {
+        if !build.has_name(&manifest.build) {
+            details.notes.push(substitute_remark(&manifest.build, &build.name));
+        }
+        if build.has_other_options(manifest) {
+            let program = build.recorded_program().replace('\n', " ");
+            details.notes.push(format!(
+                "the guest ran with `{program}`, which has other options than the recorded program"
+            ));
+        }
     }
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());
     if !is_kept {

@@ -3,11 +3,12 @@
 use crate::catalog::recordings::parse_labels;
 use crate::cluster::Cluster;
 use crate::exit::{USAGE, coded};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use heddle_node::qemu::doctor::first_use::admit;
 use heddle_node::qemu::install::builds::QemuBuild;
 use heddle_node::qemu::install::discovery;
 use heddle_node::qemu::install::uploaded::pack;
+use heddle_proto::Manifest;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio::task::spawn_blocking;
@@ -29,6 +30,19 @@ pub async fn resolve(
     let build = spawn_blocking(move || QemuBuild::probe(&program)).await?.map_err(unusable)?;
     let build = spawn_blocking(move || admit(&build).map(|()| build)).await??;
     if cluster.is_embedded() {
+        // A node replays a recording of this very executable with the recorded options, which would not test the wrapper's.
+        if !build.wrapper_options.is_empty() {
+            let rows = cluster.store.find(Default::default()).await?;
+            let mut manifests = rows.iter().filter_map(|row| Manifest::decode(&row.manifest).ok());
+            if let Some(own) =
+                manifests.find(|own| build.has_name(&own.build) && build.has_other_options(own))
+            {
+                return Err(unusable(anyhow!(
+                    "it only adds options to the executable that recorded {}; name a QEMU that was built separately",
+                    own.name
+                )));
+            }
+        }
         return Ok(Some(spawn_blocking(move || local_name(build)).await?.map_err(unusable)?));
     }
     let packed = spawn_blocking(move || pack(&path)).await?.map_err(unusable)?;
@@ -39,16 +53,11 @@ pub async fn resolve(
 
 /// Returns the name under which a node on this host finds a build. It finds every program that has been probed.
 fn local_name(build: QemuBuild) -> Result<String> {
-    // For a recording of this very executable, a node chooses the program that adds the recorded options.
-    let has_other_options = |other: &QemuBuild| other.wrapper_options != build.wrapper_options;
-    let rival =
-        (!build.wrapper_options.is_empty()).then(|| discovery::first_named(&build.name, has_other_options));
-    let found =
-        rival.flatten().or_else(|| discovery::named(&build.name)).context("cannot find the program again")?;
+    let found = discovery::named(&build.name).context("cannot find the program again")?;
     // The name depends only on the executable, so it does not tell two ways to start that executable apart.
     ensure!(
         found.program == build.program || (found.program == found.binary && build.program == build.binary),
-        "it starts the same executable as {}, which could run instead; name a QEMU that was built separately",
+        "it starts the same executable as {}, which would run instead; name a QEMU that was built separately",
         found.program.display()
     );
     Ok(build.name)

@@ -57,14 +57,9 @@ impl Backend for QemuBackend {
     ) -> Result<Recorded> {
         let TaskContext { store, blocks, coordinator_address, .. } = &template.context;
         let name = &template.manifest.build;
-        let mut build = template.context.installed_qemu(name).await;
-        if build.is_some() {
-            build = Some(template.own_qemu().await?);
-        }
         // The user of `record --on-cluster` has chosen the QEMU, but that of `rerun` has not.
-        if build.is_none() && !rerun.plan.is_template && !rerun.plan.is_repeated {
-            build = template.context.closest_qemu(&template.manifest).await;
-        }
+        let allows_substitute = !rerun.plan.is_template && !rerun.plan.is_repeated;
+        let build = template.qemu_for_rerun().await.filter(|build| allows_substitute || build.has_name(name));
         let build = build.ok_or_else(|| {
             Unsupported(format!(
                 "{name} is not installed on this node; an imported or archived emulator can only replay"

@@ -53,8 +53,17 @@ impl Recording {
         Ok(self.context.offer().await.find_with_options(&self.manifest).await.unwrap_or(first))
     }
 
+    /// Returns the installed QEMU that runs the recording's guest again: its own build, or else the closest.
+    pub(crate) async fn qemu_for_rerun(&self) -> Option<QemuBuild> {
+        self.manifest.qemu()?;
+        match self.context.installed_qemu(&self.manifest.build).await {
+            Some(_) => self.own_qemu().await.ok(),
+            None => self.context.closest_qemu(&self.manifest).await,
+        }
+    }
+
     /// Returns the QEMU that made the recording, or else a substitute that has not failed its trial yet.
-    pub(crate) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
+    pub(super) async fn own_or_closest_qemu(&self) -> Result<QemuBuild> {
         let missing = match self.own_qemu().await {
             Err(error) if error.is::<Unsupported>() => error,
             own => return own,

@@ -53,7 +53,7 @@ pub fn named(name: &str) -> Option<QemuBuild> {
 }
 
 /// Like [`named`], but skips the programs that `is_wanted` rejects. Several programs can start the same executable.
-pub fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) -> Option<QemuBuild> {
+pub(super) fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) -> Option<QemuBuild> {
     let usual_name = usual_program_name(name)?;
     let remembered = once_with(|| {
         let mut builds = cache::remembered();

@@ -36,7 +36,7 @@ impl QemuBuild {
     }
 
     /// Returns whether this program is known to add other options than the one that made `recording`.
-    pub(crate) fn has_other_options(&self, recording: &Manifest) -> bool {
+    pub fn has_other_options(&self, recording: &Manifest) -> bool {
         recorded_options(recording).is_some_and(|options| options != self.wrapper_options)
     }
 }

@@ -266,16 +266,6 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -")
     );
 
-    assert!(
-        heddle(&bare, intel, "rerun wrapped --until > --fail-on-diff")
-            .expect(0)
-            .err
-            .lines()
-            .all(|line| !line.contains("other options"))
-    );
-    let rerun = heddle(&wrapper, "", "rerun wrapped --until >");
-    assert!((rerun.out + &rerun.err).contains("other options"));
-
     // Other options are to blame for a failure, and do no harm if the guest cannot see them.
     for (options, line) in [
         ("", "replay wrapped".into()),
@@ -288,6 +278,10 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
     heddle(&wrapper, "-no-user-config", &format!("state bare --at end --qemu {}", wrapper.display()))
         .expect(0);
     assert_ne!(heddle(&bare, "", "get recording wrapped -o json").json()["verified"], "unreplayable");
+    for (options, is_noted) in [(intel, false), ("", true)] {
+        let rerun = heddle(&bare, options, "rerun wrapped --until >");
+        assert_eq!((rerun.out + &rerun.err).contains("other options"), is_noted);
+    }
 }
 
 #[test]
