@@ -403,16 +403,14 @@ impl Recorder {
             };
             let guest = &mut report.guest;
             guest.state = if recorded.is_pending { State::Pending } else { State::Recorded };
-            report.is_lost = recorded.has_overflowed;
+            report.is_lost = recorded.truncation.is_some();
             guest.id = Some(recorded.id);
             report.token = recorded.token;
             guest.exit_code = Some(recorded.exit_code);
             guest.instructions = recorded.end.icount;
             guest.problems.extend(recorded.disk_writes.warnings.clone());
-            if recorded.has_overflowed {
-                guest
-                    .problems
-                    .push("the guest ran on when its outbox was full, so the recording is truncated".into());
+            if let Some(reason) = recorded.truncation {
+                guest.problems.push(format!("the guest ran on when {reason}, so the recording is truncated"));
             } else if recorded.is_truncated {
                 guest.problems.push("QEMU did not exit cleanly, so the recording is truncated".into());
             }

@@ -271,7 +271,7 @@ pub async fn record(
     drop(recording.sink);
     // Free the machine's memory concurrently with sealing, which mostly waits for the store.
     let machine = tokio::task::spawn_blocking(move || drop(recording.machine));
-    let SealedRecording { id, token, from, has_overflowed, is_pending } = series.seal(false, || {}).await?;
+    let SealedRecording { id, token, from, truncation, is_pending } = series.seal(false, || {}).await?;
     machine.await?;
     let end = Position { event: end.event - from.event, ..end };
     Ok(Recorded {
@@ -285,7 +285,7 @@ pub async fn record(
         guest_end,
         cutoff,
         is_truncated: false,
-        has_overflowed,
+        truncation,
         is_pending,
         snapshots: 0,
         qemu_cpu_seconds: 0.0,

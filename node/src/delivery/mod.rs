@@ -24,6 +24,7 @@ pub use destination::{QUICK_TIMEOUT, is_outage, is_reachable};
 
 use crate::blocks::ListBlocks;
 use crate::console::{Cutoff, GuestEnd};
+use crate::delivery::writer::Truncation;
 use anyhow::{Context, Result};
 use heddle_proto::{Hash, Manifest, Position, RecordingId};
 use heddle_store::{StoreClient, StoreError};
@@ -78,8 +79,8 @@ pub struct Recorded {
     pub cutoff: Option<Cutoff>,
     /// Whether the emulator did not end cleanly, so that the recording was sealed as truncated.
     pub is_truncated: bool,
-    /// Whether the recording lacks the end of the run, because the guest ran on when the outbox was full.
-    pub has_overflowed: bool,
+    /// The reason why the guest ran on unrecorded, if it did.
+    pub truncation: Option<Truncation>,
     /// Whether a part of the recording is still on disk, because the store is unreachable.
     pub is_pending: bool,
     /// The number of snapshots that QEMU took. Always 0 for the built-in machine, which does not count them.

@@ -4,7 +4,7 @@
 use crate::console::Watermarks;
 use crate::delivery::destination::Destination;
 use crate::delivery::live::{Delivered, LiveRecording};
-use crate::delivery::writer::{KeepLength, SeriesRequest, SeriesWriter, tail_manifest};
+use crate::delivery::writer::{KeepLength, SeriesRequest, SeriesWriter, Truncation, tail_manifest};
 use crate::delivery::{DeliveryOptions, OutagePolicy};
 use anyhow::{Context, Result, ensure};
 use heddle_link::boxed;
@@ -38,8 +38,8 @@ pub struct SealedRecording {
     /// The position in the guest's whole run at which this recording starts. The recording numbers its own
     /// events from zero, so the event number here is the offset between the two numberings.
     pub from: Position,
-    /// Whether the recording lacks the end of the run, because the guest ran on when the outbox was full.
-    pub has_overflowed: bool,
+    /// The reason why the guest ran on unrecorded, if it did.
+    pub truncation: Option<Truncation>,
     /// Whether a part of the recording is still on disk, because the store is unreachable.
     pub is_pending: bool,
 }
@@ -191,17 +191,17 @@ impl Series {
         let next = self.next.take();
         self.discard(next);
         let (id, token) = (self.main.to.id, self.main.token);
-        let has_overflowed = self.out.has_overflowed();
-        let Delivered::Stored(id) = self.main.seal(is_cut || has_overflowed, done).await? else {
-            return Ok(SealedRecording { id, token, from, has_overflowed, is_pending: true });
+        let truncation = self.out.truncation();
+        let Delivered::Stored(id) = self.main.seal(is_cut || truncation.is_some(), done).await? else {
+            return Ok(SealedRecording { id, token, from, truncation, is_pending: true });
         };
         self.deletions.join_all().await;
         ensure!(
-            !has_overflowed || self.options.on_outage == OutagePolicy::RunOn,
+            truncation != Some(Truncation::FullOutbox) || self.options.on_outage == OutagePolicy::RunOn,
             "recording {} is truncated, because the outbox filled up after the store had refused its events",
             id.short()
         );
-        Ok(SealedRecording { id, token, from, has_overflowed, is_pending: false })
+        Ok(SealedRecording { id, token, from, truncation, is_pending: false })
     }
 }
 

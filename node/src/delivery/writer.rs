@@ -122,8 +122,19 @@ struct State {
     tail: Option<Rotation>,
     events: u64,
     icount: u64,
-    /// Whether further events and snapshots are dropped.
-    has_overflowed: bool,
+    /// Set when further events and snapshots are dropped.
+    truncation: Option<Truncation>,
+}
+
+/// The reason why a guest runs on unrecorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Truncation {
+    /// The store is unreachable, and the guest must not wait.
+    #[error("its outbox was full")]
+    FullOutbox,
+    /// No replay could reach the guest's later states.
+    #[error("a device with chardev= got input that this QEMU cannot log")]
+    UnloggedInput,
 }
 
 /// Receives a recorder's events and snapshots and forwards them to the open recordings. Clones share their
@@ -135,13 +146,7 @@ impl SeriesWriter {
     /// Creates a writer for a recording that starts at power-on.
     pub(crate) fn new(writer: RecordingWriter) -> SeriesWriter {
         let main = Track::new(writer, 0, 0, Arc::default());
-        SeriesWriter(Arc::new(Mutex::new(State {
-            main,
-            tail: None,
-            events: 0,
-            icount: 0,
-            has_overflowed: false,
-        })))
+        SeriesWriter(Arc::new(Mutex::new(State { main, tail: None, events: 0, icount: 0, truncation: None })))
     }
 
     /// Enables rotation, so that only the last `length` of execution is retained. Every log starts with the
@@ -167,11 +172,11 @@ impl SeriesWriter {
     pub fn events(&self, events: Vec<Event>) {
         let Some(last) = events.last() else { return };
         let mut state = self.lock();
-        let State { main, tail, events: count, icount, has_overflowed } = &mut *state;
+        let State { main, tail, events: count, icount, truncation } = &mut *state;
         *icount = last.icount;
         let before = *count;
         *count += events.len() as u64;
-        if *has_overflowed {
+        if truncation.is_some() {
             return;
         }
         let Some(tail) = tail else { return main.writer.chunker.push(events) };
@@ -199,7 +204,7 @@ impl SeriesWriter {
     /// recording numbers its events from zero.
     pub fn snapshot(&self, at: Position, make: &dyn Fn(u64) -> NewSnapshot) {
         let mut state = self.lock();
-        let State { main, tail, has_overflowed: false, .. } = &mut *state else { return };
+        let State { main, tail, truncation: None, .. } = &mut *state else { return };
         main.add(make(at.event - main.event_offset));
         let Some(tail) = tail else { return };
         match std::mem::replace(&mut tail.next, Next::None) {
@@ -248,13 +253,18 @@ impl SeriesWriter {
         };
         let is_full = is_full(&state.main.writer) || next.is_some_and(is_full);
         if is_full && state.main.writer.may_overflow.load(Ordering::Relaxed) {
-            state.overflow();
+            state.truncate(Truncation::FullOutbox);
         }
-        is_full && !state.has_overflowed
+        is_full && state.truncation.is_none()
     }
 
-    pub(crate) fn has_overflowed(&self) -> bool {
-        self.lock().has_overflowed
+    /// Drops all further events and snapshots.
+    pub(crate) fn truncate(&self, reason: Truncation) {
+        self.lock().truncate(reason);
+    }
+
+    pub(crate) fn truncation(&self) -> Option<Truncation> {
+        self.lock().truncation
     }
 
     /// Returns the number of guest events that have been written to the outbox file, including those already
@@ -266,9 +276,9 @@ impl SeriesWriter {
         if writer.may_overflow.load(Ordering::Relaxed)
             && writer.chunker.with_outbox(|outbox| outbox.is_full()) == Some(true)
         {
-            state.overflow();
+            state.truncate(Truncation::FullOutbox);
         }
-        if state.has_overflowed {
+        if state.truncation.is_some() {
             return state.events;
         }
         let written = state.main.writer.chunker.with_outbox(|outbox| outbox.written_events()).unwrap_or(0);
@@ -309,12 +319,13 @@ impl SeriesWriter {
 }
 
 impl State {
-    fn overflow(&mut self) {
-        if !std::mem::replace(&mut self.has_overflowed, true) {
+    fn truncate(&mut self, reason: Truncation) {
+        if self.truncation.is_none() {
             tracing::warn!(
-                "the outbox of {} is full, so its guest runs on unrecorded",
+                "the guest of {} runs on unrecorded, because {reason}",
                 self.main.writer.manifest.name
             );
+            self.truncation = Some(reason);
         }
         self.tail = None;
     }

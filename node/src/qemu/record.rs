@@ -188,7 +188,7 @@ pub async fn record(
         Err(error) => return Err(error),
     };
     let sealed = series.seal(done.is_truncated, || drop(std::fs::remove_file(&ring))).await;
-    let SealedRecording { id, token, from, has_overflowed, is_pending } =
+    let SealedRecording { id, token, from, truncation, is_pending } =
         sealed.map_err(|error| disk_writes.add_to(error))?;
     Ok(Recorded {
         id,
@@ -199,7 +199,7 @@ pub async fn record(
         digest: done.digest,
         exit_code: done.exit_code,
         is_truncated: done.is_truncated,
-        has_overflowed,
+        truncation,
         is_pending,
         guest_end: done.guest_end,
         cutoff: done.cutoff,

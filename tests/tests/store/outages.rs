@@ -245,7 +245,7 @@ async fn full_outbox_pauses_the_guest_or_truncates_the_recording() {
         series.writer().events((0..20_000).map(check).collect());
         assert_eq!(series.writer().is_full(), pauses);
         series.writer().events(vec![check(20_000)]);
-        assert_eq!(series.seal(false, || {}).await.unwrap().has_overflowed, !pauses);
+        assert_eq!(series.seal(false, || {}).await.unwrap().truncation.is_some(), !pauses);
         let row = p.client.store.get(manifest.id).await.unwrap();
         assert_eq!((row.state.as_str(), row.committed_events), end);
     }

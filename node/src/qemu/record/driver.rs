@@ -5,7 +5,7 @@
 //! crash cannot lose them.
 
 use crate::console::{Cutoff, GuestEnd, Watermarks};
-use crate::delivery::writer::SeriesWriter;
+use crate::delivery::writer::{SeriesWriter, Truncation};
 use crate::metrics::METRICS;
 use crate::qemu::process::event_reader::EventReader;
 use crate::qemu::process::qmp::{Qmp, STOP_TIMEOUT};
@@ -488,6 +488,10 @@ impl Driver {
         let input = &self.input_progress;
         input.is_unlogged.store(process.ring.has_unlogged_events()?, Ordering::Relaxed);
         reader.read_from(&mut process.ring)?;
+        // The flag is set before the input is delivered, so without it everything read so far precedes that input.
+        if input.has_bypassed_log.load(Ordering::SeqCst) {
+            self.out.truncate(Truncation::UnloggedInput);
+        }
         let mut released = None;
         loop {
             if !keep_positions {

@@ -73,7 +73,7 @@ impl Worker {
         };
         let mut retry_at = Instant::now();
         while let Ok(mut batch) = receiver.recv() {
-            let is_stored = Instant::now() >= retry_at && !self.out.has_overflowed();
+            let is_stored = Instant::now() >= retry_at && self.out.truncation().is_none();
             if is_stored && batch.iter().any(|event| movable_bytes(&event.body) > 0) {
                 let deadline = Instant::now() + BATCH_TIME;
                 let mut bytes = size(&batch);

@@ -31,7 +31,6 @@ const CONSOLE_BYTES: usize = 16 << 10;
 const UNLOGGED_EVENTS: &str = "a monitor command or a device waited for a disk request, so QEMU stopped logging disk \
                                requests and input, and the recording may not replay past that point";
 const DEBUGGED: &str = "a debugger was attached to the guest, so the recording may not replay past that point; use `heddle debug` to debug a replay instead";
-const UNLOGGED_INPUT: &str = "a device with chardev= got input that this QEMU cannot log, so the recording may not replay past that point";
 const SUSPENDED: &str =
     "the guest suspended itself, and QEMU does not log a wake-up, so the recording may not replay past one";
 const RUNS_TIMERS: &str = "Heddle cannot pause this QEMU's timers, so with shift=auto a snapshot can make the log unreplayable; \
@@ -163,9 +162,6 @@ impl PreparedRun {
             disk_writes.warnings.push(format!(
                 "QEMU does not log the monitor command {command}, so the recording may not replay past it"
             ));
-        }
-        if driver.input_progress.has_bypassed_log.load(Ordering::Relaxed) {
-            disk_writes.warnings.push(UNLOGGED_INPUT.into());
         }
         if driver.end_watch.lock().has_suspended {
             disk_writes.warnings.push(SUSPENDED.into());

@@ -296,6 +296,9 @@ fn stand_in_delivers_the_input_that_a_stripped_build_cannot_log() {
     let line = format!("exec -- {guest} -device isa-debug-exit,iobase=0xf4");
     let notes = site.heddle(&qemu, &line, &[20]).expect(41).err;
     assert!(notes.contains("got input that this QEMU cannot log"), "{notes}");
+    // The recording ends before the input, so that it shows nothing that did not happen.
+    assert_eq!(site.heddle(&qemu, "get recordings -o json", b"").expect(0).json()[0]["state"], "cut");
+    site.heddle(&qemu, "replay -l exec", b"").expect(0);
 }
 
 #[test]
