@@ -99,10 +99,7 @@ pub async fn run(
             details.notes.push(substitute_remark(&manifest.build, &build.name));
         }
         if build.has_other_options(manifest) {
-            let program = build.recorded_program().replace('\n', " ");
-            details.notes.push(format!(
-                "the guest ran with `{program}`, which has other options than the recorded program"
-            ));
+            details.notes.push(build.other_options_remark());
         }
     }
     let is_kept = !runner.is_cancelled() && plan.guest.keeps(number, failure.is_some());

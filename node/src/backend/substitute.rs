@@ -154,26 +154,40 @@ impl Recording {
         }
     }
 
-    /// Returns the name of the QEMU build that replays this recording here, if there is one.
+    /// Returns a name for the QEMU that replays this recording here, if there is one.
     pub(crate) async fn emulator_name(&self) -> Option<String> {
         self.manifest.qemu()?;
-        self.own_or_closest_qemu().await.ok().map(|build| build.name)
+        let build = self.own_or_closest_qemu().await.ok()?;
+        Some([vec![build.name], build.wrapper_options].concat().join(" "))
     }
 
     /// Returns the note for the user if a substitute replays this recording.
     pub async fn substitute_note(&self) -> Option<String> {
         self.manifest.qemu()?;
-        let build =
-            self.own_or_closest_qemu().await.ok().filter(|build| !build.has_name(&self.manifest.build))?;
-        let has_final_digest =
-            self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount)
-                || self.final_state().await.is_ok_and(|state| state.is_some_and(|text| !text.is_empty()));
-        let caveat = if has_final_digest {
-            ""
+        let build = self.own_or_closest_qemu().await.ok()?;
+        let remark = if !build.has_name(&self.manifest.build) {
+            substitute_remark(&self.manifest.build, &build.name)
+        } else if self.lacks_options_with(&build) {
+            build.other_options_remark()
         } else {
-            "; the recording has no final digest to check that build's state"
+            return None;
         };
-        Some(substitute_remark(&self.manifest.build, &build.name) + caveat)
+        let caveat = match self.has_final_digest().await {
+            true => "",
+            false => "; the recording has no final digest to check that build's state",
+        };
+        Some(remark + caveat)
+    }
+
+    /// Returns whether a replay on `build` runs with other wrapper options than the recording did.
+    pub(super) fn lacks_options_with(&self, build: &QemuBuild) -> bool {
+        build.has_other_options(&self.manifest) && build.arguments_with_options(&self.manifest).is_none()
+    }
+
+    /// Returns whether a trial compares the guest's final state.
+    pub(super) async fn has_final_digest(&self) -> bool {
+        self.row.snapshots.iter().any(|snapshot| snapshot.icount == self.row.committed_icount)
+            || self.final_state().await.is_ok_and(|state| state.is_some_and(|text| !text.is_empty()))
     }
 }
 

@@ -427,7 +427,9 @@ impl QemuSpan {
     }
 
     fn launch(&self, build: &QemuBuild, run: RunOptions, mode: TapMode, feed: Feed) -> Result<RunningReplay> {
-        let spec = self.spec()?;
+        let mut spec = self.spec()?.clone();
+        spec.arguments = build.arguments_with_options(&self.manifest).unwrap_or(spec.arguments);
+        let spec = &spec;
         check_semihosting(&spec.arguments, &build.arch, build.is_tapped)?;
         let mut source = self.blocks.clone();
         let root = self.start.as_ref().map(|root| (root, &mut source as &mut dyn BlockSource));

@@ -10,6 +10,8 @@ use heddle_proto::Hash;
 use heddle_qemu::capabilities::{Capabilities, UNKNOWN_ARCH};
 use heddle_qemu::log::Dialect;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// The error for a program that calls `heddle record qemu` instead of running QEMU.
@@ -59,7 +61,7 @@ pub(super) fn verified(program: &Path) -> Result<QemuBuild> {
 
 /// Probes `program`, and caches the result.
 fn run(program: &Path) -> Result<QemuBuild> {
-    let TappedRun { stdout, stderr, binary: tapped, wrapper_options } =
+    let TappedRun { stdout, stderr, binary: tapped, wrapper_options, scripts } =
         run_with_tap(program, &["--version"])?;
     let version = stdout
         .lines()
@@ -95,7 +97,7 @@ fn run(program: &Path) -> Result<QemuBuild> {
             former_names: vec![],
             hash: Hash::ZERO,
             machine_types: BTreeMap::new(),
-            readable: readable(program, &binary, &firmware),
+            readable: [readable(program, &binary, &firmware), scripts].concat(),
             firmware,
             program: program.into(),
             wrapper_options,
@@ -149,6 +151,8 @@ struct TappedRun {
     binary: Option<PathBuf>,
     /// See [`QemuBuild::wrapper_options`].
     wrapper_options: Vec<String>,
+    /// The scripts that ran before QEMU. A wrapper may start another wrapper.
+    scripts: Vec<PathBuf>,
 }
 
 /// Runs `program` with the tap preloaded.
@@ -173,7 +177,11 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<TappedRun> {
         bail!(StandIn);
     }
     let binary = Some(ring.program()?).filter(|binary| !binary.as_os_str().is_empty());
-    let passed = std::fs::read_to_string(&passed).unwrap_or_default();
+    let passed = String::from_utf8_lossy(&std::fs::read(&passed).unwrap_or_default()).into_owned();
+    let (before, passed) = passed.rsplit_once('\0').unwrap_or_default();
+    // An interpreter gets its script as the first argument that is not an option.
+    let scripts = before.split('\0').filter_map(|words| words.lines().find(|word| !word.starts_with('-')));
+    let scripts = scripts.map(PathBuf::from).filter(|path| path.is_absolute() && is_script(path)).collect();
     let mut words = passed.lines().filter(|word| *word != "--version");
     let mut wrapper_options = vec![];
     while let Some(word) = words.next() {
@@ -184,7 +192,14 @@ fn run_with_tap(program: &Path, arguments: &[&str]) -> Result<TappedRun> {
     }
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Ok(TappedRun { stdout, stderr, binary, wrapper_options })
+    Ok(TappedRun { stdout, stderr, binary, wrapper_options, scripts })
+}
+
+fn is_script(path: &Path) -> bool {
+    let mut start = [0; 2];
+    path.is_file()
+        && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start == *b"#!"
 }
 
 /// Parses the output of `-machine help` into the versioned name of each machine type. The empty key stands

@@ -5,6 +5,7 @@
 
 use crate::qemu::install::builds::QemuBuild;
 use heddle_proto::Manifest;
+use heddle_qemu::allowlist;
 
 const OPTION: &str = ",sleep=on";
 /// The number of times that [`OPTION`] ends a marked `-icount`. Earlier releases wrote it up to three times.
@@ -33,6 +34,22 @@ impl QemuBuild {
     /// Returns the value of [`QemuSpec::program`](heddle_proto::qemu::QemuSpec::program) for a new recording.
     pub(crate) fn recorded_program(&self) -> String {
         [std::slice::from_ref(&self.binary_name), &self.wrapper_options].concat().join("\n")
+    }
+
+    /// Returns the command line with which this program replays `recording` in the place of its wrapper. Returns `None` if
+    /// there is nothing to add, or if the wrapper's options are not safe to take from a recording.
+    pub(crate) fn arguments_with_options(&self, recording: &Manifest) -> Option<Vec<String>> {
+        let options = recorded_options(recording)
+            .filter(|options| !options.is_empty() && self.wrapper_options.is_empty())?;
+        // The recorded arguments come last and win, because a wrapper may add an option only if they lack it.
+        let arguments = [options, recording.qemu()?.arguments.clone()].concat();
+        allowlist::check(&arguments).is_ok().then_some(arguments)
+    }
+
+    /// Returns the note for a guest that this program has run although it [has other options](QemuBuild::has_other_options).
+    pub(crate) fn other_options_remark(&self) -> String {
+        let program = self.recorded_program().replace('\n', " ");
+        format!("the guest ran with `{program}`, which has other options than the recorded program")
     }
 
     /// Returns whether this program is known to add other options than the one that made `recording`.

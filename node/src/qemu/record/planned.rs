@@ -78,7 +78,7 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     warn_about_failed_checks(&build, &mut plan);
     if !build.wrapper_options.is_empty() {
         plan.warnings.push(format!(
-            "{} adds `{}`, so a node or an --against candidate without these options may fail to replay the recording; \
+            "{} adds `{}`, but Heddle neither checks these options nor stores or protects the files that they name; \
              put them on the command line instead",
             build.program.display(),
             build.wrapper_options.join(" ")

@@ -266,22 +266,34 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         heddle(&bare, intel, "export wrapped --qemu-log log").expect(0).out.contains("x86_64 -cpu Nehalem -")
     );
 
+    // A program without a wrapper gets the options from the recording, even if it is a candidate.
+    let candidate = qemu_copy::unstripped_without_modules(&bare, site.path("candidate"));
+    heddle(&bare, intel, &format!("replay wrapped --against {}", candidate.display())).expect(0);
+    heddle(&wrapper, "", "replay wrapped").expect(0);
+
     // Other options are to blame for a failure, and do no harm if the guest cannot see them.
     for (options, line) in [
-        ("", "replay wrapped".into()),
-        (intel, format!("state wrapped --at end --qemu {}", bare.display())),
+        ("-cpu phenom", format!("state wrapped --at end --qemu {}", wrapper.display())),
         (intel, format!("state bare --at end --qemu {}", wrapper.display())),
     ] {
         let refusal = heddle(&wrapper, options, &line).expect(6);
         assert!((refusal.out + &refusal.err).contains("`qemu-system-x86_64 -cpu Nehalem`"), "{line}");
     }
-    heddle(&wrapper, "-no-user-config", &format!("state bare --at end --qemu {}", wrapper.display()))
-        .expect(0);
-    assert_ne!(heddle(&bare, "", "get recording wrapped -o json").json()["verified"], "unreplayable");
+    let line = format!("state bare --at end --qemu {}", wrapper.display());
+    assert!(heddle(&wrapper, "-no-user-config", &line).expect(0).err.contains("has other options"));
     for (options, is_noted) in [(intel, false), ("", true)] {
         let rerun = heddle(&bare, options, "rerun wrapped --until >");
         assert_eq!((rerun.out + &rerun.err).contains("other options"), is_noted);
     }
+}
+
+#[test]
+fn wrapper_of_a_wrapper_replays() {
+    let site = Site::with_echo();
+    let outer = site.path("qemu-system-x86_64");
+    qemu_copy::write_program(&outer, format!("#!/bin/sh\nexec {} \"$@\"\n", qemu_10().display()).as_bytes());
+    site.heddle(&outer, &format!("record qemu --name r --until > --timeout 60 -- {PC}"), b"").expect(0);
+    site.heddle(&outer, "replay r", b"").expect(0);
 }
 
 #[test]
