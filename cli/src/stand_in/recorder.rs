@@ -394,6 +394,12 @@ impl Recorder {
             labels.push(run_ending::end_labels(outcome, reason.map(RunFailure::new).as_ref()));
         }
         self.store_labels(cluster, recorded, labels).await;
+        if let Some(reason) =
+            recorded.truncation.filter(|_| self.script.settings.is_strict && self.script.run_dir.is_none())
+        {
+            *self.exit.lock() =
+                Some(QemuExit::Failed(format!("the recording is truncated, because {reason}")));
+        }
         self.reporter.update(|report| {
             report.end = match recorded.guest_end {
                 _ if failure.is_some() => End::Failed,

@@ -130,6 +130,7 @@ pub async fn record(
     // With `--keep-last`, two recordings would have to own each block, so the replies stay in their logs.
     let stores_replies = has_shared_folders && request.keep_last.is_none();
     let replies = stores_replies.then(|| ReplyUploader::start(store.clone(), id, series.writer()));
+    let ring = request.outbox_dir.join(format!("{id}.ring"));
     let driver = Driver {
         out: series.writer(),
         replies: replies.transpose()?,
@@ -141,13 +142,12 @@ pub async fn record(
         keeps_last: request.keep_last.is_some(),
         has_lazy_float_flags: request.planned.build.capabilities().has(Quirk::LazyFloatFlags),
         roles: request.planned.build.roles(),
-        input_progress: InputProgress::new(request.caller.has_plain_input),
+        input_progress: InputProgress::new(request.caller.has_plain_input, ring.clone()),
         trap_loop: Mutex::default(),
         end_watch: Mutex::default(),
         signal: request.caller.signal.clone(),
         exit_rules: ExitRules::new(&request.planned.plan),
     };
-    let ring = request.outbox_dir.join(format!("{id}.ring"));
     let run = PreparedRun {
         manifest,
         planned: request.planned,

@@ -289,7 +289,9 @@ impl Shared {
             paced.iter().for_each(|paced| paced.wait_until_read(|| queued.load(Ordering::Relaxed) > 1));
             paced.take_if(|paced| !paced.is_paced());
             if !is_unlogged || self.progress.is_plain {
-                self.progress.has_bypassed_log.fetch_or(is_unlogged, Ordering::SeqCst);
+                if is_unlogged {
+                    self.progress.bypass_log();
+                }
                 self.ending.write(pipe, rest);
             } else if number == 0 {
                 tracing::warn!(

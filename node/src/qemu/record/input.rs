@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::File;
 use std::io::Write;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -43,13 +44,21 @@ pub(crate) struct InputProgress {
     is_typing: Arc<AtomicBool>,
     /// Set when a device with `chardev=` has got input that QEMU does not log.
     pub(super) has_bypassed_log: Arc<AtomicBool>,
+    ring_path: PathBuf,
     /// See [`Caller::has_plain_input`](super::Caller::has_plain_input).
     pub(super) is_plain: bool,
 }
 
 impl InputProgress {
-    pub(super) fn new(is_plain: bool) -> InputProgress {
-        InputProgress { is_plain, ..InputProgress::default() }
+    pub(super) fn new(is_plain: bool, ring_path: PathBuf) -> InputProgress {
+        InputProgress { is_plain, ring_path, ..InputProgress::default() }
+    }
+
+    /// Notes that input is about to bypass the log. Unlinks the ring, so that crash recovery cannot add the later events.
+    pub(super) fn bypass_log(&self) {
+        if !self.has_bypassed_log.swap(true, Ordering::SeqCst) {
+            let _ = std::fs::remove_file(&self.ring_path);
+        }
     }
 
     /// Returns whether the writer expects a byte to appear in the log at any moment.
