@@ -136,7 +136,7 @@ impl Backend for QemuBackend {
             let own = recording.context.qemu_build(request.build_name(recording)).await;
             own.context("only the QEMU that made a recording can add snapshots to it")?;
             let build = requested_build(recording, &request, &control).await?;
-            if recording.lacks_options_with(&build) && !recording.has_final_digest().await {
+            if build.replays_with_other_options(&recording.manifest) && !recording.has_final_digest().await {
                 return Err(
                     recording.needs_own_build(&build, "the recording has no final digest to check it")
                 );

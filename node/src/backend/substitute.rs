@@ -167,7 +167,7 @@ impl Recording {
         let build = self.own_or_closest_qemu().await.ok()?;
         let remark = if !build.has_name(&self.manifest.build) {
             substitute_remark(&self.manifest.build, &build.name)
-        } else if self.lacks_options_with(&build) {
+        } else if build.replays_with_other_options(&self.manifest) {
             build.other_options_remark()
         } else {
             return None;
@@ -177,11 +177,6 @@ impl Recording {
             false => "; the recording has no final digest to check that build's state",
         };
         Some(remark + caveat)
-    }
-
-    /// Returns whether a replay on `build` runs with other wrapper options than the recording did.
-    pub(super) fn lacks_options_with(&self, build: &QemuBuild) -> bool {
-        build.has_other_options(&self.manifest) && build.arguments_with_options(&self.manifest).is_none()
     }
 
     /// Returns whether a trial compares the guest's final state.

@@ -428,7 +428,7 @@ impl QemuSpan {
 
     fn launch(&self, build: &QemuBuild, run: RunOptions, mode: TapMode, feed: Feed) -> Result<RunningReplay> {
         let mut spec = self.spec()?.clone();
-        spec.arguments = build.arguments_with_options(&self.manifest).unwrap_or(spec.arguments);
+        spec.arguments.splice(..0, build.borrowed_options(&self.manifest));
         let spec = &spec;
         check_semihosting(&spec.arguments, &build.arch, build.is_tapped)?;
         let mut source = self.blocks.clone();

@@ -36,14 +36,24 @@ impl QemuBuild {
         [std::slice::from_ref(&self.binary_name), &self.wrapper_options].concat().join("\n")
     }
 
-    /// Returns the command line with which this program replays `recording` in the place of its wrapper. Returns `None` if
-    /// there is nothing to add, or if the wrapper's options are not safe to take from a recording.
-    pub(crate) fn arguments_with_options(&self, recording: &Manifest) -> Option<Vec<String>> {
-        let options = recorded_options(recording)
-            .filter(|options| !options.is_empty() && self.wrapper_options.is_empty())?;
-        // The recorded arguments come last and win, because a wrapper may add an option only if they lack it.
-        let arguments = [options, recording.qemu()?.arguments.clone()].concat();
-        allowlist::check(&arguments).is_ok().then_some(arguments)
+    /// Returns the options that this program gets from `recording` in the place of a wrapper, before the recorded arguments.
+    ///
+    /// They must pass the allowlist, because anyone can write a recording. An option that the arguments have too is left
+    /// out, because the order of the two is unknown.
+    pub(crate) fn borrowed_options(&self, recording: &Manifest) -> Vec<String> {
+        let options =
+            recorded_options(recording).filter(|_| self.wrapper_options.is_empty()).unwrap_or_default();
+        let Some(spec) = recording.qemu() else { return vec![] };
+        let is_usable =
+            |option: &&[String]| allowlist::check(option).is_ok() && !spec.arguments.contains(&option[0]);
+        options.chunk_by(|_, next| !next.starts_with('-')).filter(is_usable).flatten().cloned().collect()
+    }
+
+    /// Returns whether this program replays `recording` with other options than its wrapper added.
+    pub(crate) fn replays_with_other_options(&self, recording: &Manifest) -> bool {
+        let borrowed = self.borrowed_options(recording);
+        self.has_other_options(recording)
+            && (borrowed.is_empty() || Some(borrowed) != recorded_options(recording))
     }
 
     /// Returns the note for a guest that this program has run although it [has other options](QemuBuild::has_other_options).

@@ -78,8 +78,8 @@ pub fn plan(command: &[String], infer_roles: bool, plan_mode: PlanMode, cpus: Cp
     warn_about_failed_checks(&build, &mut plan);
     if !build.wrapper_options.is_empty() {
         plan.warnings.push(format!(
-            "{} adds `{}`, but Heddle neither checks these options nor stores or protects the files that they name; \
-             put them on the command line instead",
+            "{} adds `{}`, but Heddle does not store or protect the files that these options name, and a replay or an \
+             --against candidate may lack some of them; put them on the command line instead",
             build.program.display(),
             build.wrapper_options.join(" ")
         ));

@@ -240,7 +240,7 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
     let guest = ".long 0x1badb002,0,-0x1badb002; .globl _start; _start: xor %eax,%eax; cpuid
         mov $0x3f8,%dx; mov %bl,%al; out %al,%dx; mov $'>',%al; out %al,%dx; 1: hlt; jmp 1b\n";
     multiboot(site.dir.path(), guest);
-    let bare = PathBuf::from(qemu_path("x86_64"));
+    let bare = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
     let wrapper = site.path("qemu-system-x86_64");
     qemu_copy::write_program(
         &wrapper,
@@ -251,7 +251,7 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         command.current_dir(&site.dir).env("XDG_CACHE_HOME", site.path("cache")).env("OPTIONS", options);
         run(command.args(line.split_whitespace()), b"")
     };
-    let intel = "-cpu Nehalem";
+    let intel = "-cpu Nehalem -D /dev/null";
     for (name, program, letter) in [("wrapped", &wrapper, "G>"), ("bare", &bare, "A>")] {
         let line = format!("record qemu --name {name} --until > --timeout 60 -- {PC}");
         assert!(heddle(program, intel, &line).expect(0).out.contains(letter));
@@ -267,7 +267,9 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
     );
 
     // A program without a wrapper gets the options from the recording, even if it is a candidate.
-    let candidate = qemu_copy::unstripped_without_modules(&bare, site.path("candidate"));
+    let candidate = qemu_copy::unstripped_without_modules(qemu_10(), site.path("candidate"));
+    let executable = site.path("candidate/bin/qemu-system-x86_64");
+    qemu_copy::write_program(&executable, &[std::fs::read(&executable).unwrap(), vec![0]].concat());
     heddle(&bare, intel, &format!("replay wrapped --against {}", candidate.display())).expect(0);
     heddle(&wrapper, "", "replay wrapped").expect(0);
 
@@ -277,7 +279,7 @@ fn replay_uses_the_wrapper_options_of_its_recording() {
         (intel, format!("state bare --at end --qemu {}", wrapper.display())),
     ] {
         let refusal = heddle(&wrapper, options, &line).expect(6);
-        assert!((refusal.out + &refusal.err).contains("`qemu-system-x86_64 -cpu Nehalem`"), "{line}");
+        assert!((refusal.out + &refusal.err).contains("`qemu-system-x86_64 -cpu Nehalem -D"), "{line}");
     }
     let line = format!("state bare --at end --qemu {}", wrapper.display());
     assert!(heddle(&wrapper, "-no-user-config", &line).expect(0).err.contains("has other options"));
