@@ -313,6 +313,14 @@ fn stand_in_delivers_the_input_that_a_stripped_build_cannot_log() {
     // The recording ends before the input, so that it shows nothing that did not happen.
     assert_eq!(site.heddle(&qemu, "get recordings -o json", b"").expect(0).json()[0]["state"], "cut");
     site.heddle(&qemu, "replay -l exec", b"").expect(0);
+
+    site.heddle(&qemu, "shim shims --strict", b"").expect(0);
+    let mut strict = Command::new(site.path("shims/qemu-system-x86_64"));
+    strict.envs(
+        site.embedded.command_with_qemu(&qemu).get_envs().filter_map(|(key, value)| Some((key, value?))),
+    );
+    let output = run(strict.args(line.split(' ').skip(3)).current_dir(&site.dir), &[20]).expect(1);
+    assert!(output.err.contains("the recording is truncated"), "{}", output.err);
 }
 
 #[test]
