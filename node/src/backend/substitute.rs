@@ -9,6 +9,7 @@ use super::Recording;
 use crate::control::Control;
 use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::wrapper::recorded_options;
 use crate::qemu::replay;
 use crate::qemu::span::QemuSpan;
 use anyhow::{Result, anyhow, bail};
@@ -47,10 +48,12 @@ impl Recording {
     /// Returns the QEMU build that made the recording. Of several programs that start it, prefers one with the recorded options.
     pub(crate) async fn own_qemu(&self) -> Result<QemuBuild> {
         let first = self.context.qemu_build(&self.manifest.build).await?;
-        if !first.has_other_options(&self.manifest) {
+        let Some(options) =
+            recorded_options(&self.manifest).filter(|options| *options != first.wrapper_options)
+        else {
             return Ok(first);
-        }
-        Ok(self.context.offer().await.find_with_options(&self.manifest).await.unwrap_or(first))
+        };
+        Ok(self.context.offer().await.find_with_options(&self.manifest.build, options).await.unwrap_or(first))
     }
 
     /// Returns the installed QEMU that runs the recording's guest again: its own build, or else the closest.
@@ -92,7 +95,7 @@ impl Recording {
         Ok(build)
     }
 
-    /// Returns whether `build` differs from what made the recording, so that its failure says nothing about the recording.
+    /// Returns whether `build` is a substitute or has other wrapper options. If it then fails, the recording may still be good.
     pub(crate) fn needs_trial(&self, build: &QemuBuild) -> bool {
         !build.has_name(&self.manifest.build) || build.has_other_options(&self.manifest)
     }

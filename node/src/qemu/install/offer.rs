@@ -3,7 +3,6 @@
 use crate::qemu::install::builds::{self, QemuBuild};
 use crate::qemu::install::uploaded::imported;
 use crate::qemu::install::{cache, discovery};
-use heddle_proto::Manifest;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -61,16 +60,19 @@ impl QemuOffer {
         Some(build)
     }
 
-    /// Returns the build that made `recording`, behind a wrapper that adds the same options.
-    pub(crate) async fn find_with_options(&self, recording: &Manifest) -> Option<QemuBuild> {
-        let name = recording.build.clone();
-        let recording = recording.clone();
-        let is_wanted =
-            move |build: &QemuBuild| build.has_name(&recording.build) && !build.has_other_options(&recording);
+    /// Returns a program that starts the build `name` and adds exactly `options`.
+    pub(crate) async fn find_with_options(&self, name: &str, options: Vec<String>) -> Option<QemuBuild> {
         if !self.is_on_demand {
-            return self.builds.borrow().iter().find(|build| is_wanted(build)).cloned();
+            let builds = self.builds.borrow();
+            return builds
+                .iter()
+                .find(|build| build.has_name(name) && build.wrapper_options == options)
+                .cloned();
         }
-        spawn_blocking(move || discovery::first_named(&name, is_wanted)).await.ok()?
+        let name = name.to_string();
+        spawn_blocking(move || discovery::first_named(&name, |build| build.wrapper_options == options))
+            .await
+            .ok()?
     }
 
     /// Returns the build that is closest to the build `name`. An on-demand offer searches the host, and adds the

@@ -1,7 +1,8 @@
 //! Stores the options that a wrapper script adds to QEMU's command line, which are not part of a build's name.
 //!
-//! Releases before 0.8.0 did not store them. A mark therefore tells a recording without such options from one whose options are
-//! unknown. The mark is a redundant `-icount` option, for the reasons given in [`crate::qemu::process::heap`].
+//! Releases before 0.8.0 did not store these options, so an empty list could mean either "none" or "unknown". New recordings
+//! therefore carry a mark, which says that their list is complete. The mark is a redundant `-icount` option, for the reasons
+//! given in [`crate::qemu::process::heap`].
 
 use crate::qemu::install::builds::QemuBuild;
 use heddle_proto::Manifest;
