@@ -5,6 +5,7 @@ use heddle_archive::backup::destination::{self, BackupMode};
 use heddle_archive::{Bucket, Catalog};
 use heddle_node::console::Watermarks;
 use heddle_node::delivery::series::Series;
+use heddle_node::delivery::writer::Truncation;
 use heddle_node::delivery::{DeliveryOptions, OutagePolicy};
 use heddle_proto::trash::TrashMark;
 use heddle_proto::{Body, Event, Hash, Manifest, RecordingId, Role};
@@ -245,7 +246,8 @@ async fn full_outbox_pauses_the_guest_or_truncates_the_recording() {
         series.writer().events((0..20_000).map(check).collect());
         assert_eq!(series.writer().is_full(), pauses);
         series.writer().events(vec![check(20_000)]);
-        assert_eq!(series.seal(false, || {}).await.unwrap().truncation.is_some(), !pauses);
+        let truncation = series.seal(false, || {}).await.unwrap().truncation;
+        assert_eq!(truncation, (!pauses).then_some(Truncation::FullOutbox));
         let row = p.client.store.get(manifest.id).await.unwrap();
         assert_eq!((row.state.as_str(), row.committed_events), end);
     }
