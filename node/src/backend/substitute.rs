@@ -9,6 +9,7 @@ use super::Recording;
 use crate::control::Control;
 use crate::error::{Inconclusive, Unsupported};
 use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::copies;
 use crate::qemu::install::wrapper::recorded_options;
 use crate::qemu::replay;
 use crate::qemu::span::QemuSpan;
@@ -60,6 +61,10 @@ impl Recording {
     pub(crate) async fn qemu_for_rerun(&self) -> Option<QemuBuild> {
         self.manifest.qemu()?;
         match self.context.installed_qemu(&self.manifest.build).await {
+            // A user who has rebuilt QEMU in place wants to run the guest on the new build.
+            Some(own) if copies::contains(&own.program) => {
+                self.context.closest_qemu(&self.manifest).await.or(Some(own))
+            }
             Some(_) => self.own_qemu().await.ok(),
             None => self.context.closest_qemu(&self.manifest).await,
         }

@@ -2,6 +2,7 @@
 
 pub mod builds;
 pub(super) mod cache;
+pub(crate) mod copies;
 pub mod discovery;
 pub mod firmware;
 mod former_names;

@@ -106,6 +106,12 @@ pub async fn record(
     }
     let write_back = request.writes_back.then(|| WriteBack::lock(&mut request.planned.plan)).transpose()?;
     let manifest = prepare_request(store, &request).await?;
+    let build = request.planned.build.clone();
+    if let Err(error) = tokio::task::spawn_blocking(move || super::install::copies::keep(&build)).await? {
+        tracing::warn!(
+            "cannot keep a copy of this QEMU, so the recording needs it to stay unchanged: {error:#}"
+        );
+    }
     write_back.as_ref().map(WriteBack::exclude_readers).transpose()?;
     // Open the user's connections last, because a caller may run plain QEMU instead after an earlier error.
     let chardevs = open_chardevs(&mut request).await?;

@@ -1,10 +1,10 @@
 //! Finds the QEMU builds on this host: those on the `PATH`, and those that an earlier command was given by
-//! path.
+//! path. A build that is in neither place any more may still have a [copy](copies).
 
 use crate::qemu::install::builds::{self, PREFIX, QemuBuild, arch_in_name};
 use crate::qemu::install::former_names::with_former_names;
 use crate::qemu::install::search::{self, file_name, is_elf, is_stand_in_answer, probe_command};
-use crate::qemu::install::{cache, probe};
+use crate::qemu::install::{cache, copies, probe};
 use anyhow::Result;
 use heddle_qemu::capabilities::arch_of_build;
 use std::collections::BTreeSet;
@@ -57,7 +57,7 @@ pub(super) fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) ->
     let usual_name = usual_program_name(name)?;
     let remembered = once_with(|| {
         let mut builds = cache::remembered();
-        builds.retain(|build| may_have_name(build, name));
+        builds.retain(|build| may_have_name(build, name) && !copies::contains(&build.program));
         builds.sort_by_key(|build| (!build.has_name(name), build.is_wrapped()));
         builds.into_iter().map(|build| build.program)
     });
@@ -71,6 +71,7 @@ pub(super) fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) ->
     search::on_path(usual_name.clone().into())
         .chain(remembered.flatten())
         .chain(others.flatten().filter(may_match))
+        .chain(once_with(|| copies::script(name, &usual_name)).flatten())
         .filter(|program| tried.insert(program.clone()))
         .filter_map(|program| probe::cached(&program).ok())
         .filter_map(|build| with_name(build, name))
@@ -80,7 +81,8 @@ pub(super) fn first_named(name: &str, is_wanted: impl Fn(&QemuBuild) -> bool) ->
 
 /// Returns the build that is closest to the build `name`, of those on the `PATH` and those that the user has rebuilt in its place.
 pub fn closest(name: &str, options: Option<&[String]>) -> Option<QemuBuild> {
-    let programs = search::on_path(usual_program_name(name)?.into()).chain(cache::programs_once_named(name));
+    let programs = search::on_path(usual_program_name(name)?.into())
+        .chain(cache::programs_once_named(name).filter(|program| !copies::contains(program)));
     let candidates = Vec::from_iter(programs.filter_map(|program| probe::verified(&program).ok()));
     builds::closest(name, options, candidates)
 }

@@ -171,7 +171,9 @@ fn debugger_keeps_the_handles_of_a_recording_without_copies() {
          movs r0, 2; adr r1, write; bkpt 0xab; movs r0, 1; adr r1, open; bkpt 0xab; nop; nop; nop; nop",
         r#"open: .word name, 4, 3; write: .word 1, name, 3; name: .asciz "out""#,
     );
-    let own = qemu_copy::stripped(qemu_path("arm"), site.path("own"));
+    // Heddle keeps no copy of an installed QEMU, and no other test has one with this hash.
+    let own = qemu_copy::stripped(qemu_path("arm"), site.path("usr"));
+    qemu_copy::write_program(&own, &[std::fs::read(&own).unwrap(), b"installed".into()].concat());
     site.heddle(&own, &format!("record qemu --name r -- {CORTEX_M}"), b"").expect(0);
     std::fs::remove_file(own).unwrap();
     let session = Session::start(site.embedded.command_with_qemu(qemu_path("arm").as_ref()), "r", 1, &[]);
@@ -200,7 +202,7 @@ fn stripped_candidate_must_reach_the_recorded_ram() {
 }
 
 #[test]
-fn build_that_was_replaced_in_place_is_a_substitute() {
+fn build_that_was_replaced_in_place_is_a_substitute_without_a_copy() {
     let site = Site::with_echo();
     let qemu = qemu_copy::unstripped_without_modules(qemu_10(), site.path("own"));
     let debian = PathBuf::from(qemu_path("x86_64"));
@@ -213,6 +215,7 @@ fn build_that_was_replaced_in_place_is_a_substitute() {
     heddle(&format!("record qemu --name r --until > --timeout 60 -- {own_line}"));
     let executable = site.path("own/bin/qemu-system-x86_64");
     qemu_copy::write_program(&executable, &[std::fs::read(&executable).unwrap(), vec![0]].concat());
+    std::fs::remove_dir_all(site.path("cache/heddle/qemu-copies")).unwrap();
     let replayed = heddle("replay r");
     assert!((replayed.out + &replayed.err).contains("in its place"));
 }

@@ -1,0 +1,136 @@
+//! Keeps a copy of each QEMU that makes a recording and is not installed, because its user will probably rebuild it in place.
+//! A replay on the new build needs the old one as its baseline.
+//!
+//! ```text
+//! qemu-copies/BUILD/qemu-system-ARCH    a script that starts the copy with its modules
+//! qemu-copies/BUILD/bin/, lib/          the executable, and its modules
+//! ```
+
+use crate::qemu::install::builds::QemuBuild;
+use crate::qemu::install::search::probe_command;
+use crate::qemu::install::{cache, modules};
+use anyhow::{Context, Result, bail, ensure};
+use heddle_proto::Hash;
+use heddle_proto::finding::shell_quote;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The size of all copies, beyond which the least recently used ones are deleted.
+const BYTES_MAX: u64 = 2 << 30;
+/// The ends of the directories into which packages and `make install` put a QEMU.
+const INSTALLED: [&str; 3] = ["usr/bin", "usr/local/bin", "usr/libexec"];
+const STORES: [&str; 2] = ["/nix/store", "/gnu/store"];
+
+/// Copies `build`, unless it is installed or has a copy. This call blocks.
+pub(crate) fn keep(build: &QemuBuild) -> Result<()> {
+    let Some(root) = root().filter(|_| !build.is_uploaded && !is_installed(&build.binary)) else {
+        return Ok(());
+    };
+    let _lock = cache::lock(&root);
+    let program = format!("qemu-system-{}", build.arch);
+    if script(&build.name, &program).is_some() {
+        return Ok(());
+    }
+    std::fs::create_dir_all(&root)?;
+    let staging = tempfile::tempdir_in(&root)?;
+    let executable = std::fs::read(&build.binary)?;
+    ensure!(Hash::of(&executable) == build.hash, "the program is being rebuilt");
+    let [bin, lib] = ["bin", "lib"].map(|name| staging.path().join(name));
+    [&bin, &lib].into_iter().try_for_each(std::fs::create_dir)?;
+    write_program(&bin.join(&build.binary_name), &executable)?;
+    for module in modules::loadable(&build.program)? {
+        std::fs::copy(&module, lib.join(module.file_name().context("a module has no name")?))?;
+    }
+    let dir = root.join(&build.name);
+    let quoted = |path: &Path| shell_quote(&path.to_string_lossy());
+    // These directories come last, so that a replay prefers the recording's firmware.
+    let firmware = String::from_iter(build.firmware.iter().map(|dir| format!(" -L {}", quoted(dir))));
+    let start = format!(
+        "#!/bin/sh\nQEMU_MODULE_DIR={} exec {} \"$@\"{firmware}\n",
+        quoted(&dir.join("lib")),
+        quoted(&dir.join("bin").join(&build.binary_name))
+    );
+    write_program(&staging.path().join(&program), start.as_bytes())?;
+    std::fs::rename(staging.path(), &dir)?;
+    let trial = probe_command(&dir.join(&program)).arg("--version").output();
+    if !trial.as_ref().is_ok_and(|output| output.status.success()) {
+        std::fs::remove_dir_all(&dir)?;
+        bail!("the copy does not start: {}", String::from_utf8_lossy(&trial?.stderr).trim());
+    }
+    delete_oldest(&root, &dir, BYTES_MAX)
+}
+
+/// Returns the script called `program` that starts the copy of the build `name`, and marks that copy as used.
+pub(super) fn script(name: &str, program: &str) -> Option<PathBuf> {
+    let dir = root().filter(|_| !name.contains('/'))?.join(name);
+    let script = Some(dir.join(program)).filter(|script| script.is_file())?;
+    let _ = File::open(&dir).and_then(|dir| dir.set_modified(SystemTime::now()));
+    Some(script)
+}
+
+/// Returns whether `program` starts a copy.
+pub(crate) fn contains(program: &Path) -> bool {
+    root().is_some_and(|root| program.starts_with(root))
+}
+
+fn root() -> Option<PathBuf> {
+    std::path::absolute(cache::directory("qemu-copies")?).ok()
+}
+
+fn is_installed(binary: &Path) -> bool {
+    binary.parent().is_some_and(|dir| INSTALLED.iter().any(|end| dir.ends_with(end)))
+        || STORES.iter().any(|store| binary.starts_with(store))
+}
+
+fn write_program(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(0o755).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Deletes the least recently used copies other than `kept`, until the rest fit into `bytes_max`.
+fn delete_oldest(root: &Path, kept: &Path, bytes_max: u64) -> Result<()> {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = |dir: &Path| -> u64 {
+        let files = ["bin", "lib"].into_iter().flat_map(|name| entries(&dir.join(name)));
+        files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+    };
+    let mut copies = Vec::from_iter(
+        entries(root).filter_map(|dir| Some((dir.metadata().ok()?.modified().ok()?, dir.path()))),
+    );
+    copies.sort_by(|a, b| b.cmp(a));
+    let mut total = bytes(kept);
+    for (_, dir) in copies.into_iter().filter(|(_, dir)| dir != kept) {
+        total += bytes(&dir);
+        if total > bytes_max {
+            std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn deletes_the_least_recently_used_copies() {
+        let root = tempfile::tempdir().unwrap();
+        for (age, name) in ["recent", "older", "oldest", "kept"].into_iter().enumerate() {
+            let dir = root.path().join(name);
+            std::fs::create_dir_all(dir.join("bin")).unwrap();
+            std::fs::write(dir.join("bin/qemu"), [0; 10]).unwrap();
+            File::open(dir)
+                .unwrap()
+                .set_modified(SystemTime::now() - Duration::from_secs(age as u64))
+                .unwrap();
+        }
+        delete_oldest(root.path(), &root.path().join("kept"), 25).unwrap();
+        let is_left = ["recent", "older", "oldest", "kept"].map(|name| root.path().join(name).exists());
+        assert_eq!(is_left, [true, false, false, true]);
+    }
+}
